@@ -8,6 +8,10 @@ Any other class brings a codec of its own.
 from __future__ import annotations
 
 import dataclasses
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from math import isfinite
 from typing import Any, Generic, Protocol, TypeVar, get_origin
 
 import msgspec
@@ -44,8 +48,13 @@ class _Msgspec(Generic[T]):
         for field in getattr(cls, "__attrs_attrs__", ()):
             if field.name.startswith("_"):
                 raise TypeError(f"msgspec leaves out private fields of attrs classes, as {field.name}")
-        self.encode = msgspec.json.Encoder().encode
+        self._encode = msgspec.json.Encoder().encode
         self.decode = msgspec.json.Decoder(cls).decode
+
+    def encode(self, value: T) -> bytes:
+        data = self._encode(value)
+        _check_numbers(self, value, data, partial(msgspec.to_builtins, enc_hook=repr))
+        return data
 
 
 _SECRET = b"**********"
@@ -69,6 +78,7 @@ class _Pydantic(Generic[T]):
             raise ValueError(
                 "a SecretStr is written as stars: give its field a serializer that says what to store"
             )
+        _check_numbers(self, value, data, partial(self._adapter.dump_python, warnings=False))
         return data
 
     def decode(self, data: bytes) -> T:
@@ -77,6 +87,27 @@ class _Pydantic(Generic[T]):
         except self._error as error:  # its own text has several lines, and an address on the web
             faults = [f"{_place(one['loc'])}{one['msg']}" for one in error.errors()]
             raise ValueError("; ".join(faults)) from None
+
+
+def _check_numbers(codec: Codec[T], value: T, data: bytes, plain: Callable[[T], object]) -> None:
+    """Raise `ValueError` if NaN or an infinity was written as null, which an optional field reads as None.
+    `plain` makes dicts and lists of a value."""
+    if b"null" not in data:
+        return
+    try:
+        count = _count_not_finite(plain(value))
+    except TypeError:  # pydantic makes no dicts of models in a set
+        return
+    if count and count > _count_not_finite(plain(codec.decode(data))):
+        raise ValueError("NaN and Infinity are no JSON numbers, and would come back as None")
+
+
+def _count_not_finite(value: object) -> int:
+    if isinstance(value, dict):
+        value = list(value.values())
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        return sum(map(_count_not_finite, value))
+    return isinstance(value, float) and not isfinite(value)
 
 
 def _place(location: tuple[int | str, ...]) -> str:

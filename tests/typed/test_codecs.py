@@ -239,3 +239,36 @@ def test_no_library_is_loaded_that_the_classes_do_not_need() -> None:
     line = "import sys, allsource.typed; print(*{name.partition('.')[0] for name in sys.modules})"
     run = subprocess.run([sys.executable, "-c", line], capture_output=True, text=True, check=True)
     assert not {"pydantic", "attrs", "attr", "rocksdict", "aiohttp", "asyncpg"} & set(run.stdout.split())
+
+
+@dataclass
+class Readings:
+    values: list[float | None]
+
+
+class ReadingsModel(pydantic.BaseModel):
+    values: list[float | None]
+
+
+@pytest.mark.parametrize("cls", [Readings, ReadingsModel])
+@pytest.mark.parametrize("number", ["nan", "inf", "-inf"])
+def test_what_is_no_json_number_does_not_become_none(cls: Any, number: str) -> None:
+    types = types_of(cls)
+    assert types.to_event(cls(values=[1.5, None])).data == b'{"values":[1.5,null]}'
+    with pytest.raises(InvalidRequest, match="would come back as None"):
+        types.to_event(cls(values=[1.5, float(number)]))
+
+
+def test_a_model_may_store_infinity_in_a_way_of_its_own() -> None:
+    class Spelled(ReadingsModel):
+        model_config = pydantic.ConfigDict(ser_json_inf_nan="strings")
+
+    event = types_of(Spelled).to_event(Spelled(values=[None, float("inf")]))
+    assert event.data == b'{"values":[null,"Infinity"]}'
+
+
+def test_a_set_of_models_with_none_in_them_is_stored() -> None:
+    class Several(pydantic.BaseModel):
+        models: set[Model]
+
+    assert b"null" in types_of(Several).to_event(Several(models={Model(sum=1)})).data
