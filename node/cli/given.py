@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+from codecs import BOM_UTF8
 from uuid import UUID
 
 import click
@@ -36,7 +37,8 @@ def given_data(data: str | None) -> bytes:
 
 def events_of_lines(raw: bytes) -> list[NewEvent]:
     """An event for each line that is not empty; raises `InvalidRequest` that names the line."""
-    return [_event(line, number) for number, line in enumerate(raw.splitlines(), 1) if line.strip()]
+    lines = raw.removeprefix(BOM_UTF8).splitlines()
+    return [_event(line, number) for number, line in enumerate(lines, 1) if line.strip()]
 
 
 def _event(line: bytes, number: int) -> NewEvent:

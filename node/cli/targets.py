@@ -13,6 +13,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import wraps
+from math import isnan
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -32,6 +33,16 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 config_option = click.option(
     "--config", type=_FILE, default=DEFAULT_CONFIG, show_default=True, help="The cluster's file."
 )
+
+
+class Duration(click.FloatRange):
+    """A time that an option gives. click's range lets `nan` pass, which is never too long or too short."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        number: float = super().convert(value, param, ctx)
+        if isnan(number):
+            self.fail(f"{value} is not a number.", param, ctx)
+        return number
 
 
 class Papers(NamedTuple):
@@ -93,9 +104,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
     )
     @click.option("--cert", type=_FILE, help="Your certificate, in place of a token; takes --ca and --key.")
     @click.option("--key", type=_FILE, help="The private key of --cert.")
-    @click.option(
-        "--timeout", type=click.FloatRange(0.05, 600), default=5.0, show_default=True, metavar="S"
-    )
+    @click.option("--timeout", type=Duration(0.05, 600), default=5.0, show_default=True, metavar="S")
     @wraps(command)
     def with_target(
         *,

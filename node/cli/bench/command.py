@@ -33,7 +33,7 @@ from allsource.node.cli.control.cluster import ClusterProcess, Node
 from allsource.node.cli.control.scratch import Scratch
 from allsource.node.cli.loop import run_loop
 from allsource.node.cli.output import echo, echo_json, echo_table, note, say
-from allsource.node.cli.targets import config_option, connect
+from allsource.node.cli.targets import Duration, config_option, connect
 from allsource.storage.model.printable import printable_lines
 
 _T = TypeVar("_T")
@@ -48,7 +48,7 @@ _T = TypeVar("_T")
     multiple=True,
     help="Repeatable; all of them by default.",
 )
-@click.option("--seconds", type=click.FloatRange(0.1, 600), default=5.0, show_default=True)
+@click.option("--seconds", type=Duration(0.1, 600), default=5.0, show_default=True)
 @click.option(
     "--rounds",
     type=click.IntRange(1, 99),
@@ -70,7 +70,7 @@ _T = TypeVar("_T")
 )
 @click.option(
     "--minutes",
-    type=click.FloatRange(0.01),
+    type=Duration(0.01),
     default=30.0,
     show_default=True,
     help="How long --grow may take to fill it.",

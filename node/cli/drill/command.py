@@ -24,7 +24,7 @@ from allsource.node.cli.drill.rounds import KILL, PAUSE, STOP, Injury, run_round
 from allsource.node.cli.drill.writers import Clock, Writers
 from allsource.node.cli.loop import run_loop
 from allsource.node.cli.output import echo_json, note, say
-from allsource.node.cli.targets import config_option, connect
+from allsource.node.cli.targets import Duration, config_option, connect
 from allsource.storage.model.errors import AllsourceError
 
 _WRITE_PAUSE_S = 0.04
@@ -78,7 +78,7 @@ _OPTIONS = (
     click.option(
         "--within",
         "within_ms",
-        type=float,
+        type=Duration(0),
         metavar="MS",
         help="Fail if a partition is without writes longer.",
     ),

@@ -10,6 +10,7 @@ import pytest
 
 from allsource.config.load import load_settings
 from allsource.node.cli import app, main
+from allsource.node.cli.given import events_of_lines
 from allsource.node.cli.targets import DEFAULT_CONFIG, find_target
 from allsource.storage.model.errors import InvalidRequest, NoMajority
 
@@ -267,3 +268,14 @@ def test_without_a_word_the_example_in_the_current_directory_is_meant(
     monkeypatch.chdir(tmp_path)
     with pytest.raises(click.UsageError, match="which cluster"):
         find_target(None, (), None, 1.0)
+
+
+@pytest.mark.parametrize("option", ["drill kill-node --within", "bench --seconds", "status --timeout"])
+def test_nan_is_no_time(option: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert app.run([*option.split(), "nan"]) == 2
+    assert "nan is not a number" in capsys.readouterr().err
+
+
+def test_lines_may_begin_with_a_byte_order_mark() -> None:
+    (event,) = events_of_lines('{"type": "T", "data": 1}\r\n'.encode("utf-8-sig"))
+    assert (event.type, event.data) == ("T", b"1")
