@@ -42,7 +42,7 @@ from itertools import count, pairwise
 from pathlib import Path
 from statistics import median
 from threading import Thread
-from typing import Any, NamedTuple, Self
+from typing import Any, NamedTuple
 
 import aiohttp
 import yaml
@@ -66,8 +66,6 @@ STREAMS = 500
 UNDER_WAY = 4096
 CONNECTIONS = 100
 WARM_UP_S = 1.0
-KERNEL_WORKERS = Path("/sys/devices/virtual/workqueue/cpumask")
-"""Where those kernel workers may compute that belong to no core."""
 _PROCESS_CLOCK = 2
 """clock_getcpuclockid(3) makes a clock's number of this and a process's id."""
 
@@ -261,30 +259,16 @@ async def beside(
 
 class Cores:
     """Who computes where: the loops of the nodes on the first core, and everybody else on the others. The
-    modest one never waits for a core: it has a machine of its own. Of no effect with a single core.
-
-    Everybody else includes the kernel's workers, which finish what a sync writes on some file systems: one
-    on the first core would wait for the loop there, and an append for both. That is a setting of the whole
-    machine, put back at the end."""
+    modest one never waits for a core: it has a machine of its own. Of no effect with a single core."""
 
     def __init__(self, pids: Sequence[int]) -> None:
         self._pids = pids
         self._first, *self._others = ALL_CORES
-        self._workers = ""
-
-    def __enter__(self) -> Self:
         if self._others:
             try:
                 os.sched_setscheduler(0, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(1))
-                self._workers = KERNEL_WORKERS.read_text()
-                KERNEL_WORKERS.write_text(cpu_mask(self._others))
             except OSError as error:
-                note(f"only root may deal out the cores, so that all wait for each other ({error})")
-        return self
-
-    def __exit__(self, *failure: object) -> None:
-        if self._workers:
-            KERNEL_WORKERS.write_text(self._workers)
+                note(f"only root may put the modest one first, so it may wait for a core ({error})")
 
     def deal_out(self) -> None:
         """Again before each round: a thread begins where the one is that made it."""
@@ -295,13 +279,6 @@ class Cores:
             for thread in map(int, os.listdir(f"/proc/{pid}/task")):
                 with suppress(ProcessLookupError):
                     os.sched_setaffinity(thread, {self._first} if thread == pid else self._others)
-
-
-def cpu_mask(cores: Sequence[int]) -> str:
-    """As the kernel reads it: hexadecimal, with a comma after each 32 of them."""
-    digits = f"{sum([1 << core for core in cores]):x}"
-    digits = digits.zfill(-(-len(digits) // 8) * 8)
-    return ",".join(digits[begin : begin + 8] for begin in range(0, len(digits), 8))
 
 
 def with_users(config: Path) -> dict[str, str]:
@@ -351,27 +328,27 @@ async def measure(
     pids = [node.pid for node in cluster.nodes.values()]
     clock, rows = Clock(pids if cpu else ()), []
     web = web_of(cluster.settings).speaking_for(tokens["modest"])
-    with Cores(pids) as cores:
-        async with (
-            Client(cluster.addresses, secret=tokens["modest"], timeout_s=60) as native,
-            web.session() as session,
-        ):
-            await fill(native.append, STORED)
-            client = OverHttp(cluster.url(cluster.ids[0], "/v1/streams"), session) if http else native
+    cores = Cores(pids)
+    async with (
+        Client(cluster.addresses, secret=tokens["modest"], timeout_s=60) as native,
+        web.session() as session,
+    ):
+        await fill(native.append, STORED)
+        client = OverHttp(cluster.url(cluster.ids[0], "/v1/streams"), session) if http else native
 
-            async def round_of(kind: str) -> Latencies:
-                cores.deal_out()
-                found = await beside(kind, client, cluster.addresses, tokens["greedy"], seconds, clock)
-                await asyncio.sleep(1)  # what the flood has left is dealt with
-                return found
+        async def round_of(kind: str) -> Latencies:
+            cores.deal_out()
+            found = await beside(kind, client, cluster.addresses, tokens["greedy"], seconds, clock)
+            await asyncio.sleep(1)  # what the flood has left is dealt with
+            return found
 
-            for kind in kinds:
-                note(kind)
-                alone, flooded = [await round_of(ALONE)], []
-                for _ in range(rounds):
-                    flooded.append(await round_of(kind))
-                    alone.append(await round_of(ALONE))
-                rows += rows_of(kind, alone, flooded)
+        for kind in kinds:
+            note(kind)
+            alone, flooded = [await round_of(ALONE)], []
+            for _ in range(rounds):
+                flooded.append(await round_of(kind))
+                alone.append(await round_of(ALONE))
+            rows += rows_of(kind, alone, flooded)
     return rows
 
 

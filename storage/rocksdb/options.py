@@ -36,6 +36,8 @@ _NEVER = 1 << 20
 _NEVER_BYTES = 1 << 50
 _BLOOM_BITS = 10
 _BLOB_BYTES_MIN = 16 << 10
+_SYNCED_AT_ONCE_BYTES = 256 << 10
+"""Of a table that is being written. A sync of the log may stand behind so much: 1.5 ms at 180 MB/s."""
 
 
 def _background_jobs() -> int:
@@ -70,7 +72,8 @@ def database_options(options: RocksOptions) -> Options:
     o.set_max_background_jobs(options.background_jobs)
     # Sync files bit by bit as they are written: the log's sync would wait for a whole one, 0.2 s and more.
     # It takes `strict_bytes_per_sync`, because rocksdict's RocksDB is built without sync_file_range.
-    o.set_bytes_per_sync(1 << 20)
+    o.set_bytes_per_sync(_SYNCED_AT_ONCE_BYTES)
+    o.set_writable_file_max_buffer_size(_SYNCED_AT_ONCE_BYTES)
     # There is one writer: what lets several in at once only costs.
     o.set_allow_concurrent_memtable_write(False)
     o.set_enable_write_thread_adaptive_yield(False)

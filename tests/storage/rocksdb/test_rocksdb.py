@@ -495,7 +495,11 @@ def test_a_sync_of_the_log_never_waits_for_that_of_a_whole_table(tmp_path: Path)
     open_rocks(tmp_path).close()
     said = max((tmp_path / "db").glob("OPTIONS-*"))
     options = {line.strip() for line in said.read_text().splitlines()}
-    assert {"bytes_per_sync=1048576", "strict_bytes_per_sync=true"} <= options
+    assert {
+        "bytes_per_sync=262144",
+        "writable_file_max_buffer_size=262144",
+        "strict_bytes_per_sync=true",
+    } <= options
 
 
 def test_open_storage_knows_its_backends(tmp_path: Path) -> None:
