@@ -208,6 +208,11 @@ class StorageSettings:
     """How fast a node reads through all that it has stored, to find damage before it matters; a pass a day
     at most, 4 MiB a second being 340 GiB a day. 0 switches it off."""
 
+    catch_up_bytes_per_s: Annotated[int, Size(1 * MIB, 1 * GIB)] = 32 * MIB
+    """How fast a node reads its log for copies that are far behind: those of a node that joins, is replaced
+    or was away. Less is gentler on writers, and takes longer. Keep it well above twice what is appended to
+    the partitions that one node leads, or those copies never catch up."""
+
     dsn: Annotated[str, Dsn(8, 2048)] = field(default="", repr=False)
     """postgres: connection string, `postgresql://user:password@host/database`. Node `n1` keeps its log in
     the schema `allsource_n1`; with `?schema=NAME` at the end, in `NAME_n1`: name one for a second cluster

@@ -1,11 +1,15 @@
 #!/usr/bin/env python3
 """What writers notice when nodes join: two join three, which hold a million events.
 
-    scripts/bench_joining.py [--rounds N] [--events N]
+    scripts/bench_joining.py [--rounds N] [--events N] [--config FILE] [--pause S]
 
 64 writers append one event after the other to a copy of the cluster in config/three-nodes.yaml. For
 comparison one of its nodes is killed first and started again. Shown is how long the appends of each phase
 waited, in milliseconds: medians of all rounds. An append that fails ends the bench.
+
+Writers that never pause keep all cores of a small machine busy, so that whatever else is done there stands
+in their waits. `--pause` lets each rest after an append. The nodes are asked how far they are as often as
+`allsource cluster apply` asks them.
 """
 
 from __future__ import annotations
@@ -27,6 +31,7 @@ from allsource.node.cli.control.processes import NodeProcess, node_command
 from allsource.node.cli.control.scratch import Scratch
 from allsource.node.cli.figures import percentile, show_ms
 from allsource.node.cli.loop import run_loop
+from allsource.node.cli.members.screen import LOOK_EVERY_S
 from allsource.node.cli.output import echo_table, note
 
 THREE_NODES = Path(__file__).resolve().parent.parent / "config" / "three-nodes.yaml"
@@ -46,13 +51,15 @@ class Waits:
         self.now = PHASES[0]
         self._events = Events()
 
-    async def write(self, client: Client, writer: int) -> None:
+    async def write(self, client: Client, writer: int, pause_s: float) -> None:
         """One event after the other."""
         events, number = self._events, 0
         while True:
             waits, began, number = self.of[self.now], time.perf_counter(), number + 1
             await client.append(f"writer-{writer}-{number % STREAMS}", events.next())
             waits.append(time.perf_counter() - began)
+            if pause_s:
+                await asyncio.sleep(pause_s)
 
 
 def with_newcomers(founders: Path) -> Path:
@@ -85,11 +92,11 @@ async def apply(file: Path) -> None:
         raise SystemExit("the nodes were not let in")
 
 
-async def one_round(events: int) -> Waits:
+async def one_round(config: Path, events: int, pause_s: float) -> Waits:
     """Fill, kill, start again, let two join."""
     waits = Waits()
-    with Scratch(THREE_NODES, "joining") as scratch:
-        async with ClusterProcess(with_newcomers(scratch.config)) as cluster:
+    with Scratch(config, "joining") as scratch:
+        async with ClusterProcess(with_newcomers(scratch.config), poll_s=LOOK_EVERY_S) as cluster:
             founders = [node_id for node_id in cluster.ids if node_id not in NEWCOMERS]
             for node_id in founders:
                 log = scratch.directory / f"{node_id}.log"
@@ -105,7 +112,7 @@ async def one_round(events: int) -> Waits:
             ) as client:
                 await fill(client.append, events)
                 async with asyncio.TaskGroup() as group:
-                    writers = [group.create_task(waits.write(client, n)) for n in range(WRITERS)]
+                    writers = [group.create_task(waits.write(client, n, pause_s)) for n in range(WRITERS)]
                     await asyncio.sleep(QUIET_S)
                     waits.now = "a node is killed"
                     cluster.kill(founders[1])
@@ -128,10 +135,10 @@ async def one_round(events: int) -> Waits:
     return waits
 
 
-async def main(rounds: int, events: int) -> None:
+async def main(config: Path, rounds: int, events: int, pause_s: float) -> None:
     found = []
     for number in range(1, rounds + 1):
-        found.append(await one_round(events))
+        found.append(await one_round(config, events, pause_s))
         note(f"round {number}: longest wait {show_ms(max(found[-1].of['partitions move']))} ms")
     rows = []
     for phase in PHASES:
@@ -147,5 +154,7 @@ if __name__ == "__main__":
     )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--events", type=int, default=1_000_000)
+    parser.add_argument("--config", type=Path, default=THREE_NODES, help="another file of three nodes")
+    parser.add_argument("--pause", type=float, default=0.0, metavar="S")
     given = parser.parse_args()
-    run_loop(main(given.rounds, given.events))
+    run_loop(main(given.config, given.rounds, given.events, given.pause))

@@ -16,6 +16,9 @@ TURN_BYTES_MAX = 4 << 20
 """Entries handed to the connections in one turn, wherever from: some milliseconds of copying."""
 TURN_DISK_BYTES_MAX = 256 << 10
 """Of these, read from the disk: two thousand records of a small event take some five milliseconds."""
+BURST_US = 100_000
+"""What the disk's rate allows in so long may be saved up, and go at once. With more, a catch-up would begin
+as if there were no rate."""
 
 
 class SendBudget:
@@ -24,8 +27,7 @@ class SendBudget:
 
     def __init__(self, disk_bytes_per_s: int, now: int) -> None:
         self._disk_bytes_per_s = disk_bytes_per_s
-        self._level = disk_bytes_per_s
-        """A second's worth of the disk at most at once."""
+        self._level = self._level_max = max(1, disk_bytes_per_s * BURST_US // 1_000_000)
         self._filled = now
         self._turn_began = now
         self._turn_bytes = 0
@@ -43,7 +45,7 @@ class SendBudget:
             return self._turn_began + TURN_US
         dripped = (now - self._filled) * self._disk_bytes_per_s // 1_000_000
         if dripped:
-            self._level = min(self._disk_bytes_per_s, self._level + dripped)
+            self._level = min(self._level_max, self._level + dripped)
             self._filled = now
         if self._level > 0:
             return now

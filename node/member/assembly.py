@@ -216,6 +216,7 @@ def _build_core(
             heartbeat_us=settings.heartbeat_interval_ms * 1000,
             suspicion_us=settings.suspicion_timeout_ms * 1000,
             uncommitted_bytes_max=settings.limits.uncommitted_bytes_max,
+            catch_up_bytes_per_s=settings.storage.catch_up_bytes_per_s,
             syncs_commits=settings.storage.traits.shows_at_sync,
         ),
         replication_factor=present.replication_factor,

@@ -76,6 +76,7 @@ def test_every_key_is_read(load: Load) -> None:
           block_cache_bytes: 16MiB
           background_jobs: 3
           scrub_bytes_per_s: 0
+          catch_up_bytes_per_s: 2MiB
           dsn: postgresql://me@db/events
         http: {allowed_hosts: "events.example.org, *.internal"}
         log: {format: json, level: debug}
@@ -100,7 +101,7 @@ def test_every_key_is_read(load: Load) -> None:
         suspicion_timeout_ms=1000,
         durability="os",
         limits=Limits(2 << 20, 10 << 20, 100, 20 << 20, 10, 64 << 20, 60_000, 50, 1 << 20, 0, 40 << 20, 3),
-        storage=StorageSettings("postgres", 8 << 20, 16 << 20, 3, 0, "postgresql://me@db/events"),
+        storage=StorageSettings("postgres", 8 << 20, 16 << 20, 3, 0, 2 << 20, "postgresql://me@db/events"),
         http=HttpSettings(("events.example.org", "*.internal")),
         log=LogSettings("json", "debug"),
         nodes=(NodeSettings("no", "db-1.example.org", 1, 65535, Path("/var/lib/allsource")),),

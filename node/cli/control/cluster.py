@@ -90,8 +90,13 @@ def write_config(directory: Path, node_ids: list[str], **settings: Any) -> Path:
 class ClusterProcess:
     """The nodes of one configuration file. An async context: leaving it ends every process."""
 
-    def __init__(self, config: Path, *, nodes: dict[str, Node] | None = None) -> None:
-        """`nodes`: processes that somebody else started; by default new ones, that log beside the file."""
+    def __init__(
+        self, config: Path, *, nodes: dict[str, Node] | None = None, poll_s: float = _POLL_S
+    ) -> None:
+        """`nodes`: processes that somebody else started; by default new ones, that log beside the file.
+        `poll_s`: how often the nodes are asked while something is waited for. The default is quick, and a
+        load of its own: an answer takes a node a millisecond or more."""
+        self._poll_s = poll_s
         self.config = config
         self.settings: Settings = load_settings(config)
         self._adopted = nodes is not None
@@ -231,7 +236,7 @@ class ClusterProcess:
         while not await condition():
             if time.monotonic() - started > timeout_s:
                 raise ClusterFault(f"waited {timeout_s:g} s for {what}{self._last_words()}")
-            await asyncio.sleep(_POLL_S)
+            await asyncio.sleep(self._poll_s)
         return time.monotonic() - started
 
     def _last_words(self) -> str:

@@ -188,7 +188,7 @@ async def _plan(change: _Change) -> _Plan:
             raise
         # Not what was typed is wrong, but the moment.
         raise click.ClickException(refusal.message) from None
-    planned = Planned.of(before, after, pictures)
+    planned = Planned.of(before, after, pictures, change.settings.storage.catch_up_bytes_per_s)
     plan = _Plan(before, after is not before)
     if change.as_json:
         echo_json({"cluster": change.settings.cluster_name, **planned.as_json()})

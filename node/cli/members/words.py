@@ -5,16 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from allsource.cluster.consensus.environment import ConsensusConfig
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.plan import Plan, difference
 from allsource.node.cli.control.picture import ClusterPicture, MovePicture
 from allsource.node.cli.figures import duration, ranges, size
 from allsource.node.cli.members.progress import Progress
-
-BYTES_PER_S = ConsensusConfig().catch_up_bytes_per_s
-"""At most so much is read for new copies at each node, beside its other work."""
 
 PLAN_COLUMNS = ("node", "change", "zone", "copies", "leads")
 MEMBER_COLUMNS = ("node", "member", "state", "zone", "address", "http", "copies", "leads")
@@ -28,13 +24,17 @@ class Planned(NamedTuple):
     after: ClusterMap
     bytes: int
     seconds: float
+    bytes_per_s: int
+    """At most so much is read for new copies at each node, beside its other work."""
 
     @classmethod
-    def of(cls, before: ClusterMap, after: ClusterMap, pictures: Sequence[ClusterPicture]) -> Planned:
+    def of(
+        cls, before: ClusterMap, after: ClusterMap, pictures: Sequence[ClusterPicture], bytes_per_s: int
+    ) -> Planned:
         """What the change from `before` to `after` means for the data that the pictures show."""
         plan, sizes = difference(before, after), sizes_in(pictures)
-        seconds = plan.bytes_of_one_sender(sizes) / BYTES_PER_S
-        return cls(plan, after, plan.bytes(sizes), seconds)
+        seconds = plan.bytes_of_one_sender(sizes) / bytes_per_s
+        return cls(plan, after, plan.bytes(sizes), seconds, bytes_per_s)
 
     def rows(self) -> list[list[str]]:
         """A row for each node, before and after."""
@@ -57,7 +57,7 @@ class Planned(NamedTuple):
         if count and self.bytes:
             told += (
                 f", about {size(self.bytes)}: some {duration(max(1.0, self.seconds))} at up to"
-                f" {size(BYTES_PER_S)}/s from each node"
+                f" {size(self.bytes_per_s)}/s from each node"
             )
         if fewest < self.after.replication_factor:
             told += f"{'; ' if told else ''}then there are {fewest} copies of each partition, not"

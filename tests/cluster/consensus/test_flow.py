@@ -29,12 +29,19 @@ def test_a_turns_budget_is_for_everything_and_a_smaller_one_for_the_disk() -> No
 
 def test_a_seconds_budget_of_the_disk_drips() -> None:
     budget = SendBudget(1000, 0)
-    budget.sent(1500, from_disk=True)
+    budget.sent(600, from_disk=True)
     opens_at = budget.opens_at(0, from_disk=True)
     assert opens_at == SECOND // 2 + 1
     assert budget.opens_at(SECOND // 2, from_disk=True) > SECOND // 2
     assert budget.opens_at(opens_at, from_disk=True) <= opens_at + 1000
     assert budget.opens_at(opens_at, from_disk=False) == opens_at
+
+
+def test_a_catch_up_after_a_long_quiet_begins_at_its_rate() -> None:
+    budget, now = SendBudget(1000, 0), 60 * SECOND
+    assert budget.opens_at(now, from_disk=True) == now
+    budget.sent(200, from_disk=True)
+    assert budget.opens_at(now, from_disk=True) == now + SECOND // 10 + 1
 
 
 class Node:

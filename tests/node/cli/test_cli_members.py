@@ -203,6 +203,15 @@ def grown(file: Path, *nodes: int) -> str:
     return str(path)
 
 
+def test_the_plan_counts_with_the_files_rate(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    five = Path(grown(file, 1, 2, 3, 4, 5))
+    five.write_text(five.read_text() + "\nstorage: {catch_up_bytes_per_s: 1MiB}\n")
+    assert run(["cluster", "apply", str(five), "--plan"]) == 0
+    assert re.search(r"some 1\ds at up to 1(\.0)?M/s from each node", capsys.readouterr().out)
+
+
 def test_apply_shows_asks_waits_and_ends_when_all_is_moved(
     toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -38,6 +39,14 @@ async def test_a_peer_that_was_never_heard_of_is_no_news_until_it_is_down() -> N
         ("peer is down", "n2"),
         ("peer is down", "n3"),
     ]
+
+
+async def test_peers_catch_up_at_the_rate_of_the_settings() -> None:
+    cluster = Cluster(1)
+    storage = replace(cluster.settings.storage, catch_up_bytes_per_s=2 << 20)
+    cluster.settings = replace(cluster.settings, storage=storage)
+    async with cluster:
+        assert cluster.members["n1"].core.config.catch_up_bytes_per_s == 2 << 20
 
 
 async def test_a_peer_that_falls_silent_is_dialled_afresh() -> None:
