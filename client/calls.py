@@ -21,6 +21,7 @@ from allsource.cluster.protocol.requests import (
     MarkState,
     MemberBeat,
     MemberShare,
+    PageRead,
     PartitionPage,
     Ping,
     Pong,
@@ -126,7 +127,7 @@ class Call:
         self.request = request
         self.answer = ANSWER_OF[type(request)]
         self.writes = self.answer is AppendResult
-        self.waits = isinstance(request, ReadStream | ReadPartition | ReadTag) and request.waits
+        self.waits = not self.writes and isinstance(request, PageRead) and request.waits
         """Answered when there is news: it says nothing of its node that no answer comes."""
         self.is_live = False
         """A call that waits for what is appended next. The owner knows first what is committed."""

@@ -76,6 +76,10 @@ class Environment(Protocol):
         """Whether something that is sent to the peer now would arrive, if it lives, as far as is known."""
         ...
 
+    def has_lanes_in_doubt(self) -> bool:
+        """False if `lane_carries` is sure to be true of every peer."""
+        ...
+
     def may_stand(self) -> bool:
         """Whether this node may campaign: not leaving, and it trusts itself (rule 26)."""
         ...

@@ -174,7 +174,8 @@ class Group(Voter):
             return
         self._take(message.entries, prev)
         last = prev + len(message.entries)
-        self._verified = max(self._verified, last)
+        if last > self._verified:
+            self._verified = last
         self._follow_commit(message.commit)
         self._accept_append(sender, last)
 
@@ -221,8 +222,10 @@ class Group(Voter):
 
     def _follow_commit(self, commit: int) -> None:
         """The leader's commit index counts as far as our log was verified against its (rule 5)."""
-        self.leader_commit = max(self.leader_commit, commit)
-        self._advance_commit(min(commit, self._verified))
+        if commit > self.leader_commit:
+            self.leader_commit = commit
+        if commit > self.commit:
+            self._advance_commit(commit if commit < self._verified else self._verified)
 
     def _advance_commit(self, commit: int) -> None:
         if commit > self.commit:  # rule 5: never back
@@ -312,7 +315,8 @@ class Group(Voter):
             return
         if progress.accepted(reply.index, now):
             self._environment.lane_moved(sender, now)
-            self._try_commit(leadership, now)
+            if reply.index > self.commit:
+                self._try_commit(leadership, now)
         if leadership.successor == sender:
             self._tell_successor(leadership, now)
         if progress.next <= self.log.last_index:
@@ -330,7 +334,7 @@ class Group(Voter):
         took its place since (rule 2)."""
         if index > self.durable_index and self.log.term_at(index) == term:
             self.durable_index = index
-            if self.leadership is not None:
+            if self.leadership is not None and index > self.commit:
                 self._try_commit(self.leadership, now)
 
     def transfer(self, successor: str, now: int) -> None:
@@ -401,7 +405,7 @@ class Group(Voter):
     def take_configuration(self) -> Configuration | None:
         """The configuration in force, if it is not that of the last call."""
         configuration = self.log.configuration
-        if configuration == self._configuration_told:
+        if configuration is self._configuration_told:
             return None
         self._configuration_told = configuration
         return configuration

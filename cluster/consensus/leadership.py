@@ -203,6 +203,8 @@ class Leadership:
         """Whether a majority lives, as far as this node can know, and what is sent to it does not arrive.
         Where none lives, CheckQuorum is the one to judge."""
         environment, configuration = self._environment, self._log.configuration
+        if not environment.has_lanes_in_doubt():
+            return False
         living = [replica for replica, p in self.progress.items() if environment.reaches(p.node)]
         reached = [replica for replica in living if environment.lane_carries(node_of(replica), now)]
         return (
@@ -270,8 +272,9 @@ class Leadership:
 
         `durable`: the last index that this node's own disk has; it votes like any other (rule 1).
         """
-        match = {replica: progress.match for replica, progress in self.progress.items()}
-        match[self._replica] = durable
+        match = {self._replica: durable}
+        for replica, progress in self.progress.items():
+            match[replica] = progress.match
         index = stored_by_majority(self._log.configuration, match)
         return index if self._log.term_at(index) == self.term else 0
 
@@ -289,18 +292,19 @@ class Leadership:
 
     # -- sending
 
-    def appends(self, commit: int, partition: int, now: int) -> Iterator[tuple[str, Append]]:
+    def appends(self, commit: int, partition: int, now: int) -> list[tuple[str, Message]]:
         """All that may be sent now, `(peer, message)`, as far as every follower's window allows."""
+        found: list[tuple[str, Message]] = []
+        config, last = self._config, self._log.last_index
         for progress in self.progress.values():
-            if not self._environment.reaches(progress.node):
-                continue
-            while progress.may_send(self._config.inflight_messages_max, self._config.inflight_bytes_max):
-                if progress.next > self._log.last_index and progress.state == REPLICATE:
-                    break
-                message = self._append_to(progress, commit, partition, now)
-                if message is None:
-                    break
-                yield progress.node, message
+            while (
+                (progress.next <= last or progress.state != REPLICATE)
+                and progress.may_send(config.inflight_messages_max, config.inflight_bytes_max)
+                and self._environment.reaches(progress.node)
+                and (message := self._append_to(progress, commit, partition, now)) is not None
+            ):
+                found.append((progress.node, message))
+        return found
 
     def _append_to(self, progress: Progress, commit: int, partition: int, now: int) -> Append | None:
         """The next message to a follower. What is no longer in memory passes from the disk to the wire
@@ -318,19 +322,20 @@ class Leadership:
             return None
         prev_term = log.term_at(first - 1)
         assert prev_term is not None, "a follower's next index is never past the log's end + 1"
-        message = Append(partition, self.term, first - 1, prev_term, commit, [])
+        size, last_sent = 0, first - 1
         if from_disk:
-            message.records = log.records(first, last, self._config.append_bytes_max)
-            size = sum(map(len, message.records))
+            entries, records = [], log.records(first, last, self._config.append_bytes_max)
+            size = sum(map(len, records))
+            progress.fetched = last_sent = last_sent + len(records)
         else:
-            message.entries = log.slice(first, last, self._config.append_bytes_max)
-            size = sum([len(entry.record) for entry in message.entries])
+            entries, records = log.slice(first, last, self._config.append_bytes_max), []
+            for entry in entries:
+                size += len(entry.record)
+                last_sent = entry.index
         self._environment.sent(size, from_disk=from_disk)
         progress.commit_sent = commit
-        progress.sent(first - 1 + len(message.records) + len(message.entries), size, now)
-        if from_disk:
-            progress.fetched = first - 1 + len(message.records)
-        return message
+        progress.sent(last_sent, size, now)
+        return Append(partition, self.term, first - 1, prev_term, commit, entries, records)
 
     def notices(self, commit: int, partition: int) -> list[tuple[str, Message]]:
         """Notices of the commit index, for followers that no append has told of it."""

@@ -35,6 +35,11 @@ class RaftLog:
     Invariant: storage, after the last taken write, plus the unwritten changes, is this log.
     """
 
+    configuration: Configuration
+    """The newest configuration in the log, committed or not (rule 8)."""
+    configuration_index: int
+    """Index of its entry."""
+
     def __init__(self, state: PartitionState, reader: LogReader) -> None:
         self.partition = state.partition
         self.last_index = state.last_index
@@ -50,6 +55,9 @@ class RaftLog:
         self._stored_last = state.last_index
         self._truncate_from: int | None = None
         self._unwritten: list[Entry] = []
+        self.has_unwritten = False
+        """Whether `take_write` has anything."""
+        self._note_configuration()
 
     # -- reading
 
@@ -97,6 +105,8 @@ class RaftLog:
 
     def slice(self, first: int, last: int, bytes_max: int) -> list[Entry]:
         """Entries `first..last`, which are in memory: at least one, then up to `bytes_max` bytes."""
+        if first == last == self.last_index:  # for a follower that keeps up
+            return [self._tail[-1]]
         last = min(last, self.last_index)
         if first > last:
             return []
@@ -110,16 +120,6 @@ class RaftLog:
                 break
             found.append(entry)
         return found
-
-    @property
-    def configuration_index(self) -> int:
-        """Index of the configuration entry in force."""
-        return self._configurations[-1][0] if self._configurations else 0
-
-    @property
-    def configuration(self) -> Configuration:
-        """The newest configuration in the log, committed or not (rule 8)."""
-        return self._configurations[-1].configuration if self._configurations else Configuration(())
 
     def configurations_from(self, commit: int) -> list[Configuration]:
         """The newest configuration that is committed, and those behind it."""
@@ -137,9 +137,11 @@ class RaftLog:
             self._run_terms.append(entry.term)
         if entry.kind == CONFIG:
             self._configurations.append(ConfigurationAt(entry.index, Configuration.decode(entry.payload())))
+            self._note_configuration()
         self._tail.append(entry)
         self._tail_bytes += len(entry.record)
         self._unwritten.append(entry)
+        self.has_unwritten = True
         self._set_last(entry)
 
     def truncate(self, first: int) -> None:
@@ -153,15 +155,21 @@ class RaftLog:
             self._run_terms.pop()
         while self._configurations and self._configurations[-1].index >= first:
             self._configurations.pop()
+        self._note_configuration()
         if first <= self._stored_last:
             self._stored_last = first - 1
             self._truncate_from = first  # lower than an earlier one: that had lowered _stored_last
+        self.has_unwritten = bool(self._unwritten) or self._truncate_from is not None
         self.last_index = first - 1
         self.last_term = self._run_terms[-1] if self._run_terms else 0
         if self.last_index:
             self._set_last(self._entry_at(self.last_index))
         else:
             self.next_position, self.last_timestamp_us = 1, 0
+
+    def _note_configuration(self) -> None:
+        newest = self._configurations[-1] if self._configurations else ConfigurationAt(0, Configuration(()))
+        self.configuration_index, self.configuration = newest
 
     def _entry_at(self, index: int) -> Entry:
         if self.in_memory(index):
@@ -171,20 +179,16 @@ class RaftLog:
     def _set_last(self, entry: Entry) -> None:
         self.last_index = entry.index
         self.last_term = entry.term
-        self.next_position = entry.next_position
+        self.next_position = entry.first_position + entry.count
         self.last_timestamp_us = entry.timestamp_us
 
     # -- storing
-
-    @property
-    def has_unwritten(self) -> bool:
-        return bool(self._unwritten) or self._truncate_from is not None
 
     def take_write(self) -> tuple[int | None, Sequence[Entry]]:
         """`(truncate_from, entries)` for the next atomic write; the caller stores them before it
         reads again. Old entries leave memory here, since from now on storage has them."""
         taken = self._truncate_from, self._unwritten
-        self._truncate_from, self._unwritten = None, []
+        self._truncate_from, self._unwritten, self.has_unwritten = None, [], False
         self._stored_last = self.last_index
         while self._tail_bytes > TAIL_BYTES_MAX and len(self._tail) > 1:
             self._tail_bytes -= len(self._tail.popleft().record)

@@ -9,17 +9,18 @@ Times are integers of microseconds from one monotonic clock; they are compared, 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import NamedTuple
+
+import msgspec
+from msgspec import field
 
 from allsource.cluster.membership.registry import Readiness
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.log import PartitionWrite
 
 
-@dataclass(slots=True)
-class RequestVote:
+class RequestVote(msgspec.Struct):
     """A candidate asks for a vote. `pre`: would you? (it changes nothing at the receiver).
 
     `transfer`: the old leader told the candidate to stand (TimeoutNow), so stickiness does not apply.
@@ -36,8 +37,7 @@ class RequestVote:
     """Which copy of its node the candidate is (`membership.copies`): the vote is given to it alone."""
 
 
-@dataclass(slots=True)
-class VoteReply:
+class VoteReply(msgspec.Struct):
     """`term` is the term asked for if granted, else the voter's own term."""
 
     partition: int
@@ -48,8 +48,7 @@ class VoteReply:
     """Which copy of its node answers: the vote of another one counts for nothing."""
 
 
-@dataclass(slots=True)
-class Append:
+class Append(msgspec.Struct):
     """The leader's entries behind `(prev_index, prev_term)`; without entries it is a probe."""
 
     partition: int
@@ -63,8 +62,7 @@ class Append:
     entries; the receiver decodes and verifies."""
 
 
-@dataclass(slots=True)
-class AppendReply:
+class AppendReply(msgspec.Struct):
     """Sent only when what it says is durable at the sender (rules 1 and 2).
 
     Accepted: the log equals the leader's up to `index`. Refused: `index` and `hint_term` are where
@@ -84,8 +82,7 @@ class AppendReply:
     """Which copy of its node answers: no other one has what this one has."""
 
 
-@dataclass(slots=True)
-class CommitNotice:
+class CommitNotice(msgspec.Struct):
     """The leader's commit index, for followers that got no entries to learn it from."""
 
     partition: int
@@ -93,16 +90,14 @@ class CommitNotice:
     commit: int
 
 
-@dataclass(slots=True)
-class TimeoutNow:
+class TimeoutNow(msgspec.Struct):
     """Stand for election at once: you are the chosen successor and your log is complete."""
 
     partition: int
     term: int
 
 
-@dataclass(slots=True)
-class ReadRound:
+class ReadRound(msgspec.Struct):
     """ "Am I still the leader of these?" One question for all groups with waiting reads (rule 14)."""
 
     round: int
@@ -112,8 +107,7 @@ class ReadRound:
     """`(partition, term)`."""
 
 
-@dataclass(slots=True)
-class ReadRoundReply:
+class ReadRoundReply(msgspec.Struct):
     """The shares of the round in which the sender still is in the asker's term (rule 34)."""
 
     round: int
@@ -121,16 +115,14 @@ class ReadRoundReply:
     """`(partition, term, copy)`: the first two as they were asked, and which copy of its node answers."""
 
 
-@dataclass(slots=True)
-class Echo:
+class Echo(msgspec.Struct):
     """ "Does this arrive?" Asked on a data connection that was silent for a while (rule 35)."""
 
     number: int
     """Higher than that of any echo that the sender sent before. Numbers begin at `incarnation << 32`."""
 
 
-@dataclass(slots=True)
-class EchoReply:
+class EchoReply(msgspec.Struct):
     """It did: on the receiver's own data connection, the way of its acknowledgements."""
 
     number: int
@@ -175,8 +167,7 @@ class GroupBeat(NamedTuple):
     """The sender leads, and those who vote are, by a committed entry, those whom its newest map names."""
 
 
-@dataclass(slots=True)
-class Beat:
+class Beat(msgspec.Struct):
     """A node's heartbeat: it is alive, its disk moves, and this is where its groups stand.
 
     A beat does not vouch for a group that is in another term (rule 25): `groups` is compared line
@@ -238,8 +229,7 @@ class Damage(NamedTuple):
     reason: str
 
 
-@dataclass(slots=True, frozen=True)
-class ReadResult:
+class ReadResult(msgspec.Struct, frozen=True):
     """A waiting linearizable read may be served: everything up to `index` is committed (ok), or the
     leadership could not be confirmed (not ok: ask again elsewhere).
 
@@ -252,8 +242,7 @@ class ReadResult:
     ok: bool
 
 
-@dataclass(slots=True)
-class Ready:
+class Ready(msgspec.Struct):
     """Orders, to be carried out in the order of the fields."""
 
     writes: list[PartitionWrite] = field(default_factory=list)

@@ -85,8 +85,11 @@ class Moves:
     def advance(self, group: Group, now: int) -> None:
         """Take the next step, if the last one is through and somebody is ready for it. A leader that hears
         of a newer map than its own begins nothing: it would undo what others have done."""
-        leadership, goal = group.leadership, self._goal(group)
-        if leadership is None or not goal or not group.may_reconfigure():
+        leadership = group.leadership
+        if leadership is None or self.is_settled(group):
+            return
+        goal = self._goal(group)
+        if not goal or not group.may_reconfigure():
             return
         if self._is_behind() and not group.log.configuration.outgoing:
             return

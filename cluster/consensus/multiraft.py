@@ -31,7 +31,6 @@ from allsource.cluster.consensus.messages import (
     Damage,
     Echo,
     GroupBeat,
-    GroupMessage,
     Message,
     NodeMessage,
     ReadRound,
@@ -181,6 +180,9 @@ class MultiRaft(Hosting):
             return True
         return self._lanes.carries(peer, self._inflight_bytes(peer), now)
 
+    def has_lanes_in_doubt(self) -> bool:
+        return any(map(self._lanes.awaits_echo, self._peers))
+
     def transit_us(self, peer: str) -> int:
         return time_for(self._inflight_bytes(peer))
 
@@ -238,8 +240,11 @@ class MultiRaft(Hosting):
         for message in messages:
             if isinstance(message, OF_A_GROUP):
                 group = self.groups.get(message.partition)
-                if group is not None:
-                    self._step(group, sender, message, now)
+                try:
+                    if group is not None:
+                        group.step(sender, message, now)
+                except Corrupt as error:  # a truncation reads what it makes the log's end
+                    self.quarantine(message.partition, error.message, now)
             else:
                 self._hear_node(sender, message, now)
 
@@ -255,12 +260,6 @@ class MultiRaft(Hosting):
             check_echo(message, self._lanes.newest)
             if self._lanes.echoed(sender, message.number, now):
                 self.registry.set_node_reached(sender, True)
-
-    def _step(self, group: Group, sender: str, message: GroupMessage, now: int) -> None:
-        try:
-            group.step(sender, message, now)
-        except Corrupt as error:  # a truncation reads what it makes the log's end
-            self.quarantine(group.partition, error.message, now)
 
     def _on_read_round(self, sender: str, ask: ReadRound) -> None:
         """Confirm the groups in which we still are in the asker's term: we have voted for nobody since, so
@@ -350,7 +349,8 @@ class MultiRaft(Hosting):
             self._send_notices()
         self._touch_starved()
         for group in self.groups.values():
-            group.tick(now)
+            if group.deadline <= now:
+                group.tick(now)
         self._rounds.retry(now)
         self._deadline = min(
             self._beat_due,
@@ -413,8 +413,8 @@ class MultiRaft(Hosting):
                     self.groups[message.partition].step(peer, message, now)
                 elif not self._is_outlived(message):
                     self._send(peer, message)
-            for partition, term, index in held.ends:
-                self.groups[partition].persisted(term, index, now)
+            for end in held.ends:
+                self.groups[end.partition].persisted(end.term, end.last_index, now)
 
     def _is_outlived(self, message: Message) -> bool:
         """Whether the message acknowledges entries of a leader whose term ended here while it waited for
@@ -529,10 +529,11 @@ class MultiRaft(Hosting):
                 ready.number = self._syncs.written(lasting)
             if held or ends:
                 self._syncs.hold(held, ends, now)
-        for peer, question in self._rounds.begin(now):
-            if self.reaches(peer):  # one that is down has nothing to wait in
-                self._send(peer, question)
-        ready.reads = self._rounds.take_results()
+        if self._rounds.has_news:
+            for peer, question in self._rounds.begin(now):
+                if self.reaches(peer):  # one that is down has nothing to wait in
+                    self._send(peer, question)
+            ready.reads = self._rounds.take_results()
         if self._changes or self._damaged:
             ready.changes += self._changes
             ready.damaged = self._damaged
@@ -580,8 +581,9 @@ class MultiRaft(Hosting):
         if change is not None:
             ready.changes.append(change)
             self._role_changed(change)
-        for peer, message in group.take_messages(self._now):
-            self._send(peer, message)
+        if group.leadership is not None or group.now_out:
+            for peer, message in group.take_messages(self._now):
+                self._send(peer, message)
         write = group.take_write(with_commit=with_commit)
         if write is not None:
             ready.writes.append(write)

@@ -14,7 +14,9 @@ next wide one.
 from __future__ import annotations
 
 from collections import deque
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal
+
+import msgspec
 
 PROBE: Final = "probe"
 REPLICATE: Final = "replicate"
@@ -23,7 +25,7 @@ FIRST_WINDOW: Final = 4
 """Messages that may be under way right after a probe. Each that is answered makes room for one more."""
 
 
-class _Sent(NamedTuple):
+class _Sent(msgspec.Struct, frozen=True, gc=False):
     """A message with entries that has no answer yet."""
 
     last_index: int
@@ -38,17 +40,17 @@ class Progress:
     `contact_us`: when it last answered in our term, or a beat of it said that it follows us (rule 11,
     CheckQuorum). `arrived`: the end of its log by its own beats, synced or not. `fetched`: the last entry
     that was read from the disk for it. `moved_us`: when it last took something in, by its answers or its
-    beats. `waits`: nothing is sent to it for now.
+    beats. `waits`: nothing is sent to it for now. `inflight_bytes`: of entries under way to it.
     """
 
     __slots__ = (
         "_inflight",
-        "_inflight_bytes",
         "_room",
         "arrived",
         "commit_sent",
         "contact_us",
         "fetched",
+        "inflight_bytes",
         "match",
         "moved_us",
         "next",
@@ -71,7 +73,7 @@ class Progress:
         self.commit_sent = 0
         self.probe_sent_us: int | None = None
         self._inflight: deque[_Sent] = deque()
-        self._inflight_bytes = 0
+        self.inflight_bytes = 0
         self._room = FIRST_WINDOW
 
     def may_send(self, messages_max: int, bytes_max: int) -> bool:
@@ -80,35 +82,37 @@ class Progress:
             return False
         if self.state == PROBE:
             return self.probe_sent_us is None
-        return len(self._inflight) < min(self._room, messages_max) and self._inflight_bytes < bytes_max
+        count = len(self._inflight)
+        return count < self._room and count < messages_max and self.inflight_bytes < bytes_max
 
     def sent(self, last_index: int, size: int, now: int) -> None:
         """Entries up to `last_index` (`size` bytes) went out; without entries, a probe did."""
         if self.state == PROBE:
             self.probe_sent_us = now
-            self._inflight_bytes = size  # one entry may be megabytes, and needs its time
+            self.inflight_bytes = size  # one entry may be megabytes, and needs its time
             return
         if last_index >= self.next:
             self.next = last_index + 1
             self._inflight.append(_Sent(last_index, size, now))
-            self._inflight_bytes += size
+            self.inflight_bytes += size
 
     def accepted(self, index: int, now: int) -> bool:
         """The follower holds everything up to `index`. True if that is news. What it said before our last
         probe is none, and does not end the probe (rule 34)."""
         while self._inflight and self._inflight[0].last_index <= index:
-            self._inflight_bytes -= self._inflight.popleft().size
+            self.inflight_bytes -= self._inflight.popleft().size
             self._room += 1
         news = index > self.match
         if news:
             self.match = index
             self.moved_us = now
-        self.next = max(self.next, self.match + 1)
+        if self.next <= self.match:
+            self.next = self.match + 1
         if self.state == PROBE and index == self.match:
             self.state = REPLICATE
             self._room = FIRST_WINDOW
             self.probe_sent_us = None
-            self._inflight_bytes = 0
+            self.inflight_bytes = 0
             self.next = self.match + 1
         return news
 
@@ -129,16 +133,11 @@ class Progress:
         self.state = PROBE
         self.probe_sent_us = None
         self._inflight.clear()
-        self._inflight_bytes = 0
+        self.inflight_bytes = 0
         if next_index is None:
             # Before the first answer `next` is our only guess of where the follower stands: keep it.
             next_index = self.match + 1 if self.match else self.next
         self.next = max(self.match + 1, next_index)
-
-    @property
-    def inflight_bytes(self) -> int:
-        """Bytes of entries under way to it."""
-        return self._inflight_bytes
 
     def forgive(self, gap: int, now: int) -> None:
         """This process slept for `gap`: the silence of that time was ours (rule 26). Nothing moves into
@@ -147,7 +146,9 @@ class Progress:
         self.moved_us = min(now, self.moved_us + gap)
         if self.probe_sent_us is not None:
             self.probe_sent_us = min(now, self.probe_sent_us + gap)
-        self._inflight = deque(sent._replace(at_us=min(now, sent.at_us + gap)) for sent in self._inflight)
+        self._inflight = deque(
+            _Sent(sent.last_index, sent.size, min(now, sent.at_us + gap)) for sent in self._inflight
+        )
 
     def silent_since(self) -> int | None:
         """Since when nothing of what is under way has arrived, None if nothing is under way. A whole

@@ -24,7 +24,8 @@ def stored_by_majority(configuration: Configuration, match: Mapping[str, int]) -
 
 
 def _stored(voters: Collection[str], match: Mapping[str, int]) -> int:
-    ranked = sorted([match.get(voter, 0) for voter in voters])
+    ranked = [match.get(voter, 0) for voter in voters]
+    ranked.sort()
     return ranked[(len(ranked) - 1) // 2] if ranked else 0
 
 

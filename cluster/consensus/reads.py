@@ -14,8 +14,10 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
 from typing import NamedTuple
+
+import msgspec
+from msgspec import field
 
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.messages import Message, ReadResult, ReadRound, ReadRoundReply
@@ -29,8 +31,7 @@ INCARNATION_SHIFT = 32
 """Each start of a node has 2**32 round numbers of its own."""
 
 
-@dataclass(slots=True)
-class _Read:
+class _Read(msgspec.Struct):
     """A read that waits. `index` is what it must see: its own minimum, and its round's commit index."""
 
     ticket: object
@@ -45,8 +46,7 @@ class _Early(NamedTuple):
     read: _Read
 
 
-@dataclass(slots=True)
-class _Share:
+class _Share(msgspec.Struct):
     """One group's part of a round."""
 
     term: int
@@ -55,8 +55,7 @@ class _Share:
     """Replicas."""
 
 
-@dataclass(slots=True)
-class _Round:
+class _Round(msgspec.Struct):
     """A question and who has answered it. After `patience_us` it is asked afresh."""
 
     number: int

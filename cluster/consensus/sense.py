@@ -48,20 +48,21 @@ def check_term(term: int, own: int, partition: int) -> None:
 
 def check_append(message: Append) -> None:
     """Refuse an append that contradicts itself, whatever our own log says."""
-    where = f"partition {message.partition}"
-    term = message.prev_term
+    partition, term = message.partition, message.prev_term
     if term > message.term or message.prev_index + len(message.entries) > INDEX_MAX:
-        raise PeerNonsense(f"{where}: term {message.term} appends behind {message.prev_index}/{term}")
+        raise PeerNonsense(
+            f"partition {partition}: term {message.term} appends behind {message.prev_index}/{term}"
+        )
     if message.commit > INDEX_MAX:
-        raise PeerNonsense(f"{where}: a commit index of {message.commit}")
+        raise PeerNonsense(f"partition {partition}: a commit index of {message.commit}")
     index = message.prev_index
     before: Entry | None = None
     for entry in message.entries:
         index += 1
         if entry.index != index or not term <= entry.term <= message.term:
             raise PeerNonsense(
-                f"{where}: entry {entry.index}/{entry.term} in an append of term {message.term}, "
-                f"where {index} and a term from {term} on belong"
+                f"partition {partition}: entry {entry.index}/{entry.term} in an append of term "
+                f"{message.term}, where {index} and a term from {term} on belong"
             )
         if before is not None:
             check_follows(entry, before.next_position, before.timestamp_us)
@@ -72,7 +73,7 @@ def check_follows(entry: Entry, next_position: int, timestamp_us: int) -> None:
     """Refuse an entry that does not continue the positions and times of the log before it."""
     if (
         entry.first_position != next_position
-        or entry.next_position > INDEX_MAX
+        or next_position + entry.count > INDEX_MAX
         or not timestamp_us <= entry.timestamp_us <= TIMESTAMP_US_MAX
     ):
         raise PeerNonsense(

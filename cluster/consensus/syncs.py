@@ -8,8 +8,8 @@ writes lately waited for their syncs, time that an election must have (rule 13).
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
-from typing import NamedTuple
+
+import msgspec
 
 from allsource.cluster.consensus.messages import Message, is_of
 from allsource.storage.model.log import PartitionWrite
@@ -18,7 +18,7 @@ MEMORY_SHIFT = 3
 """After each sync an eighth of what a slower one took is forgotten."""
 
 
-class LogEnd(NamedTuple):
+class LogEnd(msgspec.Struct, frozen=True, gc=False):
     """An entry up to which a partition's log is known somewhere."""
 
     partition: int
@@ -26,8 +26,7 @@ class LogEnd(NamedTuple):
     last_index: int
 
 
-@dataclass(slots=True)
-class Held:
+class Held(msgspec.Struct):
     """What has waited since `written_us` for the sync of write `number`."""
 
     number: int

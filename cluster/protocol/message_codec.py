@@ -32,10 +32,11 @@ from allsource.cluster.consensus.messages import (
 from allsource.cluster.consensus.sense import INDEX_MAX
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.kinds import Kind
-from allsource.cluster.protocol.payload import batch, malformed, pack
+from allsource.cluster.protocol.payload import batch, malformed
 from allsource.cluster.protocol.shapes import BIN, BOOL, PARTITION, STR, UINT, Element, Shape, array
 from allsource.storage.model.entry import CONFIG, Configuration, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.packing import pack
 
 
 class Row(NamedTuple):

@@ -14,7 +14,9 @@ A client never loads this file, nor the code of consensus behind it. `session` h
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
+
+import msgspec
 
 from allsource.cluster.consensus.messages import Beat, Message
 from allsource.cluster.protocol.certified import Shown
@@ -43,19 +45,19 @@ from allsource.cluster.protocol.session import (
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, OutcomeUnknown, TooLarge
 
 
-class Requests(NamedTuple):
+class Requests(msgspec.Struct, frozen=True):
     """What a client asks, or a peer on behalf of one."""
 
     items: list[RequestItem]
 
 
-class Messages(NamedTuple):
+class Messages(msgspec.Struct, frozen=True):
     """What a peer's groups say to ours, in its order."""
 
     items: list[Message]
 
 
-class BeatArrived(NamedTuple):
+class BeatArrived(msgspec.Struct, frozen=True):
     """A peer's heartbeat."""
 
     beat: Beat
@@ -85,8 +87,7 @@ class PeerSession(ClientSession):
 
     def messages(self, messages: list[Message]) -> None:
         """Queue consensus messages (data channel)."""
-        for message in messages:
-            self._messages.add(encode_message(message))
+        self._messages.extend([encode_message(message) for message in messages])
 
     def beat(self, beat: Beat) -> None:
         """Queue a heartbeat (beat channel)."""

@@ -28,7 +28,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.cluster.protocol.shapes import PARTITION_MAX
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.packing import Natural
+from allsource.storage.model.packing import Natural, new_tuple
 
 _FIRST_ITEM_AT = 5  # behind `batch_prefix`
 _FIXARRAY = 0x90
@@ -85,7 +85,6 @@ _ANSWERS: dict[int, tuple[type[Any], Callable[[bytes | memoryview], Any]]] = {
     ),
 }
 _APPEND_HEAD = _FIXARRAY + 7
-_new = tuple.__new__
 
 
 def quick_requests(payload: bytes | memoryview) -> list[RequestItem] | None:
@@ -99,7 +98,7 @@ def quick_requests(payload: bytes | memoryview) -> list[RequestItem] | None:
     except _UNREADABLE:
         return None
     return [
-        (id_, timeout_ms, _new(AppendRequest, (parts, expected_tag, marks, partition)))
+        (id_, timeout_ms, new_tuple(AppendRequest, (parts, expected_tag, marks, partition)))
         for id_, timeout_ms, _, parts, expected_tag, marks, partition in items
     ]
 
@@ -114,4 +113,4 @@ def quick_results(payload: bytes | memoryview) -> list[ResultItem] | None:
         _, items = decode(payload)
     except _UNREADABLE:
         return None
-    return [(item[0], _new(make, item[2:])) for item in items]
+    return [(item[0], new_tuple(make, item[2:])) for item in items]

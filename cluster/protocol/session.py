@@ -72,6 +72,10 @@ class Outbox:
         self._items.append(item)
         self.queued_bytes += len(item)
 
+    def extend(self, items: list[bytes]) -> None:
+        self._items += items
+        self.queued_bytes += sum(map(len, items))
+
     def take(self, into: list[bytes]) -> None:
         """Move everything into frames, appended to `into`; small frames in one piece."""
         items = self._items

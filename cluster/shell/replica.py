@@ -27,8 +27,10 @@ gives the group up (`MultiRaft.quarantine`), whether a write, the core or a read
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import replace
 from typing import NamedTuple, Protocol
+
+import msgspec
+from msgspec.structs import replace
 
 from allsource.cluster.consensus.lanes import Traffic
 from allsource.cluster.consensus.messages import (
@@ -73,7 +75,7 @@ class Syncs(Protocol):
     def running_for(self, now: int) -> int: ...
 
 
-class Outcome(NamedTuple):
+class Outcome(msgspec.Struct, frozen=True):
     """What came of the core's orders. Act on the fields in their order: first those who wait, then people
     and counters (rule 31)."""
 

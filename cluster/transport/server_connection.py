@@ -19,6 +19,7 @@ from allsource.cluster.budgets.turns import Turns
 from allsource.cluster.consensus.messages import Beat, Message
 from allsource.cluster.consensus.sense import PeerNonsense
 from allsource.cluster.protocol.codec import RequestItem
+from allsource.cluster.protocol.following import Page
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import AcceptorConfig, Hello
 from allsource.cluster.protocol.kinds import PEER
@@ -32,12 +33,9 @@ from allsource.cluster.protocol.node_session import (
 from allsource.cluster.protocol.payload import malformed
 from allsource.cluster.protocol.requests import (
     OnBehalf,
-    PartitionPage,
     PassOn,
     Request,
     Result,
-    StreamPage,
-    TagPage,
 )
 from allsource.cluster.protocol.session import Established
 from allsource.cluster.sockets.connection import WRITE_HIGH_WATER_BYTES, Connection, set_options
@@ -165,7 +163,7 @@ class ServerConnection(Connection[ServerEvent]):
         """Send an answer (`principal.Link`)."""
         if self.closing:
             return
-        if isinstance(result, StreamPage | PartitionPage | TagPage) and self._is_behind(2):
+        if isinstance(result, Page) and self._is_behind(2):
             result = Overloaded(
                 "too many answers wait for this connection to read them; read, then ask again"
             )

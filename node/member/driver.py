@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Mapping
+from math import ceil
 from typing import Generic, ParamSpec, Protocol, TypeVar
 
 from allsource.cluster.consensus.messages import Beat, Message, ReadResult, ReadRound, ReadRoundReply
@@ -145,7 +146,7 @@ class Driver(Generic[_W]):
             raise
         if (
             len(messages) == 1
-            and isinstance(messages[0], ReadRound | ReadRoundReply)
+            and type(messages[0]) in (ReadRound, ReadRoundReply)
             and not self._is_scheduled
             and not self._has_more
         ):
@@ -303,8 +304,9 @@ class Driver(Generic[_W]):
                 return
             self._timer.cancel()
         self._timer_due = due
-        delay_us = max(0, due - self._clock())
-        self._timer = self._loop.call_later(delay_us / 1_000_000, self._ring)
+        # uvloop rounds to milliseconds. What it rounds to none would ring again and again until it is due.
+        delay_ms = max(0, ceil((due - self._clock()) / 1000))
+        self._timer = self._loop.call_later(delay_ms / 1000, self._ring)
 
     def _ring(self) -> None:
         self._timer = None

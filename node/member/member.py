@@ -131,7 +131,8 @@ class Member:
     def acknowledged_by(self, peer: str) -> Sequence[LogEnd]:
         """What a peer's replica may not have lost. With `durability: os` a power cut may shorten a log,
         with the operator's consent: nothing is held against it."""
-        return [LogEnd(*end) for end in self.core.acknowledged_by(peer)] if self._promises_last else ()
+        ends = self.core.acknowledged_by(peer) if self._promises_last else ()
+        return [LogEnd(end.partition, end.term, end.last_index) for end in ends]
 
     # -- from the transport (consensus messages go to the driver at once)
 
@@ -163,13 +164,14 @@ class Member:
 
     def act(self, outcome: Outcome) -> None:
         """First whoever waits, then what must be remembered, then counters and the log (rule 31)."""
-        changes, committed, reads, damaged, released, beats, sync_us = outcome
+        changes, committed = outcome.changes, outcome.committed
+        damaged, released = outcome.damaged, outcome.released
         service = self.service
         for change in changes:
             service.changed(change)
         for partition, commit in committed:
             service.committed(partition, commit)
-        for result in reads:
+        for result in outcome.reads:
             service.read_ended(result)
         for partition, _ in damaged:
             service.damaged(partition)
@@ -185,11 +187,11 @@ class Member:
         for change in changes:
             if change.partition != self.keeper.map.control:  # people count those of their events
                 self._tell_leadership(change)
-        if beats:
-            self._measures.beats_sent(beats)
+        if outcome.beats:
+            self._measures.beats_sent(outcome.beats)
             self._peers.look()
-        if sync_us is not None:
-            self._measures.synced(sync_us)
+        if outcome.sync_us is not None:
+            self._measures.synced(outcome.sync_us)
 
     def _remember_damage(self, partition: int, reason: str) -> None:
         with suppress(DiskFull):  # then the next start has to find it again

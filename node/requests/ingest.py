@@ -160,6 +160,8 @@ class Ingest:
             for view in self._touched.values():
                 view.written()
             self._touched.clear()
+        if self._queue.is_empty:
+            return False
         room = self._room()
         at_once, most_us, shared = DRAIN_AT_ONCE, PUMP_US, self._turns.are_shared()
         if shared:

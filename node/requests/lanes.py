@@ -16,6 +16,7 @@ from allsource.node.requests.tickets import Ticket
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import result_of
 from allsource.storage.model.entry import Entry, NewAppend, Place, StoredAppend
+from allsource.storage.model.packing import new_tuple
 
 GROUP_BYTES_MAX = 256 << 10
 """What a group's appends add to a record at most. One append that is larger has an entry of its own: so no
@@ -78,6 +79,7 @@ class Lane:
         "_tickets",
         "commit",
         "index",
+        "is_open",
         "pending",
         "view",
         "waiting",
@@ -91,6 +93,8 @@ class Lane:
         self.pending: deque[Proposed] = deque()
         """Indexes only grow within a term, so commits pop from the left."""
         self.waiting: list[WaitingRetry] = []
+        self.is_open = False
+        """Whether something was decided that is not proposed yet."""
         self.index = 0
         """The index that the open group will have."""
         self._appends: list[NewAppend] = []
@@ -103,26 +107,23 @@ class Lane:
 
     # -- the open group
 
-    @property
-    def is_open(self) -> bool:
-        """Whether something was decided that is not proposed yet."""
-        return bool(self._appends)
-
     def has_room(self, size: int) -> bool:
         """Whether an append of this size still fits into the open group."""
         return self._size + size <= GROUP_BYTES_MAX and len(self._appends) < GROUP_APPENDS_MAX
 
     def join(self, new: NewAppend, ticket: Ticket, size: int) -> None:
         """Add an append that was decided, to be proposed at `index`."""
-        self.view.decided(new, Place(self.index, len(self._appends)))
+        self.view.decided(new, new_tuple(Place, (self.index, len(self._appends))))
         self._appends.append(new)
         self._tickets.append(ticket)
         self._size += size
+        self.is_open = True
 
     def close(self) -> tuple[list[NewAppend], list[Ticket]]:
         """The group as it is; from now on there is none."""
         group = self._appends, self._tickets
         self._appends, self._tickets, self._size = [], [], 0
+        self.is_open = False
         return group
 
     def drop(self, term_at: Callable[[int, int], int | None]) -> list[Ticket]:

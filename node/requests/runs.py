@@ -21,6 +21,7 @@ from allsource.node.requests.filters import EVERYTHING, Filter
 from allsource.storage.model.entry import ChunkHead, Entry, Part, PlacedPart
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import StreamSlice, TagSlice
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import tag_of
 
 WORK_BYTES_MAX = 16 << 20
@@ -152,6 +153,15 @@ class RunsOfPage:
         """The entry was fetched for this page by the caller."""
         self._work_left -= entry.memory_bytes
 
+    def take_over(self, runs: Sequence[Run], count: int, size: int) -> bool:
+        """Add the runs of an earlier page, of `count` events and `size` bytes, if they all fit."""
+        if count > self._events_left or size > self._bytes_left:
+            return False
+        self.runs += runs
+        self._events_left -= count
+        self._bytes_left -= size
+        return True
+
     # -- along an axis
 
     def forward(self, axis: Axis, number: int, last: int) -> int:
@@ -225,7 +235,10 @@ class RunsOfPage:
     def add(self, entry: Entry, placed: PlacedPart, low: int, high: int) -> int:
         """Add the events `low` to `high` (from 0, inclusive) of a part. How many were added: fewer if the
         page is full. Raises `Corrupt`."""
-        part, position, at = placed
+        part, position, at = placed.part, placed.first_position, placed.at
+        count = part.count
+        if high - low + 1 == count <= self._events_left and len(part.chunks) == 1:  # by far the most
+            return count if self._add(entry, part, position, part.chunks[0], at, 0, 0, count) else 0
         high = min(high, low + self._events_left - 1)
         first = taken = 0
         for head in part.chunks:
@@ -244,7 +257,7 @@ class RunsOfPage:
 
     def add_backward(self, entry: Entry, placed: PlacedPart, high: int) -> int:
         """Add the events `high` to 0 of a part, the last chunk first; as `add`."""
-        part, position, at = placed
+        part, position, at = placed.part, placed.first_position, placed.at
         low = max(0, high - self._events_left + 1)
         chunks: list[tuple[ChunkHead, int, int]] = []
         first = 0
@@ -277,23 +290,22 @@ class RunsOfPage:
     ) -> bool:
         """Add a run of one chunk, whose first event is number `first` of the part; False if it does not
         fit any more."""
-        size = max(head.raw_size, head.stored_size)
+        size = head.raw_size if head.raw_size > head.stored_size else head.stored_size
         if self.runs and size > self._bytes_left:
             self._bytes_left = 0
             return False
         first_number = part.first_tag_number
-        self.runs.append(
-            Run(
-                part.stream,
-                part.first_version + first,
-                position + first,
-                first_number + first if first_number else 0,
-                entry.timestamp_us,
-                skip,
-                take,
-                entry.chunk(head, at),
-            )
+        fields = (
+            part.stream,
+            part.first_version + first,
+            position + first,
+            first_number + first if first_number else 0,
+            entry.timestamp_us,
+            skip,
+            take,
+            entry.chunk(head, at),
         )
+        self.runs.append(new_tuple(Run, fields))
         self._bytes_left -= size
         self._events_left -= take
         return True

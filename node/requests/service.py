@@ -73,6 +73,8 @@ SWEEP_S = 0.010
 TIMEOUT_MS_MAX = 600_000
 """Longest deadline that is honoured; what asks for more gets this."""
 
+_WRAPPED = (OnBehalf, PassOn)
+
 
 class Service:
     """See the module's page."""
@@ -143,7 +145,7 @@ class Service:
             self._refuse_at_once(leaving(), reply)
             return
         passes_on = False
-        if isinstance(request, OnBehalf | PassOn):
+        if isinstance(request, _WRAPPED):
             if not forwarded:
                 self._refuse_at_once(
                     InvalidRequest("only nodes ask each other to forward a request"), reply

@@ -32,6 +32,7 @@ from dataclasses import dataclass
 from typing import Annotated, NamedTuple, Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.arguments import NUMBER_MAX, shown
@@ -56,6 +57,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import SAME_ID, Events, NewEvent, as_events, too_many_events
 from allsource.storage.model.expected import ANY, EXISTS, Expectation, is_met, parse_expected, show_expected
 from allsource.storage.model.log import MarkAt
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import (
     OWN,
     check_name,
@@ -159,9 +161,8 @@ def append_part(
     check_stream_id(stream)
     check_own_stream(stream)
     chunks = pack_events(as_events(events), compress=compress)
-    return AppendPart(
-        stream, ANY if expected_version == "any" else parse_expected(expected_version), chunks
-    )
+    expected = ANY if expected_version == "any" else parse_expected(expected_version)
+    return new_tuple(AppendPart, (stream, expected, chunks))
 
 
 def append_parts(argument: str, appends: Iterable[object], *, compress: bool = True) -> list[AppendPart]:
@@ -393,7 +394,8 @@ def decide(request: AppendRequest, checked: Sequence[CheckedEvents], log: Log) -
     numbers: dict[str, int] = {}
     versions: dict[str, int] = {}
     several = len(request.parts) > 1
-    for (stream, expected, chunks), (count, first_id, types) in zip(request.parts, checked, strict=True):
+    for stream, expected, chunks in request.parts:
+        count, first_id, types = checked[len(decided)]
         version, index = log.head(stream)
         if several:
             version = versions.get(stream, version)
@@ -437,18 +439,21 @@ def moves(before: MarkAt, position: int, generation: int) -> bool:
 def result_of(stored: StoredAppend, *, duplicate: bool) -> AppendResult:
     """The answer to an append that is stored. It has each stream once, in the order in which they are named
     first."""
-    partition, index, position, parts = stored
+    position, parts = stored.first_position, stored.parts
     if len(parts) == 1:  # by far the most
         part = parts[0]
         count, number = part.count, part.first_tag_number
         streams: tuple[AppendedStream, ...] = (
-            AppendedStream(part.stream, part.first_version, part.last_version),
+            new_tuple(AppendedStream, (part.stream, part.first_version, part.first_version + count - 1)),
         )
         number += count - 1 if number else 0
     else:
         count = sum([part.count for part in parts])
         streams, number = _streams_of(parts), _last_tag_number(parts, count)
-    return AppendResult(partition, index, position, position + count - 1, streams, duplicate, number)
+    last = position + count - 1
+    return new_tuple(
+        AppendResult, (stored.partition, stored.index, position, last, streams, duplicate, number)
+    )
 
 
 def _streams_of(parts: Sequence[Part]) -> tuple[AppendedStream, ...]:
@@ -474,7 +479,7 @@ def answer_again(
     A retry (all of its events and no others, its streams in whatever order, whatever its marks) gets the
     answer of the first attempt. Raises `Corrupt` if what is stored has gone bad."""
     if not request.parts:
-        return result_of(stored._replace(parts=()), duplicate=True)
+        return result_of(replace(stored, parts=()), duplicate=True)
     parts = request.parts
     before = _by_stream([part.stream for part in stored.parts], content)
     wanted = _by_stream([part.stream for part in parts], [part.chunks for part in parts])

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import chain
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -39,7 +39,7 @@ from allsource.storage.model.events import (
     event_too_large,
     too_many_events,
 )
-from allsource.storage.model.packing import Natural, pack
+from allsource.storage.model.packing import Natural, new_tuple, pack
 
 PLAIN = 0
 """The bytes are the array itself."""
@@ -135,7 +135,7 @@ def _chunk(count: int, raw: bytes, compress: bool) -> Chunk:
         squeezed = _compressed(raw)
         if len(squeezed) <= len(raw) - len(raw) // 8:
             return Chunk(count, len(raw), ZSTD, squeezed)
-    return Chunk(count, len(raw), PLAIN, raw)
+    return new_tuple(Chunk, (count, len(raw), PLAIN, raw))
 
 
 # -- unpacking
@@ -171,11 +171,10 @@ def decode_chunk(
     """The stored events of a chunk that an entry carries. The three numbers are those of its first event;
     `first_tag_number` is 0 for a stream without a tag. Raises `Corrupt`."""
     # The fields are spelled out: with a star it takes a fifth longer, and a scan does little else.
-    make = tuple.__new__
     if chunk.count == 1:  # so many chunks are single that this halves what they cost
         ((id_, type_, data, metadata, encoding),) = unpack_chunk(chunk)
         return [
-            make(
+            new_tuple(
                 Event,
                 (
                     stream,
@@ -195,7 +194,7 @@ def decode_chunk(
     ahead = first_position - first_version
     ahead_of_tag, has_tag = first_tag_number - first_version, first_tag_number > 0
     return [
-        make(
+        new_tuple(
             Event,
             (
                 stream,
@@ -303,7 +302,7 @@ def _checked_together(
 ) -> CheckedEvents:
     """What is asked of every event is asked without a loop in Python: that is half of what it costs to take
     thousands."""
-    if sum([raw_size for _, raw_size, _, _ in chunks]) > event_bytes_max:  # else no event can be larger
+    if sum(map(_raw_size_of, chunks)) > event_bytes_max:  # else no event can be larger
         size = max([len(data) + len(metadata) for _, _, data, metadata, _ in events])
         if size > event_bytes_max:
             raise event_too_large(event_bytes_max, size)
@@ -316,10 +315,11 @@ def _checked_together(
             raise InvalidRequest(SAME_ID)
     for type_ in types:
         check_event_type(type_)
-    return tuple.__new__(CheckedEvents, (count, events[0][0], types))  # as its own, in half the time
+    return new_tuple(CheckedEvents, (count, events[0][0], types))
 
 
 _id_of, _type_of = itemgetter(0), itemgetter(1)
+_raw_size_of = attrgetter("raw_size")
 
 
 def _checked_by_chunk(

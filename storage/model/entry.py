@@ -60,7 +60,7 @@ from allsource.storage.model.chunks import (
 )
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX, Event
-from allsource.storage.model.packing import pack
+from allsource.storage.model.packing import new_tuple, pack
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, check_name, tag_of
 
 EVENTS, NOOP, CONFIG = 1, 2, 3
@@ -145,7 +145,7 @@ class Place(NamedTuple):
     ordinal: int
 
 
-class NewAppend(NamedTuple):
+class NewAppend(msgspec.Struct, frozen=True, gc=False):
     """An append that is to be stored: its heads, and the bytes of its chunks in their order."""
 
     append: Append
@@ -156,16 +156,16 @@ class NewAppend(NamedTuple):
         return sum([part.count for part in self.append.parts])
 
 
-class StoredAppend(NamedTuple):
+class StoredAppend(msgspec.Struct, frozen=True, gc=False):
     """An append that is in a log. `index` is 0 where there is none."""
 
     partition: int
-    index: int  # type: ignore[assignment]
+    index: int
     first_position: int
     parts: tuple[Part, ...]
 
 
-class PlacedPart(NamedTuple):
+class PlacedPart(msgspec.Struct, frozen=True, gc=False):
     """A part of an entry, and where in it: the position of its first event, and its first chunk's byte."""
 
     part: Part
@@ -238,7 +238,7 @@ class Entry(msgspec.Struct, eq=False, gc=False):
             raise Corrupt(
                 f"log record {self.partition}/{self.index}: a chunk fails its CRC", partition=self.partition
             )
-        return Chunk(head.count, head.raw_size, head.codec, data)
+        return new_tuple(Chunk, (head.count, head.raw_size, head.codec, data))
 
     def stored(self, ordinal: int) -> StoredAppend:
         """The append with this number."""
@@ -270,7 +270,7 @@ class Entry(msgspec.Struct, eq=False, gc=False):
     def some_events(self, placed: PlacedPart, low: int, high: int) -> list[Event]:
         """The events `low` to `high` (from 0, inclusive) of one of its parts. Only the chunks that hold
         them are verified and unpacked. Raises `Corrupt`."""
-        part, position, at = placed
+        part, position, at = placed.part, placed.first_position, placed.at
         found: list[Event] = []
         first = 0
         for head in part.chunks:
@@ -333,10 +333,10 @@ def make_entry(
     if kind == EVENTS:
         heads = tuple([new.append for new in appends])
         payload = pack(heads)
-        for append, data in appends:
-            for part in append.parts:
+        for new in appends:
+            for part in new.append.parts:
                 count += part.count
-            chunks += data
+            chunks += new.data
     body = (
         _BODY.pack(
             FORMAT, kind, 0, partition, term, index, first_position, count, timestamp_us, len(payload)

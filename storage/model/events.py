@@ -13,6 +13,7 @@ from uuid import UUID
 from allsource.storage.model.arguments import shown
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.json_text import check_json, json_of
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import _check_characters
 from allsource.storage.model.times import as_datetime
 
@@ -101,7 +102,7 @@ class NewEvent(_Fields):
             _check_id(id)
         if encoding == JSON:
             check_json(data, "data")
-        return tuple.__new__(cls, (id, type, data, metadata, encoding))
+        return new_tuple(cls, (id, type, data, metadata, encoding))
 
     @classmethod
     def json(
@@ -116,7 +117,7 @@ class NewEvent(_Fields):
             raw = id.bytes if isinstance(id, UUID) else id
             _check_id(raw)
         packed = b"" if metadata is None else json_of(metadata, "metadata")
-        return tuple.__new__(cls, (raw, type, json_of(data, "data"), packed, JSON))
+        return new_tuple(cls, (raw, type, json_of(data, "data"), packed, JSON))
 
     @classmethod
     def again(cls, event: Event) -> NewEvent:
@@ -135,7 +136,7 @@ class NewEvent(_Fields):
 
 def _made(type: str, data: bytes, metadata: bytes, encoding: int, id: bytes) -> NewEvent:
     """An event of fields that are known to be right."""
-    return tuple.__new__(NewEvent, (id, type, data, metadata, encoding))
+    return new_tuple(NewEvent, (id, type, data, metadata, encoding))
 
 
 def _check_id(value: object) -> None:
@@ -206,18 +207,17 @@ _MAKE_ONE = 'make one with NewEvent.json("OrderPlaced", {"total": 42})'
 
 def as_events(events: Events) -> Sequence[NewEvent]:
     """The events of an append; raises `InvalidRequest` that says what came instead of them."""
-    if isinstance(events, NewEvent):  # first: as a tuple, it is a sequence too
+    if type(events) is list and set(map(type, events)) == {NewEvent}:  # a tenth of the time of a loop
+        return events
+    if isinstance(events, NewEvent):  # as a tuple, it is a sequence too
         return (events,)
     if not isinstance(events, Sequence) or isinstance(events, str | bytes | bytearray | memoryview):
         raise InvalidRequest(
             f"events must be a NewEvent or a list of them, not {shown(events)}; {_MAKE_ONE}"
         )
-    if set(map(type, events)) != {NewEvent}:  # a tenth of the time that a loop takes
-        for number, event in enumerate(events):
-            if not isinstance(event, NewEvent):
-                raise InvalidRequest(
-                    f"events[{number}] must be a NewEvent, not {shown(event)}; {_MAKE_ONE}"
-                )
+    for number, event in enumerate(events):
+        if not isinstance(event, NewEvent):
+            raise InvalidRequest(f"events[{number}] must be a NewEvent, not {shown(event)}; {_MAKE_ONE}")
     if not events:
         raise InvalidRequest("events is empty: an append needs at least one event for each stream")
     return events if isinstance(events, list | tuple) else list(events)

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+import msgspec
+
 from allsource.storage.model.entry import CONFIG, Configuration, Entry
 
 
@@ -79,8 +81,7 @@ class PartitionState:
     """Every CONFIG entry in the log, ascending."""
 
 
-@dataclass(slots=True)
-class PartitionWrite:
+class PartitionWrite(msgspec.Struct):
     """One partition's share of an atomic write. Truncation comes first, then the entries."""
 
     partition: int
@@ -92,11 +93,11 @@ class PartitionWrite:
     """Nothing rests on it, so that it need not be synced: it tells the commit index alone."""
 
 
-class StreamHead(NamedTuple):
+class StreamHead(msgspec.Struct, frozen=True, gc=False):
     """A stream's newest state in the log (it may not be committed yet)."""
 
     version: int
-    index: int  # type: ignore[assignment]  # a field, not tuple.index
+    index: int
     """Log index of the entry that holds this version."""
     created_us: int
     updated_us: int

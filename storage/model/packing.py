@@ -15,6 +15,10 @@ from msgspec.structs import astuple
 Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
 """A whole number as frames have it: what is decoded by its type is refused if it is none."""
 
+new_tuple = tuple.__new__
+"""`new_tuple(cls, fields)` is what the constructor of a `NamedTuple` does in the end, in half its time. For
+what is made for each append or event; nothing checks that the fields are all there."""
+
 _encode = msgspec.msgpack.Encoder().encode
 
 

@@ -8,7 +8,9 @@ caches only when RocksDB has taken the batch: a refused write changes nothing.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
+
+import msgspec
 
 from allsource.storage.model.entry import CONFIG, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt
@@ -23,7 +25,7 @@ HeadCache: TypeAlias = Recent[bytes, StreamHead]
 CACHED_HEADS = 1 << 15
 
 
-class Tail(NamedTuple):
+class Tail(msgspec.Struct, frozen=True, gc=False):
     """How a partition's log ends."""
 
     last_index: int = 0
@@ -104,7 +106,7 @@ class BatchBuilder:
         return size
 
     def _append(self, partition: int, entries: Sequence[Entry], tail: Tail) -> Tail:
-        last_index, last_term, position, _ = tail
+        last_index, last_term, position = tail.last_index, tail.last_term, tail.next_position
         put, prefix = self.batch.put, keys.partition_prefix(partition)
         for entry in entries:
             index = entry.index

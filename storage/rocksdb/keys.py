@@ -31,6 +31,7 @@ from allsource.storage.model.index_rows import IDS as ID_ROWS
 from allsource.storage.model.index_rows import MARKS as MARK_ROWS
 from allsource.storage.model.index_rows import SLICES, TAG_SLICES, Row
 from allsource.storage.model.log import HardState, MarkAt, StreamSlice, TagSlice
+from allsource.storage.model.packing import new_tuple
 
 EVENTS, STREAMS, PARTITION_INDEX, IDS, META = "events", "streams", "partition_index", "ids", "meta"
 TAGS, MARKS = "tags", "marks"
@@ -105,7 +106,7 @@ def unpack_u64(value: bytes) -> int:
 def slice_of(key: bytes, value: bytes) -> StreamSlice:
     """What a row of `partition_index` says."""
     index, part, count, timestamp_us = _SLICE.unpack(value)
-    return StreamSlice(index_of(key), count, index, part, timestamp_us)
+    return new_tuple(StreamSlice, (index_of(key), count, index, part, timestamp_us))
 
 
 def tag_slice_of(key: bytes, value: bytes) -> TagSlice:

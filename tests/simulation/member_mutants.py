@@ -5,8 +5,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import replace
 from unittest import mock
+
+from msgspec.structs import replace
 
 from allsource.cluster.consensus import moves
 from allsource.cluster.consensus.group import Group
@@ -52,7 +53,7 @@ def _in_force_when_committed() -> Iterator[None]:
 
     with (
         mock.patch.object(Group, "_advance_commit", advance),
-        mock.patch.object(RaftLog, "configuration", property(configuration)),
+        mock.patch.object(RaftLog, "configuration", property(configuration, lambda *_: None), create=True),
     ):
         yield
 

@@ -13,6 +13,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 from unittest import mock
 
+import msgspec
+
 from allsource.cluster.consensus.balance import Balance
 from allsource.cluster.consensus.candidacy import Candidacy
 from allsource.cluster.consensus.group import Group
@@ -170,7 +172,7 @@ _enter_term = Group._enter_term
 
 def _old_replies_count(self: Group, sender: str, reply: AppendReply, now: int) -> None:
     """Whatever was accepted in any earlier term is believed to be there still."""
-    _on_append_reply(self, sender, replace(reply, term=max(reply.term, self.term)), now)
+    _on_append_reply(self, sender, msgspec.structs.replace(reply, term=max(reply.term, self.term)), now)
 
 
 _on_append_reply = Group._on_append_reply

@@ -281,7 +281,7 @@ def tear_an_append_apart(story: Story) -> None:
 
 def join_two_appends(story: Story) -> None:
     whole = structs.replace(SECOND.append, marks=MOVED.append.marks)
-    story.log[2] = _entry(3, 3, SECOND._replace(append=whole))
+    story.log[2] = _entry(3, 3, structs.replace(SECOND, append=whole))
 
 
 def elect_two_in_one_term(story: Story) -> None:

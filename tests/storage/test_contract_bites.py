@@ -69,7 +69,7 @@ class HeadNotRestored(MemoryStorage):
         if found is None:
             return None
         newest = max(entry.timestamp_us for entry in self._logs[partition].entries)
-        return found._replace(updated_us=newest)
+        return replace(found, updated_us=newest)
 
 
 class LosesSynced(MemoryStorage):
@@ -213,7 +213,7 @@ def breaks_repository(kind: type[LogRepository]) -> bool:
 
 
 def _changed(append: NewAppend, change: Callable[[Part], Part]) -> NewAppend:
-    heads, data = append
+    heads, data = append.append, append.data
     return NewAppend(Append(tuple(map(change, heads.parts)), heads.marks), data)
 
 
@@ -391,7 +391,7 @@ def moves_marks_anywhere(request: AppendRequest, checked: Checked, log: Log) -> 
     """Back, and for any generation."""
     decision = decide(request._replace(marks=()), checked, log)
     if isinstance(decision, NewAppend):
-        return decision._replace(append=replace(decision.append, marks=request.marks))
+        return replace(decision, append=replace(decision.append, marks=request.marks))
     return decision
 
 
@@ -399,7 +399,7 @@ def forgets_the_marks(request: AppendRequest, checked: Checked, log: Log) -> Dec
     """Of an append that has events, too."""
     decision = decide(request, checked, log)
     if isinstance(decision, NewAppend) and request.parts:
-        return decision._replace(append=replace(decision.append, marks=()))
+        return replace(decision, append=replace(decision.append, marks=()))
     return decision
 
 
@@ -411,7 +411,7 @@ def counts_each_stream_for_itself(request: AppendRequest, checked: Checked, log:
             replace(part, first_tag_number=part.first_tag_number and part.first_version)
             for part in decision.append.parts
         )
-        return decision._replace(append=replace(decision.append, parts=parts))
+        return replace(decision, append=replace(decision.append, parts=parts))
     return decision
 
 

@@ -56,6 +56,9 @@ class FakeNode:
     def lane_carries(self, peer: str, now: int) -> bool:
         return self.lanes.carries(peer, 0, now)
 
+    def has_lanes_in_doubt(self) -> bool:
+        return True
+
     def may_stand(self) -> bool:
         return self.trusted
 

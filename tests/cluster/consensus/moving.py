@@ -11,6 +11,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
+from msgspec import structs
+
 from allsource.cluster.consensus.messages import Append, Beat, Message
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
@@ -85,7 +87,7 @@ def _arrived(message: Message) -> Message:
     if not isinstance(message, Append) or not message.records:
         return message
     entries = [decode_entry(record) for record in message.records]
-    return replace(message, entries=entries, records=[])
+    return structs.replace(message, entries=entries, records=[])
 
 
 class Town:

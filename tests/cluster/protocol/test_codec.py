@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from dataclasses import fields, replace
+from dataclasses import fields
 from typing import get_args, get_type_hints
 
 import msgpack
@@ -108,10 +108,10 @@ def test_messages_come_back(message: Message) -> None:
 
 def test_a_beat_comes_back() -> None:
     assert decode_beat(unpack(encode_beat(BEAT))) == BEAT
-    flags = [field.name for field in fields(Beat) if field.type == "bool"]
+    flags = [field.name for field in structs.fields(Beat) if field.type is bool]
     assert flags
     for flag in flags:  # each by itself: one that does not travel says nothing to anybody
-        beat = replace(BEAT, **{flag: True})
+        beat = structs.replace(BEAT, **{flag: True})
         assert decode_beat(unpack(encode_beat(beat))) == beat
 
 

@@ -89,7 +89,7 @@ def test_messages() -> None:
     assert {row.cls for row in rows} == set(get_args(Message))
     for row in rows:
         # `records` is how a sender holds `entries` that it did not decode.
-        assert list(row.shape.elements) == [f.name for f in fields(row.cls) if f.name != "records"]
+        assert list(row.shape.elements) == [name for name in row.cls.__struct_fields__ if name != "records"]
 
 
 def test_limits() -> None:

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from itertools import pairwise
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -209,6 +210,17 @@ async def test_orders_are_carried_out_in_their_order(shell: Shell) -> None:
         "pump",
     ]
     assert shell.core.done == [1]
+
+
+async def test_a_deadline_less_than_a_millisecond_ahead_is_slept_for(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """uvloop makes `call_soon` of less than half a millisecond: the node would spin until it is due."""
+    loop = mock.Mock()
+    monkeypatch.setattr(shell.driver, "_loop", loop)
+    monkeypatch.setattr(shell.driver, "_clock", lambda: shell.core.deadline - 300)
+    shell.driver._turn()
+    loop.call_later.assert_called_once_with(0.001, mock.ANY)
 
 
 async def test_many_reasons_make_one_turn(shell: Shell) -> None:

@@ -228,7 +228,7 @@ assert RIGHT_HEAD is not None
     ("head", "says"),
     [
         (StreamHead(2, 3, 0, 0), "its head is stored as StreamHead(version=2"),
-        (RIGHT_HEAD._replace(created_us=7), "its head is stored as"),
+        (replace(RIGHT_HEAD, created_us=7), "its head is stored as"),
         (None, "its head is not stored, the log says StreamHead(version=3"),
     ],
 )
@@ -323,7 +323,7 @@ def test_other_types_than_claimed(types: tuple[str, ...]) -> None:
 )
 def test_events_that_cannot_be_read(chunk: Chunk, says: str) -> None:
     wrong = changed(RIGHT, count=chunk.count, chunks=chunk_heads([chunk]))
-    (fault,) = claiming([of(wrong._replace(data=(chunk.data,)))])
+    (fault,) = claiming([of(replace(wrong, data=(chunk.data,)))])
     assert fault.startswith("partition 0: index 1, stream 's': ")
     assert says in fault
 
