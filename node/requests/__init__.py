@@ -9,6 +9,7 @@ Where a request goes is decided by `RequestRouter` (`cluster.membership.router`)
     log_view    what the owner knows of a log when it decides about an append (`storage.model.append`)
     reads       the read path · pages   what it finds · scans   by position · filters   what a read wants
     runs        how much of it · entries   a cache before it · facts   what a stream is as of a log index
+    rereads     what was last read of a stream, for who reads it again
     listing     pages of streams, and figures over them
     tickets     a request under way, and its deadline
     faults      errors of our own, which cost one request

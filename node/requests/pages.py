@@ -30,6 +30,7 @@ from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.facts import info_of, is_until, last_of, newest_slice
 from allsource.node.requests.filters import EVERYTHING, Filter
 from allsource.node.requests.listing import Listing
+from allsource.node.requests.rereads import Rereads
 from allsource.node.requests.runs import Axis, RunsOfPage, StreamAxis, TagAxis
 from allsource.node.requests.scans import Scan
 from allsource.storage.model.entry import Entry
@@ -61,6 +62,7 @@ class Pages:
         self._limits = limits
         self._last_positions: dict[int, tuple[int, int]] = {}
         self._listing = Listing(log)
+        self._rereads = Rereads()
 
     def committed(self, partition: int, first: int, last: int) -> Sequence[Entry]:
         """The entries `first` to `last` (log indexes, inclusive), which are committed; raises `Corrupt`."""
@@ -94,7 +96,10 @@ class Pages:
         if request.until_us and info.updated_us > request.until_us:
             last = last_of(newest_slice(axis, last, lambda found: is_until(found, request.until_us)))
         page = self._page(partition, request)
-        next_from = _collect(page, axis, request.forward, request.from_version, last)
+        if request.forward and page.takes_all and not page.is_full:
+            next_from = self._rereads.forward(page, axis, max(request.from_version, 1), last)
+        else:
+            next_from = _collect(page, axis, request.forward, request.from_version, last)
         return StreamPage(*info, next_from, request.forward, tuple(page.runs))
 
     # -- a tag

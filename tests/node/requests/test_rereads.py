@@ -1,0 +1,73 @@
+"""A stream that is read again: the same page, for the price of what is new."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from allsource.cluster.protocol.requests import ReadStream
+from allsource.config.schema import Limits
+from allsource.node.requests.pages import Pages
+from allsource.node.requests.rereads import Rereads
+from tests.node.requests.written import Log
+
+COUNTS = (1, 1, 3, 1, 300, 1, 2)
+"""Events of each append."""
+READS = st.tuples(
+    st.integers(1, len(COUNTS)),
+    st.builds(
+        ReadStream,
+        stream=st.just("s"),
+        from_version=st.sampled_from((0, 1, 2, 4, 400)),
+        limit=st.sampled_from((0, 1, 2, 3, 6, 262, 1000)),
+        types=st.sampled_from(((), ("T1",))),
+    ),
+)
+"""Each with the log index up to which it may see."""
+WHOLE = ReadStream("s", limit=1000)
+
+
+@given(st.lists(READS, min_size=2, max_size=12), st.sampled_from((10, 150, 1 << 20)))
+@example([(7, WHOLE), (2, WHOLE)], 1 << 20)
+@example([(7, WHOLE), (7, WHOLE._replace(limit=2))], 1 << 20)
+@example([(7, WHOLE._replace(limit=3)), (7, WHOLE)], 1 << 20)
+@example([(2, WHOLE), (7, WHOLE._replace(from_version=2))], 1 << 20)
+@example([(2, WHOLE), (7, WHOLE)], 150)
+def test_a_page_is_the_same_whatever_was_read_before(
+    reads: list[tuple[int, ReadStream]], bytes_max: int
+) -> None:
+    limits = Limits(read_bytes_max=bytes_max)
+    log = Log(limits)
+    for count in COUNTS:
+        log.append(("s", count), type=f"T{count}")
+    for bound, read in reads:
+        afresh = Pages(log.storage, log.entries, limits)
+        assert log.pages.read_stream(read, 0, bound) == afresh.read_stream(read, 0, bound)
+
+
+def looked_up(log: Log, stream: str) -> list[int]:
+    """The versions from which a read of the stream asks the index."""
+    with mock.patch.object(log.storage, "slices", wraps=log.storage.slices) as slices:
+        log.stream(log.index, stream=stream)
+    return [call.args[2] for call in slices.call_args_list]
+
+
+def test_only_what_is_new_is_looked_up() -> None:
+    log = Log()
+    for version in range(1, 5):
+        log.append(("s", 1))
+        assert looked_up(log, "s") == [version]
+        assert looked_up(log, "s") == []
+
+
+def test_what_is_kept_is_bounded() -> None:
+    log = Log()
+    log.pages._rereads = Rereads(64 << 10)
+    log.append(("large", 1), size=4 << 10)
+    assert looked_up(log, "large") == looked_up(log, "large") == [1]
+    for number in range(200):
+        log.append((f"s{number}", 1))
+        looked_up(log, f"s{number}")
+    assert (looked_up(log, "s199"), looked_up(log, "s0")) == ([], [1])
