@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from rocksdict import (
+    BlockBasedIndexType,
     BlockBasedOptions,
     Cache,
     DataBlockIndexType,
@@ -35,6 +36,7 @@ MEMTABLES_MAX = 8
 _NEVER = 1 << 20
 _NEVER_BYTES = 1 << 50
 _BLOOM_BITS = 10
+_LEVEL0_FILES = 4
 _BLOB_BYTES_MIN = 16 << 10
 _SYNCED_AT_ONCE_BYTES = 256 << 10
 """Of a table that is being written. A sync of the log may stand behind so much: 1.5 ms at 180 MB/s."""
@@ -126,18 +128,24 @@ def _family(cache: Cache, write_buffer_bytes: int, *, background_jobs: int) -> O
     # In the cache, so that memory stays within what was configured however large the database grows.
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
+    # In pieces of 4 KiB. The cache has 64 shards and keeps nothing that is larger than one: the whole
+    # filter of a file with two million keys would be read again for each key that is looked up.
+    table.set_index_type(BlockBasedIndexType.two_level_index_search())
+    table.set_partition_filters(True)
+    table.set_pin_top_level_index_and_filter(True)
     table.set_data_block_index_type(DataBlockIndexType.binary_and_hash())
     table.set_format_version(6)  # the first with a checksum over the footer too
     o.set_block_based_table_factory(table)
     o.set_compression_type(DBCompressionType.lz4())
     o.set_write_buffer_size(write_buffer_bytes)
     o.set_max_write_buffer_number(MEMTABLES_MAX)
-    o.set_target_file_size_base(64 << 20)
-    o.set_max_bytes_for_level_base(256 << 20)
+    # Each compaction of level 0 rewrites the whole level below, so that is to be about as large as level 0.
+    o.set_max_bytes_for_level_base(_LEVEL0_FILES * write_buffer_bytes)
+    o.set_target_file_size_base(min(_LEVEL0_FILES * write_buffer_bytes, 64 << 20))
     o.set_level_compaction_dynamic_level_bytes(True)
     o.set_max_subcompactions(background_jobs)
     # Never slow a writer down: see the module's page.
-    o.set_level_zero_file_num_compaction_trigger(4)
+    o.set_level_zero_file_num_compaction_trigger(_LEVEL0_FILES)
     o.set_level_zero_slowdown_writes_trigger(_NEVER)
     o.set_level_zero_stop_writes_trigger(_NEVER)
     o.set_soft_pending_compaction_bytes_limit(_NEVER_BYTES)

@@ -1,0 +1,39 @@
+"""What a key costs does not grow with the number of keys. Counted in bytes, not timed."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+from allsource.storage.rocksdb.database import Database
+from allsource.storage.rocksdb.keys import IDS, STREAMS
+from allsource.storage.rocksdb.options import RocksOptions
+
+
+def bytes_read() -> int:
+    """By this thread, from whatever file (proc_pid_io(5))."""
+    return int(Path("/proc/thread-self/io").read_text().split()[1])
+
+
+def test_a_lookup_reads_little_of_a_filter_that_is_too_large_for_the_cache(tmp_path: Path) -> None:
+    """As that of two million keys is for a shard of the default cache. Here it has 250 kB."""
+    with closing(Database(tmp_path, RocksOptions(block_cache_bytes=128 << 10))) as database:
+        for first in (0, 2):  # two files that overlap, which a compaction makes one
+            batch = database.batch()
+            for number in range(first, 400_000, 4):
+                batch.put(b"%09d" % number, b"", database.handles[STREAMS])
+            database.write(batch)
+            database.streams.flush()
+        database.streams.compact_range(None, None)
+        absent, before = range(1, 400_000, 4000), bytes_read()
+        assert all(database.streams.get(b"%09d" % number) is None for number in absent)
+        assert (bytes_read() - before) / len(absent) < 16 << 10
+
+
+def test_a_few_write_buffers_of_an_index_are_not_merged_into_a_far_larger_level(tmp_path: Path) -> None:
+    """RocksDB says what it goes by; to see the difference takes millions of keys."""
+    Database(tmp_path, RocksOptions()).close()
+    section = max(tmp_path.glob("OPTIONS-*")).read_text().split(f'[CFOptions "{IDS}"]')[1].split("\n[")[0]
+    said = dict(line.split("=", 1) for line in section.split())
+    level0 = int(said["write_buffer_size"]) * int(said["level0_file_num_compaction_trigger"])
+    assert int(said["max_bytes_for_level_base"]) <= level0
