@@ -131,7 +131,9 @@ class Steps:
         self.members.remove(node_id)
 
     async def _has_ended(self, node_id: str) -> bool:
-        return not self._cluster.nodes[node_id].running
+        self._supervise(leaving=node_id)  # its partitions wait for the nodes that are to take them
+        node = self._cluster.nodes[node_id]
+        return not node.running and node.exit_status != EXIT_DAMAGED
 
     async def replace(self) -> None:
         """A disk is gone for good. Fair only while all other copies are in order; once the new disk has
@@ -227,12 +229,12 @@ class Steps:
         self._lan.heal()
         return await self._cluster.until(self._is_well, "all to be as the map says", PATIENCE_S)
 
-    def _supervise(self) -> None:
+    def _supervise(self, leaving: str = "") -> None:
         """Start nodes again that have ended because their database met damage, as any supervisor does. No
-        other end is expected."""
+        other end is expected, but that of who is `leaving`."""
         for node_id in self.members:
             node = self._cluster.nodes[node_id]
-            if not node.running:
+            if not node.running and (node_id != leaving or node.exit_status == EXIT_DAMAGED):
                 assert node.exit_status == EXIT_DAMAGED, f"{node_id} has ended: {node.exit_status}"
                 node.start()
 
