@@ -36,16 +36,20 @@ def _newest_of(page: Any) -> int:
     return int(page.last_number if hasattr(page, "last_number") else page.current_version)
 
 
-def _jump(self: Reads, request: ReadRequest, partition: int, bound: int) -> Any:
-    page = _read(self, request, partition, bound)
+def _jump(self: Reads, request: ReadRequest, partition: int, bound: int, user: str) -> Any:
+    page = _read(self, request, partition, bound, user)
     return _page_that_ends(page, _newest_of(page)) if _waits(request) else page
 
 
-def _tell_the_end_of_the_log(self: Reads, request: ReadRequest, partition: int, bound: int) -> Any:
-    page = _read(self, request, partition, bound)
+def _tell_the_end_of_the_log(
+    self: Reads, request: ReadRequest, partition: int, bound: int, user: str
+) -> Any:
+    page = _read(self, request, partition, bound, user)
     if not _waits(request) or not bound or 0 < page.next_from <= _newest_of(page):
         return page
-    return _page_that_ends(page, _newest_of(_read(self, request, partition, _received(self, partition))))
+    return _page_that_ends(
+        page, _newest_of(_read(self, request, partition, _received(self, partition), user))
+    )
 
 
 def _show_what_was_received(self: Reads, ticket: Ticket) -> None:

@@ -41,6 +41,9 @@ def test_a_broken_rule_is_noticed(name: str) -> None:
     first = FIRST.get(name, 0)
     failure = first_failure(range(first, first + SEEDS_MAX), name)
     assert failure is not None, f"{MUTANTS[name].what}, and {SEEDS_MAX} schedules held"
+    assert not failure.complaint.startswith(("AttributeError", "TypeError", "NameError")), (
+        f"the mutant does not fit the code any more, and shows nothing: {failure.complaint}"
+    )
 
 
 @pytest.mark.parametrize("theme", THEMES)
