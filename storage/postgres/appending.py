@@ -3,6 +3,9 @@
 The decision is `storage.model.append`'s, put to what is there *after* the lock was taken. The statement
 that writes (`tables`) moves a stream only from the version that was seen then. So those who change
 streams by hand, without the lock, are noticed: `LostRace`.
+
+The usual append (one stream, no tag, no marks) saves a round trip: it is written by the statement that
+takes the lock, and decided afterwards, on what that statement found. A refusal rolls it back.
 """
 
 from __future__ import annotations
@@ -14,14 +17,14 @@ from uuid import UUID
 
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import AppendRequest, Known, Unmet, answer_again, decide, result_of
-from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
+from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events, unpack_chunks
 from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend
 from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import Event
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import tag_of
 from allsource.storage.postgres.driver import driver
-from allsource.storage.postgres.tables import EVENT_COLUMNS, Recording, events_of
+from allsource.storage.postgres.tables import APPEND_AT_END, EVENT_COLUMNS, Recording, events_of
 
 _LOOK = "SELECT * FROM lock_for_append($1, $2, $3, $4, $5)"
 _APPENDED = f"""
@@ -32,7 +35,7 @@ _APPENDED = f"""
 
 
 class LostRace(Exception):
-    """Somebody moved a stream without its partition's lock. Look again."""
+    """Somebody moved a stream without its partition's lock, or has just stored the same ids. Look again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +72,41 @@ class Appending:
     clock_us: Callable[[], int]
 
     async def run(self, connection: Any) -> AppendResult:
-        """Do it in the transaction that this connection is in. Raises what is decided, or `LostRace`."""
+        """Do it in the transaction that this connection is in. Raises what is decided, or `LostRace`:
+        then the caller must roll back."""
+        parts = self.request.parts
+        try:
+            usual = len(parts) == 1 and not self.request.marks and not tag_of(parts[0].stream)
+            if usual and (result := await self._write_then_decide(connection)):
+                return result
+            return await self._decide_then_write(connection)
+        except driver().UniqueViolationError as error:
+            raise LostRace from error
+
+    async def _write_then_decide(self, connection: Any) -> AppendResult | None:
+        """None, and nothing is written, if it looks like a retry or a conflict."""
+        stream, expected, chunks = self.request.parts[0]
+        before = await connection.fetchrow(
+            APPEND_AT_END,
+            self.partition,
+            stream,
+            expected if expected >= 0 else None,
+            self.clock_us(),
+            self.checked[0].count,
+            *zip(*unpack_chunks(chunks), strict=True),
+        )
+        if before is None:
+            return None
+        position, version = before
+        decided = decide(self.request, self.checked, _Log({stream: version}, None, {}, {}))
+        if isinstance(decided, Unmet):
+            raise decided.error
+        assert isinstance(decided, NewAppend), "the unique index of ids has let it in"
+        return result_of(
+            StoredAppend(self.partition, 0, position + 1, decided.append.parts), duplicate=False
+        )
+
+    async def _decide_then_write(self, connection: Any) -> AppendResult:
         log, position, timestamp_us = await self._look(connection)
         match decide(self.request, self.checked, log):
             case Known(place):
@@ -112,10 +149,7 @@ class Appending:
             timestamp_us,
             expected=[part.expected if part.expected >= 0 else None for part in parts],
         )
-        try:
-            moved = await connection.fetchval(recording.statement, *recording.arguments())
-        except driver().UniqueViolationError as error:
-            raise LostRace from error
+        moved = await connection.fetchval(recording.statement, *recording.arguments())
         if moved != recording.moved_count:
             raise LostRace
 

@@ -102,8 +102,9 @@ def session_settings(target: Target, **more: str) -> dict[str, str]:
 
     We choose the isolation level. Under a stricter default of the user's, an append that got its lock
     would read what was there before it had it. Our statements are lookups by key, so they are planned
-    once, for any argument (planning an append took as long as doing it), and never by the size of a table
-    that was empty at the time.
+    once, for any argument (planning an append took as long as doing it), and without scans of a table
+    that was empty at the time. (A join that is planned after ANALYZE found a handful of streams may still
+    go through all of them, until autovacuum analyzes the table again.)
     """
     return {
         "search_path": quoted(target.schema),

@@ -2,8 +2,7 @@
 
 The same promises as the other repositories, kept by a database instead of a log of our own. An append is
 one transaction: it locks its partition's row, so that positions are given without gaps and become visible
-in order; it looks at what is there *after* it got the lock; it decides as the others do; and it writes
-with one statement that only moves a stream from the version that it saw (`tables`).
+in order; and it is decided as in the others, by what is there *after* it got the lock (`appending`).
 
 What becomes of an append when something breaks::
 

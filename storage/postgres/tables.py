@@ -4,6 +4,8 @@ The statement is also the last wall of optimistic locking: a stream is only move
 the writer saw, a mark only forward, and the statement says how many it moved. A smaller number than was
 asked for means that somebody else moved one first: the writer must roll back. Behind that stand the tables'
 own constraints.
+
+`APPEND_AT_END` writes the same rows for the usual append of a repository, whose writer has seen nothing.
 """
 
 from __future__ import annotations
@@ -83,6 +85,51 @@ _RECORD_WITH_MARKS = f"{_APPENDED} {_MARKED} {_COUNT} + (SELECT count(*) FROM ma
 Each event has the number of its part. What the events of a part share is sent once for each part, in arrays
 of their own (a third less to send for a hundred events). Subscripts, because a join's plan would depend on
 how many there are; streams and tags are repeated, because a subscript into an array of texts is a search.
+"""
+
+APPEND_AT_END = """
+WITH ended AS (
+    UPDATE partitions
+    SET last_position = last_position + $5::integer, last_timestamp_us = greatest(last_timestamp_us, $4)
+    WHERE partition_id = $1
+      -- "The next id", because only the index of ids has that order. Asked for an equal id, a plan that is
+      -- made while the table is empty may read the whole partition by another index.
+      AND ($6::bytea[])[1] IS DISTINCT FROM (
+          SELECT uuid_send(id) FROM events
+          WHERE partition_id = $1 AND part_count IS NOT NULL AND id >= encode($6[1], 'hex')::uuid
+          ORDER BY id LIMIT 1)
+      AND ($3::bigint IS NULL
+           OR $3 = coalesce((SELECT current_version FROM event_streams WHERE stream_id = $2), 0))
+    RETURNING last_position - $5 AS position,
+              timestamptz 'epoch' + last_timestamp_us * interval '1 microsecond' AS timestamp
+), moved AS (
+    INSERT INTO event_streams AS s
+        (stream_id, partition_id, current_version, watermark, expected_version, created_at, updated_at)
+    SELECT $2, $1, $5, $5, $3, timestamp, timestamp FROM ended
+    ON CONFLICT (stream_id) DO UPDATE
+    SET current_version = s.current_version + $5, watermark = s.current_version + $5,
+        expected_version = $3, updated_at = excluded.updated_at
+    RETURNING current_version - $5 AS version
+), stored AS (
+    INSERT INTO events
+        (id, stream_id, version, partition_id, position, event_type, payload, metadata,
+         timestamp, encoding, data, metadata_bytes, append_position, part_count)
+    SELECT encode(e.id, 'hex')::uuid, $2, version + e.number, $1, position + e.number, e.event_type,
+           CASE WHEN e.encoding = 0 THEN try_jsonb(e.data) END,
+           CASE WHEN e.metadata <> '' THEN try_jsonb(e.metadata) END,
+           timestamp, e.encoding, e.data, e.metadata, position + 1, CASE WHEN e.number = 1 THEN $5 END
+    FROM ended, moved, unnest($6, $7::text[], $8::bytea[], $9::bytea[], $10::smallint[])
+         WITH ORDINALITY AS e (id, event_type, data, metadata, encoding, number)
+)
+SELECT position, version FROM ended, moved
+"""
+"""Puts events behind one stream without a tag, wherever that ends, and takes the partition's lock for it.
+
+It takes the partition, the stream, the exact version that is expected or NULL, the time in microseconds,
+the number of events, and their five columns. The answer has the position and the version that
+were the last ones before. Those are as new as the lock, since UPDATE and ON CONFLICT work on a row's newest
+version (PostgreSQL's manual, 13.2.1). The two subqueries see only what was there when the statement began:
+they spare most retries and conflicts a write in vain, with an answer of no row, and promise nothing.
 """
 
 EVENT_COLUMNS = (

@@ -7,6 +7,7 @@ import pickle
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -26,8 +27,10 @@ from allsource.storage.model.errors import (
     StorageFault,
     Unavailable,
     WrongExpectedTag,
+    WrongExpectedVersion,
 )
 from allsource.storage.model.events import BINARY, NewEvent
+from allsource.storage.model.expected import Expectation
 from allsource.storage.model.partition import partition_of, partition_of_tag
 from allsource.storage.postgres.appending import Appending
 from allsource.storage.postgres.driver import connect, parse_target
@@ -418,6 +421,80 @@ async def test_an_append_is_one_look_and_one_write_whatever_it_asks(own_url: str
     assert counted.statements == ["SELECT", "WITH"]
     assert (await appending.run(counted)).duplicate
     assert counted.statements[2:] == ["SELECT", "SELECT"]
+
+
+def appending_to(stream: str, events: list[NewEvent], expected: Expectation = "any") -> Appending:
+    request = AppendRequest((append_part(stream, events, expected),))
+    return Appending(partition_of(stream), request, check_append(request, Limits()), lambda: 7)
+
+
+async def rows_of(connection: Any, table: str, counter: str) -> int:
+    """How many rows this transaction has written or read, by PostgreSQL's own counters."""
+    query = f"SELECT {counter} FROM pg_stat_xact_user_tables WHERE relid = '{table}'::regclass"
+    return int(await connection.fetchval(query))
+
+
+async def test_the_usual_append_is_one_statement_and_its_retry_or_rival_writes_nothing(other: Any) -> None:
+    counted, appending = Counted(other), appending_to("a", new(2))
+    async with other.transaction():
+        await appending.run(counted)
+        assert counted.statements == ["WITH"]
+        assert (await appending.run(other)).duplicate
+        with pytest.raises(WrongExpectedVersion):
+            await appending_to("a", new(), 1).run(other)
+        assert await rows_of(other, "events", "n_tup_ins") == 2
+
+
+async def test_the_usual_append_leaves_the_rows_that_any_other_does(other: Any) -> None:
+    first = [
+        NewEvent.json("Placed", {"total": 5}, {"tenant_id": "t"}),
+        NewEvent("Seen", b"\xff", b"", BINARY),
+    ]
+    appends = [appending_to("a", first), replace(appending_to("a", new(3), 2), clock_us=lambda: 9)]
+    left = []
+    for way in (Appending._write_then_decide, Appending._decide_then_write):
+        await other.execute("BEGIN")
+        results = [await way(appending, other) for appending in appends]
+        tables = ("events", "event_streams", "partitions")
+        left.append((results, [await other.fetch(f"SELECT * FROM {name} ORDER BY 1") for name in tables]))
+        await other.execute("ROLLBACK")
+    assert left[0] == left[1]
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+async def test_what_is_stored_while_an_append_waits_for_its_lock_counts(
+    own_url: str, other: Any, is_retry: bool
+) -> None:
+    sent = new(2)
+    async with repository(own_url) as events:
+        async with other.transaction():
+            await appending_to("a", sent).run(other)
+            append = asyncio.create_task(
+                events.append_to_stream("a", sent if is_retry else new(), "no_stream")
+            )
+            await somebody_waits(other)
+        if is_retry:
+            assert (await append).duplicate
+        else:
+            with pytest.raises(WrongExpectedVersion):
+                await append
+        assert (await events.append_to_stream("a", new(), 2)).first_position == 3
+
+
+@pytest.mark.parametrize("analyzed_at", [None, 0, 1, 5])
+async def test_the_usual_append_planned_for_empty_tables_does_not_read_full_ones(
+    other: Any, analyzed_at: int | None
+) -> None:
+    if analyzed_at is not None:
+        for number in range(analyzed_at):
+            await appending_to(f"early-{number}", new()).run(other)
+        await other.execute("VACUUM ANALYZE events, event_streams")
+    async with other.transaction():
+        for number in range(50):
+            await appending_to("a", new(), number).run(other)
+            await appending_to(f"new-{number}", new(), 0).run(other)
+        for table in ("events", "event_streams"):
+            assert await rows_of(other, table, "seq_tup_read + idx_tup_fetch") <= 5 * 100, table
 
 
 async def test_a_tags_newest_number_is_one_look_into_an_index(own_url: str, other: Any) -> None:
