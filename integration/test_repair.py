@@ -52,6 +52,7 @@ async def test_a_damaged_block_is_found_fetched_anew_and_replaced(clusters: Clus
     await wait_for(cluster, is_found, "the scrub to find the damage")
     await wait_for(cluster, is_mended, "the damaged file to be replaced")
     assert not (data_dir / "DAMAGED").exists()
+    assert "move the directory away" not in cluster.log("n2"), "while it repairs itself"
     await cluster.ready("n2")
     await cluster.caught_up("n2", PATIENCE_S)
     assert (await read_back(cluster)).faults == []

@@ -56,6 +56,12 @@ from allsource.storage.rocksdb.keys import (
 from allsource.storage.rocksdb.options import RocksOptions, database_options, family_options
 
 _REPLACE = f"`allsource verify` shows what is damaged; {BEGIN_ANEW}"
+"""What to do with a damaged database that does not open."""
+_REPAIRED = (
+    "a node fetches what is damaged anew from its peers; where it has none or does not start, and for a "
+    "repository, `allsource verify` says what to do"
+)
+"""... and with one that is open: nobody is to throw away what is being repaired."""
 
 
 Batch: TypeAlias = WriteBatch | BothBatch
@@ -77,7 +83,7 @@ class Database:
             if not read_only:
                 drop_others(self.db, there, self._names)
         except Exception as error:
-            raise fault_of(error, path) from error
+            raise fault_of(error, path, advice=_REPLACE) from error
         unsynced = WriteOptions()
         unsynced.sync = False
         self.db.set_write_options(unsynced)
@@ -207,15 +213,15 @@ def _keep_aside(path: Path, aside: Path) -> None:
                 half.rename(kept)
 
 
-def fault_of(error: Exception, path: Path) -> AllsourceError:
-    """Our error for an exception of rocksdict, or of a file beside the database."""
+def fault_of(error: Exception, path: Path, *, advice: str = _REPAIRED) -> AllsourceError:
+    """Our error for an exception of rocksdict, or of a file beside the database. `advice` is for damage."""
     if isinstance(error, AllsourceError):
         return error
     text = " ".join(str(error).split())
     if isinstance(error, DbClosedError):
         return StorageFault("this storage was closed", path=str(path))
     if text.startswith("Corruption"):
-        return Corrupt(f"{path}: {text}; " + _REPLACE, path=str(path))
+        return Corrupt(f"{path}: {text}; {advice}", path=str(path))
     if "lock hold by current process" in text or "While lock file" in text:
         return DirectoryInUse(f"{path} is in use by another process: {text}", path=str(path))
     if means_full(error):
