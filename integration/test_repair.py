@@ -31,7 +31,8 @@ async def fill(cluster: ClusterProcess) -> None:
 
 
 async def test_a_damaged_block_is_found_fetched_anew_and_replaced(clusters: Clusters) -> None:
-    cluster = await clusters.start(3)
+    # No scrub before the bit has flipped: what it has read, it reads again only tomorrow.
+    cluster = await clusters.start(3, storage={"scrub_bytes_per_s": "0B"})
     await fill(cluster)
     await cluster.caught_up("n2")
     made = await allsource(
@@ -41,6 +42,7 @@ async def test_a_damaged_block_is_found_fetched_anew_and_replaced(clusters: Clus
     assert await end(cluster, "n2") == 0
     data_dir = cluster.settings.node("n2").data_dir
     flip_a_bit_of_the_events(data_dir)
+    cluster.config.write_text(cluster.config.read_text().replace("per_s: 0B", "per_s: 4MiB"))
     cluster.start("n2")
 
     async def is_found() -> bool:
