@@ -55,13 +55,15 @@ EXIT_OK, EXIT_SETTINGS = 0, 2
 LEAVE_TIMEOUT_S = 2.0
 """How long a node that stops may take to give its leaderships away and answer what is under way."""
 
-SWITCH_INTERVAL_S = 0.00005
+SWITCH_INTERVAL_S = 0.00002
 """How long the sync thread waits for the interpreter, which the loop has, before it insists. Python's
 default of 5 ms would be ten times the sync itself, and would stand in every commit of a busy node.
 
 It has to be much shorter than a turn of the loop. The loop lets go of the interpreter after each turn and
 has it back before a waiting thread is awake; that thread then begins to wait anew. With turns as short as
 this interval a busy node's syncs waited for up to 120 ms."""
+TIMER_SLACK_NS = 1_000
+"""By so much Linux may prolong that wait. Its default is 50 us (prctl(2), PR_SET_TIMERSLACK)."""
 
 
 def run_node(
@@ -75,7 +77,7 @@ def run_node(
             settings.node(node_id)
         except LookupError as error:
             return _refuse(node_id, str(error), EXIT_SETTINGS)
-        sys.setswitchinterval(SWITCH_INTERVAL_S)
+        _switch_threads_soon()
         _raise_descriptors()
         for sentence in warnings:
             log.warning(sentence)
@@ -208,6 +210,13 @@ async def start_node(
         if is_open := openness_of(settings):
             log.warning("is insecure, as the configuration allows", means=is_open)
         return Node(parts, undo.pop_all())
+
+
+def _switch_threads_soon() -> None:
+    """See `SWITCH_INTERVAL_S`. Threads that are started from now on inherit the slack."""
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
+    with suppress(OSError):  # not Linux
+        Path("/proc/self/timerslack_ns").write_text(str(TIMER_SLACK_NS))
 
 
 def _raise_descriptors() -> None:

@@ -1,0 +1,26 @@
+"""The sync thread of a node gets the interpreter soon, however short the loop's turns are."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from allsource.node.daemon import TIMER_SLACK_NS
+from tests.waiting import DEADLINE_S
+
+PROGRAM = """
+from threading import Thread, get_native_id
+from allsource.node.daemon import _switch_threads_soon
+_switch_threads_soon()
+Thread(target=lambda: print(open(f"/proc/{get_native_id()}/timerslack_ns").read())).start()
+"""
+
+
+@pytest.mark.skipif(not Path("/proc/self/timerslack_ns").exists(), reason="timer slack is Linux's")
+def test_the_kernel_does_not_prolong_a_later_threads_wait() -> None:
+    assert (
+        int(subprocess.check_output([sys.executable, "-c", PROGRAM], timeout=DEADLINE_S)) == TIMER_SLACK_NS
+    )
