@@ -28,6 +28,13 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.model.log import PartitionState
 
+REST_ITERATIONS = 5
+"""Iterations of the loop for which the pump rests when it has left something. A read that came meanwhile
+needs so many from its socket to its answer, and would wait for another pump in each. An iteration without
+work costs two microseconds."""
+REST_US = 500
+"""Where iterations are full of other work, the rest ends with the first one after so long."""
+
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
@@ -79,8 +86,8 @@ class Driver(Generic[_W]):
         self._loop = loop
         self._clock = clock
         self._is_scheduled = False
-        self._has_more = False
-        """The last pump has left something, for another iteration of the loop."""
+        self._pump_rests = False
+        """The last pump has left something, and lets others go first: turns propose nothing."""
         self._stopped = False
         self._told: DiskFull | None = None
         """What `Work.stuck` was told last."""
@@ -148,7 +155,6 @@ class Driver(Generic[_W]):
             len(messages) == 1
             and type(messages[0]) in (ReadRound, ReadRoundReply)
             and not self._is_scheduled
-            and not self._has_more
         ):
             self._turn()  # a read waits for just this, and there is nothing to share a write with
         else:
@@ -265,15 +271,24 @@ class Driver(Generic[_W]):
             if outcome is not None:
                 act(outcome)
         if replica.stuck is None:
-            self._has_more = self.work.pump()
-            if self._has_more:
-                self._loop.call_soon(self.schedule)  # after what has come to the loop meanwhile
+            has_more = not self._pump_rests and self.work.pump()
             while (outcome := replica.carry_out()) is not None:
                 act(outcome)
+            if has_more:
+                self._pump_rests = True
+                self._loop.call_soon(self._rest, REST_ITERATIONS, self._clock() + REST_US)
         self._arm(replica.next_deadline)
         if replica.stuck is not self._told:
             self._told = replica.stuck
             self.work.stuck(self._told)
+
+    def _rest(self, iterations: int, until_us: int) -> None:
+        """Pump again after so many iterations of the loop, or at that time, whichever is first."""
+        self._pump_rests = iterations > 1 and self._clock() < until_us
+        if self._pump_rests:
+            self._loop.call_soon(self._rest, iterations - 1, until_us)
+        else:
+            self.schedule()
 
     def _break(self, error: Exception) -> None:
         if not self._stopped:  # a failed sync has been told already

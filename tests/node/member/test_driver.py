@@ -247,6 +247,30 @@ async def test_between_two_pumps_the_loop_does_what_came_to_it_meanwhile(shell: 
     assert story == ["pump", "request", "pump", "pump"]
 
 
+async def test_a_read_is_confirmed_and_answered_between_two_pumps(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("allsource.node.member.driver.REST_US", 60_000_000)
+    story = shell.world.story
+    shell.world.more = 2
+    shell.driver.schedule()
+    await asyncio.sleep(0)
+    shell.order(Ready(reads=[ReadResult(None, 0, 7, True)]))
+    for _ in range(3):
+        await asyncio.sleep(0)
+    assert story == ["pump", "read"]
+    await until(lambda: story == ["pump", "read", "pump"])
+
+
+async def test_the_pump_rests_no_longer_than_its_time(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("allsource.node.member.driver.REST_ITERATIONS", 1 << 60)
+    shell.world.more = 2
+    shell.driver.schedule()
+    await until(lambda: shell.world.story == ["pump", "pump"])
+
+
 async def test_a_question_of_a_peer_does_not_bring_the_next_pump_forward(shell: Shell) -> None:
     """With reads and appends at once, it did with each question, and several times in one iteration."""
     shell.core.receive = lambda *_: None  # type: ignore[method-assign]
