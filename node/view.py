@@ -10,6 +10,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
 from typing import Any
 
 from allsource.cluster.consensus.group import Group
@@ -37,6 +38,8 @@ _STRANGER = SUSPECT
 
 
 _STORED_BYTES = tuple(f"rocksdb_{name}_bytes" for name in ("live_sst", "blob", "memtable"))
+_WEIGH_EVERY_S = 1.0
+"""To ask storage for its figures is a third of a picture, and every client asks for pictures."""
 
 
 PICTURE_US = 10_000
@@ -90,6 +93,8 @@ class View:
         self._incarnations = {node_id: storage.identity.incarnation}
         self._map = newest_map
         self._idle_groups = IdleGroups(settings.partitions, time.monotonic)
+        self._weight, self._weigh_at = 0, 0.0
+        """What `_stored_bytes` found last, and when it looks again."""
         self._has_caught_up = False
         """Since this start. Afterwards a node may fall behind and be ready: it serves all the same."""
 
@@ -177,8 +182,7 @@ class View:
         if group is None:
             return list(wanted)
         voters, _, outgoing = group.log.configuration
-        counted = list(dict.fromkeys(map(node_of, (*voters, *outgoing))))
-        return sorted(counted, key=lambda node: wanted.index(node) if node in wanted else len(wanted))
+        return list(_nodes_in_order((*voters, *outgoing), wanted))
 
     def _moves(self) -> list[Move]:
         """The partitions led here whose copies are not where the map wants them."""
@@ -187,9 +191,12 @@ class View:
 
     def _stored_bytes(self) -> int:
         """About how much this node has on its disk; 0 where the storage does not know."""
-        return sum(
-            value for name, value in self._storage.properties().items() if name.startswith(_STORED_BYTES)
-        )
+        now = time.monotonic()
+        if now >= self._weigh_at:
+            figures = self._storage.properties().items()
+            self._weight = sum(value for name, value in figures if name.startswith(_STORED_BYTES))
+            self._weigh_at = now + _WEIGH_EVERY_S
+        return self._weight
 
     # -- /health/ready
 
@@ -308,6 +315,13 @@ def _move(one: Move) -> dict[str, Any]:
             {"node": node_of(copy.replica), "missing_entries": copy.lacks} for copy in one.catching_up
         ],
     }
+
+
+@lru_cache(maxsize=1024)
+def _nodes_in_order(copies: tuple[str, ...], wanted: tuple[str, ...]) -> tuple[str, ...]:
+    """The nodes of these copies: the wanted ones in their order, then the others."""
+    nodes = dict.fromkeys(map(node_of, copies))
+    return tuple(sorted(nodes, key=lambda node: wanted.index(node) if node in wanted else len(wanted)))
 
 
 def _last_position(member: Member, partition: int, commit: int) -> int:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from allsource.cluster.membership.changes import apply, founding_map, members_of
@@ -36,6 +38,18 @@ async def test_a_copy_that_is_awaited_is_shown() -> None:
         assert figures.map_version == 1
         assert figures.moves == len(moves)
         assert figures.members == {"joining": 1, "member": 3, "leaving": 0}
+
+
+async def test_storage_is_weighed_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1) as cluster:
+        storage = MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
+        view = View(
+            cluster.settings, "n1", storage, cluster.queues["n1"], lambda: None, lambda: cluster.map
+        )
+        sizes, times = iter([7, 9]), iter([10.0, 10.9, 11.0])
+        monkeypatch.setattr(storage, "properties", lambda: {"rocksdb_blob_bytes": next(sizes)})
+        monkeypatch.setattr("allsource.node.view.time", SimpleNamespace(monotonic=lambda: next(times)))
+        assert [view.describe()["stored_bytes"] for _ in range(3)] == [7, 7, 9]
 
 
 async def test_a_group_without_members_is_shown_with_what_is_in_front_of_it(
