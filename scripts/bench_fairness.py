@@ -17,11 +17,13 @@ With `--http` the modest one asks the first node for everything, which has to fo
 are several (`--config config/three-nodes.yaml`).
 
 Shown are medians of all rounds in milliseconds, and of the ratios to the rounds before and after each, in
-which the modest one is alone. Then that other process computes on all cores and asks for nothing: the host
-of a virtual machine may stop it for some hundredths of its time when all its cores are busy, whatever its
-nodes do (2 to 5 ms in 100 were seen). Users have machines of their own. So the loops of the nodes have the
-first core for themselves, if there are several, and both users the others: else the modest one waits for a
-core after each answer.
+which the modest one is alone on an idle machine.
+
+Users have machines of their own, and here they have not. So the loops of the nodes have the first core for
+themselves, if there are several, and both users the others. There the modest one and the nodes' sync
+threads go before the flood's process (SCHED_FIFO, for root): Linux lets even an idle-class process keep a
+core until the next tick, 4 ms. RocksDB's threads get no favour. What remains in the slowest hundredth is
+the host of a virtual machine, which stops a busy core now and then.
 
 `--cpu` shows in place of the latencies how long the nodes computed while the modest one waited. That is
 more than what was in its way: they also work for others while it waits for the disk.
@@ -31,7 +33,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import hashlib
 import json
 import os
 import sys
@@ -41,7 +42,6 @@ from contextlib import suppress
 from itertools import count, pairwise
 from pathlib import Path
 from statistics import median
-from threading import Thread
 from typing import Any, NamedTuple
 
 import aiohttp
@@ -59,8 +59,6 @@ from allsource.node.cli.web import web_of
 from allsource.storage.model.events import NewEvent
 
 ONE_NODE = Path(__file__).resolve().parent.parent / "config" / "one-node.yaml"
-ALL_CORES = sorted(map(int, os.environ.get("ALL_CORES", "").split())) or sorted(os.sched_getaffinity(0))
-"""Which this bench may use; a flood is told, for its process may not use the first."""
 STORED = 100_000
 STREAMS = 500
 UNDER_WAY = 4096
@@ -116,19 +114,6 @@ class Flood:
 
         await self._for_ever(100, follow)
 
-    async def nothing(self) -> None:
-        """Keep each core busy, at once giving way to all others."""
-
-        def compute(core: int) -> None:
-            os.sched_setaffinity(0, {core})  # this thread
-            os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-            block = bytes(1 << 18)
-            while True:
-                hashlib.sha256(block)  # without the interpreter's lock
-
-        for core in ALL_CORES:
-            Thread(target=compute, args=(core,), daemon=True).start()
-
     async def connections(self) -> None:
         async def both(worker: int) -> None:
             client, stream = self._clients[worker % len(self._clients)], f"flood-{worker % STREAMS}"
@@ -140,7 +125,6 @@ class Flood:
 
 
 KINDS = ("appends", "batches", "reads", "subscriptions", "connections")
-ALONE = "nothing"
 
 
 async def flood(kind: str, addresses: list[str], secret: str) -> None:
@@ -238,7 +222,6 @@ async def beside(
         *(sys.executable, __file__, "--flood", kind, *addresses),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
-        env=os.environ | {"ALL_CORES": " ".join(map(str, ALL_CORES))},
     )
     assert process.stdin is not None
     assert process.stdout is not None
@@ -248,13 +231,17 @@ async def beside(
         found = await modest(client, seconds, clock)
         process.stdin.close()
         answers = (await process.stdout.readline()).decode().strip()
-        if kind != ALONE:
-            note(f"  {answers} answers a second for the flood")
+        note(f"  {answers} answers a second for the flood")
         return found
     finally:
         with suppress(ProcessLookupError):
             process.kill()
         await process.wait()
+
+
+def put_first(thread: int) -> None:
+    """Let it have its core before all ordinary threads; raises `PermissionError`."""
+    os.sched_setscheduler(thread, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(1))
 
 
 class Cores:
@@ -263,10 +250,10 @@ class Cores:
 
     def __init__(self, pids: Sequence[int]) -> None:
         self._pids = pids
-        self._first, *self._others = ALL_CORES
+        self._first, *self._others = sorted(os.sched_getaffinity(0))
         if self._others:
             try:
-                os.sched_setscheduler(0, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(1))
+                put_first(0)
             except OSError as error:
                 note(f"only root may put the modest one first, so it may wait for a core ({error})")
 
@@ -277,8 +264,10 @@ class Cores:
         os.sched_setaffinity(0, self._others)
         for pid in self._pids:
             for thread in map(int, os.listdir(f"/proc/{pid}/task")):
-                with suppress(ProcessLookupError):
+                with suppress(ProcessLookupError, FileNotFoundError, PermissionError):
                     os.sched_setaffinity(thread, {self._first} if thread == pid else self._others)
+                    if thread != pid and "rocksdb" not in Path(f"/proc/{thread}/comm").read_text():
+                        put_first(thread)
 
 
 def with_users(config: Path) -> dict[str, str]:
@@ -336,6 +325,10 @@ async def measure(
         await fill(native.append, STORED)
         client = OverHttp(cluster.url(cluster.ids[0], "/v1/streams"), session) if http else native
 
+        async def round_alone() -> Latencies:
+            cores.deal_out()
+            return await modest(client, seconds, clock)
+
         async def round_of(kind: str) -> Latencies:
             cores.deal_out()
             found = await beside(kind, client, cluster.addresses, tokens["greedy"], seconds, clock)
@@ -344,10 +337,10 @@ async def measure(
 
         for kind in kinds:
             note(kind)
-            alone, flooded = [await round_of(ALONE)], []
+            alone, flooded = [await round_alone()], []
             for _ in range(rounds):
                 flooded.append(await round_of(kind))
-                alone.append(await round_of(ALONE))
+                alone.append(await round_alone())
             rows += rows_of(kind, alone, flooded)
     return rows
 
@@ -373,7 +366,7 @@ if __name__ == "__main__":
     parser.add_argument("--cpu", action="store_true", help="latencies in CPU time of the nodes")
     parser.add_argument("--http", action="store_true", help="the modest one asks one node, over HTTP")
     parser.add_argument("--only", nargs="+", choices=KINDS, default=KINDS)
-    parser.add_argument("--flood", choices=(*KINDS, ALONE), help=argparse.SUPPRESS)
+    parser.add_argument("--flood", choices=KINDS, help=argparse.SUPPRESS)
     parser.add_argument("addresses", nargs="*", help=argparse.SUPPRESS)
     given = parser.parse_args()
     if given.flood:
