@@ -38,8 +38,8 @@ _STRANGER = SUSPECT
 
 
 _STORED_BYTES = tuple(f"rocksdb_{name}_bytes" for name in ("live_sst", "blob", "memtable"))
-_WEIGH_EVERY_S = 1.0
-"""To ask storage for its figures is a third of a picture, and every client asks for pictures."""
+_STORED_BYTES_US = 1_000_000
+"""So long their sum is good: to ask storage for its figures is a third of a picture."""
 
 
 PICTURE_US = 10_000
@@ -49,7 +49,10 @@ BEHIND_MAX = 1_000
 
 
 def shared(
-    draw: Callable[[], dict[str, Any]], stamp: Callable[[], object], now_us: Callable[[], int]
+    draw: Callable[[], dict[str, Any]],
+    stamp: Callable[[], object],
+    now_us: Callable[[], int],
+    good_for_us: int = PICTURE_US,
 ) -> Callable[[], dict[str, Any]]:
     """`draw`, for a crowd: to draw the cluster takes nearly a millisecond, and a hundred clients that have
     come together look at it in the same moment.
@@ -65,7 +68,7 @@ def shared(
         nonlocal drawn, drawn_at, until_us
         now, at = now_us(), stamp()
         if now >= until_us or at != drawn_at:
-            drawn, drawn_at, until_us = draw(), at, now + PICTURE_US
+            drawn, drawn_at, until_us = draw(), at, now + good_for_us
         return drawn
 
     return picture
@@ -93,8 +96,9 @@ class View:
         self._incarnations = {node_id: storage.identity.incarnation}
         self._map = newest_map
         self._idle_groups = IdleGroups(settings.partitions, time.monotonic)
-        self._weight, self._weigh_at = 0, 0.0
-        """What `_stored_bytes` found last, and when it looks again."""
+        self._recently_stored = shared(
+            self._stored, lambda: None, lambda: int(time.monotonic() * 1e6), _STORED_BYTES_US
+        )
         self._has_caught_up = False
         """Since this start. Afterwards a node may fall behind and be ready: it serves all the same."""
 
@@ -134,7 +138,7 @@ class View:
             "open_to_others": openness_of(self._settings),
             "replication_factor": newest.replication_factor,
             "map_version": newest.version,
-            "stored_bytes": self._stored_bytes(),
+            **self._recently_stored(),
             "nodes": [self._node(one) for one in newest.members],
             "partitions": [self._partition(newest, p) for p in range(newest.partitions)],
             "moves": [_move(one) for one in self._moves()],
@@ -189,14 +193,10 @@ class View:
         member = self._member()
         return member.core.moves() if member is not None else []
 
-    def _stored_bytes(self) -> int:
+    def _stored(self) -> dict[str, int]:
         """About how much this node has on its disk; 0 where the storage does not know."""
-        now = time.monotonic()
-        if now >= self._weigh_at:
-            figures = self._storage.properties().items()
-            self._weight = sum(value for name, value in figures if name.startswith(_STORED_BYTES))
-            self._weigh_at = now + _WEIGH_EVERY_S
-        return self._weight
+        figures = self._storage.properties().items()
+        return {"stored_bytes": sum(value for name, value in figures if name.startswith(_STORED_BYTES))}
 
     # -- /health/ready
 
