@@ -302,25 +302,34 @@ async def test_a_commit_that_takes_too_long_is_rolled_back(own_url: str, other: 
         assert (await events.append_to_stream("a", new(), "no_stream")).first_position == 1
 
 
-async def test_a_stream_that_is_changed_by_hand_is_looked_at_again(own_url: str, other: Any) -> None:
+either_way = pytest.mark.parametrize("stream", ["a", "a{t}"], ids=["written first", "decided first"])
+
+
+@either_way
+async def test_a_stream_that_is_changed_by_hand_is_looked_at_again(
+    own_url: str, other: Any, stream: str
+) -> None:
     """Without the partition's lock: then the database's own condition is what notices."""
     async with repository(own_url) as events:
         await other.execute(
             "BEGIN; INSERT INTO event_streams (stream_id, partition_id, current_version)"
-            f" VALUES ('a', {partition_of('a')}, 7)"
+            f" VALUES ('{stream}', {partition_of(stream)}, 7)"
         )
-        append = asyncio.create_task(events.append_to_stream("a", new()))
+        append = asyncio.create_task(events.append_to_stream(stream, new()))
         await somebody_waits(other)
         await other.execute("COMMIT")
         assert (await append).streams[0].first_version == 8
-        assert not await events.verify_gapless("a")
+        assert not await events.verify_gapless(stream)
 
 
-async def test_so_is_one_that_is_moved_on_by_hand(own_url: str, other: Any) -> None:
+@either_way
+async def test_so_is_one_that_is_moved_on_by_hand(own_url: str, other: Any, stream: str) -> None:
     async with repository(own_url) as events:
-        await events.append_to_stream("a", new())
-        await other.execute("BEGIN; UPDATE event_streams SET current_version = 7 WHERE stream_id = 'a'")
-        append = asyncio.create_task(events.append_to_stream("a", new(), "exists"))
+        await events.append_to_stream(stream, new())
+        await other.execute(
+            f"BEGIN; UPDATE event_streams SET current_version = 7 WHERE stream_id = '{stream}'"
+        )
+        append = asyncio.create_task(events.append_to_stream(stream, new(), "exists"))
         await somebody_waits(other)
         await other.execute("COMMIT")
         assert (await append).streams[0].first_version == 8

@@ -289,7 +289,7 @@ def test_a_flipped_bit_in_a_table_is_corruption_when_it_is_read(tmp_path: Path) 
         lambda: storage.entries_at(0, range(1, 201)),
         lambda: [storage.entries_at(0, [index]) for index in range(1, 201)],
     ):
-        with pytest.raises(Corrupt, match=r"checksum mismatch.*allsource verify"):
+        with pytest.raises(Corrupt, match=r"checksum mismatch.*anew from its peers.*allsource verify"):
             read()
     assert any("checksum mismatch" in fault for fault in storage.verify(0))
     assert list(storage.verify(1)) == []
