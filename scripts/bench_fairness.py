@@ -22,8 +22,8 @@ which the modest one is alone on an idle machine.
 Users have machines of their own, and here they have not. So the loops of the nodes have the first core for
 themselves, if there are several, and both users the others. There the modest one and the nodes' sync
 threads go before the flood's process (SCHED_FIFO, for root): Linux lets even an idle-class process keep a
-core until the next tick, 4 ms. RocksDB's threads get no favour. What remains in the slowest hundredth is
-the host of a virtual machine, which stops a busy core now and then.
+core until the next tick, 4 ms. RocksDB's threads get no favour. Most of the slowest hundredth then seems
+to be the host of a virtual machine, which stops a busy core now and then.
 
 `--cpu` shows in place of the latencies how long the nodes computed while the modest one waited. That is
 more than what was in its way: they also work for others while it waits for the disk.
