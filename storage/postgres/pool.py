@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from time import monotonic
 from typing import Any, TypeVar
 
 from allsource.storage.model.errors import OutcomeUnknown, Overloaded, StorageFault
@@ -19,6 +20,9 @@ from allsource.storage.postgres.driver import (
 )
 
 T = TypeVar("T")
+
+IDLE_S = 300.0
+"""A connection that has rested so long is not used again: a firewall may have forgotten it."""
 
 
 class Pool:
@@ -39,6 +43,12 @@ class Pool:
         self._statement_timeout_s = statement_timeout_s
         self._durability = durability
         self._pool: Any = None
+        self._callers = 0
+        """Those who have a connection, or wait for one."""
+        self._kept: Any = None
+        """The last caller's connection, while there is no caller. To give it back to asyncpg and fetch it
+        again takes a task, two timers and three turns of the loop."""
+        self._kept_at = 0.0
 
     async def open(self) -> None:
         """From now on connections are made when they are wanted."""
@@ -55,6 +65,7 @@ class Pool:
             timeout=CONNECT_TIMEOUT_S,
             # The server ends a statement in time; this is for a server that says nothing any more.
             command_timeout=self._statement_timeout_s + 5,
+            max_inactive_connection_lifetime=IDLE_S,
             reset=_leave_as_it_is,
             server_settings=session_settings(self._target, **settings),
         )
@@ -63,6 +74,8 @@ class Pool:
         """Wait for what is under way, then close every connection."""
         pool, self._pool = self._pool, None
         if pool is not None:
+            if (kept := self._take_kept()) is not None:
+                await pool.release(kept)
             await pool.close()
 
     def terminate(self) -> None:
@@ -75,10 +88,33 @@ class Pool:
         pool = self._pool  # closing forgets it, and waits for what is under way
         if pool is None:
             raise StorageFault("this repository is not open; use it in `async with`")
+        connection = self._take_kept()
+        self._callers += 1
+        try:
+            connection = connection or await self._acquire(pool)
+            yield connection
+            if self._callers == 1 and self._pool is pool:
+                self._kept, self._kept_at, connection = connection, monotonic(), None
+        finally:
+            self._callers -= 1
+            if connection is not None:
+                await pool.release(connection)
+
+    def _take_kept(self) -> Any:
+        """The connection that was kept; None if there is none, or it is of no use any more."""
+        kept, self._kept = self._kept, None
+        if kept is not None:
+            with suppress(driver().InterfaceError):  # it broke, and the pool has it back
+                if not kept.is_closed() and monotonic() - self._kept_at < IDLE_S:
+                    return kept
+            _drop(kept)
+        return None
+
+    async def _acquire(self, pool: Any) -> Any:
         try:
             # Not acquire's own timeout: before Python 3.12 that is a task, a tenth of a small read.
             async with asyncio.timeout(self._acquire_timeout_s):
-                connection = await pool.acquire()
+                return await pool.acquire()
         except TimeoutError as error:
             raise Overloaded(
                 f"{self._target.shown}: no connection became free within {self._acquire_timeout_s:g} s;"
@@ -86,10 +122,6 @@ class Pool:
             ) from error
         except connection_errors() as error:
             raise explain(error, self._target) from error
-        try:
-            yield connection
-        finally:
-            await pool.release(connection)
 
     async def fetch(self, query: str, *arguments: Any) -> list[Any]:
         """The rows of a query. Asked once more, on another connection, if the first one is lost."""
