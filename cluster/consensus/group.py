@@ -385,7 +385,7 @@ class Group(Voter):
             hard = self._saved = HardState(self.term, self.vote, self.commit)
         elif not has_unwritten:
             return None
-        truncate_from, entries = self.log.take_write()
+        truncate_from, entries = self.log.take_write(leads=self.leadership is not None)
         may_be_lost = not (promises or has_unwritten or self._environment.config.syncs_commits)
         return PartitionWrite(self.partition, hard, truncate_from, entries, may_be_lost)
 

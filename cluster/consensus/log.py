@@ -15,10 +15,12 @@ from typing import Protocol
 from allsource.storage.model.entry import CONFIG, Configuration, Entry
 from allsource.storage.model.log import ConfigurationAt, PartitionState
 
-TAIL_BYTES_MAX = 1 << 20
+TAIL_BYTES_MAX: int = 1 << 20
 """Newest entries kept in memory for each partition, so that replication does not read the disk. In bytes of
 their records: with their heads as objects, entries take 2.5 times as much where an event has 150 bytes, and
-6.5 times where it has one (80 and 208 MiB over 32 partitions), however many appends share one."""
+6.5 times where it has one (80 and 208 MiB for who leads 32), however many appends share one."""
+FOLLOWER_ENTRIES_MAX = 4
+"""A follower keeps no more of them: what another follower may lack, should this one come to lead."""
 
 
 class LogReader(Protocol):
@@ -67,6 +69,8 @@ class RaftLog:
             return self.last_term
         if not 0 <= index < self.last_index:
             return None
+        if self._run_starts and index >= self._run_starts[-1]:  # by far the most
+            return self.last_term
         run = bisect_right(self._run_starts, index) - 1
         return self._run_terms[run] if run >= 0 else 0
 
@@ -184,12 +188,14 @@ class RaftLog:
 
     # -- storing
 
-    def take_write(self) -> tuple[int | None, Sequence[Entry]]:
+    def take_write(self, *, leads: bool) -> tuple[int | None, Sequence[Entry]]:
         """`(truncate_from, entries)` for the next atomic write; the caller stores them before it
         reads again. Old entries leave memory here, since from now on storage has them."""
         taken = self._truncate_from, self._unwritten
         self._truncate_from, self._unwritten, self.has_unwritten = None, [], False
         self._stored_last = self.last_index
-        while self._tail_bytes > TAIL_BYTES_MAX and len(self._tail) > 1:
-            self._tail_bytes -= len(self._tail.popleft().record)
+        tail = self._tail
+        entries_max = len(tail) if leads else FOLLOWER_ENTRIES_MAX
+        while len(tail) > entries_max or (self._tail_bytes > TAIL_BYTES_MAX and len(tail) > 1):
+            self._tail_bytes -= len(tail.popleft().record)
         return taken

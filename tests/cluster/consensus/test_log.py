@@ -58,10 +58,10 @@ class LogMachine(RuleBasedStateMachine):
         self.log.truncate(first)
         del self.model[first - 1 :]
 
-    @rule()
-    def store(self) -> None:
+    @rule(leads=st.booleans())
+    def store(self, leads: bool) -> None:
         had_some = self.log.has_unwritten
-        truncate_from, entries = self.log.take_write()
+        truncate_from, entries = self.log.take_write(leads=leads)
         assert had_some == (truncate_from is not None or bool(entries))
         self.disk.write(PartitionWrite(0, None, truncate_from, entries))
         assert self.disk.log == self.model, "what is stored is the log"
@@ -107,6 +107,16 @@ def _small_tail(monkeypatch: pytest.MonkeyPatch) -> None:
 
 class TestLog(LogMachine.TestCase):  # type: ignore[misc,name-defined]
     settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+
+
+@pytest.mark.parametrize(("leads", "kept"), [(True, 10), (False, log_module.FOLLOWER_ENTRIES_MAX)])
+def test_a_follower_keeps_little_in_memory(leads: bool, kept: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_module, "TAIL_BYTES_MAX", 1 << 20)
+    log = RaftLog(PartitionState(0), Disk())
+    for index in range(1, 11):
+        log.append(entry(index, 1, position=index))
+    assert len(log.take_write(leads=leads)[1]) == 10
+    assert sum(map(log.in_memory, range(1, 11))) == kept
 
 
 def test_a_log_continues_where_storage_left_it() -> None:
