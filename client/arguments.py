@@ -37,6 +37,7 @@ from allsource.storage.model.events import Events
 from allsource.storage.model.expected import ANY, Expectation
 from allsource.storage.model.following import types_of
 from allsource.storage.model.groups import check_group
+from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import check_beginning, check_name, check_stream_id, check_tag
 from allsource.storage.model.times import as_microseconds
 
@@ -119,7 +120,7 @@ def append_of(
 ) -> AppendRequest:
     """An append of these parts. What it says of streams together is `partition_of_append`'s to check."""
     if expected_tag is None and marks == ():  # by far the most
-        return AppendRequest(parts)
+        return new_tuple(AppendRequest, (parts, ANY, (), -1))
     tag = ANY if expected_tag is None else whole_number("expected_tag", expected_tag, 0)
     request = AppendRequest(parts, tag, marks_of(marks))
     if tag != ANY:

@@ -15,7 +15,7 @@ with the same event ids, until their deadline. `errors` says how a call can end.
 from __future__ import annotations
 
 import ssl
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from datetime import datetime
 from typing import Any, TypeVar
 
@@ -152,6 +152,7 @@ class Client(ClientFacts):
         """
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         part = append_part(stream, events, expected_version, compress=self._compress)
+        del events  # they are packed: the garbage collector need not go through them while the call waits
         request = arguments.append_of((part,), expected_tag, marks)
         dispatcher = self._open_dispatcher()
         partition = partition_of(stream, dispatcher.map.partitions)
@@ -194,17 +195,22 @@ class Client(ClientFacts):
         request = arguments.marks_alone(partition, marks, dispatcher.map.partitions)
         return await self._append(dispatcher, request, partition, wait_s)
 
-    async def _append(
+    def _append(
         self, dispatcher: Dispatcher, request: AppendRequest, partition: int, wait_s: float
-    ) -> AppendResult:
+    ) -> Awaitable[AppendResult]:
         size = _REQUEST_ROOM
-        for _, _, chunks in request.parts:
-            for chunk in chunks:
+        for part in request.parts:
+            for chunk in part.chunks:
                 size += len(chunk.data) + _REQUEST_ROOM
-        if not self._gate.try_enter(size):
-            wait_s = await self._wait_for_room(size, wait_s)
-        call = dispatcher.start(request, partition, timeout_s=wait_s, size=size)
-        result: AppendResult = await call.future
+        if self._gate.try_enter(size):
+            return dispatcher.start(request, partition, wait_s, size).future
+        return self._append_when_let_in(dispatcher, request, partition, wait_s, size)
+
+    async def _append_when_let_in(
+        self, dispatcher: Dispatcher, request: AppendRequest, partition: int, wait_s: float, size: int
+    ) -> AppendResult:
+        wait_s = await self._wait_for_room(size, wait_s)
+        result: AppendResult = await dispatcher.start(request, partition, wait_s, size).future
         return result
 
     # -- reading

@@ -79,7 +79,7 @@ class Dispatcher:
             )
 
     def start(
-        self, request: Request, partition: int, *, timeout_s: float, size: int, local: bool = False
+        self, request: Request, partition: int, timeout_s: float, size: int, *, local: bool = False
     ) -> Call:
         """Send a call that has entered the gate. Its `future` gets the result or an `AllsourceError`."""
         self._watch.is_used = True
@@ -202,7 +202,7 @@ class Dispatcher:
             if type(outcome) is call.answer:
                 if call.waits:
                     self._news_from[call.partition] = connection
-                self._settle(call, call.own(outcome))
+                self._settle(call, call.own(outcome) if call.may_have_happened else outcome)
             elif isinstance(outcome, AllsourceError):
                 self._failed(call, outcome, connection)
             else:
@@ -332,13 +332,13 @@ class Dispatcher:
             self._watched_at = now
         for connection in self.routes.open.values():
             calls = connection.calls() if looks_at_all else connection.pending.values()
-            late = [call for call in calls if _is_over(call, now)]
-            for call in late:
+            for call in _over(calls, now):
                 connection.withdraw(call)
                 self._settle(call, error_at_deadline(call))
-        late = [call for call in self._waiting if _is_over(call, now)]
+        late = _over(self._waiting, now)
         if late:
-            self._waiting = [call for call in self._waiting if not _is_over(call, now)]
+            over = set(late)
+            self._waiting = [call for call in self._waiting if call not in over]
         for call in late:
             if not self.routes.open:
                 call.last_error = self._shut_out() or call.last_error
@@ -365,5 +365,6 @@ class Dispatcher:
             self._settle(call, error_at_deadline(call))
 
 
-def _is_over(call: Call, now: float) -> bool:
-    return call.deadline <= now or call.future.done()
+def _over(calls: Iterable[Call], now: float) -> list[Call]:
+    """Those whose time is up, or whose caller was cancelled."""
+    return [call for call in calls if call.deadline <= now or call.future.done()]

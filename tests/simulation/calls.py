@@ -72,7 +72,7 @@ class Calls:
             raise ClientClosed("this client is closed")
 
     def start(
-        self, request: Request, partition: int, *, timeout_s: float, size: int, local: bool = False
+        self, request: Request, partition: int, timeout_s: float, size: int, *, local: bool = False
     ) -> Call:
         if isinstance(request, AppendRequest):
             self._write_down(request, partition)
