@@ -37,7 +37,7 @@ _NEVER = 1 << 20
 _NEVER_BYTES = 1 << 50
 _BLOOM_BITS = 10
 _LEVEL0_FILES = 4
-_BLOB_BYTES_MIN = 16 << 10
+_BLOB_BYTES_MIN = 4 << 10
 _SYNCED_AT_ONCE_BYTES = 256 << 10
 """Of a table that is being written. A sync of the log may stand behind so much: 1.5 ms at 180 MB/s."""
 
@@ -62,7 +62,7 @@ class RocksOptions:
 
 def database_options(options: RocksOptions) -> Options:
     """Options of the database as a whole."""
-    o = Options.load_latest(str(Path(__file__).parent))[0]
+    o = _from_file()[0]
     o.create_if_missing(True)
     o.create_missing_column_families(True)
     # Stop at the first record that is not whole, in every log; `database.open_recovered` decides what it
@@ -97,10 +97,12 @@ def family_options(options: RocksOptions) -> dict[str, Options]:
     # for each entry, that takes a third of the time once 100,000 keys are in (scripts/bench_storage.py).
     index_bytes = max(1 << 20, options.write_buffer_bytes // 32)
     families = {
-        EVENTS: _family(cache, options.write_buffer_bytes, background_jobs=options.background_jobs),
+        EVENTS: _family(
+            cache, options.write_buffer_bytes, background_jobs=options.background_jobs, ascends=True
+        ),
         STREAMS: _family(cache, index_bytes, background_jobs=options.background_jobs),
         PARTITION_INDEX: _family(cache, index_bytes, background_jobs=options.background_jobs),
-        IDS: _family(cache, index_bytes, background_jobs=options.background_jobs),
+        IDS: _family(cache, index_bytes, background_jobs=options.background_jobs, ascends=True),
         TAGS: _family(cache, index_bytes, background_jobs=options.background_jobs),
         MARKS: _family(cache, index_bytes, background_jobs=options.background_jobs),
         META: _family(cache, index_bytes, background_jobs=options.background_jobs),
@@ -120,8 +122,12 @@ def family_options(options: RocksOptions) -> dict[str, Options]:
     return families
 
 
-def _family(cache: Cache, write_buffer_bytes: int, *, background_jobs: int) -> Options:
-    o = Options(raw_mode=True)
+def _family(
+    cache: Cache, write_buffer_bytes: int, *, background_jobs: int, ascends: bool = False
+) -> Options:
+    """`ascends`: a partition's keys mostly come in order, so the write buffer looks for a key's place from
+    where the partition's last one went."""
+    o = _from_file()[1]["ascending"] if ascends else Options(raw_mode=True)
     table = BlockBasedOptions()
     table.set_block_cache(cache)
     table.set_bloom_filter(_BLOOM_BITS, False)
@@ -151,6 +157,10 @@ def _family(cache: Cache, write_buffer_bytes: int, *, background_jobs: int) -> O
     o.set_soft_pending_compaction_bytes_limit(_NEVER_BYTES)
     o.set_hard_pending_compaction_bytes_limit(_NEVER_BYTES)
     return o
+
+
+def _from_file() -> tuple[Options, dict[str, Options]]:
+    return Options.load_latest(str(Path(__file__).parent))
 
 
 def _open_files() -> int:

@@ -20,7 +20,7 @@ from allsource.storage.rocksdb.database import Database
 from allsource.storage.rocksdb.keys import COLUMN_FAMILIES
 from allsource.storage.rocksdb.options import MEMTABLES_MAX
 
-_LOOK_EVERY_S = 0.005
+_LOOK_EVERY_S = 0.02
 _DISK_EVERY_S = 0.1
 # Half of the write buffers waiting to be flushed: at 300 MB/s the other half is a second's work.
 _IMMUTABLE_MAX = MEMTABLES_MAX // 2

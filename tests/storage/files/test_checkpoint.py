@@ -94,7 +94,7 @@ def test_under_steady_writes_it_is_a_prefix_with_all_from_before(
 
     def write() -> None:
         while not stop.is_set():
-            # Above 16 KiB it is a blob's own file.
+            # Above 4 KiB it is a blob's own file.
             writing.write(random.choice((10, 1_000, 20_000)))
 
     with ThreadPoolExecutor(1) as pool:
