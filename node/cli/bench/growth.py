@@ -1,9 +1,10 @@
 """What a cluster costs as it fills: appends, reads, a restart, a failover and memory, at each size.
 
 Cost must not grow with what is stored. So the log is filled with many small streams, as applications have
-them (`_STREAM_EVENTS` events each, which come `_STREAMS_AT_ONCE` streams at a time). At each size the same
-few things are measured: appends to new streams, reads of random old ones, which are nowhere in memory for
-the most part, the longest wait of writers whose owner is killed, and how long that node takes to be back.
+them (`_STREAM_EVENTS` events each, which come `_STREAMS_AT_ONCE` streams at a time). At each size, once
+the nodes have digested the filling, the same few things are measured: appends to new streams; reads of the
+thousand oldest streams, which stay in memory; reads of any stream, of which ever fewer do; the longest wait
+of writers whose owner is killed, and how long that node takes to be back.
 """
 
 from __future__ import annotations
@@ -13,13 +14,14 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import click
 
-from allsource.node.cli.bench.measure import Measured
+from allsource.node.cli.bench.measure import Measured, Meter
 from allsource.node.cli.bench.workloads import Bench, Killed, kill_owner
 from allsource.node.cli.figures import show_ms, show_rate
 from allsource.node.cli.output import note
@@ -28,11 +30,18 @@ _STREAM_EVENTS = 10
 _STREAMS_AT_ONCE = 10
 _APPEND_EVENTS = _STREAM_EVENTS * _STREAMS_AT_ONCE
 _WORKERS = 64
+_APPENDS_REREAD = 100
+_AT_REST_CORES = 0.1
+"""A node that takes less has no compactions left to do."""
+_REST_S_MAX = 60
 _UNITS = {"k": 1_000, "m": 1_000_000}
 
 COLUMNS = (
     "events",
     "appends/s",
+    "server CPU s per 1000",
+    "p99 ms",
+    "rereads/s",
     "server CPU s per 1000",
     "p99 ms",
     "reads/s",
@@ -62,6 +71,7 @@ class Grown:
 
     events: int
     appends: Measured
+    rereads: Measured
     reads: Measured
     memory_mib: int
     disk_mib: int
@@ -72,6 +82,7 @@ class Grown:
         return [
             show_rate(self.events),
             *_shown(self.appends),
+            *_shown(self.rereads),
             *_shown(self.reads),
             show_ms(self.killed.longest_wait_s),
             show_ms(self.killed.restart_s),
@@ -84,6 +95,7 @@ class Grown:
         return {
             "events": self.events,
             **{f"append_{name}": value for name, value in _figures(self.appends).items()},
+            **{f"reread_{name}": value for name, value in _figures(self.rereads).items()},
             **{f"read_{name}": value for name, value in _figures(self.reads).items()},
             "failover_ms": round(self.killed.longest_wait_s * 1000, 1),
             "restart_ms": round(self.killed.restart_s * 1000, 1),
@@ -118,11 +130,22 @@ async def grow(bench: Bench, wanted: Sequence[int], minutes: float) -> list[Grow
     for size in wanted:
         note(f"filling up to {show_rate(size)} events")
         await growth.fill(size, end)
+        await _come_to_rest(bench)
         found.append(await growth.measure())
         if found[-1].events < size:
             note(f"time is up: {show_rate(found[-1].events)} of {show_rate(size)} events are stored")
             break
     return found
+
+
+async def _come_to_rest(bench: Bench) -> None:
+    """What is left to do of a filling at full speed is no cost of the appends that come next."""
+    for _ in range(_REST_S_MAX):
+        meter = Meter(bench.nodes)
+        await asyncio.sleep(1)
+        if (meter.read()[0] or 0) <= _AT_REST_CORES * len(bench.nodes):
+            return
+    note(f"the nodes are still busy after {_REST_S_MAX} s; measuring all the same")
 
 
 class _Growth:
@@ -158,8 +181,8 @@ class _Growth:
             await bench.client.append(stream, [bench.events.next()])
             return 1
 
-        async def read(worker: int) -> int:
-            stream = random.choice(self._streams(random.randrange(self._appends)))
+        async def read(appends: int, worker: int) -> int:
+            stream = random.choice(self._streams(random.randrange(appends)))
             page = await bench.client.read_stream(stream, limit=_STREAM_EVENTS)
             assert len(page.events) == _STREAM_EVENTS
             return 1
@@ -167,7 +190,10 @@ class _Growth:
         return Grown(
             self._appends * _APPEND_EVENTS,
             await bench.loop("append", "append", _WORKERS, append),
-            await bench.loop("read", "read", _WORKERS, read),
+            await bench.loop(
+                "reread", "read", _WORKERS, partial(read, min(_APPENDS_REREAD, self._appends))
+            ),
+            await bench.loop("read", "read", _WORKERS, partial(read, self._appends)),
             _memory_mib(bench),
             _disk_mib(bench),
             await kill_owner(bench, bench.cluster.ids[0]),

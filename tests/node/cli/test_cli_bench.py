@@ -180,7 +180,7 @@ def test_sizes_to_grow_to_are_read() -> None:
 
 
 def test_what_was_measured_at_a_size_is_a_row_and_an_object() -> None:
-    grown = Grown(1_000_000, MEASURED, MEASURED, 90, 1200, Killed(0.05, 1.5))
+    grown = Grown(1_000_000, MEASURED, MEASURED, MEASURED, 90, 1200, Killed(0.05, 1.5))
     assert len(grown.row()) == len(GROWTH)
     assert grown.row()[:2] == ["1,000,000", "10,000"]
     found = grown.as_json()
