@@ -14,6 +14,7 @@ What lives here
     observe/       log and metrics: told, never decided
     access/        who may do what · audit/   who did what, in the stream `$audit`
     http/ · wire/  the doors, thin over the service
+    compiled/      the hot paths as machine code, where they were built
     cli/           the `allsource` command
 
 Trade-offs: one event loop does everything but fsync, in callbacks and in batches of a loop turn,

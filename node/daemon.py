@@ -42,6 +42,7 @@ from allsource.config.openness import openness_of
 from allsource.config.promise import promise_of
 from allsource.config.schema import Settings
 from allsource.node.assembly import Parts, TakenOut, build_node, open_node_storage
+from allsource.node.compiled import loading
 from allsource.node.member.damage import DamagedPartitions, Suspect
 from allsource.node.member.ending import EXIT_LEFT, EXIT_STORAGE, EXIT_UNAVAILABLE
 from allsource.node.observe.logging import node_log
@@ -198,7 +199,9 @@ async def start_node(
         # Stop the member before we hang up: a peer whose connection ends then is not suspect.
         undo.callback(lambda: parts.part.now.stop())
         me = settings.node(node_id)
-        log.info("listening", host=me.host, port=me.port, http_port=me.http_port)
+        log.info(
+            "listening", host=me.host, port=me.port, http_port=me.http_port, compiled=loading.is_used()
+        )
         known, here = parts.part.view.address_of(node_id), (me.host, me.port, me.http_port)
         if known not in (None, here):
             log.warning(

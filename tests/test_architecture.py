@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from allsource.node.compiled import loading
 from scripts.rooms import ROOMS, ROOT, imported_as, imports_of, loaded_by, modules, names, where_of
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -99,6 +100,9 @@ IMPURE = frozenset(
 
 SEEDED = {"allsource.cluster.consensus": frozenset(("random",))}
 """Randomised timeouts come from a `random.Random(seed)` of its own; RULES.md rule 13."""
+MAKES_IDS = {"allsource.storage.model.events": frozenset(("time",))}
+"""A new event's id is drawn from the system's clock and dice. Nothing is decided by it, and the simulation
+draws its own."""
 
 
 def within(name: str, rooms: tuple[str, ...] | str) -> bool:
@@ -181,7 +185,7 @@ def test_pure_rooms_do_no_io_and_read_no_clock() -> None:
         allowed = next((SEEDED[room] for room in SEEDED if within(module.name, room)), frozenset())
         for target, where, _ in imports_of(module):
             top = target.partition(".")[0]
-            if top in IMPURE - allowed:
+            if top in IMPURE - allowed - MAKES_IDS.get(module.name, frozenset()):
                 breaches.append(f"{where}: {module.name} is pure and may not import {target}")
             # A package's page may name what lives in it; the modules are what is imported.
             elif is_ours(target) and not within(target, (*PURE, "allsource.config.values")):
@@ -253,7 +257,7 @@ def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
     """Built as a user's pip would, from a copy, without the network."""
     source = tmp_path / "source"
     source.mkdir()
-    for name in ("pyproject.toml", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
     for room in ROOMS:
         shutil.copytree(ROOT / room, source / room, ignore=shutil.ignore_patterns("__pycache__", "data"))
@@ -275,3 +279,9 @@ def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
     assert "allsource/storage/postgres/migrations/0001_events.sql" in inside
     assert "allsource/storage/rocksdb/OPTIONS-000001" in inside
     assert {imported_as(room).replace(".", "/") + "/py.typed" for room in ROOMS} <= set(inside)
+
+    assert wheel.name.endswith("-py3-none-any.whl") != any(name.endswith(".so") for name in inside)
+    zipfile.ZipFile(wheel).extractall(tmp_path / "installed")
+    builds = loading.place(), loading.place(tmp_path / "installed" / "allsource")
+    here, there = [sorted(path.name for path in build.glob("*")) for build in builds]
+    assert there == here, "what was compiled goes along, and is found where it is installed"

@@ -143,14 +143,25 @@ def test_an_old_python_is_one_clear_line(checkout: Checkout) -> None:
 
 
 CHECKS = ["ruff format --check .", "ruff check --quiet .", "mypy --no-error-summary"]
+COMPILED = (
+    "-n 2 -p tests.compiled tests/cluster tests/node tests/storage/model"
+    " tests/simulation/test_simulation.py --ignore tests/node/cli"
+)
 MEASURED = "coverage run -m pytest -p no:cacheprovider"
 
 
 @pytest.mark.parametrize(
     ("arguments", "calls"),
     [
-        ([], ["pytest -m not slow -n 2 tests", "pytest -m not slow integration"]),
-        (["--all"], ["pytest -n 2 tests", "pytest integration"]),
+        (
+            [],
+            [
+                "pytest -m not slow -n 2 tests",
+                f"pytest -m not slow {COMPILED}",
+                "pytest -m not slow integration",
+            ],
+        ),
+        (["--all"], ["pytest -n 2 tests", f"pytest {COMPILED}", "pytest integration"]),
         (["tests/config", "-x"], ["pytest -m not slow tests/config -x"]),
         (["--coverage", "a"], [f"{MEASURED} -m not slow a", "coverage combine --quiet", "coverage report"]),
         (["--all", "--coverage", "a"], [f"{MEASURED} a", "coverage combine --quiet", "coverage report"]),
@@ -181,6 +192,15 @@ def test_a_test_that_fails_fails_the_command(
     assert done.returncode == 1
 
 
+@pytest.mark.parametrize(("built", "status", "last"), [(3, 0, ["pytest integration"]), (1, 1, [])])
+def test_no_compiler_is_no_fault_and_a_failed_build_is(
+    checkout: Checkout, built: int, status: int, last: list[str]
+) -> None:
+    (checkout.root / "scripts/compile").write_text(f"#!/bin/sh\nexit {built}\n")
+    done = checkout.run("test", checkout.python(), "--all")
+    assert (done.returncode, done.stdout.splitlines()) == (status, [*CHECKS, "pytest -n 2 tests", *last])
+
+
 def test_the_hooks_of_a_commit_check_the_same() -> None:
     (hooks,) = [
         repo["hooks"] for repo in yaml.safe_load((ROOT / ".pre-commit-config.yaml").read_text())["repos"]
@@ -193,7 +213,7 @@ def test_the_hooks_of_a_commit_check_the_same() -> None:
     "name",
     [
         *("scripts/launch", "scripts/test", "scripts/lock", "scripts/tool", "scripts/bill-of-materials"),
-        ".ci/run",
+        *("scripts/compile", ".ci/run"),
     ],
 )
 def test_scripts_can_be_run(name: str) -> None:

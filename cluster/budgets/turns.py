@@ -40,8 +40,9 @@ class Worker(Protocol):
 class AtOnce:
     """Stands in for `Turns` where no time passes within a turn: in simulations, and in some tests."""
 
-    are_shared: Callable[[], bool] = staticmethod(lambda: False)
-    """Whether several users ask, who wait for each other's work."""
+    def __init__(self, are_shared: Callable[[], bool] = lambda: False) -> None:
+        self.are_shared = are_shared
+        """Whether several users ask, who wait for each other's work."""
 
     def add(self, worker: Worker, user: str = "") -> None:
         """Let the worker do all that it has. `user`: for whom, always the same; empty: for several."""
@@ -63,7 +64,7 @@ class Turns(AtOnce):
         budget_us: int,
         are_shared: Callable[[], bool] = lambda: False,
     ) -> None:
-        self.are_shared = are_shared
+        super().__init__(are_shared)
         self._call_soon = call_soon
         self.now_us = now_us
         self._budget_us = budget_us

@@ -147,7 +147,7 @@ class Balance:
         or else the first in succession. None if nobody can."""
         succession = self._registry.succession(partition)
         wanting = [node for node in succession if partition in self._wanted_by.get(node, ())]
-        return leadership.best_successor((*wanting, *(node for node in succession if node not in wanting)))
+        return leadership.best_successor((*wanting, *[node for node in succession if node not in wanting]))
 
     def _stay(self, partition: int) -> _Stay:
         return self._stays.setdefault(partition, _Stay(STAY_BEATS * self._config.heartbeat_us))

@@ -25,7 +25,7 @@ All times are microseconds of the node's clock, which is passed in.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -169,9 +169,9 @@ class Lanes:
         size = inflight_bytes + received + (lane.waiting_bytes or 0)
         return now - lane.asked_us < self._suspicion_us + time_for(size)
 
-    def in_doubt(self) -> Iterator[str]:
+    def in_doubt(self) -> list[str]:
         """The peers whose lanes are silent: what their connections tell (`traffic`) is of interest."""
-        return (peer for peer in self._lanes if self.awaits_echo(peer))
+        return [peer for peer in self._lanes if self.awaits_echo(peer)]
 
     # -- what is to be done
 

@@ -12,15 +12,15 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import NamedTuple
 
-import msgspec
 from msgspec import field
 
 from allsource.cluster.membership.registry import Readiness
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.log import PartitionWrite
+from allsource.storage.model.structs import NativeStruct
 
 
-class RequestVote(msgspec.Struct):
+class RequestVote(NativeStruct):
     """A candidate asks for a vote. `pre`: would you? (it changes nothing at the receiver).
 
     `transfer`: the old leader told the candidate to stand (TimeoutNow), so stickiness does not apply.
@@ -37,7 +37,7 @@ class RequestVote(msgspec.Struct):
     """Which copy of its node the candidate is (`membership.copies`): the vote is given to it alone."""
 
 
-class VoteReply(msgspec.Struct):
+class VoteReply(NativeStruct):
     """`term` is the term asked for if granted, else the voter's own term."""
 
     partition: int
@@ -48,7 +48,7 @@ class VoteReply(msgspec.Struct):
     """Which copy of its node answers: the vote of another one counts for nothing."""
 
 
-class Append(msgspec.Struct):
+class Append(NativeStruct):
     """The leader's entries behind `(prev_index, prev_term)`; without entries it is a probe."""
 
     partition: int
@@ -62,7 +62,7 @@ class Append(msgspec.Struct):
     entries; the receiver decodes and verifies."""
 
 
-class AppendReply(msgspec.Struct):
+class AppendReply(NativeStruct):
     """Sent only when what it says is durable at the sender (rules 1 and 2).
 
     Accepted: the log equals the leader's up to `index`. Refused: `index` and `hint_term` are where
@@ -82,7 +82,7 @@ class AppendReply(msgspec.Struct):
     """Which copy of its node answers: no other one has what this one has."""
 
 
-class CommitNotice(msgspec.Struct):
+class CommitNotice(NativeStruct):
     """The leader's commit index, for followers that got no entries to learn it from."""
 
     partition: int
@@ -90,14 +90,14 @@ class CommitNotice(msgspec.Struct):
     commit: int
 
 
-class TimeoutNow(msgspec.Struct):
+class TimeoutNow(NativeStruct):
     """Stand for election at once: you are the chosen successor and your log is complete."""
 
     partition: int
     term: int
 
 
-class ReadRound(msgspec.Struct):
+class ReadRound(NativeStruct):
     """ "Am I still the leader of these?" One question for all groups with waiting reads (rule 14)."""
 
     round: int
@@ -107,7 +107,7 @@ class ReadRound(msgspec.Struct):
     """`(partition, term)`."""
 
 
-class ReadRoundReply(msgspec.Struct):
+class ReadRoundReply(NativeStruct):
     """The shares of the round in which the sender still is in the asker's term (rule 34)."""
 
     round: int
@@ -115,14 +115,14 @@ class ReadRoundReply(msgspec.Struct):
     """`(partition, term, copy)`: the first two as they were asked, and which copy of its node answers."""
 
 
-class Echo(msgspec.Struct):
+class Echo(NativeStruct):
     """ "Does this arrive?" Asked on a data connection that was silent for a while (rule 35)."""
 
     number: int
     """Higher than that of any echo that the sender sent before. Numbers begin at `incarnation << 32`."""
 
 
-class EchoReply(msgspec.Struct):
+class EchoReply(NativeStruct):
     """It did: on the receiver's own data connection, the way of its acknowledgements."""
 
     number: int
@@ -167,7 +167,7 @@ class GroupBeat(NamedTuple):
     """The sender leads, and those who vote are, by a committed entry, those whom its newest map names."""
 
 
-class Beat(msgspec.Struct):
+class Beat(NativeStruct):
     """A node's heartbeat: it is alive, its disk moves, and this is where its groups stand.
 
     A beat does not vouch for a group that is in another term (rule 25): `groups` is compared line
@@ -229,7 +229,7 @@ class Damage(NamedTuple):
     reason: str
 
 
-class ReadResult(msgspec.Struct, frozen=True):
+class ReadResult(NativeStruct, frozen=True):
     """A waiting linearizable read may be served: everything up to `index` is committed (ok), or the
     leadership could not be confirmed (not ok: ask again elsewhere).
 
@@ -242,7 +242,7 @@ class ReadResult(msgspec.Struct, frozen=True):
     ok: bool
 
 
-class Ready(msgspec.Struct):
+class Ready(NativeStruct):
     """Orders, to be carried out in the order of the fields."""
 
     writes: list[PartitionWrite] = field(default_factory=list)

@@ -182,7 +182,9 @@ class Moves:
                     at_once.add(partition)
         served = {p for p, progress in lagging if not progress.waits and progress.state == REPLICATE}
         for partition, progress in lagging:
-            if progress.waits and (len(served) < MOVES_MAX or partition in (*served, self._control)):
+            if progress.waits and (
+                len(served) < MOVES_MAX or partition in served or partition == self._control
+            ):
                 progress.waits = False
                 served.add(partition)
         return sorted(at_once.union([partition for partition, progress in lagging if not progress.waits]))

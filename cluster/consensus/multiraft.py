@@ -391,7 +391,7 @@ class MultiRaft(Hosting):
 
     def lanes_in_doubt(self) -> list[str]:
         """The peers of whose data connections the core wants to know more: see `lane_traffic`."""
-        return list(self._lanes.in_doubt())
+        return self._lanes.in_doubt()
 
     def lane_traffic(self, peer: str, traffic: Traffic, now: int) -> None:
         """What the data connection to a peer tells of itself."""

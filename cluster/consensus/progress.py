@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Final, Literal
 
-import msgspec
+from allsource.storage.model.structs import NativeStruct
 
 PROBE: Final = "probe"
 REPLICATE: Final = "replicate"
@@ -25,7 +25,7 @@ FIRST_WINDOW: Final = 4
 """Messages that may be under way right after a probe. Each that is answered makes room for one more."""
 
 
-class _Sent(msgspec.Struct, frozen=True, gc=False):
+class _Sent(NativeStruct, frozen=True, gc=False):
     """A message with entries that has no answer yet."""
 
     last_index: int
@@ -147,7 +147,7 @@ class Progress:
         if self.probe_sent_us is not None:
             self.probe_sent_us = min(now, self.probe_sent_us + gap)
         self._inflight = deque(
-            _Sent(sent.last_index, sent.size, min(now, sent.at_us + gap)) for sent in self._inflight
+            [_Sent(sent.last_index, sent.size, min(now, sent.at_us + gap)) for sent in self._inflight]
         )
 
     def silent_since(self) -> int | None:

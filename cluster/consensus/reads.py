@@ -16,13 +16,13 @@ import heapq
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-import msgspec
 from msgspec import field
 
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.messages import Message, ReadResult, ReadRound, ReadRoundReply
 from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.membership.copies import replica_name
+from allsource.storage.model.structs import NativeStruct
 
 ROUNDS_MAX = 2
 """Rounds under way at once, late ones not counted; reads that arrive meanwhile share the next one."""
@@ -31,7 +31,7 @@ INCARNATION_SHIFT = 32
 """Each start of a node has 2**32 round numbers of its own."""
 
 
-class _Read(msgspec.Struct):
+class _Read(NativeStruct):
     """A read that waits. `index` is what it must see: its own minimum, and its round's commit index."""
 
     ticket: object
@@ -46,7 +46,7 @@ class _Early(NamedTuple):
     read: _Read
 
 
-class _Share(msgspec.Struct):
+class _Share(NativeStruct):
     """One group's part of a round."""
 
     term: int
@@ -55,7 +55,7 @@ class _Share(msgspec.Struct):
     """Replicas."""
 
 
-class _Round(msgspec.Struct):
+class _Round(NativeStruct):
     """A question and who has answered it. After `patience_us` it is asked afresh."""
 
     number: int

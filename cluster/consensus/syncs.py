@@ -9,16 +9,15 @@ from __future__ import annotations
 
 from collections import deque
 
-import msgspec
-
 from allsource.cluster.consensus.messages import Message, is_of
 from allsource.storage.model.log import PartitionWrite
+from allsource.storage.model.structs import NativeStruct
 
 MEMORY_SHIFT = 3
 """After each sync an eighth of what a slower one took is forgotten."""
 
 
-class LogEnd(msgspec.Struct, frozen=True, gc=False):
+class LogEnd(NativeStruct, frozen=True, gc=False):
     """An entry up to which a partition's log is known somewhere."""
 
     partition: int
@@ -26,7 +25,7 @@ class LogEnd(msgspec.Struct, frozen=True, gc=False):
     last_index: int
 
 
-class Held(msgspec.Struct):
+class Held(NativeStruct):
     """What has waited since `written_us` for the sync of write `number`."""
 
     number: int

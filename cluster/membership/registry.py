@@ -325,7 +325,7 @@ class NodeRegistry:
         voters = self._voters.get(partition)
         if not voters:
             return row
-        return (*(member for member in row if member in voters), *sorted(voters.difference(row)))
+        return (*[member for member in row if member in voters], *sorted(voters.difference(row)))
 
     def _yielding(self) -> set[str]:
         return {node.id for node in self._nodes.values() if node.readiness is not Readiness.WILLING}

@@ -147,7 +147,7 @@ class RequestRouter:
         registry = self.registry
         healthy = [one for one in registry.healthy_replicas_of(partition) if one != self.self_id]
         leader = registry.leader_of(partition)
-        if leader is not None and leader not in (self.self_id, *registry.replicas_of(partition)):
+        if leader is not None and leader != self.self_id and leader not in registry.replicas_of(partition):
             healthy = [leader] if registry.is_healthy(leader) else healthy
         if not healthy:
             return Unroutable(self._no_majority(partition))
@@ -212,7 +212,7 @@ class RequestRouter:
         partition = self._partition_of(entity_id)
         first = self.route_for_partition(partition)
         others = self.registry.healthy_replicas_of(partition)
-        return [first, *(node for node in map(self._node, others) if node.id != first.id)]
+        return [first, *[node for node in map(self._node, others) if node.id != first.id]]
 
     def can_node_handle_entity(self, node_id: str, entity_id: str) -> bool:
         """Whether a node is healthy and serves an entity's writes."""

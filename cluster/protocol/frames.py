@@ -103,7 +103,7 @@ class FrameParser:
         found: list[bytes | memoryview] = []
         size = len(data)
         while position + 4 <= size:
-            length = LENGTH.unpack_from(data, position)[0]
+            length: int = LENGTH.unpack_from(data, position)[0]
             if length > self.limit:
                 self._checked(length, data[position : position + 4])
             end = position + 4 + length

@@ -16,8 +16,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-import msgspec
-
 from allsource.cluster.consensus.messages import Beat, Message
 from allsource.cluster.protocol.certified import Shown
 from allsource.cluster.protocol.codec import RequestItem, decode_requests, encode_result
@@ -43,21 +41,22 @@ from allsource.cluster.protocol.session import (
     unexpected,
 )
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, OutcomeUnknown, TooLarge
+from allsource.storage.model.structs import NativeStruct
 
 
-class Requests(msgspec.Struct, frozen=True):
+class Requests(NativeStruct, frozen=True):
     """What a client asks, or a peer on behalf of one."""
 
     items: list[RequestItem]
 
 
-class Messages(msgspec.Struct, frozen=True):
+class Messages(NativeStruct, frozen=True):
     """What a peer's groups say to ours, in its order."""
 
     items: list[Message]
 
 
-class BeatArrived(msgspec.Struct, frozen=True):
+class BeatArrived(NativeStruct, frozen=True):
     """A peer's heartbeat."""
 
     beat: Beat

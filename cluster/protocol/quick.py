@@ -94,13 +94,10 @@ def quick_requests(payload: bytes | memoryview) -> list[RequestItem] | None:
     if payload[_FIRST_ITEM_AT] != _APPEND_HEAD:
         return None
     try:
-        _, items = _appends(payload)
+        items: tuple[tuple[Any, ...], ...] = _appends(payload)[1]
     except _UNREADABLE:
         return None
-    return [
-        (id_, timeout_ms, new_tuple(AppendRequest, (parts, expected_tag, marks, partition)))
-        for id_, timeout_ms, _, parts, expected_tag, marks, partition in items
-    ]
+    return [(item[0], item[1], new_tuple(AppendRequest, item[3:])) for item in items]
 
 
 def quick_results(payload: bytes | memoryview) -> list[ResultItem] | None:

@@ -73,8 +73,8 @@ class Outbox:
         self.queued_bytes += len(item)
 
     def extend(self, items: list[bytes]) -> None:
-        self._items += items
-        self.queued_bytes += sum(map(len, items))
+        for item in items:
+            self.add(item)
 
     def take(self, into: list[bytes]) -> None:
         """Move everything into frames, appended to `into`; small frames in one piece."""

@@ -29,9 +29,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-import msgspec
-from msgspec.structs import replace
-
 from allsource.cluster.consensus.lanes import Traffic
 from allsource.cluster.consensus.messages import (
     Beat,
@@ -49,6 +46,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.entry import Entry, NewAppend
 from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.model.log import PartitionState
+from allsource.storage.model.structs import NativeStruct
 
 DISK_FULL_RETRY_US = 250_000
 """How soon a log that found no room on the disk is written again."""
@@ -75,7 +73,7 @@ class Syncs(Protocol):
     def running_for(self, now: int) -> int: ...
 
 
-class Outcome(msgspec.Struct, frozen=True):
+class Outcome(NativeStruct, frozen=True):
     """What came of the core's orders. Act on the fields in their order: first those who wait, then people
     and counters (rule 31)."""
 
@@ -327,8 +325,8 @@ class Replica:
             try:
                 self._storage.write(ready.writes)
                 return True
-            except DiskFull as error:
-                self._unwritten, self.stuck = _Unwritten(ready, self._clock() + DISK_FULL_RETRY_US), error
+            except DiskFull as full:
+                self._unwritten, self.stuck = _Unwritten(ready, self._clock() + DISK_FULL_RETRY_US), full
                 return False
             except Corrupt as error:
                 partition = error.details.get("partition")
@@ -358,4 +356,7 @@ def _leave_out(ready: Ready, partition: int) -> None:
         for peer, messages in ready.send.items()
     }
     ready.committed = [one for one in ready.committed if one[0] != partition]
-    ready.reads = [replace(read, ok=read.ok and read.partition != partition) for read in ready.reads]
+    ready.reads = [
+        ReadResult(read.ticket, read.partition, read.index, read.ok and read.partition != partition)
+        for read in ready.reads
+    ]

@@ -87,7 +87,7 @@ class Connection(asyncio.Protocol, Generic[EventT]):
                     self._handshake_over()
                 self.on_event(event)
                 if self.closing:
-                    return
+                    return  # type: ignore[unreachable, unused-ignore]
         except ProtocolError as error:
             self.fail(error)
             return
@@ -150,7 +150,7 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         self._base_session.refuse(error)
         self.flush()
         if self.closing:  # the flush found a reader too slow to be told anything
-            return
+            return  # type: ignore[unreachable, unused-ignore]
         self.closing = True
         assert self._transport is not None
         self._transport.resume_reading()

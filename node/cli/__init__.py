@@ -12,6 +12,7 @@ standard error; the exit status is 0 only on success, and nobody ever sees a tra
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 
 
@@ -21,6 +22,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
         from allsource.node.cli.standard import fill_standard_streams
 
         fill_standard_streams()
+        if arguments is None and sys.argv[1:2] == ["node"]:  # before anything imports what is compiled
+            from allsource.node.compiled import loading
+
+            loading.use()
         from allsource.node.cli.app import run
 
         status = run(arguments)

@@ -256,8 +256,8 @@ class Driver(Generic[_W]):
             return
         try:
             self._carry_out_all()
-        except SyncFailed as error:
-            self._sync_failed(error.reason)
+        except SyncFailed as failed:
+            self._sync_failed(failed.reason)
             raise
         except Exception as error:
             # Orders were taken from the core and not carried out: nothing can be trusted any more.

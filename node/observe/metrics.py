@@ -152,7 +152,7 @@ class LockFreeMetrics:
     def count(self, name: str, n: int = 1, label: str = "") -> None:
         """Add to a counter."""
         try:
-            counters = self._cells.local.cell.counters
+            counters: dict[Key, int] = self._cells.local.cell.counters
         except AttributeError:
             counters = self._cells.join().counters
         key = (name, label)
@@ -161,7 +161,7 @@ class LockFreeMetrics:
     def observe(self, name: str, seconds: float) -> None:
         """Record a duration."""
         try:
-            histograms = self._cells.local.cell.histograms
+            histograms: dict[str, Histogram] = self._cells.local.cell.histograms
         except AttributeError:
             histograms = self._cells.join().histograms
         histogram = histograms.get(name)
@@ -176,7 +176,7 @@ class LockFreeMetrics:
     def record_ingest_batch(self, n: int) -> None:
         """`n` events were ingested."""
         try:
-            counters = self._cells.local.cell.counters
+            counters: dict[Key, int] = self._cells.local.cell.counters
         except AttributeError:
             counters = self._cells.join().counters
         counters[_EVENTS] = counters.get(_EVENTS, 0) + n

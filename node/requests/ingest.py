@@ -263,13 +263,13 @@ class Ingest:
                 and (bytes_max := self._tag_bytes_of(ticket.user)) is not None
             ):
                 decision = counted(decision, ticket.user, bytes_max, lane.view)
-        except Corrupt as error:
-            core.quarantine(partition, error)
+        except Corrupt as damage:
+            core.quarantine(partition, damage)
             self._retry(ticket)
             return
-        except AccessDenied as error:
+        except AccessDenied as denied:
             self._measures.limited(LIMIT)
-            self._answers.refuse(ticket, error)
+            self._answers.refuse(ticket, denied)
             return
         if type(decision) is NewAppend:
             self._join(lane, decision, ticket)

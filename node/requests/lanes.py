@@ -21,7 +21,7 @@ from allsource.storage.model.packing import new_tuple
 GROUP_BYTES_MAX = 256 << 10
 """What a group's appends add to a record at most. One append that is larger has an entry of its own: so no
 entry is larger than an append or a group may be."""
-GROUP_APPENDS_MAX = 1_024
+GROUP_APPENDS_MAX: int = 1_024
 _PART_ROOM = 64
 """Bytes of a part's head, or a mark, beside its names; about."""
 
@@ -148,7 +148,9 @@ def size_in_record(new: NewAppend) -> int:
     for chunk in data:
         size += len(chunk)
     for part in parts:
-        size += len(part.stream) + sum(map(len, part.types))
+        size += len(part.stream)
+        for type_ in part.types:
+            size += len(type_)
     for mark in marks:
         size += len(mark.name)
     return size

@@ -251,13 +251,13 @@ class Reads:
         answer: Answer | AllsourceError
         try:
             answer = self._read(request, ticket.partition, bound, ticket.user)
-        except Corrupt as error:  # another replica has it whole
-            self._core.quarantine(ticket.partition, error)
+        except Corrupt as damage:  # another replica has it whole
+            self._core.quarantine(ticket.partition, damage)
             self._retry(ticket)
             return
-        except AllsourceError as error:
-            answer = error
-            self._measures.refused(error)
+        except AllsourceError as refusal:
+            answer = refusal
+            self._measures.refused(refusal)
         except Exception as error:  # a read changes nothing, so a bug in it costs this read alone
             answer = self._on_fault(error)
         if not ticket.waits:

@@ -11,11 +11,10 @@ the next run would have begun anyway.
 
 from __future__ import annotations
 
-import msgspec
-
 from allsource.cluster.protocol.requests import Run
 from allsource.node.requests.runs import RunsOfPage, StreamAxis
 from allsource.storage.model.recent import Recent
+from allsource.storage.model.structs import NativeStruct
 
 BYTES_MAX = 8 << 20
 """Of memory, in each of two generations, for all streams of a node."""
@@ -25,7 +24,7 @@ _RUN_BYTES = 600
 """About what a run takes in memory beside its events, with the longest name that a stream may have."""
 
 
-class _Shown(msgspec.Struct, frozen=True):
+class _Shown(NativeStruct, frozen=True):
     """The runs of `count` events from `first_version` on, which are `size` bytes of a page."""
 
     first_version: int

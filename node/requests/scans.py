@@ -75,7 +75,7 @@ class Scan:
                 page.looked_at(entry)
                 position = _add_entry(page, entry, position)
                 if page.is_full:
-                    break
+                    break  # type: ignore[unreachable, unused-ignore]
             index = entries[-1].index + 1
         return position
 
@@ -96,7 +96,7 @@ class Scan:
                 position = _add_entry_backward(page, entry, position)
                 index = entry.index - 1
                 if page.is_full:
-                    break
+                    break  # type: ignore[unreachable, unused-ignore]
         return position
 
     def _index_of(self, position: int) -> int | None:

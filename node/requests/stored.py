@@ -10,8 +10,6 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Protocol
 
-from msgspec.structs import replace
-
 from allsource.storage.model.entry import Append, Mark, NewAppend
 from allsource.storage.model.errors import AccessDenied
 from allsource.storage.model.log import MarkAt
@@ -57,4 +55,4 @@ def counted(new: NewAppend, user: str, bytes_max: int, marks: Marks) -> NewAppen
                 most=bytes_max,
             )
         moved.append(Mark(name, stored + size, 0))
-    return replace(new, append=Append(new.append.parts, (*new.append.marks, *moved)))
+    return NewAppend(Append(new.append.parts, (*new.append.marks, *moved)), new.data)

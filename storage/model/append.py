@@ -29,10 +29,9 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Annotated, NamedTuple, Protocol
+from typing import Annotated, Any, NamedTuple, Protocol
 
 import msgspec
-from msgspec.structs import replace
 
 from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.arguments import NUMBER_MAX, shown
@@ -42,7 +41,7 @@ from allsource.storage.model.chunks import (
     check_chunks,
     check_events,
     check_in_steps,
-    pack_events,
+    pack_chunks,
     same_content,
 )
 from allsource.storage.model.entry import Append, Mark, NewAppend, Part, Place, StoredAppend, chunk_heads
@@ -160,7 +159,7 @@ def append_part(
     """The events for one stream, packed, from a caller's values; raises `InvalidRequest`."""
     check_stream_id(stream)
     check_own_stream(stream)
-    chunks = pack_events(as_events(events), compress=compress)
+    chunks = pack_chunks(as_events(events), compress=compress)
     expected = ANY if expected_version == "any" else parse_expected(expected_version)
     return new_tuple(AppendPart, (stream, expected, chunks))
 
@@ -293,7 +292,8 @@ def check_append_in_steps(
 def _check_outside(request: AppendRequest, limits: AppendLimits, *, own: bool) -> None:
     """All but the events."""
     size = 0
-    for stream, expected, chunks in request.parts:
+    parts: tuple[tuple[str, object, tuple[Chunk, ...]], ...] = request.parts
+    for stream, expected, chunks in parts:
         size += size_of(chunks)
         if type(expected) is not int or not EXISTS <= expected <= NUMBER_MAX:
             raise InvalidRequest(
@@ -305,7 +305,7 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, own: bool) -
         raise too_many_bytes(limits.append_bytes_max, size)
     if request.marks:
         check_marks(request.marks)
-    if request.expected_tag != ANY:
+    if _unchecked_tag(request) != ANY:
         check_expected_tag(request)
 
 
@@ -317,7 +317,7 @@ def _check_together(checked: Sequence[CheckedEvents], events_max: int) -> None:
         raise InvalidRequest(SAME_ID)
 
 
-def check_marks(marks: Sequence[Mark]) -> None:
+def check_marks(marks: Sequence[tuple[Any, object, object]]) -> None:
     """Raise `InvalidRequest` or `TooLarge` unless these may be the marks of an append."""
     if len(marks) > MARKS_MAX:
         raise too_many_marks(len(marks))
@@ -330,18 +330,23 @@ def check_marks(marks: Sequence[Mark]) -> None:
         for what, number in (("position", position), ("generation", generation)):
             if type(number) is not int or not 0 <= number <= NUMBER_MAX:
                 raise InvalidRequest(f"mark {name!r}: its {what} is a number from 0, not {shown(number)}")
-    if len({mark.name for mark in marks}) != len(marks):
+    if len({name for name, _, _ in marks}) != len(marks):
         raise InvalidRequest("an append moves each mark once")
 
 
 def check_expected_tag(request: AppendRequest) -> None:
     """Raise `InvalidRequest` unless the append may expect something of its streams' tag."""
-    expected = request.expected_tag
+    expected = _unchecked_tag(request)
     if type(expected) is not int or not 0 <= expected <= NUMBER_MAX:
         raise InvalidRequest(f"expected_tag is a number from 0, not {shown(expected)}")
     tags = {tag_of(part.stream) for part in request.parts}
     if len(tags) != 1 or "" in tags:
         raise InvalidRequest("expected_tag is for an append whose streams all have the same {tag}")
+
+
+def _unchecked_tag(request: Any) -> object:
+    """Compiled code would make an `int` of the field before anybody has checked it."""
+    return request.expected_tag
 
 
 def too_many_marks(actual: int) -> TooLarge:
@@ -479,7 +484,9 @@ def answer_again(
     A retry (all of its events and no others, its streams in whatever order, whatever its marks) gets the
     answer of the first attempt. Raises `Corrupt` if what is stored has gone bad."""
     if not request.parts:
-        return result_of(replace(stored, parts=()), duplicate=True)
+        return result_of(
+            StoredAppend(stored.partition, stored.index, stored.first_position, ()), duplicate=True
+        )
     parts = request.parts
     before = _by_stream([part.stream for part in stored.parts], content)
     wanted = _by_stream([part.stream for part in parts], [part.chunks for part in parts])

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import chain
-from operator import attrgetter, itemgetter
+from operator import itemgetter
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -302,7 +302,10 @@ def _checked_together(
 ) -> CheckedEvents:
     """What is asked of every event is asked without a loop in Python: that is half of what it costs to take
     thousands."""
-    if sum(map(_raw_size_of, chunks)) > event_bytes_max:  # else no event can be larger
+    raw_size = 0
+    for chunk in chunks:
+        raw_size += chunk.raw_size
+    if raw_size > event_bytes_max:  # else no event can be larger
         size = max([len(data) + len(metadata) for _, _, data, metadata, _ in events])
         if size > event_bytes_max:
             raise event_too_large(event_bytes_max, size)
@@ -319,7 +322,6 @@ def _checked_together(
 
 
 _id_of, _type_of = itemgetter(0), itemgetter(1)
-_raw_size_of = attrgetter("raw_size")
 
 
 def _checked_by_chunk(

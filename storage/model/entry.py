@@ -62,8 +62,11 @@ from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX, Event
 from allsource.storage.model.packing import new_tuple, pack
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, check_name, tag_of
+from allsource.storage.model.structs import NativeStruct, PackedStruct
 
-EVENTS, NOOP, CONFIG = 1, 2, 3
+EVENTS = 1
+NOOP = 2
+CONFIG = 3
 _KINDS = frozenset((EVENTS, NOOP, CONFIG))
 
 FORMAT = 2
@@ -93,7 +96,7 @@ _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=STREAM_ID_BYTES_MAX
 _Type = Annotated[str, msgspec.Meta(min_length=1, max_length=EVENT_TYPE_BYTES_MAX)]
 
 
-class ChunkHead(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+class ChunkHead(PackedStruct, frozen=True):
     """A chunk as the heads have it (`chunks.Chunk`), with the checksum of its `stored_size` bytes."""
 
     count: Annotated[int, msgspec.Meta(ge=1, le=CHUNK_EVENTS_MAX)]
@@ -103,7 +106,7 @@ class ChunkHead(msgspec.Struct, array_like=True, forbid_unknown_fields=True, fro
     crc32: Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
 
 
-class Part(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+class Part(PackedStruct, frozen=True):
     """What an append adds to one stream: `count` events from `first_version`.
 
     `first_tag_number` is 0 for a stream without a tag; `types` has each event type once.
@@ -130,7 +133,7 @@ class Mark(NamedTuple):
     generation: _Any
 
 
-class Append(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+class Append(PackedStruct, frozen=True):
     """One append of an entry: all or nothing. It names each mark once; a stream that it names again goes on
     where the part before left it."""
 
@@ -145,7 +148,7 @@ class Place(NamedTuple):
     ordinal: int
 
 
-class NewAppend(msgspec.Struct, frozen=True, gc=False):
+class NewAppend(NativeStruct, frozen=True, gc=False):
     """An append that is to be stored: its heads, and the bytes of its chunks in their order."""
 
     append: Append
@@ -156,7 +159,7 @@ class NewAppend(msgspec.Struct, frozen=True, gc=False):
         return sum([part.count for part in self.append.parts])
 
 
-class StoredAppend(msgspec.Struct, frozen=True, gc=False):
+class StoredAppend(NativeStruct, frozen=True, gc=False):
     """An append that is in a log. `index` is 0 where there is none."""
 
     partition: int
@@ -165,7 +168,7 @@ class StoredAppend(msgspec.Struct, frozen=True, gc=False):
     parts: tuple[Part, ...]
 
 
-class PlacedPart(msgspec.Struct, frozen=True, gc=False):
+class PlacedPart(NativeStruct, frozen=True, gc=False):
     """A part of an entry, and where in it: the position of its first event, and its first chunk's byte."""
 
     part: Part
@@ -176,7 +179,7 @@ class PlacedPart(msgspec.Struct, frozen=True, gc=False):
 _decode_appends = msgspec.msgpack.Decoder(tuple[Append, ...]).decode
 
 
-class Entry(msgspec.Struct, eq=False, gc=False):
+class Entry(NativeStruct, eq=False, gc=False):
     """One log entry. `record` is its bytes as above; the other fields are read from it.
 
     `appends` is empty unless `kind` is EVENTS. Entries are never changed after they are made.
@@ -355,8 +358,9 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:
     """
     if len(record) < HEADER_BYTES:
         raise Corrupt(f"log record of {len(record)} bytes is shorter than its header")
+    header: tuple[int, ...] = _HEADER.unpack_from(record)
     crc, form, kind, flags, partition, term, index, first_position, count, timestamp_us, heads_bytes = (
-        _HEADER.unpack_from(record)
+        header
     )
     end = HEADER_BYTES + heads_bytes
     # Slices copy, and are still quicker than memoryviews up to some 10 kB; most heads are far smaller.
@@ -397,7 +401,7 @@ def _appends_of(record: bytes, end: int) -> tuple[tuple[Append, ...], str]:
         return (), f"unreadable heads: {error}"
 
 
-def _fault_of(appends: Sequence[Append], record: bytes, end: int, count: int) -> str:
+def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) -> str:
     """What is wrong with these heads and their chunks, empty if nothing is. They must account for every
     byte, every event and every chunk's checksum."""
     at, found, crc32 = end, 0, zlib.crc32
@@ -407,11 +411,12 @@ def _fault_of(appends: Sequence[Append], record: bytes, end: int, count: int) ->
             stream, events, first_tag_number = part.stream, part.count, part.first_tag_number
             behind_part = found + events
             for head in part.chunks:
-                behind = at + head.stored_size
+                raw_size, stored_size = head.raw_size, head.stored_size
+                behind = at + stored_size
                 if crc32(record[at:behind]) != head.crc32:
                     return f"a chunk of {stream!r} fails its CRC"
-                if (head.raw_size > CHUNK_RAW_MAX and head.count > 1) or (
-                    head.codec == PLAIN and head.raw_size != head.stored_size
+                if (raw_size > CHUNK_RAW_MAX and head.count > 1) or (
+                    raw_size != stored_size and head.codec == PLAIN
                 ):
                     return f"a chunk of {stream!r} has a size that no chunk has"
                 found += head.count

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import struct
+import time
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple, Self, TypeAlias
@@ -28,12 +29,14 @@ EVENT_TYPE_BYTES_MAX = 255
 
 _IDS_AT_ONCE = 256
 _split = struct.Struct("16s" * _IDS_AT_ONCE).unpack
-_VERSION_4 = bytes(byte & 0x0F | 0x40 for byte in range(256))
+_COUNTDOWN = bytes(reversed(range(_IDS_AT_ONCE)))
 _VARIANT = bytes(byte & 0x3F | 0x80 for byte in range(256))
 
 
 def new_event_id() -> bytes:
-    """16 random bytes with the version and variant bits of a UUID 4 (RFC 9562 §5.4).
+    """A UUID 7 (RFC 9562 §5.7): a time, a counter and 62 random bits. Ids that ascend are looked up and
+    stored at the end of their index, which is in a cache however large the rest has grown. The time is for
+    that alone, and may be much earlier than the event.
 
     They are drawn 256 at a time: one at a time, asking the kernel takes longer than all the rest. No two
     threads are given the same (a list's `pop` is one step), and no two processes: a child that is forked
@@ -43,13 +46,17 @@ def new_event_id() -> bytes:
         return _ids.pop()
     except IndexError:
         ids = _drawn_ids()
-        _ids.extend(ids[1:])
-        return ids[0]
+        _ids.extend(ids[:-1])
+        return ids[-1]
 
 
 def _drawn_ids() -> tuple[bytes, ...]:
+    """The highest first."""
     raw = bytearray(os.urandom(16 * _IDS_AT_ONCE))
-    raw[6::16] = raw[6::16].translate(_VERSION_4)
+    now_ms, sixteenths = divmod(time.time_ns() * 16 // 1_000_000, 16)
+    for at, byte in enumerate([*now_ms.to_bytes(6), 0x70 | sixteenths]):
+        raw[at::16] = bytes([byte]) * _IDS_AT_ONCE
+    raw[7::16] = _COUNTDOWN
     raw[8::16] = raw[8::16].translate(_VARIANT)
     return _split(raw)
 
@@ -87,7 +94,8 @@ class NewEvent(_Fields):
         encoding: int = JSON,
         id: bytes | None = None,
     ) -> Self:
-        check_event_type(type)
+        if type.__class__ is not str or type not in _good_types:
+            check_event_type(type)
         if data.__class__ is not bytes:
             raise InvalidRequest(f"data must be bytes, not {shown(data)}; NewEvent.json takes values")
         if metadata.__class__ is not bytes:
@@ -207,7 +215,9 @@ _MAKE_ONE = 'make one with NewEvent.json("OrderPlaced", {"total": 42})'
 
 def as_events(events: Events) -> Sequence[NewEvent]:
     """The events of an append; raises `InvalidRequest` that says what came instead of them."""
-    if type(events) is list and set(map(type, events)) == {NewEvent}:  # a tenth of the time of a loop
+    if type(events) is list and (  # a tenth of the time of a loop
+        type(events[0]) is NewEvent if len(events) == 1 else set(map(type, events)) == {NewEvent}
+    ):
         return events
     if isinstance(events, NewEvent):  # as a tuple, it is a sequence too
         return (events,)
@@ -225,6 +235,8 @@ def as_events(events: Events) -> Sequence[NewEvent]:
 
 def check_event_type(value: object) -> None:
     """Raise `InvalidRequest` unless `value` may be an event type (1-255 bytes, no control characters)."""
+    if type(value) is str and value in _good_types:
+        return
     if not isinstance(value, str) or not value:
         raise InvalidRequest("an event's type is a string that is not empty")
     if not (value.isascii() and value.isprintable()):
@@ -233,6 +245,13 @@ def check_event_type(value: object) -> None:
         not value.isascii() and len(value.encode()) > EVENT_TYPE_BYTES_MAX
     ):
         raise InvalidRequest(f"an event type has at most {EVENT_TYPE_BYTES_MAX} bytes of UTF-8")
+    if len(_good_types) < _GOOD_TYPES_MAX and type(value) is str:
+        _good_types.add(value)
+
+
+_good_types: set[str] = set()
+"""The first types that were checked. An application has few, and makes events of them by the million."""
+_GOOD_TYPES_MAX = 1024
 
 
 SAME_ID = "two events of one append have the same id"

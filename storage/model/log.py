@@ -11,9 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-import msgspec
-
 from allsource.storage.model.entry import CONFIG, Configuration, Entry
+from allsource.storage.model.structs import NativeStruct
 
 
 class HardState(NamedTuple):
@@ -81,7 +80,7 @@ class PartitionState:
     """Every CONFIG entry in the log, ascending."""
 
 
-class PartitionWrite(msgspec.Struct):
+class PartitionWrite(NativeStruct):
     """One partition's share of an atomic write. Truncation comes first, then the entries."""
 
     partition: int
@@ -93,7 +92,7 @@ class PartitionWrite(msgspec.Struct):
     """Nothing rests on it, so that it need not be synced: it tells the commit index alone."""
 
 
-class StreamHead(msgspec.Struct, frozen=True, gc=False):
+class StreamHead(NativeStruct, frozen=True, gc=False):
     """A stream's newest state in the log (it may not be committed yet)."""
 
     version: int

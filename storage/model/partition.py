@@ -42,11 +42,11 @@ class EntityId(str):
 
     __slots__ = ()
 
-    def __new__(cls, value: str) -> EntityId:
-        if type(value) is cls:
+    def __new__(cls, value: object) -> EntityId:
+        if isinstance(value, cls):
             return value
         check_stream_id(value)
-        return super().__new__(cls, value)
+        return str.__new__(cls, value)
 
 
 def check_stream_id(value: object) -> None:

@@ -10,13 +10,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 
-import msgspec
-
 from allsource.storage.model.entry import CONFIG, Entry, decode_entry
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import PartitionWrite, StreamHead
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.recent import Recent
+from allsource.storage.model.structs import NativeStruct
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import Batch, Database, of_partition
 
@@ -25,7 +24,7 @@ HeadCache: TypeAlias = Recent[bytes, StreamHead]
 CACHED_HEADS = 1 << 15
 
 
-class Tail(msgspec.Struct, frozen=True, gc=False):
+class Tail(NativeStruct, frozen=True, gc=False):
     """How a partition's log ends."""
 
     last_index: int = 0

@@ -23,6 +23,8 @@ from tests.node.appends import append, events
 from tests.node.maps import founded_by
 from tests.node.members import settings_for
 
+pytestmark = pytest.mark.pure
+
 
 class Watched(Member):
     """A member without its parts that takes down what it is told."""

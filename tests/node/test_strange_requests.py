@@ -155,6 +155,7 @@ async def test_an_append_to_more_streams_than_a_frame_can_say_is_refused_where_i
             assert len(str(told[9])) < 200
 
 
+@pytest.mark.pure
 async def test_a_bug_met_by_a_read_costs_that_read(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(3) as cluster:
         stream = streams_in(0, 1)[0]

@@ -66,6 +66,7 @@ def _told_by_a_process(hash_seed: str, *options: str) -> str:
     return ran.stdout
 
 
+@pytest.mark.pure
 def test_what_failed_is_told_with_the_line_that_replays_it() -> None:
     outcome = run_seed(0, "rule-4-truncate")
     assert outcome.failed

@@ -12,7 +12,6 @@ from random import Random
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from allsource.config.schema import Limits
 from allsource.storage.embedded import log_repository
@@ -31,6 +30,7 @@ from tests.storage.repository_contract import Clock, RandomRepository
 from tests.storage.rivals import MANY, ONE, TASKS, THREADS, Rivals, all_at_once
 from tests.storage.test_memory import MemoryBackend
 from tests.storage.test_repository import MemoryRepositoryBackend
+from tests.structs import replace
 
 SEEDS = range(6)
 

@@ -12,6 +12,7 @@ from allsource.config.promise import promise_of
 from allsource.config.schema import Settings
 from allsource.node.cli.bench.events import Events
 from allsource.node.cli.figures import percentile, show_ms
+from allsource.node.compiled import loading
 
 _SYNCS = 50
 _BLOCK = b"\0" * 4096
@@ -23,7 +24,8 @@ def machine_facts(settings: Settings, directory: Path, seconds: float) -> dict[s
     return {
         "processor": f"{_processor()}, {os.cpu_count()} cores, shared by servers and client",
         "system": f"{platform.system()} {platform.release()}",
-        "python": f"{platform.python_implementation()} {platform.python_version()}",
+        "python": f"{platform.python_implementation()} {platform.python_version()}; nodes started from here"
+        f" are {'compiled' if loading.usable() else 'pure Python (scripts/compile makes them faster)'}",
         "disk": f"{_filesystem(directory)}; fdatasync of 4 KiB {show_ms(_sync_s(directory))} ms (median)",
         "cluster": f"{len(settings.nodes)} nodes, {settings.partitions} partitions, each on"
         f" {settings.replication_factor} nodes; storage {settings.storage.backend},"

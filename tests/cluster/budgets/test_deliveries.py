@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import pytest
+
 from allsource.cluster.budgets.deliveries import TURN_S, Deliveries
 from allsource.cluster.protocol.frames import ProtocolError
+
+pytestmark = pytest.mark.pure
 
 COST_S = TURN_S / 4
 

@@ -11,13 +11,12 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
-from msgspec import structs
-
 from allsource.cluster.consensus.messages import Append, Beat, Message
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.storage.model.entry import decode_entry
 from allsource.storage.model.log import PartitionState
+from tests import structs
 from tests.cluster.consensus.lab import Disk
 from tests.storage.logs import part
 

@@ -249,6 +249,7 @@ def test_a_guest_that_takes_nothing_holds_nobody_up(monkeypatch: pytest.MonkeyPa
     assert town.voters(0) == ("a", "b", "d@1")
 
 
+@pytest.mark.pure
 def test_a_guest_that_lacks_next_to_nothing_gets_it_when_its_turn_comes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

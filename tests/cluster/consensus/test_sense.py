@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import pytest
-from msgspec.structs import replace
 
 from allsource.cluster.consensus.messages import (
     Append,
@@ -32,6 +31,7 @@ from allsource.storage.model.log import HardState
 from tests.cluster.consensus.lab import Bench, core_of, entry, noop
 from tests.simulation.disk import SimDisk
 from tests.storage.logs import part
+from tests.structs import replace
 
 FAR = TERM_JUMP_MAX + 3
 LAST = 2**63 - 1

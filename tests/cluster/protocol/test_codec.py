@@ -62,6 +62,7 @@ from tests.cluster.protocol.wire_samples import (
     entry,
 )
 from tests.memory import at_most
+from tests.structs import replace
 
 
 def packed(kind: int, *items: object) -> bytes:
@@ -108,10 +109,10 @@ def test_messages_come_back(message: Message) -> None:
 
 def test_a_beat_comes_back() -> None:
     assert decode_beat(unpack(encode_beat(BEAT))) == BEAT
-    flags = [field.name for field in structs.fields(Beat) if field.type is bool]
+    flags = [name for name in Beat.__struct_fields__ if type(getattr(BEAT, name)) is bool]
     assert flags
     for flag in flags:  # each by itself: one that does not travel says nothing to anybody
-        beat = structs.replace(BEAT, **{flag: True})
+        beat = replace(BEAT, **{flag: True})
         assert decode_beat(unpack(encode_beat(beat))) == beat
 
 

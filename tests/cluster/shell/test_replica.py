@@ -21,6 +21,8 @@ from allsource.cluster.shell.replica import DISK_FULL_RETRY_US, Outcome, Replica
 from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.model.log import HardState, PartitionState, PartitionWrite
 
+pytestmark = pytest.mark.pure
+
 SUSPICION_US = 100_000
 CHANGE = RoleChange(0, 1, Role.LEADER, "n1")
 READ = ReadResult("ticket", 0, 9, True)

@@ -592,6 +592,7 @@ async def test_what_clients_do_not_read_is_bounded_in_sum(handler: Recorder) -> 
     await server.close()
 
 
+@pytest.mark.pure
 async def test_who_has_read_all_goes_on_where_much_is_held_for_others(
     handler: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -27,6 +27,8 @@ from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.model.log import HardState, PartitionState, PartitionWrite
 from tests.node.members import clock, until
 
+pytestmark = pytest.mark.pure
+
 SUSPICION_US = 100_000
 WRITE = PartitionWrite(0, HardState(1, "", 0))
 BEAT = Beat(1, [])

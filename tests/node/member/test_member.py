@@ -101,6 +101,7 @@ async def test_a_log_that_raises_loses_no_append(monkeypatch: pytest.MonkeyPatch
         assert not any(isinstance(answer, AppendResult) for answer in answers)
 
 
+@pytest.mark.pure
 def test_a_node_that_must_end_does_so_whatever_its_log_does(monkeypatch: pytest.MonkeyPatch) -> None:
     exits: list[int] = []
     monkeypatch.setattr(ending.os, "_exit", exits.append)
@@ -115,6 +116,7 @@ def test_a_node_that_must_end_does_so_whatever_its_log_does(monkeypatch: pytest.
     assert exits == [EXIT_SYNC_FAILED, EXIT_STORAGE, EXIT_BROKEN, EXIT_STORAGE, EXIT_DAMAGED]
 
 
+@pytest.mark.pure
 def test_a_server_that_was_restarted_is_no_disk_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nobody starts a node again whose disk is not to be trusted: a restart of the server ended all."""
     exits: list[int] = []

@@ -32,7 +32,7 @@ from allsource.storage.model.errors import (
     Unavailable,
 )
 from allsource.storage.model.events import Event, NewEvent
-from allsource.storage.model.log import StreamSlice
+from allsource.storage.model.log import StreamHead, StreamSlice
 from tests.node.requests.written import Log
 from tests.storage.logs import new_append
 
@@ -262,14 +262,14 @@ class SlowLog:
         self.log.append(("a", 1))
         self.log.core.commit = 1
         self.served = 0
-        find = self.log.pages.read_stream
+        find = self.log.storage.head
 
-        def slowly(*arguments: Any) -> StreamPage:
+        def slowly(*arguments: Any) -> StreamHead | None:
             self.now += 6_000
             self.served += 1
             return find(*arguments)
 
-        self.log.pages.read_stream = slowly  # type: ignore[method-assign]
+        self.log.storage.head = slowly  # type: ignore[method-assign]
 
     def ask(self, caller: Caller, count: int) -> list[Ticket]:
         tickets = [

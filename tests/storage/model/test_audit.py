@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import pytest
-from msgspec.structs import replace
 
 from allsource.storage.model import audit as audit_module
 from allsource.storage.model import index_rows
@@ -30,6 +29,7 @@ from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.index_rows import IDS, INDEXES, MARKS, SLICES, TAG_SLICES, Index, Row
 from allsource.storage.model.log import HardState, LogMarks, PartitionState, StreamHead
 from tests.storage.logs import LogModel, new_append
+from tests.structs import replace
 
 
 def a_log() -> LogModel:

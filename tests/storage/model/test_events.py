@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import uuid
 from datetime import UTC, datetime
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from hypothesis import given
 
+from allsource.storage.model import events as events_module
 from allsource.storage.model.chunks import decode_chunk, pack_events
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import (
@@ -182,9 +185,31 @@ def test_binary_events_do_not_pretend_to_be_json() -> None:
         event.json()
 
 
-def test_ids_are_uuids_of_version_4_and_differ() -> None:
+def test_ids_ascend_and_begin_with_the_time_at_which_they_were_drawn(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock_ns = itertools.count(0x0123456789AB * 10**6, 100_000)
+    monkeypatch.setattr(events_module, "time", SimpleNamespace(time_ns=lambda: next(clock_ns)))
+    monkeypatch.setattr(events_module, "_ids", [])
+    ids = [new_event_id() for _ in range(5000)]
+    assert ids == sorted(ids)
+    assert ids[0].hex().startswith("0123456789ab7000")
+    assert len({raw[8:] for raw in ids}) == 5000, "other processes have the same time and counter"
+
+
+def test_only_good_types_are_remembered_and_not_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(events_module, "_good_types", known := set[str]())
+    for bad in ("a\n", "a" * 256, ["a"]) * 2:
+        with pytest.raises(InvalidRequest):
+            NewEvent(bad)  # type: ignore[arg-type]
+    for number in range(2000):
+        NewEvent(f"type-{number}")
+    assert len(known) == 1024
+
+
+def test_ids_are_uuids_of_version_7_and_differ() -> None:
     ids = {new_event_id() for _ in range(500)}
     assert len(ids) == 500
-    assert {uuid.UUID(bytes=raw).version for raw in ids} == {4}
+    assert {uuid.UUID(bytes=raw).version for raw in ids} == {7}
     given_id = uuid.uuid4()
     assert NewEvent.json("t", id=given_id).id == NewEvent.json("t", id=given_id.bytes).id == given_id.bytes

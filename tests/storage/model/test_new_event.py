@@ -156,20 +156,20 @@ def test_what_the_quick_way_would_take_and_is_no_json_is_refused(value: Any) -> 
 # -- ids
 
 
-def is_version_4(id: bytes) -> bool:
+def is_version_7(id: bytes) -> bool:
     uuid = UUID(bytes=id)
-    return (uuid.version, uuid.variant) == (4, RFC_4122)
+    return (uuid.version, uuid.variant) == (7, RFC_4122)
 
 
 def test_ids_are_random_uuids() -> None:
     ids = [new_event_id() for _ in range(5000)]
     assert len(set(ids)) == 5000
-    assert all(is_version_4(id) for id in ids)
+    assert all(is_version_7(id) for id in ids)
     seen_bits = int.from_bytes(ids[0]), int.from_bytes(ids[0])
     for id in ids:
         seen_bits = seen_bits[0] | int.from_bytes(id), seen_bits[1] & int.from_bytes(id)
     random_bits = seen_bits[0] & ~seen_bits[1]
-    assert random_bits.bit_count() == 122, "every bit but those of version and variant"
+    assert random_bits % (1 << 64) == (1 << 62) - 1, "every bit behind the variant"
 
 
 def test_the_kernel_is_asked_once_for_many(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,26 @@
+"""Compiled nodes and pure ones are one cluster, and each kind reads the directory that the other wrote."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from allsource.node.compiled import loading
+from integration.harness import PATIENCE_S, Clusters, faults, written_to
+
+
+@pytest.mark.skipif(loading.usable() is None, reason="this source is not compiled")
+async def test_nodes_change_their_kind_one_by_one_under_load(
+    clusters: Clusters, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = await clusters.start(3)
+    async with written_to(cluster) as writers:
+        for node_id, pure in (("n1", "1"), ("n2", "1"), ("n1", "0")):
+            monkeypatch.setenv(loading.PURE_VARIABLE, pure)
+            cluster.kill(node_id)
+            cluster.start(node_id)
+            await cluster.settled()
+            assert await writers.all_accept(writers.now(), PATIENCE_S) == []
+    assert await faults(cluster, writers.history) == []
+    assert re.findall(r"compiled\W+(true|false)", cluster.log("n1").lower()) == ["true", "false", "true"]

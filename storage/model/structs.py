@@ -1,0 +1,16 @@
+"""The two kinds of structs that compiled modules have. This one is not compiled (`node.compiled`)."""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+import msgspec
+
+NativeStruct: TypeAlias = msgspec.Struct
+"""The base of structs that msgspec never gets to see: they are not packed, decoded, `replace`d or hashed.
+In a compiled node they are C structs."""
+
+
+class PackedStruct(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+    """The base of structs that are packed as an array of exactly their fields. They inherit these options,
+    because mypyc would drop them from their own class statements."""

@@ -1,0 +1,77 @@
+"""Which build a process uses, if any; and what is said where none can be made."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from allsource.node.compiled import building, loading
+from allsource.node.compiled.modules import LIBRARY
+
+USE = (
+    "from allsource.node.compiled import loading; loading.use();"
+    "from allsource.storage.model import entry; print(loading.is_used(), entry.__file__[-2:])"
+)
+PURE, COMPILED = "False py\n", "True so\n"
+BUILD = ("-m", building.__name__)
+
+
+@pytest.fixture
+def root(tmp_path: Path) -> Path:
+    """A copy of the source, without a build."""
+    return building._copied(tmp_path / "allsource")
+
+
+def python(root: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    environment = os.environ | {loading.PURE_VARIABLE: "", "PYTHONDONTWRITEBYTECODE": "1"} | variables
+    command = [sys.executable, *arguments]
+    return subprocess.run(command, cwd=root.parent, env=environment, capture_output=True, text=True)
+
+
+@pytest.mark.skipif(not loading.is_used(), reason="for the run on machine code")
+def test_a_build_is_used_whole_and_by_its_own_source_only(root: Path) -> None:
+    assert python(root, "-c", USE).stdout == PURE
+    shutil.copytree(loading.place(), loading.place(root))
+    assert python(root, "-c", USE).stdout == COMPILED
+    assert python(root, "-c", USE, ALLSOURCE_PURE="1").stdout == PURE
+    assert python(root, "-c", "import allsource.storage.model.chunks;" + USE).stdout == PURE
+    with (root / "cluster/protocol/requests.py").open("a") as not_compiled_but_imported:
+        not_compiled_but_imported.write("\n")
+    assert python(root, "-c", USE).stdout == PURE
+
+
+def test_data_and_an_editors_files_are_no_source(root: Path) -> None:
+    (root / "config/data").mkdir()
+    (root / "config/data/notes.py").touch()
+    (root / "node/.#daemon.py").symlink_to("nowhere")
+    assert loading.place(root).name == loading.place().name
+
+
+def test_a_build_that_cannot_be_loaded_is_told_and_done_without(root: Path) -> None:
+    build = loading.place(root)
+    build.mkdir(parents=True)
+    (build / loading.file_name(f"{LIBRARY}__mypyc")).write_text("no library")
+    done = python(root, "-c", USE)
+    assert done.stdout == PURE
+    assert f"remove {build} and compile again" in done.stderr
+
+
+def test_a_missing_compiler_is_named(root: Path) -> None:
+    done = python(root, *BUILD, CC="no-such-cc -m64")
+    assert done.returncode == building.NO_TOOLS
+    assert done.stderr.endswith("the C compiler no-such-cc.\n")
+
+
+@pytest.mark.skipif(bool(building.missing_tool()), reason="nothing is built here")
+def test_a_build_that_fails_says_why_and_leaves_nothing(root: Path) -> None:
+    with (root / "storage/model/entry.py").open("a") as source:
+        source.write("class New(msgspec.Struct, tag=1): ...\n")
+    done = python(root, *BUILD)
+    assert done.returncode == building.FAILED
+    assert "pure Python: allsource.storage.model.entry.New: mypyc drops tag=1" in done.stderr
+    assert list((root / loading.BUILDS).iterdir()) == []
