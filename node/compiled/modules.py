@@ -14,7 +14,8 @@ mypyc believes annotations, and checks them while the program runs. So in these 
 * Nothing lets go of the interpreter by itself: other threads run when interpreted code does, or a system
   call. The clocks are interpreted, and every long loop asks one.
 
-What mypyc cannot compile fails the build. `scripts/test` builds, and runs tests on both kinds of code.
+What mypyc cannot compile fails the build, and so does what `lowering` knows it to get wrong.
+`scripts/test` builds, and runs tests on both kinds of code.
 """
 
 from __future__ import annotations

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from time import monotonic
 from typing import Any, TypeVar
 
 from allsource.storage.model.errors import OutcomeUnknown, Overloaded, StorageFault
@@ -22,7 +21,7 @@ from allsource.storage.postgres.driver import (
 T = TypeVar("T")
 
 IDLE_S = 300.0
-"""A connection that has rested so long is not used again: a firewall may have forgotten it."""
+"""No connection rests for longer: it takes a place at the server, and a firewall may forget it."""
 
 
 class Pool:
@@ -48,7 +47,7 @@ class Pool:
         self._kept: Any = None
         """The last caller's connection, while there is no caller. To give it back to asyncpg and fetch it
         again takes a task, two timers and three turns of the loop."""
-        self._kept_at = 0.0
+        self._timer: asyncio.TimerHandle | None = None
 
     async def open(self) -> None:
         """From now on connections are made when they are wanted."""
@@ -73,6 +72,9 @@ class Pool:
     async def close(self) -> None:
         """Wait for what is under way, then close every connection."""
         pool, self._pool = self._pool, None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
         if pool is not None:
             if (kept := self._take_kept()) is not None:
                 await pool.release(kept)
@@ -94,21 +96,27 @@ class Pool:
             connection = connection or await self._acquire(pool)
             yield connection
             if self._callers == 1 and self._pool is pool:
-                self._kept, self._kept_at, connection = connection, monotonic(), None
+                self._kept, connection = connection, None
+                self._timer = self._timer or asyncio.get_running_loop().call_later(IDLE_S, self._drop_kept)
         finally:
             self._callers -= 1
             if connection is not None:
                 await pool.release(connection)
 
     def _take_kept(self) -> Any:
-        """The connection that was kept; None if there is none, or it is of no use any more."""
+        """The connection that was kept; None if there is none, or it broke."""
         kept, self._kept = self._kept, None
         if kept is not None:
             with suppress(driver().InterfaceError):  # it broke, and the pool has it back
-                if not kept.is_closed() and monotonic() - self._kept_at < IDLE_S:
+                if not kept.is_closed():
                     return kept
             _drop(kept)
         return None
+
+    def _drop_kept(self) -> None:
+        self._timer = None
+        if (kept := self._take_kept()) is not None:
+            _drop(kept)
 
     async def _acquire(self, pool: Any) -> Any:
         try:

@@ -59,7 +59,7 @@ def free_bytes(path: Path) -> int:
 
 
 class Pressure:
-    """The newest figures, looked up at most every 5 ms (RocksDB) and 100 ms (disk)."""
+    """The newest figures, looked up at most every 20 ms (RocksDB) and 100 ms (disk)."""
 
     def __init__(
         self,

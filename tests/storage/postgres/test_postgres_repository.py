@@ -34,7 +34,6 @@ from allsource.storage.model.expected import Expectation
 from allsource.storage.model.partition import partition_of, partition_of_tag
 from allsource.storage.postgres.appending import Appending
 from allsource.storage.postgres.driver import connect, parse_target
-from allsource.storage.postgres.pool import IDLE_S
 from allsource.storage.postgres.repository import TRIES, PostgresEventStreamRepository
 from allsource.storage.repository import EventStreamRepository, open_repository
 from tests.storage.postgres_server import LossyProxy, PostgresServer
@@ -274,17 +273,18 @@ async def test_nobody_waits_for_a_connection_that_is_kept(own_url: str) -> None:
 
 
 @pytest.mark.parametrize("fate", ["ended", "old"])
-async def test_a_kept_connection_that_is_of_no_use_is_replaced(own_url: str, other: Any, fate: str) -> None:
+async def test_a_kept_connection_that_is_of_no_use_is_replaced(
+    own_url: str, other: Any, fate: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with repository(own_url, pool_size=1) as events:
-        pool = events._pool
-        before = await pool.fetch("SELECT pg_backend_pid()")
         if fate == "old":
-            pool._kept_at -= IDLE_S
-        else:
-            ended = asyncio.Event()
-            pool._kept.add_termination_listener(lambda _: ended.set())
+            monkeypatch.setattr("allsource.storage.postgres.pool.IDLE_S", 0)
+        pool, ended = events._pool, asyncio.Event()
+        before = await pool.fetch("SELECT pg_backend_pid()")
+        pool._kept.add_termination_listener(lambda _: ended.set())
+        if fate == "ended":
             await other.execute("SELECT pg_terminate_backend($1)", before[0][0])
-            await asyncio.wait_for(ended.wait(), DEADLINE_S)
+        await asyncio.wait_for(ended.wait(), DEADLINE_S)
         assert (await events.append_to_stream("a", new())).first_position == 1
         assert await pool.fetch("SELECT pg_backend_pid()") != before
 
