@@ -14,7 +14,7 @@ What lives here
     identity    who a data directory is
     streams     `EventStream`, one stream as an aggregate
     writes      several writes of one partition folded into one
-    recent      a bounded cache of what was used last · `packing`, values as msgpack
+    recent      a bounded cache of what was used last · `packing`, values as msgpack · `structs`
     audit       a log held against its indexes · `index_rows`, what these hold and should hold
 
 What may not

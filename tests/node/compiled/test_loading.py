@@ -47,7 +47,7 @@ def test_a_build_is_used_whole_and_by_its_own_source_only(root: Path) -> None:
 
 def test_data_and_an_editors_files_are_no_source(root: Path) -> None:
     (root / "config/data").mkdir()
-    (root / "config/data/notes.py").touch()
+    (root / "config/data" / "notes.py").touch()
     (root / "node/.#daemon.py").symlink_to("nowhere")
     assert loading.place(root).name == loading.place().name
 
