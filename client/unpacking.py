@@ -79,7 +79,9 @@ def checked(page: PartitionPage, call: Call) -> PartitionPage:
 
 def _check_runs(runs: Sequence[Run]) -> None:
     raw = 0
-    for _, _, _, _, _, skip, take, (count, raw_size, codec, _) in runs:
+    for run in runs:
+        skip, take, chunk = run.skip, run.take, run.chunk
+        count, raw_size, codec = chunk.count, chunk.raw_size, chunk.codec
         if count > CHUNK_EVENTS_MAX or (raw_size > CHUNK_RAW_MAX and count > 1):
             raise Corrupt(f"a chunk of {count} events that claims {raw_size} bytes")
         if codec > ZSTD:

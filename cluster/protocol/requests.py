@@ -18,10 +18,10 @@ from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.answers import make_token as make_token
 from allsource.storage.model.append import AppendPart as AppendPart
 from allsource.storage.model.append import AppendRequest as AppendRequest
-from allsource.storage.model.chunks import Chunk, decode_chunk
+from allsource.storage.model.chunks import Chunk, decode_chunk, unpack_chunk
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
-from allsource.storage.model.packing import Natural
+from allsource.storage.model.packing import Natural, new_tuple
 
 TYPES_MAX = 256
 """Event types that one read may name in `types`, and in `not_types`."""
@@ -283,8 +283,12 @@ class TagPage(NamedTuple):
 def _events(runs: Sequence[Run], partition: int, forward: bool) -> list[Event]:
     found: list[Event] = []
     for run in runs:
-        events = run.events(partition)
-        found += events if forward else reversed(events)
+        if run.chunk.count == run.take == 1:  # an append of one event: by far the most
+            where = run.stream, run.first_version, partition, run.first_position, run.timestamp_us
+            found.append(new_tuple(Event, where + unpack_chunk(run.chunk)[0] + (run.first_tag_number,)))
+        else:
+            events = run.events(partition)
+            found += events if forward else reversed(events)
     return found
 
 
