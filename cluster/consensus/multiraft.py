@@ -28,7 +28,6 @@ from allsource.cluster.consensus.messages import (
     AppendReply,
     Beat,
     CommitNotice,
-    Damage,
     Echo,
     GroupBeat,
     Message,
@@ -105,12 +104,12 @@ class MultiRaft(Hosting):
         self._now = now
         self._deadline = now
         self._ticked = now
-        self._dirty: dict[int, None] = {}
-        self._out: dict[str, list[Message]] = {}
+        self._dirty = {}
+        self._out = {}
         self._syncs = Syncs()
-        self._changes: list[RoleChange] = []
+        self._changes = []
         """Of groups that are no longer there to tell them."""
-        self._damaged: list[Damage] = []
+        self._damaged = []
         self.map_version = map_version
         self._moves = Moves(node_id, partition_count)
         if replicas is not None:
@@ -124,22 +123,22 @@ class MultiRaft(Hosting):
         self.damaged = {node_id: tuple(missing)}
         self._beat_due = now
         self._beat_sequence = incarnation << INCARNATION_SHIFT
-        self._beats_heard: dict[str, int] = {}
+        self._beats_heard = {}
         """The newest beat of each peer, by its number."""
         self._notice_due = NEVER
-        self._notice_for: dict[int, None] = {}
+        self._notice_for = {}
         self._beat_now = False
         self._save_commits = False
         self._led: set[int] = set()
         self._lanes = Lanes(self._peers, config.suspicion_us, incarnation << INCARNATION_SHIFT)
         self._renew: list[str] = []
         self._budget = SendBudget(config.catch_up_bytes_per_s, now)
-        self._starved: dict[int, None] = {}
+        self._starved = {}
         self._is_crowded = False
         """Whether some of them wait until a peer has acknowledged what others have under way to it."""
-        self.groups: dict[int, Group] = {}
+        self.groups = {}
         self._reader = reader
-        self._released: list[int] = []
+        self._released = []
         for partition in sorted(states):
             self.groups[partition] = self._begin(states[partition], copies.get(partition, 0), now)
         for partition, group in self.groups.items():

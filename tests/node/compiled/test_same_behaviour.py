@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from importlib import import_module
 
 import pytest
 
+from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.node.compiled import loading
+from allsource.node.compiled.modules import MODULES
 
 pytestmark = pytest.mark.skipif(not loading.is_used(), reason="for the run on machine code")
 
@@ -26,6 +29,16 @@ def test_what_comes_from_outside_is_decoded_by_the_same_types_with_the_same_boun
     pure = told_by("-c", DECODERS)
     assert any("ChunkHead" in line and "le=256" in line for line in pure)
     assert told_by("-c", "import tests.compiled" + DECODERS) == pure
+
+
+def test_no_attribute_is_declared_again_by_a_subclass() -> None:
+    """mypyc shows it to the garbage collector twice, which then never frees a cycle through it."""
+    classes = {
+        one for name in MODULES for one in vars(import_module(name)).values() if isinstance(one, type)
+    }
+    native = {cls: getattr(cls, "__mypyc_attrs__", ()) for cls in classes}
+    assert "groups" in native[MultiRaft]
+    assert [cls for cls, attributes in native.items() if len(set(attributes)) < len(attributes)] == []
 
 
 @pytest.mark.parametrize("schedule", ["--seed 3", "--seed 60", "--seed 9 --theme consumed"])
