@@ -9,6 +9,7 @@ mypyc believes annotations, and checks them while the program runs. So in these 
   another function. What mypy takes for unreachable fails the build; a bare `break` or `return` is safe.
 * There are no weak references to instances.
 * A generator expression is worked out at once, as a list.
+* A `list.extend` that raises keeps nothing. `node.requests.queue` rests on the opposite, and is left out.
 * Functions, methods and constants cannot be replaced from outside, and classes not derived from (`OPEN`).
   A constant that the simulation varies has an annotation, which keeps it a variable.
 * Nothing lets go of the interpreter by itself: other threads run when interpreted code does, or a system
@@ -32,7 +33,7 @@ _BY_FOLDER = {
     "node.compiled": "structs",
     "node.member": "driver member",
     "node.observe": "histogram measures metrics",
-    "node.requests": "again answering entries facts filters ingest lanes log_view pace pages parking queue"
+    "node.requests": "again answering entries facts filters ingest lanes log_view pace pages parking"
     " reads rereads runs scans service tickets watchers",
     "node.wire": "door",
     "storage.model": "append chunks entry expected log packing partition recent writes",

@@ -98,7 +98,6 @@ def test_a_queue_without_places_is_refused(capacity: int) -> None:
         LockFreeEventQueue(capacity)
 
 
-@pytest.mark.pure
 def test_a_drain_that_is_overtaken_keeps_what_it_took() -> None:
     """Another consumer empties the queue behind the drain's back: the length that it saw is stale."""
 
