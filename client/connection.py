@@ -216,10 +216,9 @@ class NodeConnection(Connection[DiallerEvent]):
             if call.future.done():
                 continue  # its caller was cancelled: what was not sent does not happen
             left_ms = int((call.deadline - now) * 1000)
-            # The node answers a little before our own deadline: it knows better what happened.
-            left_ms -= _GRACE_MS if left_ms > 10 * _GRACE_MS else left_ms // 10
             try:
-                request(call.id, left_ms if left_ms > 0 else 1, call.request)
+                # The node answers a little before our own deadline: it knows better what happened.
+                request(call.id, max(1, left_ms - min(_GRACE_MS, left_ms // 10)), call.request)
                 call.sent_at = now
             except Exception as error:  # whatever is wrong with one call, the others are sent
                 self.take(call.id)

@@ -202,7 +202,7 @@ class Dispatcher:
             if type(outcome) is call.answer:
                 if call.waits:
                     self._news_from[call.partition] = connection
-                self._settle(call, call.own(outcome) if call.may_have_happened else outcome)
+                self._settle(call, call.own(outcome))
             elif isinstance(outcome, AllsourceError):
                 self._failed(call, outcome, connection)
             else:

@@ -86,7 +86,8 @@ class PeerSession(ClientSession):
 
     def messages(self, messages: list[Message]) -> None:
         """Queue consensus messages (data channel)."""
-        self._messages.extend([encode_message(message) for message in messages])
+        for message in messages:
+            self._messages.add(encode_message(message))
 
     def beat(self, beat: Beat) -> None:
         """Queue a heartbeat (beat channel)."""

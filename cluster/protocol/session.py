@@ -72,10 +72,6 @@ class Outbox:
         self._items.append(item)
         self.queued_bytes += len(item)
 
-    def extend(self, items: list[bytes]) -> None:
-        for item in items:
-            self.add(item)
-
     def take(self, into: list[bytes]) -> None:
         """Move everything into frames, appended to `into`; small frames in one piece."""
         items = self._items

@@ -9,7 +9,7 @@ Only declarations change, and every line keeps its number, so a traceback points
 * Exceptions stay ordinary classes.
 * `modules.OPEN` and `modules.INTERPRETED` are marked, and `__slots__` are dropped.
 
-What mypyc would get wrong without a word is refused here.
+Two spellings that mypyc gets wrong without a word are refused here; `modules` lists its other differences.
 """
 
 from __future__ import annotations
