@@ -56,7 +56,7 @@ EXIT_OK, EXIT_SETTINGS = 0, 2
 LEAVE_TIMEOUT_S = 2.0
 """How long a node that stops may take to give its leaderships away and answer what is under way."""
 
-SWITCH_INTERVAL_S = 0.00002
+SWITCH_INTERVAL_S = 0.00005
 """How long the sync thread waits for the interpreter, which the loop has, before it insists. Python's
 default of 5 ms would be ten times the sync itself, and would stand in every commit of a busy node.
 

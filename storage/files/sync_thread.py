@@ -1,9 +1,12 @@
 """The one thread that may block on the disk: of a node, and of an embedded store.
 
 The event loop writes (microseconds) and never syncs (a fifth of a millisecond on a good day, seconds on a
-bad one). It numbers its writes and posts the numbers here. The thread takes all numbers that are there,
-syncs once for all of them, and tells the loop the highest. What is written during a sync goes with the next
-one: group commit without a timer.
+bad one). It numbers its writes and asks here for a sync. One is under way at a time, and what is written
+meanwhile goes with the next: group commit without a timer.
+
+Loop and thread wake each other through two pipes, because `os.write` lets go of the interpreter first. A
+queue or `call_soon_threadsafe` wakes the other while holding it. The kernel then tends to run the woken
+thread in the waker's place, where it can only wait for the interpreter: for milliseconds on a busy machine.
 
 A failed sync is never tried again (RULES.md rule 16): a kernel may report a failed write-back once and then
 forget it, so nothing that a retry says could be believed. Whatever else ends the thread is no better, since
@@ -12,15 +15,28 @@ nothing would be durable any more: it is told as a failed sync too.
 
 from __future__ import annotations
 
+import os
 import threading
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
-from contextlib import suppress
-from queue import SimpleQueue
+
+_SYNC, _STOP, _DONE = b"s", b"x", b"d"
+
+
+class _Pipe:
+    """Never holds more than two bytes, so a write never blocks."""
+
+    def __init__(self) -> None:
+        self.reader, self.writer = os.pipe()
+
+    def close(self) -> None:
+        os.close(self.reader)
+        os.close(self.writer)
 
 
 class SyncThread:
-    """Runs `sync` in a thread of its own, which `start` begins and `stop` ends."""
+    """Runs `sync` in a thread of its own, which `start` begins and `stop` ends. All methods are for the
+    thread of the loop."""
 
     def __init__(
         self,
@@ -39,17 +55,26 @@ class SyncThread:
         self._clock = clock
         self._done = done
         self._failed = failed
-        self._numbers: SimpleQueue[int] = SimpleQueue()
-        self._began_us = 0
-        self._thread = threading.Thread(target=self._run, name="allsource-sync", daemon=True)
+        self._may_order = False
+        """The thread runs, and no sync is ordered whose end the loop has not dealt with."""
+        self._wanted = 0
+        self._synced = self._took_us = self._began_us = 0
+        """Written by the thread alone."""
+        self._thread: threading.Thread | None = None
 
     def start(self) -> None:
         """Start the thread."""
+        self._orders, self._answers = _Pipe(), _Pipe()
+        self._loop.add_reader(self._answers.reader, self._hear_answer)
+        self._thread = threading.Thread(target=self._run, name="allsource-sync", daemon=True)
         self._thread.start()
+        self._order_next()
 
     def request(self, number: int) -> None:
-        """Sync everything written up to `number` (1 and above), soon. Never blocks."""
-        self._numbers.put(number)
+        """Sync everything written up to `number`, soon. Numbers rise from 1. Never blocks."""
+        self._wanted = number
+        if self._may_order:
+            self._order_next()
 
     def running_for(self, now: int) -> int:
         """Microseconds for which the present sync has been running; 0 if none is."""
@@ -57,36 +82,45 @@ class SyncThread:
         return now - began if began else 0
 
     def stop(self) -> None:
-        """Let the thread finish what it was asked for, and end. Blocks for one sync at most."""
-        self._numbers.put(_STOP)
-        if self._thread.ident is not None:
-            self._thread.join()
+        """Let the thread sync what it was asked to, and end; `done` is not called any more. Blocks for two
+        syncs at most."""
+        thread, self._thread, self._may_order = self._thread, None, False
+        if thread is not None:
+            self._loop.remove_reader(self._answers.reader)
+            os.write(self._orders.writer, _STOP)
+            thread.join()
+            self._orders.close()
+            self._answers.close()
+
+    def _order_next(self) -> None:
+        self._may_order = self._wanted == self._synced
+        if not self._may_order:
+            os.write(self._orders.writer, _SYNC)
+
+    def _hear_answer(self) -> None:
+        """The next sync is ordered last, so that it takes along what `done` writes."""
+        os.read(self._answers.reader, 1)
+        try:
+            self._done(self._synced, self._took_us)
+        finally:
+            if self._thread is not None:
+                self._order_next()
+
+    # -- in the thread
 
     def _run(self) -> None:
         try:
-            self._serve()
+            while os.read(self._orders.reader, 1) == _SYNC:
+                self._sync_once()
+                os.write(self._answers.writer, _DONE)
+            if self._wanted > self._synced:
+                self._sync_once()
         except BaseException as error:  # whatever it was, the data may not be on the disk
             self._began_us = self._began_us or 1
             self._failed(error)
 
-    def _serve(self) -> None:
-        while True:
-            numbers = [self._numbers.get()]
-            while not self._numbers.empty():  # nobody else takes any
-                numbers.append(self._numbers.get())
-            highest = max(numbers)
-            if highest > 0:
-                self._sync_once(highest)
-            if _STOP in numbers:
-                return
-
-    def _sync_once(self, number: int) -> None:
+    def _sync_once(self) -> None:
+        number = self._wanted  # first: what is written from now on may be missed by this sync
         began = self._began_us = self._clock()
         self._sync()
-        took_us = self._clock() - began
-        self._began_us = 0
-        with suppress(RuntimeError):  # the loop is closed: nobody waits for this any more
-            self._loop.call_soon_threadsafe(self._done, number, took_us)
-
-
-_STOP = -1
+        self._synced, self._took_us, self._began_us = number, self._clock() - began, 0
