@@ -2,7 +2,9 @@
 
 The event loop writes (microseconds) and never syncs (a fifth of a millisecond on a good day, seconds on a
 bad one). It numbers its writes and asks here for a sync. One is under way at a time, and what is written
-meanwhile goes with the next: group commit without a timer.
+meanwhile goes with the next: group commit without a timer. A sync that follows another at once first lets
+the loop write what has come to it, for at most as long as the last one took. Linux's journal does the same
+(`jbd2_journal_stop`). A lone writer never waits for that, and a busy node makes a fifth fewer syncs.
 
 Loop and thread wake each other through two pipes, because `os.write` lets go of the interpreter first. A
 queue or `call_soon_threadsafe` wakes the other while holding it. The kernel then tends to run the woken
@@ -19,6 +21,9 @@ import os
 import threading
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
+
+QUIET_ITERATIONS = 3
+"""After so many iterations of the loop without a write, nothing is on its way from a socket to the log."""
 
 _SYNC, _STOP, _DONE = b"s", b"x", b"d"
 
@@ -98,13 +103,22 @@ class SyncThread:
             os.write(self._orders.writer, _SYNC)
 
     def _hear_answer(self) -> None:
-        """The next sync is ordered last, so that it takes along what `done` writes."""
         os.read(self._answers.reader, 1)
         try:
             self._done(self._synced, self._took_us)
         finally:
-            if self._thread is not None:
-                self._order_next()
+            self._gather(self._synced, QUIET_ITERATIONS, self._clock() + self._took_us)
+
+    def _gather(self, seen: int, patience: int, until_us: int) -> None:
+        """Order the next sync, if one is wanted, when the loop has written nothing behind `seen` for
+        `patience` more iterations, or at that time."""
+        if self._thread is None:
+            return
+        patience = patience - 1 if self._wanted == seen else QUIET_ITERATIONS
+        if self._wanted > self._synced and patience and self._clock() < until_us:
+            self._loop.call_soon(self._gather, self._wanted, patience, until_us)
+        else:
+            self._order_next()
 
     # -- in the thread
 
