@@ -38,6 +38,9 @@ _NEVER_BYTES = 1 << 50
 _BLOOM_BITS = 10
 _LEVEL0_FILES = 4
 _BLOB_BYTES_MIN = 4 << 10
+_ARENA_BLOCK_BYTES = 256 << 10
+"""A write buffer grows by so much. RocksDB's own megabyte would be asked of the system each time, page fault
+by page fault (`node.daemon.LARGE_BYTES`); smaller blocks are those of the last buffer again."""
 _SYNCED_AT_ONCE_BYTES = 256 << 10
 """Of a table that is being written. A sync of the log may stand behind so much: 1.5 ms at 180 MB/s."""
 
@@ -144,6 +147,7 @@ def _family(
     o.set_block_based_table_factory(table)
     o.set_compression_type(DBCompressionType.lz4())
     o.set_write_buffer_size(write_buffer_bytes)
+    o.set_arena_block_size(min(_ARENA_BLOCK_BYTES, write_buffer_bytes // 8))
     o.set_max_write_buffer_number(MEMTABLES_MAX)
     # Each compaction of level 0 rewrites the whole level below, so that is to be about as large as level 0.
     o.set_max_bytes_for_level_base(_LEVEL0_FILES * write_buffer_bytes)
