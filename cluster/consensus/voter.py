@@ -243,8 +243,10 @@ class Voter(ABC):
         current = self.log.is_current(ask.last_index, ask.last_term)
         candidate = replica_name(sender, ask.copy)
         free = ask.pre or self.vote in ("", candidate)
-        if current and free and (ask.pre or self.role is Role.FOLLOWER):
+        if current and free:
             if not ask.pre:
+                # Who only asked whether it would win gives that up: the candidate is a step ahead.
+                self.role = Role.FOLLOWER
                 self.vote = candidate
                 self._environment.touch(self.partition)
                 self._stand_soon(now)

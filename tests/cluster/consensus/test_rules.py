@@ -279,6 +279,18 @@ def test_rule_13_a_voter_whose_log_is_newer_than_the_candidates_stands_itself() 
     assert all(m.pre for m in asked)
 
 
+def test_rule_13_who_asks_for_pre_votes_gives_way_to_a_candidate_of_its_term() -> None:
+    """Seed 2312522: it had the term from the candidate's beat, refused the late request, and then both
+    stood in the next term."""
+    bench = Bench(hard=HardState(6, "", 1))
+    bench.pass_time(bench.group.deadline)
+    assert bench.group.role is Role.PRECANDIDATE
+    bench.ask_vote("b", 6, (1, 0))
+    assert bench.last_sent() == ("b", VoteReply(0, 6, True, False))
+    bench.step("c", VoteReply(0, 7, True, True))
+    assert (bench.group.role, bench.group.term, bench.group.vote) == (Role.FOLLOWER, 6, "b")
+
+
 def test_rule_13_a_candidate_does_not_give_itself_up_before_the_disks_could_let_it_win() -> None:
     """Three syncs of 100 ms; the retry is 60 ms. The one whom the leader chose overtook itself."""
     bench = Bench()
