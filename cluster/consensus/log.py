@@ -19,8 +19,9 @@ TAIL_BYTES_MAX: int = 1 << 20
 """Newest entries kept in memory for each partition, so that replication does not read the disk. In bytes of
 their records: with their heads as objects, entries take 2.5 times as much where an event has 150 bytes, and
 6.5 times where it has one (80 and 208 MiB for who leads 32), however many appends share one."""
-FOLLOWER_ENTRIES_MAX = 4
-"""A follower keeps no more of them: what another follower may lack, should this one come to lead."""
+FOLLOWER_BYTES_MAX = 2 << 10
+"""A follower keeps no more of them: a few appends that another may lack, should this one come to lead. The
+rest is freed while the processor's cache still has it."""
 
 
 class LogReader(Protocol):
@@ -195,7 +196,8 @@ class RaftLog:
         self._truncate_from, self._unwritten, self.has_unwritten = None, [], False
         self._stored_last = self.last_index
         tail = self._tail
-        entries_max = len(tail) if leads else FOLLOWER_ENTRIES_MAX
-        while len(tail) > entries_max or (self._tail_bytes > TAIL_BYTES_MAX and len(tail) > 1):
+        while (self._tail_bytes > TAIL_BYTES_MAX and len(tail) > 1) or (
+            self._tail_bytes > FOLLOWER_BYTES_MAX and not leads
+        ):
             self._tail_bytes -= len(tail.popleft().record)
         return taken

@@ -109,12 +109,19 @@ class TestLog(LogMachine.TestCase):  # type: ignore[misc,name-defined]
     settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
 
 
-@pytest.mark.parametrize(("leads", "kept"), [(True, 10), (False, log_module.FOLLOWER_ENTRIES_MAX)])
-def test_a_follower_keeps_little_in_memory(leads: bool, kept: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("leads", "record_bytes", "kept"),
+    [(True, 400, 10), (False, 400, 5), (True, 4000, 10), (False, 4000, 0)],
+)
+def test_a_follower_keeps_little_in_memory(
+    leads: bool, record_bytes: int, kept: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(log_module, "TAIL_BYTES_MAX", 1 << 20)
     log = RaftLog(PartitionState(0), Disk())
     for index in range(1, 11):
-        log.append(entry(index, 1, position=index))
+        added = entry(index, 1, position=index)
+        added.record = bytes(record_bytes)
+        log.append(added)
     assert len(log.take_write(leads=leads)[1]) == 10
     assert sum(map(log.in_memory, range(1, 11))) == kept
 
