@@ -199,6 +199,7 @@ def build_member(ground: Ground) -> Member:
         work=work,
         sync_inline=storage.sync_is_short,
         wall_us=clocks.wall,
+        are_shared=ground.are_shared,
     )
     return driver.work
 

@@ -80,9 +80,11 @@ class Driver(Generic[_W]):
         work: Callable[[Driver[_W]], _W],
         sync_inline: bool = False,
         wall_us: Callable[[], int] = lambda: 0,
+        are_shared: Callable[[], bool] = lambda: False,
     ) -> None:
         """`work` makes what this driver works for, which in turn asks it for turns. `sync_inline`: a sync
-        of this storage is as short as a write. The rest as for `Replica`."""
+        of this storage is as short as a write. `are_shared`: whether several users ask, so that a sync must
+        not wait for more of another's writes. The rest as for `Replica`."""
         self._loop = loop
         self._clock = clock
         self._is_scheduled = False
@@ -96,7 +98,14 @@ class Driver(Generic[_W]):
         self._sync_thread = (
             None
             if sync_inline
-            else SyncThread(loop, storage.sync, clock=clock, done=self._synced, failed=self._sync_failed)
+            else SyncThread(
+                loop,
+                storage.sync,
+                clock=clock,
+                done=self._synced,
+                failed=self._sync_failed,
+                is_urgent=are_shared,
+            )
         )
         self.replica = Replica(
             core,

@@ -51,18 +51,21 @@ class SyncThread:
         clock: Callable[[], int],
         done: Callable[[int, int], None],
         failed: Callable[[BaseException], None],
+        is_urgent: Callable[[], bool] = lambda: False,
     ) -> None:
         """`clock` gives microseconds. After each sync the loop calls `done(number, microseconds)`: every
         write up to that number is durable. `failed(error)` is called once, *in the thread*, which ends with
-        it: no later number is ever done, and `running_for` grows for ever."""
+        it: no later number is ever done, and `running_for` grows for ever. While `is_urgent`, no sync waits
+        for more writes."""
         self._loop = loop
         self._sync = sync
         self._clock = clock
         self._done = done
         self._failed = failed
+        self._is_urgent = is_urgent
         self._may_order = False
         """The thread runs, and no sync is ordered whose end the loop has not dealt with."""
-        self._wanted = 0
+        self._wanted = self._told = 0
         self._synced = self._took_us = self._began_us = 0
         """Written by the thread alone."""
         self._thread: threading.Thread | None = None
@@ -87,8 +90,8 @@ class SyncThread:
         return now - began if began else 0
 
     def stop(self) -> None:
-        """Let the thread sync what it was asked to, and end; `done` is not called any more. Blocks for two
-        syncs at most."""
+        """Let the thread sync what it was asked to, and end; the loop calls `done` for that later. Blocks
+        for two syncs at most."""
         thread, self._thread, self._may_order = self._thread, None, False
         if thread is not None:
             self._loop.remove_reader(self._answers.reader)
@@ -96,6 +99,8 @@ class SyncThread:
             thread.join()
             self._orders.close()
             self._answers.close()
+            if self._synced > self._told and not self._loop.is_closed():
+                self._loop.call_soon(self._done, self._synced, self._took_us)
 
     def _order_next(self) -> None:
         self._may_order = self._wanted == self._synced
@@ -104,10 +109,12 @@ class SyncThread:
 
     def _hear_answer(self) -> None:
         os.read(self._answers.reader, 1)
+        self._told = self._synced
         try:
             self._done(self._synced, self._took_us)
         finally:
-            self._gather(self._synced, QUIET_ITERATIONS, self._clock() + self._took_us)
+            wait_us = 0 if self._is_urgent() else self._took_us
+            self._gather(self._synced, QUIET_ITERATIONS, self._clock() + wait_us)
 
     def _gather(self, seen: int, patience: int, until_us: int) -> None:
         """Order the next sync, if one is wanted, when the loop has written nothing behind `seen` for

@@ -39,8 +39,8 @@ _BLOOM_BITS = 10
 _LEVEL0_FILES = 4
 _BLOB_BYTES_MIN = 4 << 10
 _ARENA_BLOCK_BYTES = 256 << 10
-"""A write buffer grows by so much. RocksDB's own megabyte would be asked of the system each time, page fault
-by page fault (`node.daemon.LARGE_BYTES`); smaller blocks are those of the last buffer again."""
+"""A write buffer grows by so much. RocksDB's own megabyte would be asked of the system each time, and
+faulted in (`node.daemon.LARGE_BYTES`); smaller blocks are those of the last buffer again."""
 _SYNCED_AT_ONCE_BYTES = 256 << 10
 """Of a table that is being written. A sync of the log may stand behind so much: 1.5 ms at 180 MB/s."""
 

@@ -75,7 +75,7 @@ class _Timer:
 class _SyncThread:
     """The sync thread: the node has the time that a sync takes."""
 
-    def __init__(self, loop: Loop, sync: object, *, clock: object, done: object, failed: object) -> None:
+    def __init__(self, loop: Loop, sync: object, **_callbacks: object) -> None:
         self._node = loop.node
 
     def start(self) -> None:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
+from collections.abc import Callable
+from itertools import count
+from unittest import mock
 
 import pytest
 
 from allsource.storage.embedded.group_sync import GroupSync
-from allsource.storage.files.sync_thread import SyncThread
+from allsource.storage.files.sync_thread import QUIET_ITERATIONS, SyncThread
 from allsource.storage.model.errors import OutcomeUnknown
 from tests.waiting import until
 
@@ -66,12 +70,104 @@ async def test_numbers_that_wait_share_a_sync_and_the_highest_is_told() -> None:
 
 async def test_a_stop_syncs_what_was_asked_for_before_it() -> None:
     disk = Disk()
+    disk.gate.clear()
     told = Told(disk)
     told.thread.start()
     told.thread.request(1)
-    await asyncio.to_thread(told.thread.stop)
-    assert disk.syncs == 1
+    await until(lambda: disk.syncs == 1)
+    told.thread.request(2)
+    disk.gate.set()
+    told.thread.stop()
+    assert disk.syncs == 2
+    await until(lambda: told.done == [2])
     Told(disk).thread.stop()  # one that never began
+
+
+async def test_a_stop_leaves_no_file_open() -> None:
+    before = os.listdir("/dev/fd")
+    told = Told(Disk())
+    told.thread.start()
+    told.thread.stop()
+    told.thread.stop()
+    assert os.listdir("/dev/fd") == before
+
+
+async def test_the_thread_does_not_wake_the_loop_in_the_way_that_holds_the_interpreter(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(asyncio.get_running_loop(), "call_soon_threadsafe", mock.Mock(side_effect=OSError))
+    told = Told(Disk())
+    told.thread.start()
+    told.thread.request(1)
+    await until(lambda: told.done == [1])
+    told.thread.stop()
+    assert not told.failed
+
+
+class BusyLoop:
+    """A loop whose iterations take 100 us and are made by hand, behind a first sync of 1000 us during which
+    number 2 was written."""
+
+    def __init__(self, *, is_urgent: bool = False) -> None:
+        self.now_us = 1
+        self.numbers = count(3)
+        self._soon: list[Callable[[], None]] = []
+        self._began = threading.Event()
+        self.thread = SyncThread(
+            self,  # type: ignore[arg-type]
+            self._sync,
+            clock=lambda: self.now_us,
+            done=lambda *_: None,
+            failed=lambda _: None,
+            is_urgent=lambda: is_urgent,
+        )
+        self.thread.start()
+        self.thread.request(1)
+        assert self._began.wait(30)
+        self.thread.request(2)
+        self._hear()
+
+    def _sync(self) -> None:
+        self.now_us += 1000
+        self._began.set()
+
+    def add_reader(self, _file: int, callback: Callable[[], None]) -> None:
+        self._hear = callback
+
+    def remove_reader(self, _file: int) -> None:
+        pass
+
+    def is_closed(self) -> bool:
+        return False
+
+    def call_soon(self, callback: Callable[..., None], *arguments: int) -> None:
+        self._soon.append(lambda: callback(*arguments))
+
+    def iterations_until_the_next_sync(self, writing: int) -> int:
+        """The first `writing` of them write something."""
+        iterations = 0
+        while self._soon:
+            iterations += 1
+            self.now_us += 100
+            if iterations <= writing:
+                self.thread.request(next(self.numbers))
+            self._soon.pop()()
+        assert self.thread._may_order is False
+        self.thread.stop()
+        return iterations
+
+
+@pytest.mark.parametrize("writing", [0, 1, 4])
+def test_a_sync_behind_another_waits_until_the_loop_has_nothing_to_write(writing: int) -> None:
+    assert BusyLoop().iterations_until_the_next_sync(writing) == writing + QUIET_ITERATIONS
+
+
+def test_it_waits_no_longer_than_the_last_one_took() -> None:
+    assert BusyLoop().iterations_until_the_next_sync(writing=1000) == 10
+
+
+def test_an_urgent_one_does_not_wait() -> None:
+    assert BusyLoop(is_urgent=True).iterations_until_the_next_sync(writing=1000) == 0
 
 
 @pytest.mark.parametrize("error", [OSError("EIO"), SystemExit(1), MemoryError()])
