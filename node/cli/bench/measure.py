@@ -78,8 +78,9 @@ async def closed_loop(
 ) -> Measured:
     """Let `workers` repeat the operation, each its next one when the last was answered. `clock`: seconds.
 
-    What begins during the warm-up is not counted; what is under way at the end is awaited and not
-    counted either, so that no slow answer is cut off and no idle tail is measured.
+    Counted is what ends within the `seconds` behind the warm-up, whenever it began: else a short run would
+    lose one latency of its time, and a slow store more than a quick one. What is under way at the end is
+    awaited, and not counted.
     """
     latencies: list[float] = []
     units = 0
@@ -91,7 +92,7 @@ async def closed_loop(
         while (started := clock()) < end:
             done = await operation(worker)
             ended = clock()
-            if started >= begin and ended <= end:
+            if begin < ended <= end:
                 latencies.append(ended - started)
                 units += done
 

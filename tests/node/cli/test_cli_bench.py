@@ -81,6 +81,25 @@ async def test_the_warm_up_and_what_ends_too_late_are_not_counted() -> None:
     assert 0 < measured.units < len(begun) - 2
 
 
+async def test_what_began_in_the_warm_up_and_ends_in_time_is_counted() -> None:
+    ticks = 0
+
+    async def operation(worker: int) -> int:
+        nonlocal ticks
+        ticks += 2
+        return 1
+
+    measured = await closed_loop(
+        *("w", "e", operation),
+        workers=1,
+        seconds=6 / 64,
+        warm_up_s=1 / 64,
+        nodes=[],
+        clock=lambda: ticks / 64,
+    )
+    assert measured.per_second == 32
+
+
 def test_a_meter_reads_servers_and_client_apart() -> None:
     class Busy:
         """A node that is this very process."""
