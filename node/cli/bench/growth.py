@@ -14,7 +14,6 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -125,12 +124,11 @@ def _figures(measured: Measured) -> dict[str, float | None]:
 async def grow(bench: Bench, wanted: Sequence[int], minutes: float) -> list[Grown]:
     """Fill the cluster to each of these sizes and measure. When `minutes` are over, the size that was
     reached is the last one."""
-    growth, end = _Growth(bench), time.monotonic() + 60 * minutes
+    growth, end = Growth(bench), time.monotonic() + 60 * minutes
     found = []
     for size in wanted:
         note(f"filling up to {show_rate(size)} events")
         await growth.fill(size, end)
-        await _come_to_rest(bench)
         found.append(await growth.measure())
         if found[-1].events < size:
             note(f"time is up: {show_rate(found[-1].events)} of {show_rate(size)} events are stored")
@@ -148,16 +146,18 @@ async def _come_to_rest(bench: Bench) -> None:
     note(f"the nodes are still busy after {_REST_S_MAX} s; measuring all the same")
 
 
-class _Growth:
+class Growth:
     """A cluster that is being filled."""
 
     def __init__(self, bench: Bench) -> None:
         self._bench = bench
         self._appends = 0
+        self._random = Random(1)
 
     async def fill(self, size: int, end: float) -> None:
-        """Append until so many events are stored, or until `end`."""
+        """Append until so many events are stored, or until `end`; then let the nodes digest them."""
         await asyncio.gather(*[self._fill(size, end) for _ in range(_WORKERS)])
+        await _come_to_rest(self._bench)
 
     async def _fill(self, size: int, end: float) -> None:
         bench = self._bench
@@ -174,30 +174,46 @@ class _Growth:
 
     async def measure(self) -> Grown:
         """What things cost now."""
-        bench, random = self._bench, Random(1)
+        bench = self._bench
+        return Grown(
+            self._appends * _APPEND_EVENTS,
+            await self.appends(),
+            await self.rereads(),
+            await self.reads(),
+            _memory_mib(bench),
+            _disk_mib(bench),
+            await kill_owner(bench, bench.cluster.ids[0]),
+        )
+
+    async def appends(self) -> Measured:
+        """One event each, to new streams."""
+        bench = self._bench
 
         async def append(worker: int) -> int:
-            stream = f"grow-{bench.run}-new-{random.getrandbits(60)}"
+            stream = f"grow-{bench.run}-new-{self._random.getrandbits(60)}"
             await bench.client.append(stream, [bench.events.next()])
             return 1
 
-        async def read(appends: int, worker: int) -> int:
+        return await bench.loop("append", "append", _WORKERS, append)
+
+    async def rereads(self) -> Measured:
+        """Of the thousand oldest streams."""
+        return await self._reads("reread", min(_APPENDS_REREAD, self._appends))
+
+    async def reads(self) -> Measured:
+        """Of any stream."""
+        return await self._reads("read", self._appends)
+
+    async def _reads(self, name: str, appends: int) -> Measured:
+        bench, random = self._bench, self._random
+
+        async def read(worker: int) -> int:
             stream = random.choice(self._streams(random.randrange(appends)))
             page = await bench.client.read_stream(stream, limit=_STREAM_EVENTS)
             assert len(page.events) == _STREAM_EVENTS
             return 1
 
-        return Grown(
-            self._appends * _APPEND_EVENTS,
-            await bench.loop("append", "append", _WORKERS, append),
-            await bench.loop(
-                "reread", "read", _WORKERS, partial(read, min(_APPENDS_REREAD, self._appends))
-            ),
-            await bench.loop("read", "read", _WORKERS, partial(read, self._appends)),
-            _memory_mib(bench),
-            _disk_mib(bench),
-            await kill_owner(bench, bench.cluster.ids[0]),
-        )
+        return await bench.loop(name, "read", _WORKERS, read)
 
 
 def _memory_mib(bench: Bench) -> int:

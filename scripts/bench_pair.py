@@ -1,0 +1,159 @@
+#!/usr/bin/env python3
+"""Two clusters that are measured in turn: of two checkouts, or with more and with less stored.
+
+    scripts/bench_pair.py --against CHECKOUT [--rounds N] [--seconds S] [--workload NAME ...]
+    scripts/bench_pair.py --stored 100000 10000000 [--rounds N] [--seconds S]
+
+On a shared machine two runs of `allsource bench` differ by a third, which hides what most changes do. Here
+both clusters stay up, and take turns many times. Shown are the medians of each, and in brackets the median
+of the rounds' own ratios, the second cluster over the first. The one that waits takes 0.07 cores.
+
+`--against`: the first cluster and its client are those of another checkout, which has its `.venv` and the
+same workloads. `--stored`: both are this one's, filled as by `allsource bench --grow`. There the last row
+is the mean of all rounds of appends, since a median would leave out the compactions that they cause.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import math
+import secrets
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from statistics import mean, median
+
+from allsource.node.cli.bench.measure import Measured
+from allsource.node.cli.bench.workloads import WORKLOADS, Bench
+from allsource.node.cli.control.cluster import ClusterProcess
+from allsource.node.cli.control.scratch import Scratch
+from allsource.node.cli.loop import run_loop
+from allsource.node.cli.output import echo_table, note
+from allsource.node.cli.targets import connect
+
+HERE = Path(__file__).resolve().parent.parent
+WARM_UP_S = 0.3
+COLUMNS = ("a second", "p50 ms", "p99 ms", "nodes' CPU us", "client's CPU us")
+
+Figures = list[float]
+"""Of one round, as in `COLUMNS`."""
+Side = Callable[[str], Figures]
+"""Measures one round of a workload."""
+
+
+def figures_of(measured: Measured) -> Figures:
+    units = max(1, measured.units)  # a stall may outlast a round
+    cpu_us = [1e6 * (cpu or 0) / units for cpu in (measured.server_cpu, measured.client_cpu)]
+    return [measured.per_second, 1e3 * measured.latency(50), 1e3 * measured.latency(99), *cpu_us]
+
+
+async def serve(config: Path, seconds: float, stored: int) -> None:
+    """One side's process: for each line that names a workload, a line of figures. An empty one comes first,
+    when it is ready."""
+    async with ClusterProcess(config) as cluster:
+        await cluster.start_all()
+        async with connect(cluster.settings) as client:
+            bench = Bench(client, cluster, list(cluster.nodes.values()), seconds, WARM_UP_S)
+            workloads = {name: partial(run, bench) for name, run in WORKLOADS.items()}
+            if stored:
+                from allsource.node.cli.bench.growth import Growth  # which older checkouts lack
+
+                growth = Growth(bench)
+                await growth.fill(stored, math.inf)
+                workloads = {"reread": growth.rereads, "read": growth.reads, "append": growth.appends}
+            print(flush=True)
+            while name := (await asyncio.to_thread(sys.stdin.readline)).strip():
+                if not stored:
+                    bench.run = secrets.token_hex(4)  # each round has streams of its own
+                print(json.dumps(figures_of(await workloads[name]())), flush=True)
+        await cluster.stop()
+
+
+@contextmanager
+def side(checkout: Path, seconds: float, stored: int) -> Iterator[Side]:
+    """A cluster of that checkout, and its client."""
+    command = [checkout / ".venv/bin/python", __file__, "--serve", checkout, str(seconds), str(stored)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+
+        def answer() -> str:
+            return process.stdout.readline() or sys.exit(f"the cluster of {checkout} has failed: see above")
+
+        def measure(workload: str) -> Figures:
+            print(workload, file=process.stdin, flush=True)
+            return json.loads(answer())
+
+        answer()
+        yield measure
+
+
+def in_turn(first: Side, second: Side, workload: str, rounds: int) -> tuple[list[Figures], list[Figures]]:
+    """The rounds of both. Who begins changes, so that a machine that slows down favours neither."""
+    found: dict[Side, list[Figures]] = {first: [], second: []}
+    for number in range(rounds):
+        for one in (second, first) if number % 2 else (first, second):
+            found[one].append(one(workload))
+    return found[first], found[second]
+
+
+def medians(first: list[Figures], second: list[Figures]) -> Iterator[str]:
+    for before, after in columns(first, second):
+        ratios = [b / a for a, b in zip(before, after, strict=True) if a]
+        yield cell(median(before), median(after), median(ratios)) if ratios else "-"
+
+
+def means(first: list[Figures], second: list[Figures]) -> Iterator[str]:
+    for before, after in columns(first, second):
+        yield cell(mean(before), mean(after), mean(after) / mean(before))
+
+
+def columns(first: list[Figures], second: list[Figures]) -> Iterable[tuple[Sequence[float], ...]]:
+    return zip(zip(*first, strict=True), zip(*second, strict=True), strict=True)
+
+
+def cell(before: float, after: float, ratio: float) -> str:
+    shown = [f"{value:,.0f}" if value >= 100 else f"{value:.3g}" for value in (before, after)]
+    return f"{shown[0]} > {shown[1]} ({ratio:.2f})"
+
+
+def main(options: argparse.Namespace) -> None:
+    checkouts = (options.against or HERE).resolve(), HERE
+    rows = []
+    with ExitStack() as stack:
+        first, second = [
+            stack.enter_context(side(checkout, options.seconds, stored))
+            for checkout, stored in zip(checkouts, options.stored or (0, 0), strict=True)
+        ]
+        for workload in ("reread", "read", "append") if options.stored else options.workload:
+            note(workload)
+            found = in_turn(first, second, workload, options.rounds)
+            rows.append([workload, *medians(*found)])
+        if options.stored:
+            rows.append(["append, mean", *means(*found)])
+    echo_table("", ("", *COLUMNS), rows)
+
+
+if __name__ == "__main__":
+    if sys.argv[1:2] == ["--serve"]:
+        with Scratch(Path(sys.argv[2], "config/three-nodes.yaml"), "pair") as scratch:
+            run_loop(serve(scratch.config, float(sys.argv[3]), int(sys.argv[4])))
+    else:
+        parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+        which = parser.add_mutually_exclusive_group(required=True)
+        which.add_argument("--against", type=Path, metavar="CHECKOUT")
+        which.add_argument("--stored", type=int, nargs=2, metavar="EVENTS")
+        parser.add_argument("--rounds", type=int, default=20)
+        parser.add_argument("--seconds", type=float, default=1.0)
+        parser.add_argument(
+            "--workload",
+            nargs="+",
+            choices=WORKLOADS,
+            metavar="NAME",
+            default=["1-writer", "64-writers", "64-writers-exact", "1024-in-flight"],
+            help="as for `allsource bench`; by default those of single appends",
+        )
+        main(parser.parse_args())
