@@ -54,7 +54,7 @@ class RocksOptions:
     """What an operator may set (config.schema says when to)."""
 
     write_buffer_bytes: int = 64 << 20
-    """In memory before entries go to a file, for `events`; the indexes get 1/32 of it each."""
+    """In memory before entries go to a file, for `events`; the indexes get a quarter of it each."""
     block_cache_bytes: int = 128 << 20
     """Shared by all column families; holds indexes and filters of the files too."""
     background_jobs: int = field(default_factory=_background_jobs)
@@ -96,9 +96,8 @@ def database_options(options: RocksOptions) -> Options:
 def family_options(options: RocksOptions) -> dict[str, Options]:
     """Options of each column family."""
     cache = Cache(options.block_cache_bytes)
-    # Index keys come in no order, and a small write buffer stays in the processor's cache: of four puts
-    # for each entry, that takes a third of the time once 100,000 keys are in (scripts/bench_storage.py).
-    index_bytes = max(1 << 20, options.write_buffer_bytes // 32)
+    # A put into a smaller write buffer is quicker, but flushes and compactions cost more than that saves.
+    index_bytes = max(1 << 20, options.write_buffer_bytes // 4)
     families = {
         EVENTS: _family(
             cache, options.write_buffer_bytes, background_jobs=options.background_jobs, ascends=True
@@ -118,7 +117,7 @@ def family_options(options: RocksOptions) -> dict[str, Options]:
     events.set_blob_compression_type(DBCompressionType.lz4())
     # Nearly every id that is asked for is new: let the write buffer say so without a search.
     families[IDS].set_memtable_whole_key_filtering(True)
-    families[IDS].set_memtable_prefix_bloom_ratio(0.1)
+    families[IDS].set_memtable_prefix_bloom_ratio(0.02)  # ten bits for each id
     families[IDS].set_compression_type(DBCompressionType.none())
     for family in families.values():
         family.set_disable_auto_compactions(not options.compacts)
