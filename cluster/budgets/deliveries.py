@@ -18,6 +18,8 @@ from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.node_session import ServerEvent
 
 TURN_S = 0.005
+SHORT_BYTES = 4 << 10
+"""A read of no more has emptied its socket, and is too little work to be worth timing."""
 
 
 class Loop(Protocol):
@@ -63,6 +65,10 @@ class Deliveries:
         """What is left of the data that is being taken in."""
         self._end: float | None = None
         """When this turn's time is over; None before its first work."""
+
+    def is_needed_for(self, data: bytes) -> bool:
+        """False if this may be taken in at once instead: it is short, and nothing waits before it."""
+        return self._end is not None or len(data) > SHORT_BYTES
 
     def take(self, data: bytes) -> None:
         """Something arrived: work on it now, as far as this turn's time goes."""

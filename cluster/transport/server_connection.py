@@ -229,10 +229,14 @@ class ServerConnection(Connection[ServerEvent]):
     def data_received(self, data: bytes) -> None:
         if self.closing or not self.established:
             super().data_received(data)
-            return
-        if self._is_peer:
+        elif not self._is_peer:
+            self._take_from_client(data)
+        elif self._deliveries.is_needed_for(data):
             self._deliveries.take(data)
-            return
+        else:
+            super().data_received(data)
+
+    def _take_from_client(self, data: bytes) -> None:
         self._heard = self._loop.time()
         try:
             frames = self._session.cut(data)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from allsource.cluster.budgets.deliveries import TURN_S, Deliveries
+from allsource.cluster.budgets.deliveries import SHORT_BYTES, TURN_S, Deliveries
 from allsource.cluster.protocol.frames import ProtocolError
 
 pytestmark = pytest.mark.pure
@@ -92,6 +92,18 @@ def test_a_burst_is_taken_in_over_several_turns_and_in_order() -> None:
     assert not loop.soon, "nothing is left to do"
     deliveries.take(b"\7")
     assert connection.heard[-1] == 7
+
+
+def test_a_short_read_goes_by_itself_only_when_nothing_waits_before_it() -> None:
+    loop, connection, deliveries = begin()
+    assert not deliveries.is_needed_for(bytes(SHORT_BYTES))
+    assert deliveries.is_needed_for(bytes(SHORT_BYTES + 1))
+    deliveries.take(bytes(range(1, 20)))
+    while len(connection.heard) < 19:
+        assert deliveries.is_needed_for(b"\1")
+        loop.turn()
+    loop.turn()
+    assert not deliveries.is_needed_for(b"\1")
 
 
 def test_nonsense_ends_the_connection_and_what_is_behind_it_is_not_heard() -> None:
