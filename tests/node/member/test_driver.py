@@ -148,7 +148,7 @@ class World:
 
 
 class Shell:
-    def __init__(self, *, sync_inline: bool = False) -> None:
+    def __init__(self, *, sync_inline: bool = False, are_shared: bool = False) -> None:
         self.core = Core()
         self.world = World()
         world: Any = self.world
@@ -163,6 +163,7 @@ class Shell:
             suspicion_us=SUSPICION_US,
             work=lambda _: self.world,
             sync_inline=sync_inline,
+            are_shared=lambda: are_shared,
         )
         self.world.driver = self.driver
 
@@ -297,6 +298,11 @@ async def test_writes_during_a_sync_share_the_next_one(shell: Shell) -> None:
     shell.world.gate.set()
     await until(lambda: shell.core.done == [1, 5])
     assert shell.world.syncs == 2
+
+
+@pytest.mark.parametrize("are_shared", [False, True])
+async def test_syncs_are_urgent_while_users_compete(are_shared: bool) -> None:
+    assert Shell(are_shared=are_shared).sync_thread._is_urgent() is are_shared
 
 
 async def test_a_node_whose_disk_stalls_does_not_look_alive(shell: Shell) -> None:

@@ -5,14 +5,21 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+from allsource.node.daemon import LARGE_BYTES
 from allsource.storage.rocksdb.database import Database
-from allsource.storage.rocksdb.keys import IDS, STREAMS
+from allsource.storage.rocksdb.keys import EVENTS, IDS, STREAMS
 from allsource.storage.rocksdb.options import RocksOptions
 
 
 def bytes_read() -> int:
     """By this thread, from whatever file (proc_pid_io(5))."""
     return int(Path("/proc/thread-self/io").read_text().split()[1])
+
+
+def options_in_force(path: Path, family: str) -> dict[str, str]:
+    Database(path, RocksOptions()).close()
+    section = max(path.glob("OPTIONS-*")).read_text().split(f'[CFOptions "{family}"]')[1].split("\n[")[0]
+    return dict(line.split("=", 1) for line in section.split())
 
 
 def test_a_lookup_reads_little_of_a_filter_that_is_too_large_for_the_cache(tmp_path: Path) -> None:
@@ -32,8 +39,10 @@ def test_a_lookup_reads_little_of_a_filter_that_is_too_large_for_the_cache(tmp_p
 
 def test_a_few_write_buffers_of_an_index_are_not_merged_into_a_far_larger_level(tmp_path: Path) -> None:
     """RocksDB says what it goes by; to see the difference takes millions of keys."""
-    Database(tmp_path, RocksOptions()).close()
-    section = max(tmp_path.glob("OPTIONS-*")).read_text().split(f'[CFOptions "{IDS}"]')[1].split("\n[")[0]
-    said = dict(line.split("=", 1) for line in section.split())
+    said = options_in_force(tmp_path, IDS)
     level0 = int(said["write_buffer_size"]) * int(said["level0_file_num_compaction_trigger"])
     assert int(said["max_bytes_for_level_base"]) <= level0
+
+
+def test_a_write_buffer_grows_by_blocks_that_a_node_takes_from_its_heap(tmp_path: Path) -> None:
+    assert 0 < int(options_in_force(tmp_path, EVENTS)["arena_block_size"]) < LARGE_BYTES
