@@ -172,7 +172,7 @@ def build_node(
         links.go_by(formation.addresses)
         encounters.joined()
 
-    charter = Charter(lambda: formation.map, formation.directories, remember=remember, left=left)
+    charter = Charter(lambda: formation.map, remember=remember, left=left)
     joining = Joining(
         [
             *doors,

@@ -165,16 +165,11 @@ def settle(now: ClusterMap) -> ClusterMap:
     return now if tuple(members) == now.members else _with_members(now, members, removed=gone)
 
 
-def acquainted(now: ClusterMap, replica_ids: Mapping[str, str]) -> ClusterMap:
-    """The same version with the data directories of founders filled in, from what a node remembers of its
-    peers. To be applied before a change: who is taken out is known by its directory."""
-    members = tuple(
-        changed(member, replica_id=replica_ids.get(member.id, ""))
-        if not member.replica_id and not is_awaited(member)
-        else member
-        for member in now.members
-    )
-    return changed(now, members=members)
+def acquainted(founding: ClusterMap, replica_ids: Mapping[str, str]) -> ClusterMap:
+    """The founding map with the data directories of the founders, who have met. No change may be made of
+    it without them: who is taken out is known by its directory."""
+    members = tuple(changed(one, replica_id=replica_ids.get(one.id, "")) for one in founding.members)
+    return changed(founding, members=members)
 
 
 def is_awaited(member: Member) -> bool:

@@ -3,8 +3,8 @@
 Each version of the map is an event of the stream `$cluster`, which has a partition of its own: the one
 behind the last (`ClusterMap.control`), whose group every node follows. So a change is an append that
 expects the version that it was made from, all nodes agree on each version, and the history of the cluster
-can be read like any stream. Version 0 is never stored: it is what the founders' file says, the same at
-each.
+can be read like any stream. Version 0 is no event: it is what the founders' file says, with the data
+directories that they showed when they met.
 
 Three things stay apart (RULES.md): the map says who *should* keep a partition; each group's own
 configuration says who *votes*; the registry says who is *alive*.
@@ -49,7 +49,7 @@ class Member:
     zone: str = ""
     """What fails together: replicas of one partition are spread over zones. Empty: a zone of its own."""
     replica_id: str = ""
-    """The id of its data directory (`Identity`). Empty for a founder, whose peers remember it."""
+    """The id of its data directory (`Identity`). Empty until its node has come."""
     state: MemberState = MemberState.MEMBER
 
 

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from allsource.cluster.membership.changes import acquainted, founding_map, is_awaited, lose
+from allsource.cluster.membership.changes import founding_map, is_awaited, lose
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM, MAP_TYPE, ClusterMap
 from allsource.cluster.membership.copies import replica_name
 from allsource.config.load import load_settings
@@ -239,7 +239,7 @@ def _begin_anew(storage: Storage, settings: Settings, node_id: str, lost: Collec
     known = Formation(
         storage, node_id, identity.replica_id, founding_map(settings), incarnation=identity.incarnation
     )
-    newest = acquainted(_map_in(storage, settings.partitions) or known.map, known.directories())
+    newest = _map_in(storage, settings.partitions) or known.map
     maps = []
     for member in newest.members:
         if member.id in lost and not is_awaited(member):

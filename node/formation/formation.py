@@ -49,7 +49,8 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import Protocol
 
-from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
+from allsource.cluster.membership.changes import acquainted, is_awaited
+from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.protocol.acquaintance import (
     NOT_A_MEMBER,
     REMOVED,
@@ -207,11 +208,6 @@ class Formation:
         """The newest start that was met of each peer."""
         return self._known
 
-    def directories(self) -> Mapping[str, str]:
-        """By node, this one included, the id of its data directory, of all that were met."""
-        met = {peer: start.replica_id for peer, start in self._known.items()}
-        return {self._node_id: self._replica_id, **met}
-
     def refusal_of(self, peer: str, replica_id: str) -> ProtocolError | None:
         """Why a peer with this data directory is none, by the map; None if it is one."""
         version = self.map.removed.get(replica_id)
@@ -222,7 +218,7 @@ class Formation:
                 "To come back, it starts with an empty one",
             )
         member = self.map.member(peer)
-        if member is None or _awaits_directory(member):
+        if member is None or is_awaited(member):
             return ProtocolError(NOT_A_MEMBER, f"node {peer} has to join the cluster first")
         if member.replica_id:
             try:
@@ -259,8 +255,10 @@ class Formation:
             self._found()
 
     def _found(self) -> None:
-        """A founder keeps what the founding map gives it, and the map's own partition."""
-        founding = self.map
+        """A founder keeps what the founding map gives it, and the map's own partition. From now on that map
+        names the founders' data directories: a change may come at once, and takes out a directory."""
+        met = {peer: start.replica_id for peer, start in self._known.items()}
+        founding = acquainted(self.map, {self._node_id: self._replica_id, **met})
         kept = [p for p in range(founding.partitions) if self._node_id in founding.nodes_of(p)]
         self._meta.put_meta(
             {
@@ -270,11 +268,7 @@ class Formation:
             }
         )
         self._is_formed = True
-
-
-def _awaits_directory(member: Member) -> bool:
-    """Whether the member was replaced, and its new data directory has not joined yet."""
-    return member.state is MemberState.JOINING and not member.replica_id
+        self.map = founding
 
 
 def _pack_start(start: Start) -> bytes:

@@ -12,7 +12,7 @@ what can be seen in the map and in the groups alone: whoever leads next goes on 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -78,6 +78,11 @@ class Damage(Protocol):
     found: dict[int, str]
 
 
+def _first(now: ClusterMap) -> ClusterMap:
+    """The founding map as the first event of its stream."""
+    return now if now.version else replace(now, version=1)
+
+
 def _is_founding(expected: int, newest: ClusterMap) -> bool:
     """Whether a change was planned for the founding map, which has only been written down since."""
     return (
@@ -96,19 +101,16 @@ class Steward:
         keeper: Keeper,
         groups: Groups,
         damage: Damage,
-        directories: Callable[[], Mapping[str, str]],
         living: Callable[[], Collection[str]],
         node_id: str,
         loop: asyncio.AbstractEventLoop,
         log: FilteringBoundLogger,
     ) -> None:
-        """`damage`: of this node's copies. `directories`: by node, this one included, the
-        id of its data directory as far as it is known. `living`: the members that are up."""
+        """`damage`: of this node's copies. `living`: the members that are up."""
         self._ask = ask
         self._keeper = keeper
         self._groups = groups
         self._damage = damage
-        self._directories = directories
         self.living = living
         """The members that are up, this node included."""
         self._node_id = node_id
@@ -216,7 +218,7 @@ class Steward:
         if not groups.is_leader(present.control):
             return None
         if present.version == 0:
-            return self._first()
+            return _first if all(member.replica_id for member in present.members) else None
         has_guests = any(member.state is not MemberState.MEMBER for member in present.members)
         return self._settle if has_guests and groups.is_settled() else None
 
@@ -253,13 +255,6 @@ class Steward:
             and len(others) >= others_min
             and all(partition not in damaged.get(node, ()) and node in living for node in others)
         )
-
-    def _first(self) -> Change | None:
-        """The founding map, with the founders' data directories: from now on a wiped one can be told."""
-        known = self._directories()
-        if not all(member.id in known for member in self._keeper.map.members):
-            return None
-        return lambda now: now if now.version else replace(changes.acquainted(now, known), version=1)
 
     async def _take(self, due: Change, expected: int) -> None:
         try:

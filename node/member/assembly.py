@@ -78,8 +78,6 @@ class Charter(NamedTuple):
 
     map: Callable[[], ClusterMap]
     """The newest version that it has seen."""
-    directories: Callable[[], Mapping[str, str]]
-    """By node, the ids of the data directories that were met."""
     remember: Callable[[ClusterMap], None]
     """Write a newer map down, and have the links go by it."""
     left: Callable[[str], None]
@@ -149,7 +147,6 @@ def build_member(ground: Ground) -> Member:
             keeper,
             core,
             damage,
-            charter.directories,
             lambda: [node.id for node in core.registry.healthy_nodes()],
             ground.node_id,
             ground.loop,

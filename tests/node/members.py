@@ -225,8 +225,7 @@ class Cluster:
                 storage,
                 Link(self, node_id),
                 Charter(
-                    lambda: self.map,
-                    dict,  # nobody knows the founders, so nothing is appended that no test asked for
+                    lambda: self.map,  # it names no directories, so nothing is appended unasked
                     remember=lambda newest: None,
                     left=lambda reason: None,
                 ),

@@ -12,7 +12,7 @@ import pytest
 import structlog
 
 from allsource.cluster.consensus.messages import AppendReply
-from allsource.cluster.membership.changes import is_awaited
+from allsource.cluster.membership.changes import acquainted, founding_map, is_awaited
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM
 from allsource.config.load import load_settings
 from allsource.node import daemon
@@ -138,8 +138,8 @@ def test_a_lost_voter_that_comes_back_does_not_take_its_log_for_the_one_that_wen
 
 def test_who_is_lost_begins_anew_by_the_map(file: Path) -> None:
     storage = opened(file)
-    start = json.dumps(["the old disk of n1", 1, "00"]).encode()
-    storage.put_meta({"peer/n1": start})
+    founding = acquainted(founding_map(load_settings(file)), {"n1": "the old disk of n1"})
+    storage.put_meta({"map": founding.encode()})
     storage.close()
     for _ in range(2):  # the second time there is nothing left to change in the map
         assert (

@@ -7,10 +7,12 @@ from dataclasses import replace
 
 import pytest
 
+from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
 from allsource.cluster.protocol.acquaintance import NOT_A_MEMBER, REMOVED, Start
 from allsource.node.formation.copies import Copies
 from allsource.node.formation.formation import Formation, Standing
+from allsource.node.keeping.steward import Change
 from allsource.storage.memory import MemoryStorage
 from tests.node.maps import founded_by
 
@@ -121,10 +123,10 @@ def formed(storage: MemoryStorage) -> Formation:
 
 def test_a_formed_node_goes_by_the_map_and_not_by_a_file_that_has_changed() -> None:
     storage = MemoryStorage()
-    formed(storage)
+    founded = formed(storage).map
     again = start(storage, members=("n1", "n2", "n3", "n4"))
     assert again.standing is Standing.ADMITTED
-    assert again.map == founded_by(*MEMBERS)
+    assert again.map == founded
     assert list(again.addresses) == ["n1", "n2", "n3"]
 
 
@@ -162,6 +164,27 @@ def test_a_directory_that_was_taken_out_is_refused_and_another_may_come() -> Non
     formation.adopt(joined)
     assert formation.refusal_of("n2", "r2b") is None
     assert refused(formation, "n2", "r2c") == "identity_changed"
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda now: changes.settle(changes.leave(now, "n2")),
+        lambda now: changes.take_out(now, "n2", living={"n1", "n3"}),
+        lambda now: changes.replace(now, "n2", living={"n1", "n3"}),
+    ],
+    ids=["drained", "dead", "replaced"],
+)
+def test_a_founder_that_goes_with_the_first_change_is_told_so(change: Change) -> None:
+    """The map got the founders' directories a second after they had met. If a change came sooner it never
+    did: who was drained did not hear that it was out, and no new directory could replace a lost one."""
+    storage = MemoryStorage()
+    formation = formed(storage)
+    storage.crash()
+    assert start(storage).map == formation.map
+    formation.adopt(change(formation.map))
+    assert refused(formation, "n2", "r2") == REMOVED
+    assert formation.remembered() == {"n3": of("r3")}
 
 
 def refused(formation: Formation, peer: str, replica_id: str) -> str:

@@ -41,7 +41,7 @@ class Case:
     """The steward of n1 of three, and the stream that it appends to: its own keeper, core and damage."""
 
     def __init__(self) -> None:
-        self.map = founded_by("n1", "n2", "n3")
+        self.map = changes.acquainted(founded_by("n1", "n2", "n3"), {"n1": "r1", "n2": "r2", "n3": "r3"})
         self.versions: list[ClusterMap] = []
         self.asked: list[Any] = []
         self.rival: ClusterMap | None = None
@@ -56,7 +56,6 @@ class Case:
         """Of each partition of events."""
         self.released_copies: list[int] = []
         self.settled = True
-        self.directories = {"n1": "r1", "n2": "r2", "n3": "r3"}
         self.newest = self.map
         """That the keeper was told of."""
         self.loop = asyncio.get_running_loop()
@@ -65,7 +64,6 @@ class Case:
             self,  # type: ignore[arg-type]
             self,
             self,
-            lambda: self.directories,
             lambda: self.up,
             "n1",
             self.loop,
@@ -213,12 +211,12 @@ async def test_a_member_is_given_up_only_while_each_partition_has_a_majority_wit
     await case.steward.do_without("n3")
 
 
-async def test_the_leader_writes_the_first_version_when_it_has_met_all_founders() -> None:
+async def test_the_leader_writes_the_founding_map_down_when_it_names_all_directories() -> None:
     case = Case()
-    del case.directories["n3"]
+    whole, case.map = case.map, founded_by("n1", "n2", "n3")
     await case.look()
     assert case.asked == []
-    case.directories["n3"] = "r3"
+    case.map = whole
     await case.look()
     assert [member.replica_id for member in case.map.members] == ["r1", "r2", "r3"]
     assert (case.map.version, case.map.replicas) == (1, founded_by("n1", "n2", "n3").replicas)
