@@ -13,8 +13,9 @@ import yaml
 from allsource.node.cli.control.cluster import ClusterProcess
 from allsource.node.cli.control.processes import NodeProcess, node_command
 from allsource.node.cli.drill.history import ACKNOWLEDGED, CONFLICT, History
+from allsource.node.cli.members.door import ClusterDoor
 from allsource.node.member.ending import EXIT_LEFT
-from integration.harness import Clusters, end, faults, shell, written_to
+from integration.harness import PATIENCE_S, Clusters, end, faults, shell, written_to
 from integration.test_command_line import launched
 
 SEED = 20261218
@@ -142,6 +143,19 @@ async def test_a_member_is_drained_and_leaves_under_writers(clusters: Clusters) 
     assert await shares(cluster) == ([11, 11, 10], [32, 32, 32])
     assert failed(writers.history) == []
     assert await faults(cluster, writers.history) == []
+
+
+async def test_a_member_leaves_a_cluster_that_has_only_just_begun(clusters: Clusters) -> None:
+    """The change comes before the leader has written the founding map down, unless the machine is slow."""
+    cluster = await clusters.start(4)
+    async with ClusterDoor(cluster.settings) as door:
+        await door.change("remove", {"map_version": 0, "node": "n2"})
+
+    async def has_left() -> bool:
+        return cluster.nodes["n2"].exit_status == EXIT_LEFT
+
+    await cluster.until(has_left, "n2 to leave", PATIENCE_S)
+    cluster.lose("n2")
 
 
 async def test_a_wiped_disk_is_replaced_under_writers(clusters: Clusters) -> None:
