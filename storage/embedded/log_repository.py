@@ -84,13 +84,12 @@ class LogRepository(EventStreamRepository):
         opening: Future[Storage] = Future()
         try:
             await asyncio.to_thread(_open, self._opener, opening)
-            self._opened = opening.result()
-        except BaseException as error:
+            self._sync = GroupSync(opening.result())
+        except BaseException:
             self._is_entered = False
-            if isinstance(error, asyncio.CancelledError):
-                opening.add_done_callback(_close_again)  # in the thread, which cannot be stopped
+            opening.add_done_callback(_close_again)  # if cancelled: in the thread, which cannot be stopped
             raise
-        self._sync = GroupSync(self._opened)
+        self._opened = opening.result()
         self._ends, self._durable = {}, {}
         return self
 

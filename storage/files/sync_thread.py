@@ -71,8 +71,13 @@ class SyncThread:
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
-        """Start the thread."""
-        self._orders, self._answers = _Pipe(), _Pipe()
+        """Start the thread. Raises `OSError` if the process may open no more files."""
+        self._orders = _Pipe()
+        try:
+            self._answers = _Pipe()
+        except OSError:
+            self._orders.close()
+            raise
         self._loop.add_reader(self._answers.reader, self._hear_answer)
         self._thread = threading.Thread(target=self._run, name="allsource-sync", daemon=True)
         self._thread.start()

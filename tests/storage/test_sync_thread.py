@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import gc
 import os
 import threading
 from collections.abc import Callable
 from itertools import count
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -14,6 +17,8 @@ import pytest
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.files.sync_thread import QUIET_ITERATIONS, SyncThread
 from allsource.storage.model.errors import OutcomeUnknown
+from allsource.storage.model.events import NewEvent
+from allsource.storage.repository import open_repository
 from tests.waiting import until
 
 
@@ -84,12 +89,29 @@ async def test_a_stop_syncs_what_was_asked_for_before_it() -> None:
 
 
 async def test_a_stop_leaves_no_file_open() -> None:
+    gc.collect()  # or a file of an earlier test may be closed meanwhile
     before = os.listdir("/dev/fd")
     told = Told(Disk())
     told.thread.start()
     told.thread.stop()
     told.thread.stop()
     assert os.listdir("/dev/fd") == before
+
+
+@pytest.mark.parametrize("pipes", [0, 1])
+async def test_a_store_that_gets_no_pipes_leaves_nothing_open(tmp_path: Path, pipes: int) -> None:
+    """It stayed locked, and said that it was open already."""
+    events = open_repository(f"rocksdb://{tmp_path}")
+    async with events:
+        await events.append_to_stream("a", NewEvent("T"))
+    gc.collect()
+    before = os.listdir("/dev/fd")
+    made = [*[os.pipe() for _ in range(pipes)], OSError(errno.EMFILE, "Too many open files")]
+    with mock.patch("os.pipe", side_effect=made), pytest.raises(OSError, match="Too many"):
+        await events.__aenter__()
+    assert os.listdir("/dev/fd") == before
+    async with events:
+        assert len(await events.read_stream("a")) == 1
 
 
 async def test_the_thread_does_not_wake_the_loop_in_the_way_that_holds_the_interpreter(
@@ -125,6 +147,7 @@ class BusyLoop:
         self.thread.request(1)
         assert self._began.wait(30)
         self.thread.request(2)
+        self._began.clear()
         self._hear()
 
     def _sync(self) -> None:
@@ -152,7 +175,7 @@ class BusyLoop:
             if iterations <= writing:
                 self.thread.request(next(self.numbers))
             self._soon.pop()()
-        assert self.thread._may_order is False
+        assert self._began.wait(30), "the next sync was never ordered"
         self.thread.stop()
         return iterations
 
