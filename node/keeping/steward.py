@@ -16,7 +16,6 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import chain
 from typing import Protocol
 
 from structlog.typing import FilteringBoundLogger
@@ -28,7 +27,6 @@ from allsource.cluster.membership.cluster_map import (
     ClusterMap,
     MemberState,
 )
-from allsource.cluster.membership.copies import copy_of
 from allsource.cluster.protocol.requests import (
     AppendPart,
     AppendRequest,
@@ -83,15 +81,6 @@ def _first(now: ClusterMap) -> ClusterMap:
     return now if now.version else replace(now, version=1)
 
 
-def _is_founding(expected: int, newest: ClusterMap) -> bool:
-    """Whether a change was planned for the founding map, which has only been written down since."""
-    return (
-        (expected, newest.version) == (0, 1)
-        and all(member.state is MemberState.MEMBER for member in newest.members)
-        and not any(map(copy_of, chain(*newest.replicas)))
-    )
-
-
 class Steward:
     """See the module's page."""
 
@@ -109,6 +98,7 @@ class Steward:
         """`damage`: of this node's copies. `living`: the members that are up."""
         self._ask = ask
         self._keeper = keeper
+        self._began_with = keeper.map
         self._groups = groups
         self._damage = damage
         self.living = living
@@ -135,7 +125,7 @@ class Steward:
         """
         for _ in range(ATTEMPTS_MAX):
             newest = await self._newest()
-            if expected is not None and newest.version != expected and not _is_founding(expected, newest):
+            if expected is not None and not self._is_as_planned(newest, expected):
                 raise MapChanged(
                     f"the cluster map has version {newest.version} by now, not {expected}; nothing was "
                     "changed: look at the cluster again, then repeat the command",
@@ -149,6 +139,12 @@ class Steward:
                 self._keeper.heard(changed)
                 return changed
         raise MapChanged("the cluster map changes all the time; nothing was changed, try again")
+
+    def _is_as_planned(self, newest: ClusterMap, expected: int) -> bool:
+        """Whether a change was planned for this map. To write the founding one down changes nothing."""
+        return newest.version == expected or (
+            expected == 0 and replace(newest, version=0) == self._began_with
+        )
 
     async def do_without(self, node: str) -> None:
         """Raise `InvalidRequest` if a partition has no majority without this member, which is down. Its

@@ -20,7 +20,7 @@ from allsource.cluster.protocol.requests import (
     Run,
     StreamPage,
 )
-from allsource.node.keeping.steward import STEP_EVERY_S, Steward
+from allsource.node.keeping.steward import STEP_EVERY_S, Change, Steward
 from allsource.storage.model.chunks import pack_events, unpack_chunks
 from allsource.storage.model.errors import (
     InvalidRequest,
@@ -185,6 +185,22 @@ async def test_to_write_the_founding_map_down_upsets_no_plan() -> None:
     assert made.version == 2
     with pytest.raises(MapChanged):
         await case.steward.change(lambda now: changes.leave(now, "n2"), expected=0)
+
+
+@pytest.mark.parametrize(
+    "first",
+    [
+        lambda now: changes.take_out(now, "n3", living={"n1", "n2"}),
+        lambda now: changes.apply(now, now.members, replication_factor=2),
+    ],
+    ids=["a member is dead", "fewer replicas"],
+)
+async def test_a_first_change_upsets_a_plan_although_it_makes_no_copy(first: Change) -> None:
+    """It was taken for the founding map, and a second operator undid it without knowing."""
+    case = Case()
+    await case.steward.change(first, expected=0)
+    with pytest.raises(MapChanged):
+        await case.steward.change(joined, expected=0)
 
 
 async def test_what_is_wrong_with_a_change_reaches_who_asked() -> None:
