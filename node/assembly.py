@@ -214,7 +214,7 @@ def build_node(
     me = settings.node(node_id)
     server = Server(
         WireDoor(part, users.named, accounts, measures.refused) if users is not None else WireDoor(part),
-        _acceptor(settings, identity, formation.addresses, acquaintances, users or NoUsers()),
+        _acceptor(settings, identity, formation, acquaintances, users or NoUsers()),
         me.host,
         me.port,
         # A peer that dials us is there: do not wait out the pause between our own attempts.
@@ -367,14 +367,14 @@ def _http_app(
 
 
 def _acceptor(
-    settings: Settings, identity: Identity, addresses: Addresses, memory: Acquaintances, users: KnownUsers
+    settings: Settings, identity: Identity, formation: Formation, memory: Acquaintances, users: KnownUsers
 ) -> AcceptorConfig:
     limits = settings.limits
     return AcceptorConfig(
         settings.secret,
         settings.client_secret,
         identity,
-        addresses,
+        formation.addresses,
         settings.partitions,
         WireLimits(
             limits.frame_bytes_max,
@@ -386,6 +386,7 @@ def _acceptor(
         settings.previous_secret,
         settings.previous_client_secret,
         users,
+        formation.founders,
     )
 
 

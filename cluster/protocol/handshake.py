@@ -102,7 +102,7 @@ class Welcome:
     partition_count: int
     limits: WireLimits
     addresses: dict[str, tuple[str, int]]
-    """Node id -> host and port, of every member."""
+    """Node id -> host and port: for a client of every member, for a peer of every founder."""
     start: Start | None = None
     """For a peer: which start of the node this is."""
 
@@ -150,6 +150,8 @@ class AcceptorConfig:
     """Accepted too; empty: none."""
     previous_client_secret: str = field(default="", repr=False)
     users: KnownUsers = field(default_factory=NoUsers, repr=False)
+    founders: Mapping[str, tuple[str, int]] | None = None
+    """With whom the cluster began, which is what peers are told; None: with the members."""
 
     def keys_of(self, role: Role) -> list[str]:
         """The keys that prove the role, the newest first."""
@@ -340,7 +342,7 @@ class AcceptorHandshake:
             me.node_id,
             config.partition_count,
             config.limits,
-            dict(config.addresses),
+            dict(config.founders if is_peer and config.founders else config.addresses),
             _peer_part(me, config.memory) if is_peer else None,
             {peer: start.incarnation for peer, start in self._asked.items()},
         )

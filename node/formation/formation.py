@@ -50,7 +50,7 @@ from enum import Enum
 from typing import Protocol
 
 from allsource.cluster.membership.changes import acquainted, is_awaited
-from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.protocol.acquaintance import (
     NOT_A_MEMBER,
     REMOVED,
@@ -63,6 +63,7 @@ from allsource.node.formation.copies import founding_copies
 
 _FORMED = "formed"
 _MAP = "map"
+_FOUNDING = "founding"
 _PEER = "peer/"
 _START = "start/"
 _DOUBT = "doubt/"
@@ -116,6 +117,10 @@ class Formation:
         """The newest that is known here."""
         self.addresses: dict[str, tuple[str, int]] = {}
         """Where the members are, this node included. The same object always."""
+        began = meta.get_meta(_FOUNDING)
+        self.founders = _addresses_in(self.map if began is None else ClusterMap.decode(began))
+        """Where those were with whom the cluster began: one of them may not have met all others yet. A node
+        that is no founder does not know, and has the members that it knew at its start here."""
         self._known: dict[str, Start] = {}
         self._doubts: dict[str, str] = {}
         self._look_up_members()
@@ -127,14 +132,15 @@ class Formation:
             self.join()
         if self._is_formed and stored is None:  # by a version of allsource that knew no map
             self._found()
+        elif self._is_formed and self.map.version == 0:  # perhaps by one that named no directories in it
+            self.map = self._acquainted()
         self._form_if_agreed()
 
     def _look_up_members(self) -> None:
         """Know of the map's members what was written down of them."""
-        members = {member.id: member for member in self.map.members}
         self.addresses.clear()
-        self.addresses.update({name: (member.host, member.port) for name, member in members.items()})
-        self._peers = tuple(name for name in members if name != self._node_id)
+        self.addresses.update(_addresses_in(self.map))
+        self._peers = tuple(name for name in self.addresses if name != self._node_id)
         self._known = {
             peer: _unpack_start(found)
             for peer in self._peers
@@ -180,9 +186,9 @@ class Formation:
         return self._doubts
 
     def adopt(self, newer: ClusterMap) -> None:
-        """Go by a newer map, durably. What was remembered of a directory that it has taken out is
+        """Go by a newer map, durably. What was remembered of a directory that it does not mean is
         forgotten: another one may come under that name."""
-        gone = [peer for peer, start in self._known.items() if start.replica_id in newer.removed]
+        gone = [peer for peer, start in self._known.items() if not _may_be(newer.member(peer), start)]
         forgotten = {key + peer: b"" for peer in gone for key in (_PEER, _DOUBT)}
         self._meta.put_meta({_MAP: newer.encode(), **forgotten})
         self.map = newer
@@ -255,20 +261,34 @@ class Formation:
             self._found()
 
     def _found(self) -> None:
-        """A founder keeps what the founding map gives it, and the map's own partition. From now on that map
-        names the founders' data directories: a change may come at once, and takes out a directory."""
-        met = {peer: start.replica_id for peer, start in self._known.items()}
-        founding = acquainted(self.map, {self._node_id: self._replica_id, **met})
+        """A founder keeps what the founding map gives it, and the map's own partition."""
+        founding = self._acquainted()
         kept = [p for p in range(founding.partitions) if self._node_id in founding.nodes_of(p)]
         self._meta.put_meta(
             {
                 _FORMED: b"founded",
+                _FOUNDING: founding.encode(),
                 _MAP: founding.encode(),
                 **founding_copies([*kept, founding.control]),
             }
         )
         self._is_formed = True
         self.map = founding
+
+    def _acquainted(self) -> ClusterMap:
+        """The founding map with the founders' data directories. It needs them from the first moment: a
+        change may come at once, and takes out a directory."""
+        met = {peer: start.replica_id for peer, start in self._known.items()}
+        return acquainted(self.map, {self._node_id: self._replica_id, **met})
+
+
+def _addresses_in(cluster: ClusterMap) -> dict[str, tuple[str, int]]:
+    return {member.id: (member.host, member.port) for member in cluster.members}
+
+
+def _may_be(member: Member | None, start: Start) -> bool:
+    """Whether this may be a start of the member. An earlier version may have left its directory unnamed."""
+    return member is not None and not is_awaited(member) and member.replica_id in (start.replica_id, "")
 
 
 def _pack_start(start: Start) -> bytes:

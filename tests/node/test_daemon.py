@@ -11,6 +11,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,7 @@ from structlog.testing import LogCapture
 from allsource.client import Client
 from allsource.client.addresses import members_in
 from allsource.cluster.budgets.turns import SHARED_US
-from allsource.cluster.membership.changes import founding_map
+from allsource.cluster.membership.changes import apply, founding_map, members_of
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings, Settings, StorageSettings
 from allsource.node.cli.app import USAGE
@@ -312,6 +313,35 @@ async def test_a_file_with_more_nodes_changes_no_cluster_that_exists(tmp_path: P
     assert member is not None, "it waits for nobody"
     assert [one.id for one in member.keeper.map.members] == ["n1"]
     await node.stop()
+
+
+async def test_a_founder_that_comes_late_begins_as_the_others_did(tmp_path: Path) -> None:
+    """They had changed the members meanwhile. It was told to name those in its file: with them it would
+    have begun each log with other voters than its peers had."""
+    nodes = Nodes(settings := settings_in(tmp_path, 3))
+    n1, n2, n3 = settings.nodes
+    nobody, port, http_port = free_ports(3)
+    n4 = NodeSettings("n4", "127.0.0.1", port, http_port, tmp_path / "n4")
+    more = replace(settings, nodes=(n1, n2, n3, n4))
+    await nodes.start("n1", "n2")
+    nodes.settings = replace(settings, nodes=(n1, replace(n2, port=nobody), n3))
+    await nodes.start("n3")
+    await nodes.shows("n1", lambda view: view["map_version"] == 1)
+    first = nodes.running["n1"].parts.part.member
+    assert first is not None
+    await first.steward.change(partial(apply, wanted=members_of(more), replication_factor=3))
+    await nodes.shows("n2", lambda view: len(view["nodes"]) == 4)
+
+    await nodes.stop("n3")
+    nodes.settings = more
+    await nodes.start("n3")
+    late = nodes.running["n3"].parts.part
+    await until(lambda: "a cluster of n1, n2, n3, and" in late.complaints.get("n2", ""))
+    await nodes.stop("n3")
+    nodes.settings = settings
+    await nodes.start("n3")
+    await nodes.shows("n3", lambda view: len(view["nodes"]) == 4)
+    await nodes.stop()
 
 
 def test_a_node_that_was_taken_out_does_not_start_again(

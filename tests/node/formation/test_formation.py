@@ -187,6 +187,40 @@ def test_a_founder_that_goes_with_the_first_change_is_told_so(change: Change) ->
     assert formation.remembered() == {"n3": of("r3")}
 
 
+def test_a_founding_map_that_an_earlier_version_wrote_down_gets_the_directories() -> None:
+    storage = MemoryStorage()
+    founded = formed(storage).map
+    storage.put_meta({"map": founded_by(*MEMBERS).encode()})
+    assert start(storage).map == founded
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda now: replace(now, version=1),
+        lambda now: changes.replace(now, "n2", living={"n1", "n3"}),
+        lambda now: changes.take_out(now, "n2", living={"n1", "n3"}),
+    ],
+    ids=["written down", "replaced", "dead"],
+)
+def test_a_directory_that_the_map_does_not_mean_is_forgotten(change: Change) -> None:
+    """n2 was wiped while the founders met, so n3 knows another directory of it than this node does. Only
+    that one was ever taken out, and each successor was refused here."""
+    storage = MemoryStorage()
+    formation = formed(storage)
+    theirs = changes.acquainted(formation.map, {"n1": storage.identity.replica_id, "n2": "r2a", "n3": "r3"})
+    formation.adopt(change(theirs))
+    formation.adopt(changes.acquainted(replace(theirs, version=5), {"n2": "r2b", "n3": "r3"}))
+    assert formation.remembered() == {"n3": of("r3")}
+
+
+def test_the_founders_stay_who_they_were() -> None:
+    storage = MemoryStorage()
+    formation = formed(storage)
+    formation.adopt(without(formation.map, "n2", "r2"))
+    assert tuple(formation.founders) == tuple(start(storage, members=("n1", "n3")).founders) == MEMBERS
+
+
 def refused(formation: Formation, peer: str, replica_id: str) -> str:
     refusal = formation.refusal_of(peer, replica_id)
     return refusal.code if refusal is not None else ""
