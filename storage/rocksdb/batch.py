@@ -20,7 +20,8 @@ from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import Batch, Database, of_partition
 
 HeadCache: TypeAlias = Recent[bytes, StreamHead]
-"""The heads that were used last, by key."""
+"""The heads that were used last, by key. One comes in when it is asked for, and writes keep it up to date.
+Not when its stream is created: a follower is seldom asked, and to keep all was a twentieth of its work."""
 CACHED_HEADS = 1 << 15
 
 
@@ -137,9 +138,7 @@ class BatchBuilder:
                 first_tag_number = part.first_tag_number
                 key = prefix + stream.encode()
                 if first_version == 1:
-                    created_us = timestamp_us
                     put(key, keys.pack_u64(timestamp_us), self._streams)
-                    heads[key] = StreamHead(count, index, created_us, timestamp_us)
                 else:
                     head = heads[key] if key in heads else self._cache[key]
                     if head is not None:

@@ -257,9 +257,12 @@ class RocksReads(ABC):
         version = last.first_version + last.count - 1
         return StreamHead(version, last.index, keys.unpack_u64(created), last.timestamp_us)
 
-    @named_faults
     def place_of_append(self, partition: int, first_event_id: bytes) -> Place | None:
-        stored = self._database.ids.get(keys.id_key(partition, first_event_id))
+        key = keys.id_key(partition, first_event_id)
+        try:  # asked for each append, and `named_faults` would take as long as the lookup
+            stored = self._database.ids.get(key)
+        except Exception as error:
+            raise noted_fault(self, error) from error
         return None if stored is None else keys.place_of(stored)
 
     @named_faults
