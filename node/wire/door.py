@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
-from functools import partial
 from typing import Protocol
 
 from allsource.cluster.consensus.messages import Beat, Message
@@ -31,6 +30,19 @@ class Connection(Hashable, Protocol):
     def rests(self, more: int) -> None: ...
 
 
+class _Answer:
+    """The `Reply` to one request. A `partial` would be four objects for each."""
+
+    __slots__ = ("_connection", "_request_id")
+
+    def __init__(self, connection: Connection, request_id: int) -> None:
+        self._connection = connection
+        self._request_id = request_id
+
+    def __call__(self, result: Result | AllsourceError) -> None:
+        self._connection.reply(self._request_id, result)
+
+
 class WireDoor:
     """See the room's page. What peers say of consensus before this node takes part is dropped by its
     part. `user_of`: the user of a name, as it is now. `accounts`: what users have used of this node.
@@ -52,7 +64,7 @@ class WireDoor:
         self, connection: Connection, request_id: int, timeout_ms: int, request: Request, forwarded: bool
     ) -> None:
         """A request of a client, or (`forwarded`) of a peer."""
-        reply: Reply = partial(connection.reply, request_id)
+        reply: Reply = _Answer(connection, request_id)
         if connection.user:
             user = self._user_of(connection.user) or User(connection.user)  # one that is gone has no grants
             if (refused := refusal(user, request)) is not None:
