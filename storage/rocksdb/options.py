@@ -29,7 +29,7 @@ from rocksdict import (
 )
 
 from allsource.storage.files.descriptors import database_files
-from allsource.storage.rocksdb.keys import EVENTS, IDS, MARKS, META, PARTITION_INDEX, STREAMS, TAGS
+from allsource.storage.rocksdb.keys import COLUMN_FAMILIES, EVENTS, IDS
 
 MEMTABLES_MAX = 8
 """Write buffers per column family; writes would stop when all are full."""
@@ -99,15 +99,12 @@ def family_options(options: RocksOptions) -> dict[str, Options]:
     # A put into a smaller write buffer is quicker, but flushes and compactions cost more than that saves.
     index_bytes = max(1 << 20, options.write_buffer_bytes // 4)
     families = {
-        EVENTS: _family(
-            cache, options.write_buffer_bytes, background_jobs=options.background_jobs, ascends=True
-        ),
-        STREAMS: _family(cache, index_bytes, background_jobs=options.background_jobs),
-        PARTITION_INDEX: _family(cache, index_bytes, background_jobs=options.background_jobs),
-        IDS: _family(cache, index_bytes, background_jobs=options.background_jobs, ascends=True),
-        TAGS: _family(cache, index_bytes, background_jobs=options.background_jobs),
-        MARKS: _family(cache, index_bytes, background_jobs=options.background_jobs),
-        META: _family(cache, index_bytes, background_jobs=options.background_jobs),
+        name: _family(
+            cache,
+            options.write_buffer_bytes if name == EVENTS else index_bytes,
+            background_jobs=options.background_jobs,
+        )
+        for name in COLUMN_FAMILIES
     }
     # Big entries are written once to a file of their own instead of with every compaction.
     events = families[EVENTS]
@@ -124,12 +121,10 @@ def family_options(options: RocksOptions) -> dict[str, Options]:
     return families
 
 
-def _family(
-    cache: Cache, write_buffer_bytes: int, *, background_jobs: int, ascends: bool = False
-) -> Options:
-    """`ascends`: a partition's keys mostly come in order, so the write buffer looks for a key's place from
-    where the partition's last one went."""
-    o = _from_file()[1]["ascending"] if ascends else Options(raw_mode=True)
+def _family(cache: Cache, write_buffer_bytes: int, *, background_jobs: int) -> Options:
+    # The write buffer looks for a key's place from where the last one of its partition went. Entries and
+    # ids mostly go right behind it, and other keys are spared the search through the other partitions.
+    o = _from_file()[1]["by_partition"]
     table = BlockBasedOptions()
     table.set_block_cache(cache)
     table.set_bloom_filter(_BLOOM_BITS, False)

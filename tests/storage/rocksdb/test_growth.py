@@ -5,10 +5,15 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from allsource.node.daemon import LARGE_BYTES
+from allsource.storage.model.log import PartitionWrite
 from allsource.storage.rocksdb.database import Database
-from allsource.storage.rocksdb.keys import EVENTS, IDS, STREAMS
+from allsource.storage.rocksdb.keys import BY_PARTITION, EVENTS, IDS, STREAMS, partition_prefix, stream_key
 from allsource.storage.rocksdb.options import RocksOptions
+from allsource.storage.rocksdb.storage import claim_and_open
+from tests.storage.logs import LogModel
 
 
 def bytes_read() -> int:
@@ -46,3 +51,20 @@ def test_a_few_write_buffers_of_an_index_are_not_merged_into_a_far_larger_level(
 
 def test_a_write_buffer_grows_by_blocks_that_a_node_takes_from_its_heap(tmp_path: Path) -> None:
     assert 0 < int(options_in_force(tmp_path, EVENTS)["arena_block_size"]) < LARGE_BYTES
+
+
+@pytest.mark.parametrize("family", BY_PARTITION)
+def test_a_key_is_put_in_from_where_the_last_of_its_partition_went(tmp_path: Path, family: str) -> None:
+    extractor = options_in_force(tmp_path, family)["memtable_insert_with_hint_prefix_extractor"]
+    assert extractor == f"rocksdb.FixedPrefix.{len(partition_prefix(0))}"
+
+
+def test_only_heads_that_were_asked_for_are_kept_in_memory(tmp_path: Path) -> None:
+    log = LogModel(0)
+    with closing(claim_and_open(tmp_path, cluster_id="c", node_id="n1", partitions=1)) as storage:
+        for version in (1, 2, 3):
+            storage.write([PartitionWrite(0, None, None, [log.events(("asked", 1), ("other", 1))])])
+            head = storage.head(0, "asked")
+            assert head is not None
+            assert head.version == version
+        assert list(storage._heads) == [stream_key(0, "asked")]
