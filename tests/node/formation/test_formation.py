@@ -210,6 +210,7 @@ def test_a_directory_that_the_map_does_not_mean_is_forgotten(change: Change) -> 
     formation = formed(storage)
     theirs = changes.acquainted(formation.map, {"n1": storage.identity.replica_id, "n2": "r2a", "n3": "r3"})
     formation.adopt(change(theirs))
+    assert formation.remembered() == {"n3": of("r3")}
     formation.adopt(changes.acquainted(replace(theirs, version=5), {"n2": "r2b", "n3": "r3"}))
     assert formation.remembered() == {"n3": of("r3")}
 
