@@ -58,6 +58,7 @@ def verify(file: Path | None, node_id: str | None, data_dir: Path | None, as_jso
         unreadable.append(fault.message)
     else:
         try:
+            unreadable += _faults_of_meta(storage)
             findings += _walk(storage, subject.partitions)
         finally:
             storage.close()
@@ -102,7 +103,8 @@ def _node(file: Path, node_id: str) -> Subject:
         {"node": node_id},
         settings.partitions,
         lambda: _open_node(settings, file, node_id),
-        "keep it stopped, its peers hold the events",
+        "start the node, it fetches what is damaged from its peers; if it does not start, move its "
+        f"directory away, run `allsource cluster replace {node_id}` and start it again",
     )
 
 
@@ -144,6 +146,18 @@ def _open(directory: DataDirectory) -> Storage:
     from allsource.storage.rocksdb.storage import RocksStorage
 
     return RocksStorage(directory, read_only=True)
+
+
+def _faults_of_meta(storage: Storage) -> list[str]:
+    """Of what a node has noted of itself and its peers: it does not start without that."""
+    from allsource.storage.rocksdb.storage import RocksStorage
+
+    try:
+        if isinstance(storage, RocksStorage):
+            storage.check_meta()
+    except Corrupt as fault:
+        return [fault.message]
+    return []
 
 
 def _walk(storage: Storage, partitions: int) -> Iterator[Finding]:

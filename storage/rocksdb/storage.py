@@ -215,6 +215,12 @@ class RocksStorage(RocksReads):
         self._sync()
 
     @named_faults
+    def check_meta(self) -> None:
+        """Read all named values, to which no partition's `verify` leads. Raises `Corrupt`."""
+        for _ in self._database.scan(keys.META, keys.named_key("")):
+            pass
+
+    @named_faults
     def properties(self) -> Mapping[str, int]:
         found = figures(self._database)
         with suppress(OSError):  # the disk does not say; the other figures are still of interest

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from pathlib import Path
+from random import Random
 
 import pytest
 
@@ -152,3 +153,23 @@ def test_a_running_node_is_left_alone(file: Path, capsys: pytest.CaptureFixture[
 def test_a_node_that_is_not_in_the_file(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["verify", str(file), "--id", "n7"]) == 2
     assert "it has n1" in capsys.readouterr().err
+
+
+def test_damage_to_what_a_node_noted_of_itself_is_found_and_says_what_helps(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """No partition leads there, and a node does not start without it."""
+    note = Random(1).randbytes(8000)  # a block of its own
+    storage = open_node_storage(load_settings(file), "n1")
+    assert isinstance(storage, RocksStorage)
+    storage.put_meta({"a": note[::-1], "b": note, "c": note[::2]})
+    storage._database.meta.flush()
+    storage.close()
+    (table,) = [one for one in storage.path.rglob("*.sst") if note in one.read_bytes()]
+    table.write_bytes(table.read_bytes().replace(note, bytes(len(note))))
+
+    assert run(["verify", str(file), "--id", "n1"]) == 1
+    fault, verdict = capsys.readouterr().out.splitlines()
+    assert table.name in fault
+    assert "5 events: 1 faults" in verdict
+    assert "`allsource cluster replace n1`" in verdict
