@@ -8,6 +8,7 @@ import shutil
 import sys
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from random import Random
 
 import yaml
@@ -18,7 +19,7 @@ from allsource.node.cli.control.picture import NodePicture
 from allsource.node.cli.control.processes import NodeProcess, node_command
 from allsource.node.cli.drill.readback import DirectReader
 from allsource.node.cli.members.door import ClusterDoor
-from allsource.node.member.ending import EXIT_DAMAGED
+from allsource.node.member.ending import EXIT_DAMAGED, EXIT_STORAGE
 from allsource.storage.model.errors import AllsourceError
 from tests.network.cluster import LanCluster
 from tests.network.lan import Lan
@@ -139,7 +140,9 @@ class Steps:
         """A disk is gone for good. Fair only while all other copies are in order; once the new disk has
         joined, the next step may come."""
         await self.make_well()
-        node_id = self._chance.choice(self.members)
+        await self._replace(self._chance.choice(self.members))
+
+    async def _replace(self, node_id: str) -> None:
         self._cluster.kill(node_id)
         shutil.rmtree(self._cluster.settings.node(node_id).data_dir)
         self._cluster.start(node_id)
@@ -148,7 +151,7 @@ class Steps:
 
     async def damage(self) -> None:
         """A bit flips in a file of one node. Fair only while all other copies are in order. Where nobody
-        meets it for a while, it is taken back."""
+        meets it for a while, it is taken back. A node that cannot start without that file is replaced."""
         await self.make_well()
         node_id = self._chance.choice(self.members)
         files = self._cluster.settings.node(node_id).data_dir.rglob("*.sst")
@@ -164,14 +167,28 @@ class Steps:
         partitions = await self._verify(node_id)
         before = await self._map()
         self._cluster.start(node_id)
+
+        async def is_settled() -> bool:
+            if not self._cluster.nodes[node_id].running:
+                if self._has_refused(node_id, file):
+                    return True
+                self._supervise()
+            return await self._are_renewed(node_id, partitions, before)
+
         try:
-            are_renewed = partial(self._are_renewed, node_id, partitions, before)
-            await self._cluster.until(are_renewed, f"{node_id} to begin {partitions} anew", NOTICED_S)
+            await self._cluster.until(is_settled, f"{node_id} to begin {partitions} anew", NOTICED_S)
         except ClusterFault:
             self._cluster.kill(node_id)
             if file.exists():
                 file.write_bytes(whole)
             self._cluster.start(node_id)
+        if self._has_refused(node_id, file):
+            await self._replace(node_id)
+
+    def _has_refused(self, node_id: str, file: Path) -> bool:
+        """Whether the node has ended at its start because of this file."""
+        ended = self._cluster.nodes[node_id].exit_status == EXIT_STORAGE
+        return ended and file.name in self._cluster.log(node_id).splitlines()[-1]
 
     async def _verify(self, node_id: str) -> list[int]:
         """The partitions in which a stopped node would find damage, if it looked everywhere."""
@@ -203,7 +220,6 @@ class Steps:
             ) as reader:
                 for partition in damaged:
                     await reader.log(partition, local=True)
-        self._supervise()
         now = await self._map()
         kept = [one for one in damaged if before.copy_at(one, node_id) is not None]
         return all(now.copy_at(one, node_id) != before.copy_at(one, node_id) for one in kept)
