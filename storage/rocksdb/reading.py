@@ -404,9 +404,12 @@ _Row = TypeVar("_Row", StreamSlice, TagSlice)
 def _rows(cursor: RdictIter, prefix: bytes, start: int, *, forward: bool) -> Iterator[tuple[bytes, bytes]]:
     """The rows under a prefix from the newest at or before `start` on; forward, from the first if there is
     none."""
-    cursor.seek_for_prev(prefix + keys.pack_u64(min(max(start, 0), keys.INDEX_MAX)))
-    if forward and not (cursor.valid() and cursor.key().startswith(prefix)):
+    if forward and start <= 1:  # the most: a cursor that turns round seeks in every file again
         cursor.seek(prefix)
+    else:
+        cursor.seek_for_prev(prefix + keys.pack_u64(min(max(start, 0), keys.INDEX_MAX)))
+        if forward and not (cursor.valid() and cursor.key().startswith(prefix)):
+            cursor.seek(prefix)
     step = cursor.next if forward else cursor.prev
     while cursor.valid():
         key = cursor.key()
