@@ -4,6 +4,8 @@ What is read most was appended last. To fetch an entry and decode its heads cost
 that a short read does, and an entry carries all appends of a turn, so that ten single events of a stream
 may be ten entries with a thousand appends.
 
+What a page fetches of an old stream is seldom wanted again: it is kept the second time (`Doorkeeper`).
+
 Invariant: only entries that are *committed* come in here (`remember`, `at`). Those never change, so nothing
 is ever to be taken out but for room: no truncation and no change of leadership concerns them.
 """
@@ -14,7 +16,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from allsource.storage.model.entry import Entry
-from allsource.storage.model.recent import Recent
+from allsource.storage.model.recent import Doorkeeper, Recent
 
 ENTRIES_BYTES_MAX = 16 << 20
 """Of memory that entries take, in each of two generations, for all partitions of a node."""
@@ -37,6 +39,7 @@ class RecentEntries:
         """Memory of all entries that were fetched from the storage, ever."""
         self._entry_bytes_max = bytes_max // _ENTRY_SHARE
         self._recent: Recent[tuple[int, int], Entry] = Recent(bytes_max, _size_of)
+        self._door: Doorkeeper[tuple[int, int]] = Doorkeeper(bytes_max)
 
     def remember(self, entry: Entry) -> None:
         """This node has the entry at hand, and it is committed."""
@@ -47,8 +50,9 @@ class RecentEntries:
         """The entry, if it is here."""
         return self._recent[partition, index]
 
-    def at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
-        """The entries at these indexes, which are committed, in the order asked for. Raises `Corrupt`."""
+    def at(self, partition: int, indexes: Sequence[int], *, in_passing: bool = False) -> list[Entry]:
+        """The entries at these indexes, which are committed, in the order asked for. `in_passing`: nothing
+        says that they will be wanted again. Raises `Corrupt`."""
         recent = self._recent
         known = [recent[partition, index] for index in indexes]
         missing = [index for index, entry in zip(indexes, known, strict=True) if entry is None]
@@ -58,8 +62,10 @@ class RecentEntries:
         for index, entry in zip(missing, self._store.entries_at(partition, missing), strict=True):
             if index not in fetched:
                 fetched[index] = entry
-                self.fetched_bytes += entry.memory_bytes
-                self.remember(entry)
+                size = entry.memory_bytes
+                self.fetched_bytes += size
+                if not in_passing or self._door.admits((partition, index), size):
+                    self.remember(entry)
         return [
             fetched[index] if entry is None else entry for index, entry in zip(indexes, known, strict=True)
         ]

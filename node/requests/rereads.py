@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from allsource.cluster.protocol.requests import Run
 from allsource.node.requests.runs import RunsOfPage, StreamAxis
-from allsource.storage.model.recent import Recent
+from allsource.storage.model.recent import Doorkeeper, Recent
 from allsource.storage.model.structs import NativeStruct
 
 BYTES_MAX = 8 << 20
@@ -41,6 +41,7 @@ class Rereads:
 
     def __init__(self, bytes_max: int = BYTES_MAX) -> None:
         self._shown: Recent[str, _Shown] = Recent(bytes_max, _Shown.memory_bytes)
+        self._door: Doorkeeper[str] = Doorkeeper(bytes_max)
         self._page_bytes_max = bytes_max // _PAGE_SHARE
 
     def forward(self, page: RunsOfPage, axis: StreamAxis, first: int, last: int) -> int:
@@ -58,7 +59,8 @@ class Rereads:
         count = events_left - page.events_left
         if count > known and _ends_with_its_chunk(page.runs[-1]):
             shown = _Shown(first, count, bytes_left - page.bytes_left, tuple(page.runs))
-            if shown.memory_bytes() <= self._page_bytes_max:
+            size = shown.memory_bytes()
+            if size <= self._page_bytes_max and (known or self._door.admits(axis.name, size)):
                 self._shown.put(axis.name, shown)
         return next_from
 

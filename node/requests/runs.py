@@ -222,7 +222,7 @@ class RunsOfPage:
                 count = room * self._fetched // (self._fetched_bytes or 1)
             some = indexes[at : at + max(1, min(_SLICES_AT_ONCE, count))]
             before = entries.fetched_bytes
-            fetched = entries.at(partition, some)
+            fetched = entries.at(partition, some, in_passing=True)
             cost = entries.fetched_bytes - before
             at += len(some)
             self._fetched += len(some)

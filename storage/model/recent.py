@@ -72,3 +72,22 @@ class Recent(dict[K, V | None], Generic[K, V]):
         super().clear()
         self._old.clear()
         self._size = 0
+
+
+class Doorkeeper(Generic[K]):
+    """Lets a value into a cache the second time that it comes (2Q: Johnson and Shasha, VLDB 1994).
+
+    To keep a value of many objects that is never asked for again may cost more than to make it: its memory
+    has grown cold by the time it is freed and used again. And it pushes out what is in use.
+    """
+
+    def __init__(self, size_max: int) -> None:
+        """`size_max`: that of the cache. A key is known for as long as its value would have been kept."""
+        self._sizes: Recent[K, int] = Recent(size_max, int)
+
+    def admits(self, key: K, size: int) -> bool:
+        """Whether the value of this key has come before."""
+        if self._sizes[key] is not None:
+            return True
+        self._sizes.put(key, size)
+        return False

@@ -62,6 +62,23 @@ def test_the_memory_is_bounded_and_keeps_what_is_used() -> None:
     assert 15 <= held <= 45
 
 
+def test_what_is_fetched_in_passing_is_kept_the_second_time() -> None:
+    log = store(1)
+    entries = RecentEntries(log)
+    for _ in range(3):
+        entries.at(0, [1], in_passing=True)
+    assert log.fetched == [1, 1]
+
+
+def test_reads_of_old_streams_do_not_push_out_what_is_in_use() -> None:
+    log = store(200)
+    entries = RecentEntries(log, bytes_max=20 * log.entries[1].memory_bytes)
+    entries.at(0, [200])
+    for index in [*range(1, 200)] * 2:  # each again, but long after it was forgotten
+        entries.at(0, [index], in_passing=True)
+    assert [index for index in range(1, 201) if entries.get(0, index)] == [200]
+
+
 def test_an_entry_that_would_push_out_all_others_is_not_kept() -> None:
     log = store(2)
     size = log.entries[1].memory_bytes

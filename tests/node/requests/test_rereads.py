@@ -44,7 +44,8 @@ def test_a_page_is_the_same_whatever_was_read_before(
         log.append(("s", count), type=f"T{count}")
     for bound, read in reads:
         afresh = Pages(log.storage, log.entries, limits)
-        assert log.pages.read_stream(read, 0, bound) == afresh.read_stream(read, 0, bound)
+        page = afresh.read_stream(read, 0, bound)
+        assert [log.pages.read_stream(read, 0, bound) for _ in range(2)] == [page] * 2  # and kept
 
 
 def looked_up(log: Log, stream: str) -> list[int]:
@@ -56,7 +57,9 @@ def looked_up(log: Log, stream: str) -> list[int]:
 
 def test_only_what_is_new_is_looked_up() -> None:
     log = Log()
-    for version in range(1, 5):
+    log.append(("s", 1))
+    assert looked_up(log, "s") == looked_up(log, "s") == [1], "what is read once is not kept"
+    for version in range(2, 6):
         log.append(("s", 1))
         assert looked_up(log, "s") == [version]
         assert looked_up(log, "s") == []
@@ -66,8 +69,15 @@ def test_what_is_kept_is_bounded() -> None:
     log = Log()
     log.pages._rereads = Rereads(64 << 10)
     log.append(("large", 1), size=4 << 10)
-    assert looked_up(log, "large") == looked_up(log, "large") == [1]
+    assert [looked_up(log, "large") for _ in range(3)] == [[1]] * 3
     for number in range(200):
         log.append((f"s{number}", 1))
-        looked_up(log, f"s{number}")
+        assert looked_up(log, f"s{number}") == looked_up(log, f"s{number}")
     assert (looked_up(log, "s199"), looked_up(log, "s0")) == ([], [1])
+
+
+def test_the_entries_of_a_stream_that_is_read_once_are_not_kept() -> None:
+    log = Log()
+    log.append(("s", 1))
+    log.stream(log.index, stream="s")
+    assert log.entries.get(0, log.index) is None

@@ -145,7 +145,7 @@ def test_a_time_is_found_without_reading_what_lies_before_it(monkeypatch: pytest
     fetched: list[int] = []
     at = RecentEntries.at
     monkeypatch.setattr(
-        RecentEntries, "at", lambda self, p, indexes: fetched.extend(indexes) or at(self, p, indexes)
+        RecentEntries, "at", lambda self, p, some, **how: fetched.extend(some) or at(self, p, some, **how)
     )
     read = log.storage.entries
     monkeypatch.setattr(
