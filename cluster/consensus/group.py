@@ -385,7 +385,8 @@ class Group(Voter):
             hard = self._saved = HardState(self.term, self.vote, self.commit)
         elif not has_unwritten:
             return None
-        truncate_from, entries = self.log.take_write(leads=self.leadership is not None)
+        keep_from = self.log.last_index + 1 if self.leadership is None else self.leadership.needed_from()
+        truncate_from, entries = self.log.take_write(keep_from)
         may_be_lost = not (promises or has_unwritten or self._environment.config.syncs_commits)
         return PartitionWrite(self.partition, hard, truncate_from, entries, may_be_lost)
 

@@ -137,6 +137,13 @@ class Leadership:
         takes = progress.waits or progress.state == REPLICATE
         return takes and not self._log.in_memory(progress.match + 1)
 
+    def needed_from(self) -> int:
+        """The first entry that a follower may lack; the last one if none does."""
+        first = self._log.last_index
+        for progress in self.progress.values():
+            first = min(first, progress.match + 1)
+        return first
+
     def _has_all(self, progress: Progress) -> bool:
         """What was read from the disk for it must be on its own, for a whole partition may be under way."""
         has_old = progress.state == REPLICATE and progress.match >= progress.fetched

@@ -16,12 +16,13 @@ from allsource.storage.model.entry import CONFIG, Configuration, Entry
 from allsource.storage.model.log import ConfigurationAt, PartitionState
 
 TAIL_BYTES_MAX: int = 1 << 20
-"""Newest entries kept in memory for each partition, so that replication does not read the disk. In bytes of
-their records: with their heads as objects, entries take 2.5 times as much where an event has 150 bytes, and
-6.5 times where it has one (80 and 208 MiB for who leads 32), however many appends share one."""
-FOLLOWER_BYTES_MAX = 2 << 10
-"""A follower keeps no more of them: a few appends that another may lack, should this one come to lead. The
-rest is freed while the processor's cache still has it."""
+"""Newest entries that a leader keeps in memory for each partition while a follower lacks them, so that
+replication does not read the disk. In bytes of their records: with their heads as objects, entries take 2.5
+times as much where an event has 150 bytes, and 6.5 times where it has one (80 and 208 MiB for who leads
+32), however many appends share one."""
+SPARE_BYTES_MAX = 2 << 10
+"""Kept although nobody is known to lack them: a few appends that another may, should this replica come to
+lead. The rest is freed while the processor's cache still has it."""
 
 
 class LogReader(Protocol):
@@ -189,15 +190,16 @@ class RaftLog:
 
     # -- storing
 
-    def take_write(self, *, leads: bool) -> tuple[int | None, Sequence[Entry]]:
+    def take_write(self, keep_from: int) -> tuple[int | None, Sequence[Entry]]:
         """`(truncate_from, entries)` for the next atomic write; the caller stores them before it
-        reads again. Old entries leave memory here, since from now on storage has them."""
+        reads again. Old entries leave memory here, since from now on storage has them; those from
+        index `keep_from` on only for want of room."""
         taken = self._truncate_from, self._unwritten
         self._truncate_from, self._unwritten, self.has_unwritten = None, [], False
         self._stored_last = self.last_index
         tail = self._tail
         while (self._tail_bytes > TAIL_BYTES_MAX and len(tail) > 1) or (
-            self._tail_bytes > FOLLOWER_BYTES_MAX and not leads
+            self._tail_bytes > SPARE_BYTES_MAX and tail[0].index < keep_from
         ):
             self._tail_bytes -= len(tail.popleft().record)
         return taken

@@ -111,7 +111,7 @@ class Answering:
                 pending.popleft()
                 events += entry.count
                 size += len(entry.record)
-                self._entries.remember(entry)
+                self._entries.offer(entry)
             taken += len(answers)
             appends += len(answers)
             for ticket, result in answers:

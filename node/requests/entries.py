@@ -4,9 +4,10 @@ What is read most was appended last. To fetch an entry and decode its heads cost
 that a short read does, and an entry carries all appends of a turn, so that ten single events of a stream
 may be ten entries with a thousand appends.
 
-What a page fetches of an old stream is seldom wanted again: it is kept the second time (`Doorkeeper`).
+To keep an entry that nobody asks for costs more than to fetch one (`Doorkeeper` says why). So new ones are
+kept where a partition is being read, and what a page fetches of old ones is kept the second time.
 
-Invariant: only entries that are *committed* come in here (`remember`, `at`). Those never change, so nothing
+Invariant: only entries that are *committed* come in here (`offer`, `at`). Those never change, so nothing
 is ever to be taken out but for room: no truncation and no change of leadership concerns them.
 """
 
@@ -22,6 +23,8 @@ ENTRIES_BYTES_MAX = 16 << 20
 """Of memory that entries take, in each of two generations, for all partitions of a node."""
 _ENTRY_SHARE = 16
 """One entry that would take more than this part of it is not kept."""
+KEPT_AFTER_A_READ = 16
+"""New entries of a partition that are kept after somebody has asked for any of its entries."""
 
 
 class Store(Protocol):
@@ -40,9 +43,17 @@ class RecentEntries:
         self._entry_bytes_max = bytes_max // _ENTRY_SHARE
         self._recent: Recent[tuple[int, int], Entry] = Recent(bytes_max, _size_of)
         self._door: Doorkeeper[tuple[int, int]] = Doorkeeper(bytes_max)
+        self._to_keep: dict[int, int] = {}
+        """By partition, how many more of its new entries."""
 
-    def remember(self, entry: Entry) -> None:
-        """This node has the entry at hand, and it is committed."""
+    def offer(self, entry: Entry) -> None:
+        """This node has a new entry at hand, and it is committed."""
+        left = self._to_keep.get(entry.partition, 0)
+        if left:
+            self._to_keep[entry.partition] = left - 1
+            self._keep(entry)
+
+    def _keep(self, entry: Entry) -> None:
         if _size_of(entry) <= self._entry_bytes_max:
             self._recent.put((entry.partition, entry.index), entry)
 
@@ -53,6 +64,7 @@ class RecentEntries:
     def at(self, partition: int, indexes: Sequence[int], *, in_passing: bool = False) -> list[Entry]:
         """The entries at these indexes, which are committed, in the order asked for. `in_passing`: nothing
         says that they will be wanted again. Raises `Corrupt`."""
+        self._to_keep[partition] = KEPT_AFTER_A_READ
         recent = self._recent
         known = [recent[partition, index] for index in indexes]
         missing = [index for index, entry in zip(indexes, known, strict=True) if entry is None]
@@ -65,7 +77,7 @@ class RecentEntries:
                 size = entry.memory_bytes
                 self.fetched_bytes += size
                 if not in_passing or self._door.admits((partition, index), size):
-                    self.remember(entry)
+                    self._keep(entry)
         return [
             fetched[index] if entry is None else entry for index, entry in zip(indexes, known, strict=True)
         ]

@@ -58,10 +58,10 @@ class LogMachine(RuleBasedStateMachine):
         self.log.truncate(first)
         del self.model[first - 1 :]
 
-    @rule(leads=st.booleans())
-    def store(self, leads: bool) -> None:
+    @rule(keep_from=st.integers(1, 20))
+    def store(self, keep_from: int) -> None:
         had_some = self.log.has_unwritten
-        truncate_from, entries = self.log.take_write(leads=leads)
+        truncate_from, entries = self.log.take_write(keep_from)
         assert had_some == (truncate_from is not None or bool(entries))
         self.disk.write(PartitionWrite(0, None, truncate_from, entries))
         assert self.disk.log == self.model, "what is stored is the log"
@@ -103,6 +103,7 @@ class LogMachine(RuleBasedStateMachine):
 def _small_tail(monkeypatch: pytest.MonkeyPatch) -> None:
     """Little memory, so that most reads cross from the disk's part to the tail."""
     monkeypatch.setattr(log_module, "TAIL_BYTES_MAX", 250)
+    monkeypatch.setattr(log_module, "SPARE_BYTES_MAX", 100)
 
 
 class TestLog(LogMachine.TestCase):  # type: ignore[misc,name-defined]
@@ -110,19 +111,20 @@ class TestLog(LogMachine.TestCase):  # type: ignore[misc,name-defined]
 
 
 @pytest.mark.parametrize(
-    ("leads", "record_bytes", "kept"),
-    [(True, 400, 10), (False, 400, 5), (True, 4000, 10), (False, 4000, 0)],
+    ("keep_from", "record_bytes", "kept"),
+    [(1, 400, 10), (4, 400, 7), (11, 400, 5), (1, 4000, 10), (10, 4000, 1), (11, 4000, 0), (1, 400_000, 2)],
 )
-def test_a_follower_keeps_little_in_memory(
-    leads: bool, record_bytes: int, kept: int, monkeypatch: pytest.MonkeyPatch
+def test_little_is_kept_in_memory_but_what_is_needed(
+    keep_from: int, record_bytes: int, kept: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_module, "TAIL_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(log_module, "SPARE_BYTES_MAX", 2 << 10)
     log = RaftLog(PartitionState(0), Disk())
     for index in range(1, 11):
         added = entry(index, 1, position=index)
         added.record = bytes(record_bytes)
         log.append(added)
-    assert len(log.take_write(leads=leads)[1]) == 10
+    assert len(log.take_write(keep_from)[1]) == 10
     assert sum(map(log.in_memory, range(1, 11))) == kept
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from random import Random
+
 from allsource.cluster.consensus.environment import ConsensusConfig
 from allsource.cluster.consensus.messages import Append
 from allsource.cluster.consensus.multiraft import MultiRaft
@@ -30,6 +32,25 @@ def test_an_entry_holds_the_appends_in_their_order_each_with_its_own_place() -> 
     write = bench.write()
     assert write is not None
     assert [decode_entry(one.record) for one in write.entries] == [entry]
+
+
+def test_a_leader_keeps_an_entry_in_memory_until_the_slowest_follower_has_it() -> None:
+    bench = leader()
+
+    def propose_and_see_kept() -> list[int]:
+        log = bench.group.log
+        bench.group.propose([part("s", log.next_position, data=Random(1).randbytes(3000))], 7)
+        bench.write()
+        return [index for index in range(3, log.last_index + 1) if log.in_memory(index)]
+
+    assert [propose_and_see_kept() for _ in range(2)] == [[3], [3, 4]]
+    bench.accept("b")
+    assert propose_and_see_kept() == [3, 4, 5]
+    bench.accept("c", 3)
+    assert propose_and_see_kept() == [4, 5, 6]
+    bench.accept("c")
+    bench.accept("b")
+    assert propose_and_see_kept() == [7]
 
 
 def test_marks_alone_take_no_position() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from allsource.node.requests.entries import RecentEntries
+from allsource.node.requests.entries import KEPT_AFTER_A_READ, RecentEntries
 from allsource.storage.model.entry import Entry
 from tests.storage.logs import LogModel
 
@@ -41,14 +41,17 @@ def test_entries_come_in_the_order_asked_for_and_each_is_fetched_once() -> None:
     assert entries.at(0, []) == []
 
 
-def test_what_this_node_wrote_is_not_fetched() -> None:
-    log = store(3)
+def test_what_this_node_writes_is_kept_while_its_partition_is_read() -> None:
+    log = store(100)
     entries = RecentEntries(log)
-    for entry in log.entries.values():
-        entries.remember(entry)
-    assert entries.at(0, [2]) == [log.entries[2]]
-    assert log.fetched == []
-    assert entries.fetched_bytes == 0
+    for index, entry in log.entries.items():
+        entries.offer(entry)
+        if index == 10:
+            entries.at(0, [1])
+    kept = [index for index in range(2, 101) if entries.get(0, index)]
+    assert kept == list(range(11, 11 + KEPT_AFTER_A_READ))
+    assert entries.at(0, [11]) == [log.entries[11]]
+    assert log.fetched == [1]
 
 
 def test_the_memory_is_bounded_and_keeps_what_is_used() -> None:
@@ -84,7 +87,7 @@ def test_an_entry_that_would_push_out_all_others_is_not_kept() -> None:
     size = log.entries[1].memory_bytes
     entries = RecentEntries(log, bytes_max=15 * size)
     entries.at(0, [1])
-    entries.remember(log.entries[2])
+    entries.offer(log.entries[2])
     assert entries.get(0, 1) is entries.get(0, 2) is None
     assert entries.fetched_bytes == size
 

@@ -52,6 +52,16 @@ def test_nothing_is_answered_before_it_is_committed() -> None:
     assert second[0].streams == (("a", 2, 3),)
 
 
+def test_an_entry_is_at_hand_for_readers_once_it_is_committed() -> None:
+    desk = Desk()
+    desk.entries.at(P, [])  # the partition is being read
+    desk.ask(append(("a", events())))
+    desk.turn()
+    assert desk.entries.get(P, 1) is None
+    desk.commit(1)
+    assert desk.entries.get(P, 1) is desk.core.log[0]
+
+
 def test_a_retry_in_the_same_turn_waits_for_the_first() -> None:
     desk = Desk()
     request = append(("a", events()), expected=NO_STREAM)
