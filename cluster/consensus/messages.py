@@ -245,14 +245,15 @@ class ReadResult(NativeStruct, frozen=True):
 class Ready(NativeStruct):
     """Orders, to be carried out in the order of the fields."""
 
+    send: dict[str, list[Message]] = field(default_factory=dict)
+    """1. Send these now, by peer. None rests on the writes, which a crash may take back until they are
+    synced: what does is kept back by the machine, and comes in a later Ready. So followers store a leader's
+    entries while it does (thesis §10.2.1)."""
     writes: list[PartitionWrite] = field(default_factory=list)
-    """1. Give these to `Storage.write` (one call). Then, if `number`, arrange for a `Storage.sync`
+    """2. Give these to `Storage.write` (one call). Then, if `number`, arrange for a `Storage.sync`
     that begins after it, and call `persisted(number)` when it has returned."""
     number: int = 0
     """Number of this write; 0 if nothing of it need be durable."""
-    send: dict[str, list[Message]] = field(default_factory=dict)
-    """2. Send these now, by peer. A leader's appends may overtake its own sync; whatever rests on
-    the sync is kept back by the machine and comes in a later Ready."""
     beats: dict[str, Beat] = field(default_factory=dict)
     """3. Send these on the heartbeat connections."""
     changes: list[RoleChange] = field(default_factory=list)

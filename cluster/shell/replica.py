@@ -37,7 +37,6 @@ from allsource.cluster.consensus.messages import (
     ReadResult,
     Ready,
     RoleChange,
-    is_of,
 )
 from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership.cluster_map import ClusterMap
@@ -102,7 +101,7 @@ class SyncFailed(Exception):
 
 
 class _Unwritten(NamedTuple):
-    """Orders that wait for room on the disk."""
+    """Orders that wait for room on the disk. Their messages have gone out."""
 
     ready: Ready
     try_at: int
@@ -278,6 +277,8 @@ class Replica:
             ready = self.core.ready()
             if ready is None:
                 return None
+            for peer, messages in ready.send.items():
+                self._links.send_messages(peer, messages)
         elif self._clock() < unwritten.try_at:
             return None
         else:
@@ -285,8 +286,6 @@ class Replica:
         if ready.writes and not self._write(ready):
             return None
         self._unwritten = self.stuck = None
-        for peer, messages in ready.send.items():
-            self._links.send_messages(peer, messages)
         beats = self._send_beats(ready.beats) if ready.beats else 0
         applied, committed = self._applied, ready.committed
         for partition, commit in committed:
@@ -351,10 +350,6 @@ class Replica:
 def _leave_out(ready: Ready, partition: int) -> None:
     """Drop the orders that rest on a write of this partition, which was not made."""
     ready.writes = [write for write in ready.writes if write.partition != partition]
-    ready.send = {
-        peer: [message for message in messages if not is_of(message, partition)]
-        for peer, messages in ready.send.items()
-    }
     ready.committed = [one for one in ready.committed if one[0] != partition]
     ready.reads = [
         ReadResult(read.ticket, read.partition, read.index, read.ok and read.partition != partition)

@@ -74,6 +74,8 @@ class Invariants:
         self._verified: dict[tuple[str, int], int] = {}
         """How far each node's committed log was compared with the canon."""
         self._remembered: list[Violation] = []
+        self._offered: dict[tuple[int, int, int], Entry] = {}
+        """By partition, term and index, what leaders have sent: they write it afterwards, if they can."""
         self._ended: dict[tuple[str, int], Replica] = {}
         """What copies had on their disks that are no more, by (replica, partition): it was there when it
         was acknowledged."""
@@ -171,8 +173,19 @@ class Invariants:
                 self._check_vote(node, message.partition, message.term, node.name)
         elif isinstance(message, Append):
             self._check_term(node, message.partition, message.term, "Append")
+            self._check_sole_leader(node, message.partition, message.term)
+            for entry in message.entries:
+                self._offered[entry.partition, message.term, entry.index] = entry
 
     def leads(self, node: Process, partition: int, term: int) -> None:
+        """A node says that it leads. One whose disk is full may have sent entries long before."""
+        self._check_sole_leader(node, partition, term)
+        if node.leading.get(partition) != term:
+            election = Election(partition, term, node.name, node.incarnation, self._world.now)
+            self._history.elections.append(election)
+            self._check_term(node, partition, term, "leadership")
+
+    def _check_sole_leader(self, node: Process, partition: int, term: int) -> None:
         """At most one leader in each (partition, term), one process at that."""
         holder = (node.name, node.incarnation)
         known = self._leaders.setdefault((partition, term), holder)
@@ -180,9 +193,6 @@ class Invariants:
             raise Violation(
                 "one leader in a term", f"{known} and {holder} lead partition {partition} in term {term}"
             )
-        if node.leading.get(partition) != term:
-            self._history.elections.append(Election(partition, term, *holder, self._world.now))
-            self._check_term(node, partition, term, "leadership")
 
     def follows(self, node: Process, partition: int, term: int, leader: str) -> None:
         """Who is followed in a term leads it (rules 12 and 25)."""
@@ -254,6 +264,7 @@ class Invariants:
         if leader.leading.get(reply.partition) != reply.term:
             return
         sent = leader.disk.view[reply.partition].at(reply.index)
+        sent = sent or self._offered.get((reply.partition, reply.term, reply.index))
         if sent is not durable and (sent is None or sent.record != durable.record):
             raise Violation(
                 "rule 2, an acknowledgement names what is durable",

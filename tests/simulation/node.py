@@ -382,14 +382,14 @@ class SimNode:
     def _carry_out(self, ready: Ready) -> None:
         """The orders of a Ready in the order of its fields."""
         led = set(self.leading)
+        for peer, messages in ready.send.items():
+            self.send(peer, messages)
         if ready.writes:
             self.invariants.writing(self, ready.writes)
             self.disk.write(ready.writes)
             self.service.written()
         if ready.number:
             self.sync_soon(ready.number)
-        for peer, messages in ready.send.items():
-            self.send(peer, messages)
         if not self._disk_stalls():
             for peer, beat in ready.beats.items():
                 self.network.send_beat(self.name, peer, beat)

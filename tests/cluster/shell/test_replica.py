@@ -134,7 +134,7 @@ def test_orders_are_carried_out_in_their_order_and_what_came_of_them_is_returned
     world.orders = [full_ready()]
     assert world.replica.commit_index(0) == 7
     assert world.replica.carry_out() == Outcome([CHANGE], [(0, 9)], [READ], [], [], beats=1)
-    assert world.story == ["write [0]", "send n2 1", "beat n2", "request 1"]
+    assert world.story == ["send n2 1", "write [0]", "beat n2", "request 1"]
     assert world.replica.commit_index(0) == 9, "before anybody acts on it"
     assert world.replica.carry_out() is None
 
@@ -145,7 +145,7 @@ def test_a_sync_without_a_thread_belongs_to_the_orders() -> None:
     outcome = world.replica.carry_out()
     assert outcome is not None
     assert outcome.sync_us == 200
-    assert world.story == ["write [0]", "send n2 1", "beat n2", "sync", "persisted 4"]
+    assert world.story == ["send n2 1", "write [0]", "beat n2", "sync", "persisted 4"]
 
 
 def test_a_failed_sync_leaves_no_outcome() -> None:
@@ -167,7 +167,7 @@ def test_beats_are_withheld_while_the_disk_stalls() -> None:
     assert "beat n2" not in world.story
 
 
-def test_without_room_nothing_is_carried_out_until_there_is_some() -> None:
+def test_without_room_nothing_more_is_carried_out_until_there_is_some() -> None:
     world = World()
     world.orders = [full_ready(1), full_ready(2)]
     world.write_fails = [DiskFull("no space left"), DiskFull("still none")]
@@ -182,9 +182,10 @@ def test_without_room_nothing_is_carried_out_until_there_is_some() -> None:
         world.now += 1
     replica.tick()
     replica.messages("n2", [])  # deaf: the core would not know this method here
-    assert (world.story, world.ticks) == ([], 0)
+    assert (world.story, world.ticks) == (["send n2 1"], 0)
     assert replica.carry_out() is not None
     assert replica.stuck is None
+    assert world.story.count("send n2 1") == 1
     assert replica.carry_out() is not None
     assert [words for words in world.story if words.startswith("request")] == ["request 1", "request 2"]
 
@@ -211,7 +212,7 @@ def test_a_write_that_meets_damage_goes_on_without_that_partition() -> None:
     assert outcome is not None
     assert outcome.committed == [(1, 9)]
     assert [read.ok for read in outcome.reads] == [False]
-    assert world.story[:2] == ["quarantine 0: record 7 fails its CRC", "write [1]"]
+    assert world.story[1:3] == ["quarantine 0: record 7 fails its CRC", "write [1]"]
     assert world.story[-1] == "request 1"
     assert (world.replica.hosts(0), world.replica.hosts(1)) == (False, True)
 

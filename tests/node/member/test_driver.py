@@ -204,8 +204,8 @@ async def test_orders_are_carried_out_in_their_order(shell: Shell) -> None:
     await until(lambda: shell.core.done)
     assert shell.world.story[:8] == [
         "pump",
-        "write",
         "send n2",
+        "write",
         "beat n2",
         "changed",
         "committed 9, told 9",
@@ -326,7 +326,7 @@ async def test_a_full_disk_stops_everything_until_there_is_room(
     shell.order(full_ready(1), Ready(writes=[WRITE], number=2))
     await until(lambda: shell.world.story.count("stuck") >= 3)
     assert shell.driver.replica.stuck is not None
-    assert set(shell.world.story) == {"pump", "stuck"}
+    assert set(shell.world.story) == {"pump", "send n2", "stuck"}
     assert shell.core.done == []
     shell.world.full = False
     await until(lambda: 2 in shell.core.done)
@@ -398,7 +398,7 @@ async def test_broken_rules_end_the_process() -> None:
     shell.order(full_ready())
     await until(lambda: bool(found))
     shell.driver.messages("n2", [])  # nothing is fed to what is broken
-    assert shell.world.story == ["pump", "broken: record 7 fails its CRC"]
+    assert shell.world.story == ["pump", "send n2", "broken: record 7 fails its CRC"]
     assert len(found) == 1
 
     other = Shell()
