@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -103,8 +104,16 @@ def _node(file: Path, node_id: str) -> Subject:
         {"node": node_id},
         settings.partitions,
         lambda: _open_node(settings, file, node_id),
-        "start the node, it fetches what is damaged from its peers; if it does not start, move its "
-        f"directory away, run `allsource cluster replace {node_id}` and start it again",
+        _advice(settings, node_id),
+    )
+
+
+def _advice(settings: Settings, node_id: str) -> str:
+    if min(settings.replication_factor, len(settings.nodes)) == 1:
+        return "no other node has a copy: keep this one as it is, and go back to a checkpoint or a backup"
+    return (
+        "start the node, it fetches what is damaged from its peers; if it does not start, move its data "
+        f"away, run `allsource cluster replace {node_id}` and start it again (docs/operations.md)"
     )
 
 
@@ -170,8 +179,9 @@ def _walk(storage: Storage, partitions: int) -> Iterator[Finding]:
         for partition, (entries, events) in ends.items():
             progress.update(task, description=f"partition {partition}")
             faults = list(storage.verify(partition))
-            if faults and (found := remembered(storage, partition)):
-                faults.append(f"partition {partition}: given up by its node, which found: {found}")
+            with suppress(Corrupt):  # of the node's notes, which was told before
+                if faults and (found := remembered(storage, partition)):
+                    faults.append(f"partition {partition}: given up by its node, which found: {found}")
             yield Finding(partition, entries, events, faults)
             progress.advance(task, entries + 1)
 

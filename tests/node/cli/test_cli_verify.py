@@ -155,21 +155,53 @@ def test_a_node_that_is_not_in_the_file(file: Path, capsys: pytest.CaptureFixtur
     assert "it has n1" in capsys.readouterr().err
 
 
-def test_damage_to_what_a_node_noted_of_itself_is_found_and_says_what_helps(
-    file: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """No partition leads there, and a node does not start without it."""
-    note = Random(1).randbytes(8000)  # a block of its own
+def damage_notes(file: Path, name: str) -> Path:
+    """Of what n1 has noted under this name, in a block of its own; the table that holds it."""
+    note = Random(1).randbytes(8000)
     storage = open_node_storage(load_settings(file), "n1")
     assert isinstance(storage, RocksStorage)
-    storage.put_meta({"a": note[::-1], "b": note, "c": note[::2]})
+    storage.put_meta({"a": note[::-1], name: note, "z": note[::2]})
     storage._database.meta.flush()
     storage.close()
     (table,) = [one for one in storage.path.rglob("*.sst") if note in one.read_bytes()]
     table.write_bytes(table.read_bytes().replace(note, bytes(len(note))))
+    return table
 
+
+def test_damage_to_what_a_node_noted_of_itself_is_found(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """No partition leads there, and a node does not start without it."""
+    table = damage_notes(file, "b")
     assert run(["verify", str(file), "--id", "n1"]) == 1
     fault, verdict = capsys.readouterr().out.splitlines()
     assert table.name in fault
     assert "5 events: 1 faults" in verdict
-    assert "`allsource cluster replace n1`" in verdict
+
+
+def test_a_damaged_note_of_a_damaged_partition_does_not_end_the_report(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    storage = open_node_storage(load_settings(file), "n1")
+    storage._database.events.delete(entry_key(2, 3))  # type: ignore[attr-defined]
+    storage.close()
+    damage_notes(file, "damaged/2")
+    assert run(["verify", str(file), "--id", "n1", "--json"]) == 1
+    report = json.loads(capsys.readouterr().out)
+    assert len(report["faults"]) == 1
+    assert [row["partition"] for row in report["partitions"] if row["faults"]] == [2]
+
+
+def test_only_a_node_with_peers_is_told_to_begin_anew(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    damage_notes(file, "b")
+    assert run(["verify", str(file), "--id", "n1"]) == 1
+    assert "no other node has a copy: keep this one" in capsys.readouterr().out
+    with file.open("a") as nodes:
+        for n in (2, 3):
+            nodes.write(
+                f"  - {{id: n{n}, host: 127.0.0.1, port: 700{n}, http_port: 800{n}, data_dir: n{n}}}\n"
+            )
+    assert run(["verify", str(file), "--id", "n1"]) == 1
+    assert "`allsource cluster replace n1`" in capsys.readouterr().out
