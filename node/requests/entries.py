@@ -51,11 +51,8 @@ class RecentEntries:
         left = self._to_keep.get(entry.partition, 0)
         if left:
             self._to_keep[entry.partition] = left - 1
-            self._keep(entry)
-
-    def _keep(self, entry: Entry) -> None:
-        if _size_of(entry) <= self._entry_bytes_max:
-            self._recent.put((entry.partition, entry.index), entry)
+            if _size_of(entry) <= self._entry_bytes_max:
+                self._recent.put((entry.partition, entry.index), entry)
 
     def get(self, partition: int, index: int) -> Entry | None:
         """The entry, if it is here."""
@@ -76,8 +73,9 @@ class RecentEntries:
                 fetched[index] = entry
                 size = entry.memory_bytes
                 self.fetched_bytes += size
-                if not in_passing or self._door.admits((partition, index), size):
-                    self._keep(entry)
+                key = partition, index
+                if size <= self._entry_bytes_max and (not in_passing or self._door.admits(key, size)):
+                    recent.put(key, entry)
         return [
             fetched[index] if entry is None else entry for index, entry in zip(indexes, known, strict=True)
         ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from random import Random
 
 from allsource.node.requests.entries import KEPT_AFTER_A_READ, RecentEntries
 from allsource.storage.model.entry import Entry
@@ -80,6 +81,18 @@ def test_reads_of_old_streams_do_not_push_out_what_is_in_use() -> None:
     for index in [*range(1, 200)] * 2:  # each again, but long after it was forgotten
         entries.at(0, [index], in_passing=True)
     assert [index for index in range(1, 201) if entries.get(0, index)] == [200]
+
+
+def test_entries_that_are_too_large_to_be_kept_keep_no_other_out() -> None:
+    log = LogModel(0)
+    log.events(("small", 1))
+    for _ in range(5):
+        log.events(("large", 1), data=Random(1).randbytes(20_000))
+    counted = Store(log.entries)
+    entries = RecentEntries(counted, bytes_max=20 * log.entries[0].memory_bytes)
+    for index in [*range(1, 7)] * 4:
+        entries.at(0, [index], in_passing=True)
+    assert counted.fetched.count(1) == 2
 
 
 def test_an_entry_that_would_push_out_all_others_is_not_kept() -> None:
