@@ -173,7 +173,8 @@ class Steps:
                 if self._has_refused(node_id, file):
                     return True
                 self._supervise()
-            return await self._are_renewed(node_id, partitions, before)
+            has_started = await self._cluster.picture(node_id) is not None
+            return has_started and await self._are_renewed(node_id, partitions, before)
 
         try:
             await self._cluster.until(is_settled, f"{node_id} to begin {partitions} anew", NOTICED_S)
