@@ -175,7 +175,15 @@ class Invariants:
             self._check_term(node, message.partition, message.term, "Append")
             self._check_sole_leader(node, message.partition, message.term)
             for entry in message.entries:
-                self._offered[entry.partition, message.term, entry.index] = entry
+                self._check_sole_entry(node, message.term, entry)
+
+    def _check_sole_entry(self, node: Process, term: int, entry: Entry) -> None:
+        known = self._offered.setdefault((entry.partition, term, entry.index), entry)
+        if known is not entry and known != entry:
+            raise Violation(
+                "a leader never changes its log",
+                f"{node.name} sends two entries {entry.partition}/{entry.index} in term {term}",
+            )
 
     def leads(self, node: Process, partition: int, term: int) -> None:
         """A node says that it leads. One whose disk is full may have sent entries long before."""
