@@ -144,7 +144,8 @@ class Service(Door):
         self._refused: list[tuple[int, int, _Rejection]] = []
         """Partition, index that it rests on, rejection: of this turn."""
         self._tickets: list[Reply] = []
-        self._open_reads: dict[int, _Rejection | _Read] = {}
+        self._open_reads: dict[int, tuple[_Rejection | _Read, object]] = {}
+        """By ticket, with the group that was asked."""
         self._applied: dict[int, int] = {}
         """Committed, and on the disk where reads see it."""
         self._behind: dict[int, list[tuple[ReadOperation, Reply]]] = {}
@@ -256,7 +257,7 @@ class Service(Door):
 
     def _after_barrier(self, partition: int, index: int, waiting: _Rejection | _Read) -> None:
         self._next_ticket += 1
-        self._open_reads[self._next_ticket] = waiting
+        self._open_reads[self._next_ticket] = waiting, self._node.core.groups.get(partition)
         self._node.core.read(partition, self._next_ticket, index, self._node.clock())
 
     def _entry(self, partition: int, index: int) -> Entry:
@@ -306,8 +307,9 @@ class Service(Door):
     def read_confirmed(self, result: ReadResult) -> None:
         """Serve or refuse a read, or give a rejection that waited for it."""
         assert isinstance(result.ticket, int)
-        waiting = self._open_reads.pop(result.ticket)
-        if not result.ok or result.partition not in self._node.core.groups:  # given up in the same turn
+        waiting, asked = self._open_reads.pop(result.ticket)
+        # The copy may have been given up in the same turn, and another begun (as in `Reads.serve_next`).
+        if not result.ok or self._node.core.groups.get(result.partition) is not asked:
             waiting.reply(NotHere(None))
         elif isinstance(waiting, _Rejection):
             waiting.reply(waiting.conflict)
@@ -337,7 +339,7 @@ class Service(Door):
         for pending in self._pending.values():
             for one in pending:
                 one.reply(Lost())
-        for waiting in self._open_reads.values():
+        for waiting, _ in self._open_reads.values():
             waiting.reply(Lost())
         for behind in self._behind.values():
             for _, reply in behind:

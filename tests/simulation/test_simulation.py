@@ -32,6 +32,12 @@ def test_many_schedules_hold(start: int) -> None:
     assert not failures, "\n".join(describe_failure(outcome) for outcome in failures)
 
 
+def test_a_read_that_is_confirmed_just_before_its_copy_begins_anew_is_not_served_from_the_new_one() -> None:
+    """A mistake of the simulation's own service, which a node's does not make."""
+    outcome = run_seed(2405818)
+    assert not outcome.failed, describe_failure(outcome)
+
+
 def test_a_seed_is_a_schedule_for_ever() -> None:
     """The same seed tells the same story, step by step: or no failure could be replayed."""
 
