@@ -20,7 +20,7 @@ from rich.progress import Progress
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.node.cli.elsewhere import refuse_to_begin_empty
-from allsource.node.cli.output import echo_json, say
+from allsource.node.cli.output import echo_json, say, to_type
 from allsource.node.member.damage import remembered
 from allsource.storage.files.directory import DataDirectory, claim_directory, claim_existing
 from allsource.storage.files.format import read_format
@@ -113,7 +113,7 @@ def _advice(settings: Settings, node_id: str) -> str:
         return "no other node has a copy: keep this one as it is, and go back to a checkpoint or a backup"
     return (
         "start the node, it fetches what is damaged from its peers; if it does not start, move its data "
-        f"away, run `allsource cluster replace {node_id}` and start it again (docs/operations.md)"
+        f"away, run `{to_type('cluster', 'replace', node_id)}` and start it again (docs/operations.md)"
     )
 
 
