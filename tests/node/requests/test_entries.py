@@ -53,6 +53,7 @@ def test_what_this_node_writes_is_kept_while_its_partition_is_read() -> None:
     assert kept == list(range(11, 11 + KEPT_AFTER_A_READ))
     assert entries.at(0, [11]) == [log.entries[11]]
     assert log.fetched == [1]
+    assert entries.fetched_bytes == log.entries[1].memory_bytes
 
 
 def test_the_memory_is_bounded_and_keeps_what_is_used() -> None:
