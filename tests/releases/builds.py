@@ -1,0 +1,141 @@
+"""Builds of the released commits, taken from git history and run with this environment's dependencies.
+
+    build = build_of(FORMAT_1)
+    build.run("-c", "import allsource.storage.events")     # its Python
+    build.allsource("status", "--json")                    # its command
+    build.put_into(cluster, "n1", "n2")                    # its nodes, in a `ClusterProcess`
+
+A build is extracted once, into pytest's cache directory. Its `allsource` is a regular package on
+`PYTHONPATH`, so it takes precedence over the editable install, also in the processes that it starts.
+"""
+
+from __future__ import annotations
+
+import functools
+import subprocess
+import sys
+import tempfile
+import tomllib
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from allsource.node.cli.control.cluster import ClusterProcess
+from allsource.node.cli.control.processes import NodeProcess
+
+FORMAT_1 = "8472666"
+"""The release with log format 1 and protocol 1."""
+FORMAT_2 = "103af6a"
+"""The release with log format 2 and protocol 2."""
+RELEASES = (FORMAT_1, FORMAT_2)
+
+ROOT = Path(__file__).resolve().parents[2]
+_CACHE = ROOT / ".pytest_cache" / "releases"
+
+# The editable install's finder would supply today's code for every module that the release lacks.
+_PACKAGE = """import sys
+
+sys.meta_path[:] = [
+    finder for finder in sys.meta_path
+    if not getattr(finder, "__module__", "").startswith("__editable___allsource")
+]
+"""
+
+_WHERE = """import sys, allsource.client, allsource.node.cli
+assert not any("allsource" in getattr(f, "__module__", "") for f in sys.meta_path)
+print(allsource.client.__file__, allsource.node.cli.__file__, sep="\\n")
+"""
+
+
+@dataclass(frozen=True)
+class Build:
+    """One released commit on disk."""
+
+    commit: str
+    directory: Path
+
+    @property
+    def source(self) -> Path:
+        """The commit's whole tree, with its README, examples and tests."""
+        return self.directory / "source"
+
+    @property
+    def python(self) -> list[str]:
+        """The command line of a Python in which `allsource` is this release."""
+        return ["env", f"PYTHONPATH={self.directory / 'site'}", sys.executable]
+
+    @property
+    def command(self) -> list[str]:
+        """The command line of this release's `allsource`."""
+        return [*self.python, "-m", "allsource.node.cli"]
+
+    def run(self, *arguments: object, cwd: Path | None = None, stdin: str = "") -> str:
+        """Run this release's Python, which must succeed, and return its standard output."""
+        line = [*self.python, *map(str, arguments)]
+        done = subprocess.run(
+            line, cwd=cwd, input=stdin, capture_output=True, text=True, timeout=240, check=False
+        )
+        assert done.returncode == 0, f"{line} ended with {done.returncode}\n{done.stdout}{done.stderr}"
+        return done.stdout
+
+    def allsource(self, *arguments: object, cwd: Path | None = None, stdin: str = "") -> str:
+        """Run this release's command, which must succeed, and return its standard output."""
+        return self.run("-m", "allsource.node.cli", *arguments, cwd=cwd, stdin=stdin)
+
+    def node(self, config: Path, node_id: str) -> NodeProcess:
+        """A node of this release, not started yet. It logs to `<id>.log` beside the file."""
+        command = [*self.command, "node", str(config), "--id", node_id]
+        return NodeProcess(node_id, command, output=config.parent / f"{node_id}.log")
+
+    def put_into(self, cluster: ClusterProcess, *node_ids: str) -> None:
+        """Make these stopped nodes (all, if none is named) run this release from their next start."""
+        for node_id in node_ids or cluster.ids:
+            assert not cluster.nodes[node_id].running, f"stop {node_id} first"
+            cluster.nodes[node_id] = self.node(cluster.config, node_id)
+
+
+def upgrade(cluster: ClusterProcess, *node_ids: str) -> None:
+    """Make these stopped nodes (all, if none is named) run today's code from their next start."""
+    today = ClusterProcess(cluster.config).nodes
+    for node_id in node_ids or cluster.ids:
+        assert not cluster.nodes[node_id].running, f"stop {node_id} first"
+        cluster.nodes[node_id] = today[node_id]
+
+
+@functools.cache
+def build_of(commit: str) -> Build:
+    """The build of a commit. Skips the test where git history does not have the commit."""
+    build = Build(commit, _CACHE / commit)
+    if not build.directory.exists():
+        _extract(build)
+    for path in build.run("-c", _WHERE).splitlines():
+        assert Path(path).resolve().is_relative_to(build.source.resolve()), f"{path} is not of {commit}"
+    return build
+
+
+def _extract(build: Build) -> None:
+    try:
+        archive = subprocess.run(
+            ["git", "archive", build.commit], cwd=ROOT, capture_output=True, check=True
+        )
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"needs commit {build.commit} in git history (git fetch --unshallow)")
+    _CACHE.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=_CACHE) as scratch:
+        draft = Path(scratch, "build")
+        source, package = draft / "source", draft / "site" / "allsource"
+        source.mkdir(parents=True)
+        package.mkdir(parents=True)
+        subprocess.run(["tar", "-x", "-C", str(source)], input=archive.stdout, check=True)
+        (package / "__init__.py").write_text(_PACKAGE)
+        folders = tomllib.loads((source / "pyproject.toml").read_text())["tool"]["setuptools"][
+            "package-dir"
+        ]
+        for name, folder in folders.items():
+            (package / name.removeprefix("allsource.")).symlink_to(Path("..", "..", "source", folder))
+        try:
+            draft.rename(build.directory)
+        except OSError:
+            if not build.directory.exists():  # otherwise another worker extracted it first
+                raise
