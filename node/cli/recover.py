@@ -14,6 +14,7 @@ they fetch it anew from the node that went on (`keeping.steward`).
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -37,6 +38,7 @@ from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.forced import FORCED, forced, own_events
+from allsource.storage.model.history import history_id
 from allsource.storage.model.log import PartitionState
 from allsource.storage.model.times import rfc3339
 
@@ -229,7 +231,7 @@ def _recover(storage: Storage, node_id: str, one: _Kept) -> None:
         f" {one.state.last_index}; the voters were {' '.join(one.voters)}"
     )
     newest = one.state.hard.term + MISSED_TERMS_MAX
-    storage.write([forced(one.state, [one.replica], why, term=newest)])
+    storage.write([forced(one.state, [one.replica], why, term=newest, history=history_id(os.urandom(8)))])
     storage.put_meta({f"{FORCED}{partition}": why.encode()})
 
 

@@ -14,7 +14,8 @@ A record is a fixed header, the heads, and the chunks, big-endian::
     timestamp_us   u64   microseconds since 1970, never decreasing in a partition (`events.Event`)
     heads_bytes    u32   length of the heads
     heads                EVENTS: msgpack [append, ...]
-                         CONFIG: msgpack {"voters": [...], "learners": [...], "outgoing": [...]}
+                         CONFIG: msgpack {"voters": [...], "learners": [...], "outgoing": [...]},
+                                 and "history" in an entry that starts one (`history`)
                          NOOP:   empty
     chunks               the chunks' bytes (`chunks`), one behind the other, in the order of the heads
 
@@ -60,6 +61,7 @@ from allsource.storage.model.chunks import (
 )
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX, Event
+from allsource.storage.model.history import HISTORY_MAX
 from allsource.storage.model.packing import new_tuple, pack
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, check_name, tag_of
 from allsource.storage.model.structs import NativeStruct, PackedStruct
@@ -485,16 +487,19 @@ class Configuration(NamedTuple):
 
     `outgoing` is the old voter set while two must agree (joint consensus, Raft §6), else empty. Names of
     replicas, sorted. `learners` has a place in the log and no use: who only follows is not in it.
+    `history` is the id of the history that starts with this entry, and 0 if none does.
     """
 
     voters: tuple[str, ...]
     learners: tuple[str, ...] = ()
     outgoing: tuple[str, ...] = ()
+    history: int = 0
 
     def encode(self, why: str = "") -> bytes:
         """The payload of a CONFIG entry. `why` is for whoever reads the log later, and nobody else."""
         said = {"voters": self.voters, "learners": self.learners, "outgoing": self.outgoing}
-        return pack({**said, "why": why} if why else said)
+        optional = {"why": why, "history": self.history}
+        return pack({**said, **{key: value for key, value in optional.items() if value}})
 
     @classmethod
     def decode(cls, payload: bytes) -> Configuration:
@@ -503,7 +508,7 @@ class Configuration(NamedTuple):
             found = _decode_configuration(payload)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise Corrupt(f"unreadable configuration entry: {error}") from error
-        return cls(found.voters, found.learners, found.outgoing)
+        return cls(found.voters, found.learners, found.outgoing, found.history)
 
     def members(self) -> tuple[str, ...]:
         """Everybody who receives the log, sorted, each once."""
@@ -520,6 +525,7 @@ class _Configuration(msgspec.Struct):
     voters: tuple[str, ...]
     learners: tuple[str, ...]
     outgoing: tuple[str, ...]
+    history: Annotated[int, msgspec.Meta(ge=0, le=HISTORY_MAX)] = 0
 
 
 _decode_configuration = msgspec.msgpack.Decoder(_Configuration).decode

@@ -30,9 +30,12 @@ FORCED = "forced/"
 told it."""
 
 
-def forced(state: PartitionState, voters: Iterable[str], why: str, *, term: int = 0) -> PartitionWrite:
+def forced(
+    state: PartitionState, voters: Iterable[str], why: str, *, term: int = 0, history: int = 0
+) -> PartitionWrite:
     """The write after which the log that `state` describes has these voters. `why` is what the log says of
-    it. `term`: the newest that an old voter may have been in, where `state` does not know it."""
+    it. `term`: the newest that an old voter may have been in, where `state` does not know it.
+    `history`: the id of the history that starts here, if the log may have lost entries (`history`)."""
     term = max(term, state.hard.term, state.last_term) + 1
     entry = make_entry(
         partition=state.partition,
@@ -41,7 +44,7 @@ def forced(state: PartitionState, voters: Iterable[str], why: str, *, term: int 
         kind=CONFIG,
         first_position=state.next_position,
         timestamp_us=state.last_timestamp_us,
-        payload=Configuration(tuple(sorted(voters))).encode(why),
+        payload=Configuration(tuple(sorted(voters)), history=history).encode(why),
     )
     return PartitionWrite(state.partition, HardState(term, "", entry.index), None, [entry])
 

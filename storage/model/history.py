@@ -1,0 +1,72 @@
+"""Histories: how a saved position is told from one that a restore or a forced recovery has invalidated.
+
+A restore and `unsafe-recover` continue a log from a point before its real end, so later events reuse the
+indexes, positions and versions of events that were lost. Each such continuation starts a new *history*: the
+configuration entry that starts it (`forced`) carries a random id. A log begins in the history `ORIGIN`.
+
+A history id is used by one log only, and a log is linear within a history. So two logs that have the same
+history at some number are equal up to that number, as Raft's logs are with terms. Cursors, consistency
+tokens and table rows therefore store the history of the last event that they have seen.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+ORIGIN = 0
+"""The history of a log that was never restored or recovered."""
+INDEX_BITS = 42
+HISTORY_MAX = (1 << 63 - INDEX_BITS) - 1
+"""A history id and a log index share one 63-bit number (`stamped`)."""
+
+
+class Fork(NamedTuple):
+    """Everything after the number `after` belongs to `history`, up to the next fork. The number is a log
+    index, a position, a stream version or a tag number."""
+
+    after: int
+    history: int
+
+
+Lineage = Sequence[Fork]
+"""The forks of one numbered sequence, oldest first."""
+
+
+def history_id(entropy: bytes) -> int:
+    """A history id made of at least four random bytes."""
+    return int.from_bytes(entropy, "big") % HISTORY_MAX + 1
+
+
+def current_history(lineage: Lineage) -> int:
+    """The history in which the sequence continues."""
+    return lineage[-1].history if lineage else ORIGIN
+
+
+def history_at(lineage: Lineage, number: int) -> int:
+    """The history that has, or will have, this number."""
+    for fork in reversed(lineage):
+        if fork.after < number:
+            return fork.history
+    return ORIGIN
+
+
+def end_of(lineage: Lineage, history: int) -> int | None:
+    """The last number of a history that has ended; None for the current history and for an unknown one."""
+    before = ORIGIN
+    for fork in lineage:
+        if before == history:
+            return fork.after
+        before = fork.history
+    return None
+
+
+def stamped(index: int, history: int) -> int:
+    """A log index and its history as one number, which is the index itself in `ORIGIN`. Clients of every
+    release copy that number into their consistency tokens without interpreting it."""
+    return history << INDEX_BITS | index
+
+
+def unstamped(number: int) -> tuple[int, int]:
+    """`(index, history)` of a `stamped` number."""
+    return number & (1 << INDEX_BITS) - 1, number >> INDEX_BITS
