@@ -28,6 +28,9 @@ from allsource.storage.model.log import HardState, PartitionState, PartitionWrit
 FORCED = "forced/"
 """Before a partition's number, a key of `Storage.put_meta`: what was done to it, until the node's log has
 told it."""
+RESTORED = "restored"
+"""A key of `Storage.put_meta`, in a restored data directory: a digest of what the whole cluster was
+restored from. The founders compare it before any of them votes."""
 
 
 def forced(

@@ -15,6 +15,8 @@ written everywhere. A directory that still has one is refused by nodes, and empt
 
 from __future__ import annotations
 
+import hashlib
+import json
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -25,7 +27,7 @@ from allsource.storage.files.format import Format, read_format
 from allsource.storage.files.restoring import check_empty, claim_to_restore, restored
 from allsource.storage.model.entry import Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
-from allsource.storage.model.forced import forced
+from allsource.storage.model.forced import RESTORED, forced
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.rocksdb.storage import RocksStorage
 
@@ -62,12 +64,15 @@ class Restoring:
         """Open the checkpoints, changing nothing. Raises `InvalidRequest` if something is missing or they
         do not belong together, and `StorageFault`."""
         formats = {path: _format_of(path) for path in checkpoints}
-        self.source = next(iter(formats.values()))
+        # The order of the arguments must not change what is written: each machine may use another one.
+        formats = dict(sorted(formats.items(), key=lambda item: (item[1].node_id, _id_of(item[1]))))
+        self._checkpoint_ids = sorted({_id_of(found) for found in formats.values()})
+        first, self.source = next(iter(formats.items()))
         for path, found in formats.items():
             if (found.cluster_id, found.partitions) != (self.source.cluster_id, self.source.partitions):
                 raise InvalidRequest(
                     f"{path} is a checkpoint of {found.source} with {found.partitions} partitions, and"
-                    f" {checkpoints[0]} of {self.source.source} with {self.source.partitions}: name"
+                    f" {first} of {self.source.source} with {self.source.partitions}: name"
                     " checkpoints of one cluster"
                 )
         with ExitStack() as undo:
@@ -108,8 +113,16 @@ class Restoring:
                 row = replicas[partition]
                 events = self._restore(partition, row, [targets[node] for node in row if node in targets])
                 yield Restored(partition, events, row)
+            for target in targets.values():
+                target.put_meta({RESTORED: self._digest(cluster_id, replicas)})
             for _, path in places:
                 restored(path)
+
+    def _digest(self, cluster_id: str, replicas: Sequence[Sequence[str]]) -> bytes:
+        """A digest of everything that decides the restored logs, of all partitions on all nodes."""
+        ends = [(copies[0].commit, max(copy.term for copy in copies)) for copies in self._copies]
+        described = json.dumps([self._checkpoint_ids, ends, cluster_id, replicas])
+        return hashlib.sha256(described.encode()).hexdigest()[:32].encode()
 
     def _restore(self, partition: int, voters: Sequence[str], targets: Sequence[RocksStorage]) -> int:
         """Write a partition; how many events it has."""
@@ -154,6 +167,11 @@ def _format_of(path: Path) -> Format:
             " each data directory"
         )
     return found
+
+
+def _id_of(checkpoint: Format) -> str:
+    assert checkpoint.checkpoint is not None
+    return checkpoint.checkpoint.id
 
 
 def _copies(storages: Sequence[RocksStorage], partition: int) -> list[_Copy]:

@@ -14,6 +14,7 @@ from allsource.storage.files.directory import RESTORING, claim_directory, claim_
 from allsource.storage.files.format import read_format
 from allsource.storage.model.entry import Configuration
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory
+from allsource.storage.model.forced import RESTORED
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.rocksdb import keys, restoring
 from allsource.storage.rocksdb.restoring import Place, Restoring
@@ -237,3 +238,15 @@ def test_the_checkpoints_stay_as_they_were(tmp_path: Path, file: Path) -> None:
     storage = RocksStorage(claim_existing(copy), read_only=True)
     check_equal(storage, [replace(log_of(0, 10), hard=HardState(4, "n2", 11))])
     storage.close()
+
+
+def test_the_digest_is_equal_only_for_the_same_checkpoints(tmp_path: Path, file: Path) -> None:
+    a, b = checkpoint(tmp_path / "a", (11, 5)), checkpoint(tmp_path / "b", (5, 11))
+    digests = {}
+    for node, checkpoints in {"n1": (a, b), "n2": (b, a), "n3": (a,), "n4": (b,)}.items():
+        assert restore(file, *checkpoints, more=("--id", node)) == 0
+        storage = opened(file, node)
+        digests[node] = storage.get_meta(RESTORED)
+        storage.close()
+    assert digests["n1"] == digests["n2"]
+    assert len({digests["n1"], digests["n3"], digests["n4"], None}) == 4
