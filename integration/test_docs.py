@@ -14,10 +14,9 @@ from allsource.node.cli.control.cluster import ClusterProcess
 from allsource.node.cli.control.ports import free_ports
 from allsource.node.cli.targets import DEFAULT_CONFIG
 from integration.harness import Clusters, needs_curl, shell
-from tests.examples import README, commands, fenced, replaced
+from tests.examples import DOCS, README, commands, fenced, page, replaced
 
 ROOT = README.parent
-DOCS = ROOT / "docs"
 
 VARIES = {"created_at", "id", "path", "size_bytes", "taken", "timestamp", "token", "updated_at"}
 """Keys of answers whose values are other ones each time."""
@@ -55,7 +54,18 @@ async def test_the_http_page_shows_what_is_answered(clusters: Clusters, tmp_path
             assert not same(json.loads(shown), answered), line
 
 
-# -- operations.md
+# -- operating/
+
+RUN_IN_ORDER = ("deploy", "upgrades", "backup-and-restore", "export-import", "membership", "monitoring")
+"""The pages whose `sh` blocks run here, one after the other, against one cluster."""
+
+RUN_ELSEWHERE = ("audit", "tls", "users")
+"""The pages whose `sh` blocks have tests of their own under `tests/node`."""
+
+
+def test_every_operating_page_with_commands_is_run() -> None:
+    pages = {path.stem for path in (DOCS / "operating").glob("*.md") if fenced(path.read_text(), "sh")}
+    assert pages == {*RUN_IN_ORDER, *RUN_ELSEWHERE}
 
 
 def copied(directory: Path) -> tuple[Path, dict[str, str]]:
@@ -81,11 +91,12 @@ async def start(cluster: ClusterProcess, line: str) -> None:
 
 
 @needs_curl
-async def test_the_operations_page_can_be_followed(clusters: Clusters, tmp_path: Path) -> None:
+async def test_the_operating_pages_can_be_followed(clusters: Clusters, tmp_path: Path) -> None:
     config, ports = copied(tmp_path)
     cluster = await clusters.adopt(config)
     told: dict[str, str] = {}
-    for line in commands("".join(fenced((DOCS / "operations.md").read_text(), "sh"))):
+    text = "".join(page(f"operating/{name}") for name in RUN_IN_ORDER)
+    for line in commands("".join(fenced(text, "sh"))):
         if line.startswith("allsource node "):
             await start(cluster, line)
             continue

@@ -7,6 +7,12 @@ from pathlib import Path
 from textwrap import dedent
 
 README = Path(__file__).resolve().parent.parent / "README.md"
+DOCS = README.parent / "docs"
+
+
+def page(name: str) -> str:
+    """The text of a page of the manual, such as `operating/tls`."""
+    return (DOCS / f"{name}.md").read_text()
 
 
 def fenced(text: str, language: str) -> list[str]:

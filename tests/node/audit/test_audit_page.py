@@ -1,4 +1,4 @@
-"""The section "Audit" of `docs/security.md` shows what its command prints, and tells the true bounds."""
+"""`docs/operating/audit.md` shows what its command prints, and tells the true bounds."""
 
 from __future__ import annotations
 
@@ -16,17 +16,16 @@ from allsource.node.audit.trail import WAITING_MAX
 from allsource.node.cli.app import run
 from allsource.node.observe.audit import KINDS
 from allsource.testing.node import MemoryNode
-from tests.examples import README, fenced
+from tests.examples import fenced, page
 
-PAGE = (README.parent / "docs" / "security.md").read_text()
-SECTION = PAGE.partition("\n## Audit\n")[2].partition("\n## ")[0]
+PAGE = page("operating/audit")
 
 
 def test_its_command_prints_such_lines(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    (command,), (shown,) = fenced(SECTION, "sh"), fenced(SECTION, "text")
+    (command,), (shown,) = fenced(PAGE, "sh"), fenced(PAGE, "text")
     program, *arguments = shlex.split(command)
     assert program == "allsource"
     with MemoryNode() as node:
@@ -54,10 +53,10 @@ def _shape(line: str) -> tuple[int, list[str]]:
 
 
 def test_its_table_has_every_type() -> None:
-    assert re.findall(r"^\| `(\w+)`", SECTION, re.MULTILINE) == list(KINDS)
+    assert re.findall(r"^\| `(\w+)`", PAGE, re.MULTILINE) == list(KINDS)
 
 
 def test_its_figures_are_those_of_the_code() -> None:
-    assert f"keeps {WAITING_MAX} records in memory" in " ".join(SECTION.split())
+    assert f"keeps {WAITING_MAX} records in memory" in " ".join(PAGE.split())
     assert (AT_ONCE, 60 / EVERY_S) == (100, 2)
-    assert f"stores {AT_ONCE} records at once, and then two a minute" in SECTION
+    assert f"stores {AT_ONCE} records at once, and then two a minute" in PAGE

@@ -1,4 +1,4 @@
-"""The tables of `docs/operations.md` against the code: metrics, what to alert on, exit statuses."""
+"""The tables of the manual against the code: metrics, alerts, exit statuses."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import cast
 from allsource.node.observe import prometheus
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import NodeView, render
+from tests.examples import page
 from tests.node.observe.exposition import families_of
 from tests.node.observe.promql import grouped_by, metrics_in
 from tests.node.observe.test_prometheus import View
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = (ROOT / "docs" / "operations.md").read_text()
 
 
 class WholeView(View):
@@ -37,15 +37,15 @@ def wanted() -> list[str]:
 
 
 def test_the_page_has_every_metric_and_what_it_means() -> None:
-    told = re.findall(r"^\| `allsource_.*\|$", PAGE.partition("\n## Metrics\n")[2], re.MULTILINE)
+    told = re.findall(r"^\| `allsource_.*\|$", page("reference/metrics"), re.MULTILINE)
     lines = [f"missing: {row}" for row in wanted() if row not in told]
     lines += [f"no more: {row}" for row in told if row not in wanted()]
-    assert not lines, "\n".join(["docs/operations.md:", *lines])
+    assert not lines, "\n".join(["docs/reference/metrics.md:", *lines])
 
 
 def test_what_to_alert_on_exists() -> None:
     names = {row.split("`")[1] for row in wanted()}
-    rows = re.findall(r"^\| `([^`]*allsource_[^`]*)` \|", PAGE.partition("## Metrics")[0], re.MULTILINE)
+    rows = re.findall(r"^\| `([^`]*allsource_[^`]*)` \|", page("operating/monitoring"), re.MULTILINE)
     assert len(rows) > 6
     for query in rows:
         assert metrics_in(query) <= names, query
@@ -67,5 +67,5 @@ def statuses_in_the_code() -> set[int]:
 
 
 def test_the_page_has_every_exit_status() -> None:
-    table = PAGE.partition("| status |")[2].partition("\n\n")[0]
+    table = page("operating/troubleshooting").partition("| status |")[2].partition("\n\n")[0]
     assert set(map(int, re.findall(r"^\| (\d+) \|", table, re.MULTILINE))) == statuses_in_the_code()

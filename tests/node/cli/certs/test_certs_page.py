@@ -1,4 +1,4 @@
-"""The section "Certificates" of `docs/security.md` can be followed: its commands are run in order."""
+"""`docs/operating/tls.md` can be followed: its commands are run in order."""
 
 from __future__ import annotations
 
@@ -11,19 +11,18 @@ import pytest
 
 from allsource.config.load import load_settings
 from allsource.node.cli.app import run
-from tests.examples import README, commands, fenced
+from tests.examples import README, commands, fenced, page
 
 ROOT = README.parent
-PAGE = (ROOT / "docs" / "security.md").read_text()
-SECTION = PAGE.partition("\n## Certificates\n")[2].partition("\n## ")[0]
+PAGE = page("operating/tls")
 EXAMPLE = "config/three-nodes-tls.yaml"
 
 
-def test_the_section_can_be_followed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_page_can_be_followed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "config").mkdir()
     shutil.copy(ROOT / EXAMPLE, tmp_path / "config")
     monkeypatch.chdir(tmp_path)
-    lines = commands("".join(fenced(SECTION, "sh")))
+    lines = commands("".join(fenced(PAGE, "sh")))
     assert lines[1] == f"scripts/launch {EXAMPLE}"
     for line in (*lines[:1], *lines[2:]):
         program, *arguments = shlex.split(line, comments=True)
@@ -37,7 +36,7 @@ def test_the_files_are_where_the_table_says(tmp_path: Path, monkeypatch: pytest.
     shutil.copy(ROOT / EXAMPLE, tmp_path / "config")
     monkeypatch.chdir(tmp_path)
     assert run(["certs", "init", EXAMPLE]) == 0
-    named = re.findall(r"^\| `((?:authority|certs)/[^`]+)`", SECTION, re.MULTILINE)
+    named = re.findall(r"^\| `((?:authority|certs)/[^`]+)`", PAGE, re.MULTILINE)
     made = {str(path.relative_to("config")) for path in Path("config").rglob("*.*") if path.is_file()}
     others = {f"certs/three-nodes-tls/{node}.{kind}" for node in ("n2", "n3") for kind in ("pem", "key")}
     assert made == {

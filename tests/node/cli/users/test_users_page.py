@@ -1,4 +1,4 @@
-"""What `docs/security.md` says of users and tokens can be followed.
+"""What `docs/operating/users.md` says of users and tokens can be followed.
 
 Its commands are run in order, and a node that knows these users answers them.
 """
@@ -17,11 +17,10 @@ import yaml
 from allsource.config.load import load_settings
 from allsource.node.access.grants import NAMES_OF, ROLES
 from allsource.testing.node import MemoryNode
-from tests.examples import README, fenced, replaced
+from tests.examples import README, fenced, page, replaced
 
 ROOT = README.parent
-PAGE = (ROOT / "docs" / "security.md").read_text()
-SECTION = PAGE.partition("\n## Users and grants\n")[2].partition("\n## From the")[0]
+SECTION = page("operating/users").partition("\n## Migrate from the client secret\n")[0]
 
 
 def shell(lines: str, folder: Path) -> str:
