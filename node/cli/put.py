@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 from typing import NamedTuple
 
-from allsource.storage.files.durable import fsync_directory
+from allsource.storage.files.durable import fsync, fsync_directory
 
 
 class NewFile(NamedTuple):
@@ -47,4 +47,4 @@ def _fill(descriptor: int, name: str, file: NewFile) -> None:
             owner = file.path.stat()
             os.chown(name, owner.st_uid, owner.st_gid)
         os.chmod(name, file.mode)
-        os.fsync(opened.fileno())
+        fsync(opened.fileno())

@@ -25,7 +25,7 @@ from typing import NamedTuple
 from uuid import uuid4
 
 from allsource.storage.files.directory import CHECKPOINTS, UNFINISHED, take_lock
-from allsource.storage.files.durable import DIRECTORY_MODE, fsync_directory
+from allsource.storage.files.durable import DIRECTORY_MODE, fsync, fsync_directory
 from allsource.storage.files.format import CheckpointMark, Format, now_rfc3339, read_format
 from allsource.storage.files.room import means_full
 from allsource.storage.model.errors import (
@@ -298,7 +298,7 @@ def sync_files(directory: Path) -> None:
     for path in directory.iterdir():
         file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            os.fsync(file)
+            fsync(file)
         finally:
             os.close(file)
     fsync_directory(directory)

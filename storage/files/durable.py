@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -15,6 +17,33 @@ DIRECTORY_MODE, FILE_MODE = 0o700, 0o600
 own files get the umask's mode, and nobody else reaches them through the directory; a node's process sets
 the umask to 077 besides."""
 
+_UNSUPPORTED = frozenset((errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY))
+
+
+def fsync(descriptor: int) -> None:
+    """Make a file durable. On macOS, `os.fsync` leaves the data in the drive's cache, so this uses
+    `F_FULLFSYNC` unless the file system lacks it. An I/O error is never retried (RULES.md rule 16)."""
+    command: int | None = getattr(fcntl, "F_FULLFSYNC", None)
+    if command is not None:
+        try:
+            fcntl.fcntl(descriptor, command)
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise
+        else:
+            return
+    os.fsync(descriptor)
+
+
+def flush_drive_cache(directory: Path) -> None:
+    """Make durable what RocksDB has synced in a directory. Does nothing except on macOS.
+
+    The macOS wheel of rocksdict is built without `HAVE_FULLFSYNC`, so RocksDB calls plain `fsync` there.
+    `F_FULLFSYNC` flushes the whole cache of the drive, whichever of its files it is called on.
+    """
+    if hasattr(fcntl, "F_FULLFSYNC"):
+        fsync_directory(directory)
+
 
 def write_durably(path: Path, content: bytes) -> None:
     """Write a file and make it durable, its name too. What was there before may be half overwritten by a
@@ -22,7 +51,7 @@ def write_durably(path: Path, content: bytes) -> None:
     with open(path, "wb", opener=_private) as file:
         file.write(content)
         file.flush()
-        os.fsync(file.fileno())
+        fsync(file.fileno())
     fsync_directory(path.parent)
 
 
@@ -34,7 +63,7 @@ def fsync_directory(path: Path) -> None:
     """Make the names in a directory durable (creating or renaming a file does not do so by itself)."""
     directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(directory)
+        fsync(directory)
     finally:
         os.close(directory)
 

@@ -13,6 +13,7 @@ from allsource.config.schema import Settings
 from allsource.node.cli.bench.events import Events
 from allsource.node.cli.figures import percentile, show_ms
 from allsource.node.compiled import loading
+from allsource.storage.files.durable import fsync
 
 _SYNCS = 50
 _BLOCK = b"\0" * 4096
@@ -58,12 +59,13 @@ def _filesystem(directory: Path) -> str:
 
 def _sync_s(directory: Path) -> float:
     """Median time of a small write and `fdatasync`, in seconds."""
+    sync = getattr(os, "fdatasync", fsync)  # macOS has no fdatasync
     times = []
     with tempfile.TemporaryFile(dir=directory) as file:
         for _ in range(_SYNCS):
             begun = time.perf_counter()
             file.write(_BLOCK)
             file.flush()
-            os.fdatasync(file.fileno())
+            sync(file.fileno())
             times.append(time.perf_counter() - begun)
     return percentile(times, 50)

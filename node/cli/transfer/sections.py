@@ -17,6 +17,7 @@ from typing import BinaryIO, NamedTuple, Protocol
 import zstandard
 
 from allsource.node.cli.transfer.lines import Header, Mark, header_in, mark_in, other_bytes
+from allsource.storage.files.durable import fsync
 from allsource.storage.model.errors import InvalidRequest
 
 COMPRESSED = ".zst"
@@ -86,7 +87,7 @@ def sync(file: BinaryIO) -> None:
     """Have what was written on the disk, if the file is on one."""
     file.flush()
     try:
-        os.fsync(file.fileno())
+        fsync(file.fileno())
     except (OSError, io.UnsupportedOperation):  # a pipe has nothing to sync
         return
 
