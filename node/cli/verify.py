@@ -1,8 +1,7 @@
 """`allsource verify`: walk everything that was stored, and say whether it is whole.
 
-A directory of RocksDB is only read: no file that holds data is changed (LOCK and rocksdict's own settings
-are written), so that a damaged one stays as it was found, and a checkpoint goes on sharing its files with
-the store that it was taken of.
+Nothing is written into a RocksDB directory, so it may be on a read-only file system, and a corrupt one
+stays as it was found.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from allsource.config.schema import Settings
 from allsource.node.cli.elsewhere import refuse_to_begin_empty
 from allsource.node.cli.output import echo_json, say, to_type
 from allsource.node.member.damage import remembered
-from allsource.storage.files.directory import DataDirectory, claim_directory, claim_existing
+from allsource.storage.files.directory import DataDirectory, claim_existing, claim_to_read
 from allsource.storage.files.format import read_format
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import BEGIN_ANEW, Corrupt, StorageFault
@@ -127,14 +126,12 @@ def _open_node(settings: Settings, file: Path, node_id: str) -> Storage:
         refuse_to_begin_empty(settings, file, [node_id])
         raise click.UsageError(f"{path} holds no data: the node was never started, nothing to verify")
     return _open(
-        claim_directory(
-            path, cluster_id=settings.cluster_id, node_id=node_id, partitions=settings.partitions
-        )
+        claim_to_read(path, cluster_id=settings.cluster_id, node_id=node_id, partitions=settings.partitions)
     )
 
 
 def _directory(path: Path) -> Subject:
-    directory = claim_existing(path)
+    directory = claim_existing(path, read_only=True)
     found = directory.format
     taken = found.checkpoint.taken if found.checkpoint is not None else None
     return Subject(

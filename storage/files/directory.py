@@ -6,7 +6,8 @@ opened in it::
 
     FORMAT   JSON: magic, format version, cluster, node and replica id, partitions, time of creation;
              in a checkpoint also the mark that it is one, and then the format version is 2
-    LOCK     locked (flock) by the process that has it open, which writes its pid into it
+    LOCK     locked (flock) by the process that has it open, which writes its pid into it; processes that
+             only read share the lock, and write nothing
     SYNCED   how far the storage was certainly synced (see `storage.files.synced`)
     RESTORING  only while the directory is filled from checkpoints (`storage.files.restoring`)
     DAMAGED  only if a damaged block of the database was ever met: what was found
@@ -56,12 +57,13 @@ class DataDirectory:
     If it `is_new`, build `database` and then call `made()`.
     """
 
-    def __init__(self, path: Path, lock: int, format: Format, *, is_new: bool) -> None:
+    def __init__(self, path: Path, lock: int | None, format: Format, *, is_new: bool) -> None:
         self.path = path
         self.format = format
         self.is_new = is_new
         self._lock = lock
-        _claimed.add(lock)
+        if lock is not None:
+            _claimed.add(lock)
 
     @property
     def database(self) -> Path:
@@ -106,7 +108,7 @@ class DataDirectory:
 
     def release(self) -> None:
         """Let other processes claim it."""
-        if self._lock in _claimed:  # not in a child that was forked meanwhile
+        if self._lock is not None and self._lock in _claimed:  # not in a child that was forked meanwhile
             _claimed.remove(self._lock)
             os.close(self._lock)
 
@@ -138,11 +140,7 @@ def claim_directory(
         path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
         names = {entry.name for entry in path.iterdir()}
         if RESTORING in names and not restores:
-            raise ForeignDirectory(
-                f"{path} was being restored from checkpoints, and that has not ended; run `allsource"
-                " restore` again, to its end",
-                path=str(path),
-            )
+            raise _half_restored(path)
         if FORMAT not in names:
             _refuse_foreign_files(path, names - {RESTORING})
         lock = take_lock(path)
@@ -166,8 +164,9 @@ def claim_directory(
             raise
 
 
-def claim_existing(path: Path) -> DataDirectory:
+def claim_existing(path: Path, *, read_only: bool = False) -> DataDirectory:
     """Claim the data directory or checkpoint that is at `path`, whosever it is, to check or adopt it.
+    `read_only`: share it with other readers, and write nothing into it.
 
     Raises as `claim_directory` does; a directory that is none of ours is `ForeignDirectory`.
     """
@@ -179,14 +178,37 @@ def claim_existing(path: Path) -> DataDirectory:
                 " name one of a node, of a repository, or a checkpoint",
                 path=str(path),
             )
-        lock = take_lock(path)
+        lock = _share_lock(path) if read_only else take_lock(path)
         try:
             found = read_format(path)  # again: now nobody else changes it
             assert found is not None, f"{path / FORMAT} vanished"
             return DataDirectory(path, lock, found, is_new=False)
         except BaseException:
-            os.close(lock)
+            if lock is not None:
+                os.close(lock)
             raise
+
+
+def claim_to_read(path: Path, *, cluster_id: str, node_id: str, partitions: int) -> DataDirectory:
+    """Claim this node's existing directory read-only. Refuses what `claim_directory` refuses."""
+    directory = claim_existing(path, read_only=True)
+    try:
+        if (path / RESTORING).exists():
+            raise _half_restored(path)
+        _refuse_checkpoint(path, directory.format)
+        _check_owner(path, directory.format, cluster_id, node_id, partitions)
+    except BaseException:
+        directory.release()
+        raise
+    return directory
+
+
+def _half_restored(path: Path) -> ForeignDirectory:
+    return ForeignDirectory(
+        f"{path} was being restored from checkpoints, and that has not ended; run `allsource restore`"
+        " again, to its end",
+        path=str(path),
+    )
 
 
 def _refuse_unfinished(path: Path) -> None:
@@ -227,18 +249,7 @@ def take_lock(path: Path) -> int:
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        holder, _, token = os.read(lock, 64).decode(errors="replace").strip().partition("\n")
-        holder = holder or "unknown"
-        os.close(lock)
-        if (holder, token) == (str(os.getpid()), _TOKEN):
-            where = f"in use by this process ({holder}) already; take that store, or close it first"
-        else:
-            where = f"in use by the process {holder}; stop that process or choose another data_dir"
-        raise DirectoryInUse(
-            f"{path} is {where}",
-            path=str(path),
-            pid=holder,
-        ) from None
+        raise _in_use(path, lock) from None
     try:
         os.ftruncate(lock, 0)
         os.pwrite(lock, f"{os.getpid()}\n{_TOKEN}\n".encode(), 0)
@@ -246,6 +257,41 @@ def take_lock(path: Path) -> int:
         os.close(lock)
         raise
     return lock
+
+
+def _share_lock(path: Path) -> int | None:
+    """Keep writers out of a directory without writing to it; raises `DirectoryInUse`. None if it has no
+    lock file or its file system has no locks: no writer can have it open then."""
+    try:
+        lock = os.open(path / _LOCK, os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return None
+    try:
+        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise _in_use(path, lock) from None
+    except OSError:
+        os.close(lock)
+        return None
+    return lock
+
+
+def _in_use(path: Path, lock: int) -> DirectoryInUse:
+    """The error for a lock that somebody else holds. Closes `lock`."""
+    holder, _, token = os.read(lock, 64).decode(errors="replace").strip().partition("\n")
+    holder = holder or "unknown"
+    try:
+        fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        if (holder, token) == (str(os.getpid()), _TOKEN):
+            where = f"in use by this process ({holder}) already; take that store, or close it first"
+        else:
+            where = f"in use by the process {holder}; stop that process or choose another data_dir"
+    else:  # the file names the last writer, which is gone
+        holder, where = "unknown", "in use by `allsource verify` or `allsource restore`; wait until it ends"
+    finally:
+        os.close(lock)
+    return DirectoryInUse(f"{path} is {where}", path=str(path), pid=holder)
 
 
 def _check_owner(path: Path, found: Format, cluster_id: str, node_id: str, partitions: int) -> None:

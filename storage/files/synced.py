@@ -20,12 +20,12 @@ class SyncedMark:
     lost what was durable (RULES.md rule 17).
     """
 
-    def __init__(self, path: Path) -> None:
-        """Open the mark, creating it at 0; raises `Corrupt` if it cannot be what was written."""
+    def __init__(self, path: Path, *, read_only: bool = False) -> None:
+        """Open the mark, creating it at 0 unless `read_only`; raises `Corrupt` if it is malformed."""
         with explained(path.parent, "open the file SYNCED in"):
-            if not path.exists():
+            if not read_only and not path.exists():
                 self.write(path, 0)
-            self._file = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+            self._file = os.open(path, (os.O_RDONLY if read_only else os.O_RDWR) | os.O_CLOEXEC)
             raw = os.pread(self._file, 64, 0)
         self.sequence = int.from_bytes(raw[:8], "big")
         if raw != self._packed(self.sequence):

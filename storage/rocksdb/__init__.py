@@ -6,6 +6,7 @@ What lives here
     storage     `RocksStorage`, the interface over both; `reading` is the half that only reads
     options     every option that is not RocksDB's default, and why
     opening     opening and recovery: up to the first broken record, and whether that is far enough
+    wal         whether the write-ahead log files are complete, checked before recovery
     database    a database that is open, with its lock and its syncs
     pressure    when appends are refused, long before RocksDB would slow them down
     mending     a damaged file goes, while the store goes on; `families` says which of two counts

@@ -12,6 +12,7 @@ to cut.
 
 from __future__ import annotations
 
+import os
 from dataclasses import replace
 from pathlib import Path
 
@@ -35,6 +36,12 @@ def prepare_repository(path: Path, *, cluster_id: str, node_id: str) -> int:
 
 
 def _adopt(path: Path, cluster_id: str, node_id: str) -> None:
+    if any(part.exists() and not os.access(part, os.W_OK) for part in (path, path / "db")):
+        raise StorageFault(
+            f"{path} is a read-only checkpoint, and opening a checkpoint as a repository changes it. Copy"
+            " it to a writable directory and open the copy. Nothing was changed",
+            path=str(path),
+        )
     directory = claim_existing(path)
     found = directory.format
     if found.checkpoint is None:  # another process was faster

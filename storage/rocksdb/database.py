@@ -5,6 +5,7 @@ never acknowledged record is half written; the other opens happily when somebody
 middle. (Both were tried: removing the whole log file goes unnoticed in any mode.) So it recovers up to
 the first record that is not whole, and the `SyncedMark` says whether that was far enough. If it was
 not, the log files as they were found are kept aside: recovery is about to drop what it could not read.
+A hole before the end does not change where recovery ends; `wal` looks for holes first.
 
 Errors come from rocksdict as plain `Exception`s with RocksDB's text. `fault_of` turns them into errors of
 ours, which say what to do.
@@ -17,16 +18,19 @@ closed too and nobody holds a handle of one any more.
 from __future__ import annotations
 
 import os
+import re
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, suppress
 from functools import wraps
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeAlias, TypeVar
 
 from rocksdict import AccessType, DbClosedError, Rdict, WriteBatch, WriteOptions
 
 from allsource.storage.files.checkpoint import NO_LINKS
+from allsource.storage.files.durable import fsync_directory
 from allsource.storage.files.room import disk_full, means_full
 from allsource.storage.files.synced import SyncedMark
 from allsource.storage.model.errors import (
@@ -54,6 +58,7 @@ from allsource.storage.rocksdb.keys import (
     TAGS,
 )
 from allsource.storage.rocksdb.options import RocksOptions, database_options, family_options
+from allsource.storage.rocksdb.wal import check_logs
 
 _REPLACE = f"`allsource verify` shows what is damaged; {BEGIN_ANEW}"
 """What to do with a damaged database that does not open."""
@@ -62,7 +67,9 @@ _REPAIRED = (
     "repository, `allsource verify` says what to do"
 )
 """... and with one that is open: nobody is to throw away what is being repaired."""
-
+_LOST_FILE = re.compile(r"No such file or directory.*\d\.(sst|blob)|\d\.(sst|blob): No such file")
+_LINKS = "allsource-read-only-"
+_IN_LINKS = re.compile(rf"/\S*{_LINKS}\w+")
 
 Batch: TypeAlias = WriteBatch | BothBatch
 
@@ -71,18 +78,24 @@ class Database:
     """An open RocksDB with our column families. Values are bytes; the families are plain attributes,
     because the hot path calls their `get` directly."""
 
-    def __init__(self, path: Path, options: RocksOptions, *, read_only: bool = False) -> None:
-        """Open or create (or only open, and change no file); raises `StorageFault` and its kinds."""
+    def __init__(
+        self, path: Path, options: RocksOptions, *, read_only: bool = False, without: Collection[Path] = ()
+    ) -> None:
+        """Open or create; raises `StorageFault` and its kinds. `read_only`: write nothing below `path`,
+        and ignore the files in `without`."""
         self.path = path
+        self._links = _link_files(path, without) if read_only else None
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         self._family_options = family_options(options)
         try:
             there = options_on_disk(path, self._family_options)
-            self.db = Rdict(str(path), database_options(options), there, access_type=access)
+            opened = str(path) if self._links is None else self._links.name
+            self.db = Rdict(opened, database_options(options), there, access_type=access)
             self._names = names_that_count(self.db)
             if not read_only:
                 drop_others(self.db, there, self._names)
         except Exception as error:
+            self._remove_links()
             raise fault_of(error, path, advice=_REPLACE) from error
         unsynced = WriteOptions()
         unsynced.sync = False
@@ -161,34 +174,71 @@ class Database:
 
     def close(self) -> None:
         with ExitStack() as parts:  # one that fails to close must not keep the others open
+            parts.callback(self._remove_links)
             parts.callback(self.db.close)
             parts.callback(self.handles.clear)
             for family in self.families.values():
                 parts.callback(family.close)
+
+    def _remove_links(self) -> None:
+        if self._links is not None:
+            self._links.cleanup()
+
+
+def _link_files(path: Path, without: Collection[Path]) -> TemporaryDirectory[str]:
+    """A temporary directory with a symbolic link to each file of a database. rocksdict writes its settings
+    into the directory that it opens, even in read-only mode."""
+    try:
+        links = TemporaryDirectory(prefix=_LINKS)
+    except OSError as error:
+        raise StorageFault(
+            f"reading {path} needs a temporary directory ({error}); set TMPDIR to a writable one",
+            path=str(path),
+        ) from error
+    for file in path.iterdir():
+        if file.suffix != ".json" and file not in without:
+            Path(links.name, file.name).symlink_to(file.absolute())
+    return links
 
 
 def open_recovered(
     path: Path, options: RocksOptions, mark: SyncedMark, *, read_only: bool = False
 ) -> Database:
     """Open the database and make sure that everything that was synced is in it; else `Corrupt`."""
+    if not (path / "CURRENT").exists():
+        return Database(path, options)
+    replay = check_logs(path, mark.sequence)
+    if read_only or replay.last_sequence < mark.sequence:
+        # Recovery rewrites the MANIFEST. Refusing without it lets an operator put a lost file back.
+        database = Database(path, options, read_only=True, without=replay.unsynced)
+        _check_end(database, mark, path)
+        if read_only:
+            return database
+        database.close()
     aside = path.with_name("wal-before-recovery")
-    if not read_only:
-        _keep_aside(path, aside)
-    database = Database(path, options, read_only=read_only)
+    _keep_aside(path, aside)
+    if replay.unsynced:
+        for log in reversed(replay.unsynced):
+            log.unlink()
+        fsync_directory(path)
+    database = Database(path, options)
+    _check_end(database, mark, aside)
+    shutil.rmtree(aside, ignore_errors=True)
+    return database
+
+
+def _check_end(database: Database, mark: SyncedMark, logs: Path) -> None:
+    """Close the database and raise `Corrupt` if it ends before its mark."""
     recovered = database.db.latest_sequence_number()
     if recovered < mark.sequence:
         database.close()
         raise Corrupt(
-            f"the log in {path} ends at write {recovered}, but was synced up to {mark.sequence}:"
-            " its end was damaged or removed"
-            f" (the log files as found are in {path if read_only else aside}). {_REPLACE}",
-            path=str(path),
+            f"the log in {database.path} ends at write {recovered}, but was synced up to {mark.sequence}:"
+            f" its end was damaged or removed (the log files as found are in {logs}). {_REPLACE}",
+            path=str(database.path),
             recovered=recovered,
             synced=mark.sequence,
         )
-    if not read_only:
-        shutil.rmtree(aside, ignore_errors=True)
-    return database
 
 
 def _keep_aside(path: Path, aside: Path) -> None:
@@ -217,10 +267,10 @@ def fault_of(error: Exception, path: Path, *, advice: str = _REPAIRED) -> Allsou
     """Our error for an exception of rocksdict, or of a file beside the database. `advice` is for damage."""
     if isinstance(error, AllsourceError):
         return error
-    text = " ".join(str(error).split())
+    text = _IN_LINKS.sub("db", " ".join(str(error).split()))
     if isinstance(error, DbClosedError):
         return StorageFault("this storage was closed", path=str(path))
-    if text.startswith("Corruption"):
+    if text.startswith("Corruption") or _LOST_FILE.search(text):
         return Corrupt(f"{path}: {text}; {advice}", path=str(path))
     if "lock hold by current process" in text or "While lock file" in text:
         return DirectoryInUse(f"{path} is in use by another process: {text}", path=str(path))

@@ -17,6 +17,7 @@ from typing import Any
 
 from rocksdict import Options, Rdict, WriteBatch
 
+from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
 from allsource.storage.rocksdb.keys import COLUMN_FAMILIES
 
 _DEFAULT = "default"
@@ -35,15 +36,17 @@ def next_name(name: str) -> str:
 
 
 def options_on_disk(path: Path, options: Mapping[str, Options]) -> dict[str, Options]:
-    """The families to open at `path`, with the options of their roles: those that are there, and those that
-    are to be made. `options` are by role."""
-    there = (
-        [name for name in Rdict.list_cf(str(path)) if name != _DEFAULT]
-        if (path / "CURRENT").exists()
-        else []
-    )
-    missing = set(COLUMN_FAMILIES) - set(map(role_of, there))
-    return {name: options[role_of(name)] for name in [*there, *sorted(missing)]}
+    """The families to open at `path`, with the options of their roles: those that are there, or those of a
+    new database. `options` are by role. Raises `Corrupt` if an existing database lacks a role."""
+    if not (path / "CURRENT").exists():
+        return dict(options)
+    there = [name for name in Rdict.list_cf(str(path)) if name != _DEFAULT]
+    if missing := sorted(set(COLUMN_FAMILIES) - set(map(role_of, there))):
+        raise Corrupt(
+            f"the MANIFEST in {path} is truncated: it lacks the column family {missing[0]}; {BEGIN_ANEW}",
+            path=str(path),
+        )
+    return {name: options[role_of(name)] for name in there}
 
 
 def names_that_count(db: Rdict) -> dict[str, str]:

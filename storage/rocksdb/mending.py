@@ -35,6 +35,7 @@ from allsource.storage.rocksdb.database import Database, of_partition
 from allsource.storage.rocksdb.families import OneFamilyBatch
 
 _FILE = re.compile(r"(\d+)\.sst")
+_BLOB = re.compile(r"Blob| blob |\d\.blob")
 
 
 class Log(Protocol):
@@ -104,16 +105,16 @@ class Damage:
 def families_with(database: Database, found: str) -> list[str]:
     """The families that the files belong to which are named in `found`, the texts of RocksDB's errors. All,
     if it names none."""
-    if "Blob" in found:
-        return [keys.EVENTS]  # no other has them
+    has_blob = _BLOB.search(found) is not None  # only `events` has them
     numbers = set(_FILE.findall(found))
     if not numbers:
-        return list(keys.COLUMN_FAMILIES)
+        return [keys.EVENTS] if has_blob else list(keys.COLUMN_FAMILIES)
     files = re.compile(rf"^ 0*({'|'.join(str(int(number)) for number in numbers)}):", re.MULTILINE)
     return [
         name
         for name, family in database.families.items()
         if files.search(family.property_value("rocksdb.sstables") or "")
+        or (has_blob and name == keys.EVENTS)
     ]
 
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from allsource.storage.files.checkpoint import sweep
 from allsource.storage.files.directory import CHECKPOINTS, DataDirectory
+from allsource.storage.files.durable import flush_drive_cache
 from allsource.storage.files.synced import SyncedMark
 from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
 from allsource.storage.model.identity import Identity
@@ -35,6 +36,7 @@ class Opened(NamedTuple):
         """Make everything written before durable, and mark how far that is."""
         covered = self.database.db.latest_sequence_number()
         self.database.db.flush_wal(True)
+        flush_drive_cache(self.database.path)
         self.mark.advance(covered)
 
     def start_incarnation(self, replica_id: str, incarnation: int) -> Opened:
@@ -69,7 +71,7 @@ def open_database(directory: DataDirectory, options: RocksOptions, *, read_only:
     if not read_only:
         for place in (directory.path, directory.path / CHECKPOINTS):
             sweep(place)
-    mark = SyncedMark(directory.synced)
+    mark = SyncedMark(directory.synced, read_only=read_only)
     try:
         database = open_recovered(directory.database, options, mark, read_only=read_only)
     except BaseException:
@@ -80,6 +82,8 @@ def open_database(directory: DataDirectory, options: RocksOptions, *, read_only:
         opened = opened._replace(identity=_stored_identity(directory, database))
         if not read_only:
             opened = opened.start_incarnation(opened.identity.replica_id, opened.identity.incarnation + 1)
+            # Now the MANIFEST names the oldest log file exactly, so `wal` detects any truncation of it.
+            database.meta.flush(wait=True)
         if directory.is_new:
             directory.made()
     except BaseException:

@@ -1,0 +1,181 @@
+"""Checks that the write-ahead log files of a database are complete, before RocksDB replays them.
+
+RocksDB replays whichever log files it finds. If an older one is missing or short, the database has a hole,
+yet it still ends at the sequence number that `SYNCED` expects. A truncated MANIFEST has the same effect: it
+forgets tables whose log files were already deleted. `track_and_verify_wals_in_manifest` detects only the
+first fault, and only in a database that was written with the option. So this module reads the files::
+
+    MANIFEST   the oldest log file that is still needed, and the newest one that a flush started
+    N.log      the first and the last sequence number; the files must form one unbroken chain
+
+Both kinds of file consist of 32 KiB blocks that hold fragments of records. Checksums are left to RocksDB.
+The formats are those of RocksDB 9.8.4, which the pinned version of rocksdict contains.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
+
+_BLOCK_BYTES = 32 << 10
+_FRAGMENT = struct.Struct("<IHB")
+"""Checksum, length and type."""
+_FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
+_BATCH = struct.Struct("<QI")
+"""The start of a record in a log file: its first sequence number, and how many it uses."""
+
+# The tags of the fields with which a record in the MANIFEST starts.
+_LOG_NUMBER, _LAST_SEQUENCE, _MIN_LOG_NUMBER = 2, 4, 10
+_NUMBERS = frozenset((_LOG_NUMBER, 3, _LAST_SEQUENCE, 9, _MIN_LOG_NUMBER, 203))
+_STRINGS = frozenset((1, 8193))
+
+
+class Replay(NamedTuple):
+    """What recovery will find."""
+
+    last_sequence: int
+    """Where the database ends, if every checksum is correct."""
+    unsynced: list[Path]
+    """Log files after a gap that a power cut left. Nothing in them was acknowledged, and replaying them
+    would leave a hole."""
+
+
+class _Manifest(NamedTuple):
+    number: int
+    oldest_log: int
+    """Older log files are obsolete."""
+    newest_flush: int
+    """The newest log file that a finished flush started. That flush synced all older ones."""
+    last_sequence: int
+
+
+def check_logs(database: Path, synced: int) -> Replay:
+    """Raise `Corrupt` if a log file with durable writes is missing or short. Changes no file.
+
+    `synced` is the sequence number up to which the database is known to be durable.
+    """
+    manifest = _read_manifest(database)
+    numbered = ((int(path.stem), path) for path in database.glob("*.log") if path.stem.isdigit())
+    logs = sorted(log for log in numbered if log[0] >= manifest.oldest_log)
+    # A flush names the log file that it starts. A recovery names only a lower bound; it creates its log
+    # file immediately before its MANIFEST.
+    if logs:
+        has_oldest = logs[0][0] in (manifest.oldest_log, manifest.number - 1)
+    else:
+        has_oldest = manifest.newest_flush <= manifest.oldest_log
+    if not has_oldest:
+        raise _lost(database, "the oldest write-ahead log file is missing, or the MANIFEST is truncated")
+    end: int | None = None
+    unsynced: list[Path] = []
+    for at, (number, path) in enumerate(logs):
+        span = _sequences(path)
+        if not span:
+            if number < manifest.newest_flush:  # RocksDB never replaces an empty log file
+                raise _lost(database, f"the write-ahead log file {path.name} is truncated")
+            end = manifest.last_sequence if end is None else end
+        elif end is None or span.start <= end + 1:
+            end = span.stop - 1
+        elif span.start <= synced + 1 or number <= manifest.newest_flush:
+            raise _lost(database, f"the write-ahead log file before {path.name} is missing or truncated")
+        else:
+            unsynced = [later for _, later in logs[at:]]
+            break
+    if end is not None and end < manifest.last_sequence:
+        raise _lost(database, f"the write-ahead log files end at write {end}, before the newest table does")
+    return Replay(manifest.last_sequence if end is None else end, unsynced)
+
+
+def _lost(database: Path, what: str) -> Corrupt:
+    return Corrupt(
+        f"{database} has lost acknowledged writes: {what}. Nothing was changed. Put the file back if you"
+        f" have it. Otherwise, {BEGIN_ANEW}",
+        path=str(database),
+    )
+
+
+def _read_manifest(database: Path) -> _Manifest:
+    current = re.fullmatch(rb"(MANIFEST-(\d+))\n", (database / "CURRENT").read_bytes())
+    if current is None:
+        raise _lost(database, "the file CURRENT is truncated or corrupt")
+    path = database / current[1].decode()
+    if not path.exists():
+        raise _lost(database, f"the file {path.name} is missing")
+    highest = dict.fromkeys(_NUMBERS, 0)
+    with path.open("rb") as file:
+        for record in _records(file, 0):
+            for tag, value in _leading_numbers(record):
+                highest[tag] = max(highest[tag], value)
+    return _Manifest(
+        int(current[2]), highest[_MIN_LOG_NUMBER], highest[_LOG_NUMBER], highest[_LAST_SEQUENCE]
+    )
+
+
+def _leading_numbers(record: bytes) -> Iterator[tuple[int, int]]:
+    """The numeric fields that precede the lists of files in a record of the MANIFEST."""
+    at = 0
+    while at < len(record):
+        tag, at = _varint(record, at)
+        value, at = _varint(record, at)
+        if tag in _NUMBERS:
+            yield tag, value
+        elif tag in _STRINGS:
+            at += value
+        else:
+            return
+
+
+def _varint(raw: bytes, at: int) -> tuple[int, int]:
+    """The number at an offset, and the offset after it."""
+    value = 0
+    for count, byte in enumerate(raw[at : at + 10]):
+        value |= (byte & 0x7F) << 7 * count
+        if byte < 0x80:
+            return value, at + count + 1
+    return value, len(raw)
+
+
+def _sequences(log: Path) -> range:
+    """The sequence numbers of the complete records in a log file. Reads only its start and its end."""
+    with log.open("rb") as file:
+        first = next(_batches(file, 0), None)
+        if first is None:
+            return range(0)
+        blocks, tail = os.fstat(file.fileno()).st_size // _BLOCK_BYTES, 1
+        while not (last := list(_batches(file, max(blocks - tail, 0)))):
+            tail *= 2
+    return range(first.start, max(first.stop, *(batch.stop for batch in last)))
+
+
+def _batches(file: BinaryIO, block: int) -> Iterator[range]:
+    for record in _records(file, block):
+        if len(record) >= _BATCH.size:
+            sequence, count = _BATCH.unpack_from(record)
+            if count:
+                yield range(sequence, sequence + count)
+
+
+def _records(file: BinaryIO, block: int) -> Iterator[bytes]:
+    """The complete records that start in this block or later, up to the first malformed fragment."""
+    file.seek(block * _BLOCK_BYTES)
+    fragments: list[bytes] = []
+    while raw := file.read(_BLOCK_BYTES):
+        at = 0
+        while at + _FRAGMENT.size <= len(raw):
+            _, length, kind = _FRAGMENT.unpack_from(raw, at)
+            start = at + _FRAGMENT.size
+            at = start + length
+            if at > len(raw) or kind not in (_FULL, _FIRST, _MIDDLE, _LAST):
+                return
+            if kind in (_FULL, _FIRST):
+                fragments = [raw[start:at]]
+            elif fragments:
+                fragments.append(raw[start:at])
+            if fragments and kind in (_FULL, _LAST):
+                yield b"".join(fragments)
+                fragments = []
