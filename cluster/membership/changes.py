@@ -35,6 +35,10 @@ from allsource.storage.model.errors import InvalidRequest
 
 _DIGITS = re.compile(r"(\d+)")
 
+Voters = Mapping[int, Collection[str]]
+"""The nodes that vote, for each partition that must keep a quorum. They differ from the map's rows during a
+move and after a forced recovery. A change that is given None assumes that the rows vote."""
+
 
 def by_id(node: str) -> tuple[list[tuple[str, int]], str]:
     """The order of members: numbers within ids count by their value, so n2 comes before n10."""
@@ -106,21 +110,27 @@ def leave(now: ClusterMap, node: str) -> ClusterMap:
     return _next(now, [*_without(now, node), *_leaving(member)])
 
 
-def take_out(now: ClusterMap, node: str, living: Collection[str]) -> ClusterMap:
+def take_out(
+    now: ClusterMap, node: str, living: Collection[str], voters: Voters | None = None
+) -> ClusterMap:
     """The member is out at once, and never comes back. `living`: the nodes that are up."""
     member = _member(now, node)
-    _check_dead(now, member, living, "drain it instead: allsource cluster remove")
+    _check_dead(now, member, living, voters, "drain it instead: allsource cluster remove")
     return _next(now, _without(now, node), removed=[member])
 
 
-def replace(now: ClusterMap, node: str, living: Collection[str]) -> ClusterMap:
+def replace(
+    now: ClusterMap, node: str, living: Collection[str], voters: Voters | None = None
+) -> ClusterMap:
     """Another data directory may take the member's name, and begins new copies of all that it keeps."""
     member = _member(now, node)
     if is_awaited(member):
         return now
     if member.state is MemberState.LEAVING:
         raise InvalidRequest(f"{node} is leaving: allsource cluster remove {node} --dead")
-    _check_dead(now, member, living, "stop it first, if its data is to go; then: allsource cluster replace")
+    _check_dead(
+        now, member, living, voters, "stop it first, if its data is to go; then: allsource cluster replace"
+    )
     return lose(now, node)
 
 
@@ -210,7 +220,7 @@ def _renewed(following: ClusterMap, node: str, partitions: Iterable[int]) -> Clu
     replicas = list(following.replicas)
     for partition in partitions:
         replicas[partition] = tuple(
-            replica_name(node, following.version) if node_of(replica) == node else replica
+            replica_name(node, following.copy_number) if node_of(replica) == node else replica
             for replica in replicas[partition]
         )
     return changed(following, replicas=tuple(replicas))
@@ -261,15 +271,20 @@ def _check_members(members: Sequence[Member]) -> None:
             taken[address] = member.id
 
 
-def _check_dead(now: ClusterMap, member: Member, living: Collection[str], instead: str) -> None:
+def _check_dead(
+    now: ClusterMap, member: Member, living: Collection[str], voters: Voters | None, instead: str
+) -> None:
     """Raise unless the node is down, and each partition that it keeps can do without it."""
     if member.id in living:
         raise InvalidRequest(f"{member.id} is up: {instead} {member.id}")
     if is_awaited(member):
         return
-    present = {one.id for one in now.members if not is_awaited(one)}
-    for partition in range(len(now.replicas)):
-        row = [node for node in now.nodes_of(partition) if node in present]
+    if voters is None:
+        present = {one.id for one in now.members if not is_awaited(one)}
+        voters = {
+            p: [node for node in now.nodes_of(p) if node in present] for p in range(len(now.replicas))
+        }
+    for partition, row in voters.items():
         down = [node for node in row if node not in living]
         if member.id in row and 2 * len(down) >= len(row):
             others = ", ".join(node for node in down if node != member.id) or "it, with its data,"

@@ -26,6 +26,9 @@ MAP_TYPE = "cluster-map"
 """The type of its events; the data is `ClusterMap.encode()`."""
 CONTROL_VOTERS_MAX = 5
 """Members that vote about the map; the others follow."""
+NUMBERS_PER_OFFSET = 1_000_000
+"""`ClusterMap.copy_offset` is a multiple of this. The map assigns numbers from the lower half of each such
+range; the upper half is for `ClusterMap.copy_to_begin`."""
 
 
 class MemberState(StrEnum):
@@ -68,6 +71,13 @@ class ClusterMap:
     at `control`, is the map's own."""
     removed: dict[str, int] = field(default_factory=dict)
     """Data directories that may never come back, by their id, and the version that took them out."""
+    copy_offset: int = 0
+    """Added to `version` to number new replicas. A restore and a forced recovery raise it."""
+
+    @property
+    def copy_number(self) -> int:
+        """The number of the replicas that begin with this version."""
+        return self.copy_offset + self.version
 
     @property
     def control(self) -> int:
@@ -89,18 +99,28 @@ class ClusterMap:
                 return copy_of(replica)
         return None
 
+    def copy_to_begin(self, named: int, kept: int | None) -> int:
+        """The number of an empty replica that a node begins where this map asks for the number `named`.
+        `kept`: the number of the replica that it replaces, if any.
+
+        A number below the offset was assigned before a forced recovery. The node may have used and dropped
+        that replica under map versions that were lost, so it takes a number that no map assigns."""
+        if named >= self.copy_offset:
+            return named
+        return max(self.copy_offset + NUMBERS_PER_OFFSET // 2, (kept or 0) + 1)
+
     def with_rows(self, rows: Sequence[Sequence[str]]) -> ClusterMap:
         """The next version, in which these nodes keep each partition. A node that kept it goes on with its
         copy; one that did not begins a new one."""
-        version = self.version + 1
+        number = self.copy_number + 1
         replicas = tuple(
             tuple(
-                replica_name(node, version if (copy := self.copy_at(partition, node)) is None else copy)
+                replica_name(node, number if (copy := self.copy_at(partition, node)) is None else copy)
                 for node in row
             )
             for partition, row in enumerate(rows)
         )
-        return replace(self, version=version, replicas=replicas)
+        return replace(self, version=self.version + 1, replicas=replicas)
 
     def encode(self) -> bytes:
         """The map as JSON."""

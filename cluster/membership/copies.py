@@ -7,6 +7,8 @@ which node keeps it, and with which version of the cluster map it began::
     n2       the copy that n2 has had since the cluster was founded
     n2@17    the copy that n2 began when version 17 of the map gave it the partition
 
+A restore and a forced recovery add an offset to these numbers (`recovery`), so that no name repeats.
+
 Configurations, votes and acknowledgements name replicas. Connections, liveness and people name nodes.
 """
 
@@ -17,7 +19,7 @@ _BEGAN = "@"
 
 
 def replica_name(node: str, copy: int) -> str:
-    """The replica that the node began with this version of the map; 0: when the cluster was founded."""
+    """The replica that the node began under this number (`ClusterMap.copy_number`)."""
     return f"{node}{_BEGAN}{copy}" if copy else node
 
 
@@ -27,5 +29,5 @@ def node_of(replica: str) -> str:
 
 
 def copy_of(replica: str) -> int:
-    """The version of the map with which the replica began; 0: when the cluster was founded."""
+    """The number under which the replica began; 0 for a founder's in a new cluster."""
     return int(replica.partition(_BEGAN)[2] or 0)

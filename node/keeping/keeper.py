@@ -175,7 +175,7 @@ class Keeper:
         copy."""
         kept = {p: copy for p, copy in self._copies.kept.items() if p not in self._given_up}
         new = {
-            partition: copy
+            partition: self.map.copy_to_begin(copy, self._copies.kept.get(partition))
             for partition, copy in self._wanted(kept)
             if kept.get(partition) != copy and (partition not in kept or partition in self._damage.found)
         }
@@ -206,7 +206,7 @@ class Keeper:
                 yield partition, copy
             elif partition == control and (control not in kept or control in self._damage.found):
                 # Who does not vote about the map follows it. No version gives it a number, so it takes one.
-                yield control, max(self.map.version, kept.get(control, 0) + 1)
+                yield control, max(self.map.copy_number, kept.get(control, 0) + 1)
 
     def released(self, partitions: Iterable[int]) -> None:
         """These copies are out of their groups. What they held is erased before long; at once where a new

@@ -20,7 +20,7 @@ from typing import Protocol
 
 from structlog.typing import FilteringBoundLogger
 
-from allsource.cluster.membership import changes
+from allsource.cluster.membership import changes, recovery
 from allsource.cluster.membership.cluster_map import (
     CONTROL_STREAM,
     MAP_TYPE,
@@ -81,6 +81,10 @@ def _first(now: ClusterMap) -> ClusterMap:
     return now if now.version else replace(now, version=1)
 
 
+def _next_version(now: ClusterMap) -> ClusterMap:
+    return replace(now, version=now.version + 1)
+
+
 class Steward:
     """See the module's page."""
 
@@ -94,8 +98,11 @@ class Steward:
         node_id: str,
         loop: asyncio.AbstractEventLoop,
         log: FilteringBoundLogger,
+        highest_copy: int = 0,
     ) -> None:
-        """`damage`: of this node's copies. `living`: the members that are up."""
+        """`damage`: of this node's copies. `living`: the members that are up. `highest_copy`: the highest
+        replica number in this node's logs of events at its start."""
+        self._highest_copy = highest_copy
         self._ask = ask
         self._keeper = keeper
         self._began_with = keeper.map
@@ -131,8 +138,9 @@ class Steward:
                     "changed: look at the cluster again, then repeat the command",
                     map_version=newest.version,
                 )
-            changed = make(newest)
-            if changed is newest or changed == newest:
+            base = recovery.above_logs(newest, self._highest_copy)
+            changed = make(base)
+            if changed == base:
                 return newest
             with suppress(WrongExpectedVersion):
                 await self._append(changed, newest.version)
@@ -142,9 +150,8 @@ class Steward:
 
     def _is_as_planned(self, newest: ClusterMap, expected: int) -> bool:
         """Whether a change was planned for this map. To write the founding one down changes nothing."""
-        return newest.version == expected or (
-            expected == 0 and replace(newest, version=0) == self._began_with
-        )
+        founding = replace(newest, version=0, copy_offset=self._began_with.copy_offset)
+        return newest.version == expected or (expected == 0 and founding == self._began_with)
 
     async def do_without(self, node: str) -> None:
         """Raise `InvalidRequest` if a partition has no majority without this member, which is down. Its
@@ -211,6 +218,8 @@ class Steward:
     def _due(self, present: ClusterMap) -> Change | None:
         """The change of this map that is due at this node, None if there is none."""
         groups = self._groups
+        if present.version and recovery.above_logs(present, self._highest_copy) is not present:
+            return _next_version  # `change` adds the offset
         if not groups.is_leader(present.control):
             return None
         if present.version == 0:

@@ -16,6 +16,7 @@ from allsource.cluster.budgets.turns import Turns
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.recovery import highest_copy
 from allsource.cluster.membership.router import RequestRouter
 from allsource.cluster.protocol.acquaintance import LogEnd
 from allsource.cluster.shell.replica import Links
@@ -151,6 +152,7 @@ def build_member(ground: Ground) -> Member:
             ground.node_id,
             ground.loop,
             log,
+            highest_copy(state for partition, state in states.items() if partition != present.control),
         )
         return Member(
             driver,

@@ -31,6 +31,9 @@ told it."""
 RESTORED = "restored"
 """A key of `Storage.put_meta`, in a restored data directory: a digest of what the whole cluster was
 restored from. The founders compare it before any of them votes."""
+COPY_OFFSET = "copy-offset"
+"""A key of `Storage.put_meta`, in a restored data directory: the number, in decimal, of the founders'
+replicas. It is above every replica number in the restored logs."""
 
 
 def forced(

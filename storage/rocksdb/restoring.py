@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
@@ -28,7 +28,7 @@ from allsource.storage.files.restoring import check_empty, claim_to_restore, res
 from allsource.storage.model.entry import Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.forced import RESTORED, forced
-from allsource.storage.model.log import PartitionWrite
+from allsource.storage.model.log import PartitionState, PartitionWrite
 from allsource.storage.rocksdb.storage import RocksStorage
 
 _BATCH_BYTES = 4 << 20
@@ -94,11 +94,23 @@ class Restoring:
     def __exit__(self, *_: object) -> None:
         self._undo.close()
 
+    def logs(self) -> list[PartitionState]:
+        """Every log that may be restored, as each checkpoint has it."""
+        return [copy.storage.load(p) for p, copies in enumerate(self._copies) for copy in copies]
+
     def run(
-        self, places: Sequence[Place], cluster_id: str, replicas: Sequence[Sequence[str]]
+        self,
+        places: Sequence[Place],
+        cluster_id: str,
+        replicas: Sequence[Sequence[str]],
+        *,
+        voters: Sequence[Sequence[str]] = (),
+        meta: Mapping[str, bytes] | None = None,
     ) -> Iterator[Restored]:
         """Make the data directories, telling of each partition. `replicas`: by partition, the nodes that
         are to keep it; those of them that have no place are written elsewhere, from the same checkpoints.
+        `voters`: by partition, the names of these replicas, if they are not the nodes' names. `meta` is
+        stored in each directory.
 
         Raises `StorageFault` and its kinds; no directory can be started from then, or before the end.
         """
@@ -111,10 +123,11 @@ class Restoring:
                 undo.callback(targets[node_id].close)
             for partition in range(self.source.partitions):
                 row = replicas[partition]
-                events = self._restore(partition, row, [targets[node] for node in row if node in targets])
+                names = (voters or replicas)[partition]
+                events = self._restore(partition, names, [targets[node] for node in row if node in targets])
                 yield Restored(partition, events, row)
             for target in targets.values():
-                target.put_meta({RESTORED: self._digest(cluster_id, replicas)})
+                target.put_meta({**(meta or {}), RESTORED: self._digest(cluster_id, replicas)})
             for _, path in places:
                 restored(path)
 

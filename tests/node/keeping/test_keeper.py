@@ -8,6 +8,7 @@ from typing import Any
 import structlog
 
 from allsource.cluster.membership.cluster_map import MAP_TYPE, ClusterMap
+from allsource.cluster.membership.recovery import recovered
 from allsource.cluster.protocol.requests import ReadStream, Run, StreamPage
 from allsource.node.keeping.keeper import LOOKS_BEHIND, LOOKS_KEPT, Keeper
 from allsource.storage.model.chunks import pack_events
@@ -258,3 +259,13 @@ def test_a_damaged_copy_of_the_map_begins_anew_at_who_does_not_vote_about_it() -
     assert case.told == [("begin", {8: 1}), ("host", "state of 8", 1)]
     case.keeper.look()
     assert len(case.told) == 2
+
+
+def test_after_a_recovery_a_copy_that_was_dropped_does_not_begin_under_its_old_name() -> None:
+    case = Case()
+    partition = min(case.kept)
+    del case.kept[partition]  # under a version of the map that was lost
+    newest = recovered(case.founding, ["n2"], entropy=0)
+    case.commit(newest)
+    assert newest.copy_at(partition, "n1") == 0
+    assert case.kept[partition] > newest.copy_offset

@@ -40,7 +40,7 @@ NEWCOMER = Member("n4", "127.0.0.1", 7044, 8044, replica_id="r4")
 class Case:
     """The steward of n1 of three, and the stream that it appends to: its own keeper, core and damage."""
 
-    def __init__(self) -> None:
+    def __init__(self, highest_copy: int = 0) -> None:
         self.map = changes.acquainted(founded_by("n1", "n2", "n3"), {"n1": "r1", "n2": "r2", "n3": "r3"})
         self.versions: list[ClusterMap] = []
         self.asked: list[Any] = []
@@ -68,6 +68,7 @@ class Case:
             "n1",
             self.loop,
             structlog.wrap_logger(None, processors=[lambda *_: ""]),
+            highest_copy,
         )
 
     def ask(self, request: AppendRequest | ReadRequest, *, reply: Any, own: bool, **_: Any) -> None:
@@ -347,3 +348,21 @@ async def test_a_damaged_copy_that_the_map_does_not_mean_is_given_up(
     case.damaged["n3"] = ()
     await case.look()
     assert case.released_copies == are_given_up
+
+
+async def test_a_map_whose_numbers_are_in_the_logs_already_gets_an_offset_at_any_node() -> None:
+    case = Case(highest_copy=9)
+    case.leads = False
+    case.map = replace(case.map, version=1)
+    case.versions.append(case.map)
+    case.steward._looked_at = float("-inf")
+    case.steward.look()
+    await until(lambda: len(case.versions) == 2)
+    assert case.versions[-1].copy_offset > 9
+    assert case.versions[-1].replicas == case.map.replicas
+
+
+async def test_a_change_that_comes_before_that_step_has_the_offset_too() -> None:
+    case = Case(highest_copy=9)
+    changed = await case.steward.change(lambda now: changes.join(now, NEWCOMER))
+    assert min(filter(None, (changed.copy_at(p, "n4") for p in range(8)))) > 9
