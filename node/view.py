@@ -185,7 +185,7 @@ class View:
         group = member.core.groups.get(partition) if member is not None else None
         if group is None:
             return list(wanted)
-        voters, _, outgoing = group.log.configuration
+        voters, _, outgoing, _ = group.log.configuration
         return list(_nodes_in_order((*voters, *outgoing), wanted))
 
     def _moves(self) -> list[Move]:

@@ -126,7 +126,7 @@ class Moves:
     def is_settled(self, group: Group) -> bool:
         """Whether this node leads the group, and it is committed that those vote who should. A leader that
         is none of them has yet to hand over: who waits for this may take it out of the cluster then."""
-        voters, _, outgoing = group.log.configuration
+        voters, _, outgoing, _ = group.log.configuration
         return (
             group.committed_in_term
             and group.commit >= group.log.configuration_index
