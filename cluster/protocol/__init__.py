@@ -11,7 +11,7 @@ What lives here
     message_codec
                 the table of consensus messages, and beats
     handshake   who is let in · `handshake_frames` how that is sealed · `acquaintance` what nodes remember
-                of each other's starts
+                of each other's starts · `origin` which founding of the cluster a node belongs to
     redial      how long to wait before dialling again
     access_token, user_proof
                 tokens of users, and whom a client speaks for

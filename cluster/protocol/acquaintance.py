@@ -38,7 +38,9 @@ REMOVED = "removed"
 """Code of the refusal of a data directory that the cluster map has taken out."""
 NOT_A_MEMBER = "unknown_node"
 """Code of the refusal of a node that is no member: it may ask to join."""
-JUDGEMENTS = frozenset({REGRESSED, REMOVED, NOT_A_MEMBER})
+FOUNDERS_DIFFER = "founders_differ"
+"""Code of the refusal of a founder that would found the cluster with another map or other events."""
+JUDGEMENTS = frozenset({REGRESSED, REMOVED, NOT_A_MEMBER, FOUNDERS_DIFFER})
 """What a node acts on, so that only one who has proved the peers' secret may say it."""
 
 

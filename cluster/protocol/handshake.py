@@ -20,7 +20,8 @@ client's key makes nobody a peer. The dialler proves first: a stranger without a
 guesses against. A client may also speak for a user, whose token takes the key's place (`access_token`).
 
 Peers also ask each other about starts that they remember of one another. A peer whose data directory does
-not know such a start is an older copy and is refused (`acquaintance` says how, and decides).
+not know such a start is an older copy and is refused (`acquaintance` says how, and decides). Each side
+also says which founding of the cluster it belongs to (`origin`).
 
 Each side is a pure machine: payloads in, payloads out, `ProtocolError` to refuse. Nonces are passed in. It
 authenticates the beginning of a connection; it does not encrypt what follows (PROTOCOL.md, "What this does
@@ -70,6 +71,7 @@ from allsource.cluster.protocol.handshake_frames import (
     read_welcome,
 )
 from allsource.cluster.protocol.kinds import CLIENT, DATA, PEER, Channel, Kind, Role
+from allsource.cluster.protocol.origin import NoOriginCheck, Origin, OriginCheck
 from allsource.cluster.protocol.payload import malformed, unpack
 from allsource.cluster.protocol.user_proof import KnownUsers, NoUsers, OpenedProof, open_proof
 from allsource.storage.model.identity import Identity
@@ -123,6 +125,7 @@ class DiallerConfig:
     """Tried where the other side does not know the new one yet; empty: none."""
     token: AccessToken | None = field(default=None, repr=False)
     """A client's, if it speaks for a user. `secret` is its digest then."""
+    origins: OriginCheck = field(default_factory=NoOriginCheck, repr=False)
 
     @classmethod
     def client(cls, secret: str, *, cluster_id: str = "", name: str = "") -> DiallerConfig:
@@ -152,6 +155,7 @@ class AcceptorConfig:
     users: KnownUsers = field(default_factory=NoUsers, repr=False)
     founders: Mapping[str, tuple[str, int]] | None = None
     """With whom the cluster began, which is what peers are told; None: with the members."""
+    origins: OriginCheck = field(default_factory=NoOriginCheck, repr=False)
 
     def keys_of(self, role: Role) -> list[str]:
         """The keys that prove the role, the newest first."""
@@ -247,6 +251,7 @@ class DiallerHandshake:
             body.peer.start if body.peer is not None else None,
         )
         if body.peer is None:
+            config.origins.check_acceptor(body.node_id, Origin(body.founding_id, {}))
             return DiallerStep(None, welcome)
         asked = config.memory.remembered().get(body.node_id)
         self._met = _Met(welcome, body.peer, asked)
@@ -261,10 +266,13 @@ class DiallerHandshake:
                 f"the address of node {config.expected_node} is answered by node {acceptor.node_id}; "
                 "check the addresses of the configuration",
             )
-        check_replica(acceptor.node_id, peer.start.replica_id, asked)
+        origin = config.origins.origin(acceptor.node_id)
+        if origin is None or peer.origin is None:
+            # Otherwise the acceptor refuses: it must see our origin to learn that it was wiped.
+            check_replica(acceptor.node_id, peer.start.replica_id, asked)
         identity = IdentityBody(
             me.node_id,
-            _peer_part(me, memory),
+            _peer_part(me, memory, origin),
             _answer(memory, acceptor.remembers.get(me.node_id, 0)),
             asked.incarnation if asked is not None else 0,
         )
@@ -274,6 +282,8 @@ class DiallerHandshake:
         frame = self._said.open(self._config.secret, Kind.ACCEPTED, payload)
         if frame is None:
             raise malformed("the seal of ACCEPTED is wrong")
+        check_replica(met.welcome.node_id, met.peer.start.replica_id, met.asked)
+        self._config.origins.check_acceptor(met.welcome.node_id, met.peer.origin)
         check_history(met.welcome.node_id, met.asked, read_accepted(frame))
         _meet(self._config.memory, met.welcome.node_id, met.peer, met.asked)
         return met.welcome
@@ -299,7 +309,12 @@ class AcceptorHandshake:
 
     def receive(self, payload: bytes | memoryview) -> AcceptorStep:
         """Take the next payload. The `Hello` comes at the end, with the last answer."""
-        _check_refusal(payload, is_proved=self.is_proved)
+        try:
+            _check_refusal(payload, is_proved=self.is_proved)
+        except ProtocolError as error:
+            if error.by_peer and self.is_proved:  # only a peer's handshake continues after its proof
+                self._config.origins.refused_by_dialler(error.code, error.message)
+            raise
         if self._opening is None:
             return AcceptorStep(self._challenge(payload), None)
         if not self.is_proved:
@@ -343,8 +358,9 @@ class AcceptorHandshake:
             config.partition_count,
             config.limits,
             dict(config.founders if is_peer and config.founders else config.addresses),
-            _peer_part(me, config.memory) if is_peer else None,
+            _peer_part(me, config.memory, config.origins.origin()) if is_peer else None,
             {peer: start.incarnation for peer, start in self._asked.items()},
+            "" if is_peer else config.origins.welcome_client(),
         )
         hello = None
         if not is_peer:
@@ -400,6 +416,7 @@ class AcceptorHandshake:
             )
         start = body.peer.start
         check_other(config.identity, body.node_id, start.replica_id)
+        config.origins.check_dialler(body.node_id, body.peer.origin, has_logs=bool(body.peer.log_ends))
         foreign = config.memory.refusal_of(body.node_id, start.replica_id)
         if foreign is not None:
             raise foreign
@@ -407,6 +424,7 @@ class AcceptorHandshake:
         asked = self._asked.get(body.node_id)
         check_replica(body.node_id, start.replica_id, asked)
         check_history(body.node_id, asked, body.answer)
+        config.origins.check_founder(body.node_id, body.peer.origin)
         _meet(config.memory, body.node_id, body.peer, asked)
         accepted = self._said.seal(self._key, (Kind.ACCEPTED, _answer(config.memory, body.asks)))
         return AcceptorStep(accepted, Hello(self._version, PEER, opening.channel, body.node_id, start))
@@ -420,10 +438,10 @@ _UNKNOWN = {
 """Whoever comes with a wrong key is told no more, and the same whether there is such a user or not."""
 
 
-def _peer_part(me: Identity, memory: Memory) -> PeerPart:
+def _peer_part(me: Identity, memory: Memory, origin: Origin | None) -> PeerPart:
     nonce = memory.nonce_of(me.incarnation)
     assert nonce is not None, "a start is written down before the first handshake"
-    return PeerPart(Start(me.replica_id, me.incarnation, nonce), tuple(memory.log_ends()))
+    return PeerPart(Start(me.replica_id, me.incarnation, nonce), tuple(memory.log_ends()), origin)
 
 
 def _answer(memory: Memory, number: int) -> bytes:

@@ -15,12 +15,13 @@ from __future__ import annotations
 
 import hmac
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Any, NamedTuple
 
 from allsource.cluster.protocol.acquaintance import START_NONCE_BYTES, LogEnd, Start
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.kinds import BEAT, CLIENT, DATA, PEER, Channel, Kind, Role
+from allsource.cluster.protocol.origin import Origin
 from allsource.cluster.protocol.payload import check_uints, malformed, pack, unpack
 from allsource.storage.model.printable import printable
 
@@ -91,10 +92,13 @@ class PeerPart(NamedTuple):
 
     start: Start
     log_ends: tuple[LogEnd, ...]
+    origin: Origin | None = None
+    """None from a node of commit 103af6a."""
 
     def listed(self) -> list[Any]:
         """As it stands in WELCOME and IDENTITY."""
-        return [*self.start, [list(end) for end in self.log_ends]]
+        told = [*self.start, [list(end) for end in self.log_ends]]
+        return told if self.origin is None else [*told, self.origin.listed()]
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,12 +113,14 @@ class WelcomeBody:
     peer: PeerPart | None = None
     remembers: Mapping[str, int] = field(default_factory=dict)
     """Node id -> number of the start that the acceptor remembers of it. The peer answers with its nonce."""
+    founding_id: str = ""
+    """For clients; a peer finds it in `peer`."""
 
     def listed(self) -> tuple[Any, ...]:
         limits = {f.name: getattr(self.limits, f.name) for f in fields(self.limits)}
         told = (Kind.WELCOME, self.cluster_id, self.node_id, self.partition_count, limits, self.addresses)
         if self.peer is None:
-            return told
+            return (*told, self.founding_id) if self.founding_id else told
         return (*told, self.peer.listed(), dict(self.remembers))
 
 
@@ -278,7 +284,7 @@ def read_welcome(frame: list[Any], role: Role) -> WelcomeBody:
         {_name(node): _read_address(address) for node, address in addresses.items()},
     )
     if role == CLIENT:
-        return body
+        return replace(body, founding_id=_name(more[0])) if more and type(more[0]) is str else body
     match more:
         case [list(peer), dict(remembers), *_]:
             numbers = {_name(node): number for node, number in remembers.items()}
@@ -315,14 +321,31 @@ def read_accepted(frame: list[Any]) -> bytes:
 
 def _read_peer(listed: list[Any]) -> PeerPart:
     match listed:
-        case [str(replica_id), int(incarnation), bytes(nonce), list(ends), *_]:
+        case [str(replica_id), int(incarnation), bytes(nonce), list(ends), *more]:
             check_uints((incarnation,))
             if len(nonce) != START_NONCE_BYTES:
                 raise malformed(f"the nonce of a start has {START_NONCE_BYTES} bytes")
-            return PeerPart(
-                Start(_named(replica_id), incarnation, nonce), tuple(_read_log_end(end) for end in ends)
-            )
+            start = Start(_named(replica_id), incarnation, nonce)
+            return PeerPart(start, tuple(_read_log_end(end) for end in ends), _read_origin(more))
     raise malformed("a peer says its replica id, its start and the ends of its logs")
+
+
+def _read_origin(more: list[Any]) -> Origin | None:
+    match more:
+        case [[str(founding_id), dict(terms), str(expects), list(members), *_], *_]:
+            return Origin(
+                _name(founding_id),
+                {_name(name): _text(value) for name, value in terms.items()},
+                _name(expects),
+                tuple(map(_text, members)),
+            )
+    return None
+
+
+def _text(value: Any) -> str:
+    if type(value) is not str or not value.isprintable():
+        raise malformed("an origin holds printable text")
+    return value
 
 
 def _read_log_end(value: Any) -> LogEnd:

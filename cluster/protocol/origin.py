@@ -1,0 +1,81 @@
+"""Which cluster a node belongs to, or is about to found: what the handshake says about it (rule 10).
+
+Nodes that start from one file share `cluster_id` and keys, even if they belong to two clusters that were
+founded one after the other. The founding id (`cluster.membership.founding`) tells such clusters apart.
+Nodes of commit 103af6a neither send nor read an `Origin`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple, Protocol
+
+WRONG_CLUSTER = "wrong_cluster"
+"""Code of the refusal of a node or client of another cluster."""
+
+
+class Origin(NamedTuple):
+    """What a peer says about its cluster."""
+
+    founding_id: str
+    """Empty if the node is not a member yet, or has not learned the id yet."""
+    terms: Mapping[str, str]
+    """Of a founder: what all founders must agree on (`founding_terms`). Empty for any other node."""
+    expects: str = ""
+    """Of a dialler: the replica id that it knows for the node that it dialled. Empty if it knows none."""
+    members: tuple[str, ...] = ()
+    """Of a dialler that is a member: the HTTP addresses at which the dialled node can ask to join."""
+
+    def listed(self) -> list[Any]:
+        """The origin as WELCOME and IDENTITY carry it."""
+        return [self.founding_id, dict(self.terms), self.expects, list(self.members)]
+
+
+class OriginCheck(Protocol):
+    """The handshake's questions about origins. A method refuses a connection by raising `ProtocolError`."""
+
+    def origin(self, dialled: str = "") -> Origin | None:
+        """This node's origin. `dialled`: the peer that it dialled; empty if it accepted the connection."""
+        ...
+
+    def welcome_client(self) -> str:
+        """The founding id to tell a client; empty if this node has none."""
+        ...
+
+    def check_acceptor(self, node_id: str, origin: Origin | None) -> None:
+        """Check the node that was dialled, at its WELCOME."""
+        ...
+
+    def check_dialler(self, node_id: str, origin: Origin | None, *, has_logs: bool) -> None:
+        """Check a peer that dialled, at its IDENTITY, whether or not it is a member."""
+        ...
+
+    def check_founder(self, node_id: str, origin: Origin | None) -> None:
+        """Check a member that dialled, before its start is remembered."""
+        ...
+
+    def refused_by_dialler(self, code: str, message: str) -> None:
+        """A peer that proved the cluster secret refused this node's WELCOME."""
+        ...
+
+
+class NoOriginCheck:
+    """An `OriginCheck` that says nothing and accepts every connection."""
+
+    def origin(self, dialled: str = "") -> Origin | None:
+        return None
+
+    def welcome_client(self) -> str:
+        return ""
+
+    def check_acceptor(self, node_id: str, origin: Origin | None) -> None:
+        pass
+
+    def check_dialler(self, node_id: str, origin: Origin | None, *, has_logs: bool) -> None:
+        pass
+
+    def check_founder(self, node_id: str, origin: Origin | None) -> None:
+        pass
+
+    def refused_by_dialler(self, code: str, message: str) -> None:
+        pass
