@@ -118,7 +118,8 @@ class Limits:
 
     disk_free_bytes_min: Annotated[int, Size(0, TIB)] = 256 * MIB
     """Below this much free space, in bytes, a node gives its leaderships to nodes with room, where there
-    are any; else it refuses appends (`DiskFull`). It goes on storing what others lead, and reading.
+    are any; else it refuses events (`DiskFull`). It goes on storing what others lead, and reading. Marks,
+    consumer groups and changes of the cluster map may use part of this space.
     Compaction needs room: on a large store leave some per cent of its size."""
 
     held_bytes_max: Annotated[int, Size(32 * MIB, 64 * GIB)] = 256 * MIB

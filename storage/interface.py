@@ -30,6 +30,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.entry import Entry, Place, decode_entry
 from allsource.storage.model.errors import Corrupt, DiskFull, Overloaded
 from allsource.storage.model.identity import Identity
@@ -42,6 +43,7 @@ from allsource.storage.model.log import (
     TagHead,
     TagSlice,
 )
+from allsource.storage.model.priority import Priority, priority_of
 
 INDEX_MAX = 2**63 - 1
 """More than any log index."""
@@ -53,6 +55,12 @@ class Refusal(NamedTuple):
     error: type[DiskFull] | type[Overloaded]
     """As what: there is no room, or the disk does not keep up."""
     reason: str
+    up_to: Priority = Priority.MEMBERSHIP
+    """The highest priority that is refused."""
+
+    def applies_to(self, request: AppendRequest) -> bool:
+        """Whether this append is refused."""
+        return priority_of(request) <= self.up_to
 
     def as_error(self, partition: int) -> DiskFull | Overloaded:
         """What the writer of a refused append is told."""

@@ -293,16 +293,17 @@ class Ingest:
         """Put an append that was decided into its partition's group, if something may be appended now."""
         core, partition = self._core, ticket.partition
         size = size_in_record(new)
+        refusal = None if self._pressure is None else _refusal_of(ticket, self._pressure)
         if lane.is_open and not lane.has_room(size) and not self._propose(lane):
             self._retry(ticket)
-        elif self._pressure is None and core.can_propose(partition) and core.quorum_is_up(partition):
+        elif refusal is None and core.can_propose(partition) and core.quorum_is_up(partition):
             if not lane.is_open:
                 lane.index = core.next_index(partition)
                 self._open.append(lane)
             lane.join(new, ticket, size)
             self._answers.pending_count += 1
         else:
-            self._put_off(ticket)
+            self._put_off(ticket, refusal)
 
     def _is_proposed(self, lane: Lane, index: int) -> bool:
         """An answer rests on the entry at `index`: propose it, if it is the open group. False if that
@@ -327,12 +328,12 @@ class Ingest:
         self._touched[partition] = lane.view
         return True
 
-    def _put_off(self, ticket: Ticket) -> None:
+    def _put_off(self, ticket: Ticket, refusal: Refusal | None) -> None:
         """Nothing may be appended now; say why, before a version is assigned (rules 21 and 24)."""
         core, partition = self._core, ticket.partition
         error: AllsourceError
-        if self._pressure is not None:
-            error = self._pressure.as_error(partition)
+        if refusal is not None:
+            error = refusal.as_error(partition)
         elif not core.quorum_is_up(partition):
             error = NoMajority(
                 f"partition {partition} has too few replicas up to commit anything; nothing happened",
@@ -374,6 +375,13 @@ class Ingest:
             self._answers.refuse(ticket, error)
         else:
             self._retry(ticket)
+
+
+def _refusal_of(ticket: Ticket, pressure: Refusal) -> Refusal | None:
+    """The storage's refusal, unless the append may use the space that is held back (rule 24)."""
+    request = ticket.request
+    assert isinstance(request, AppendRequest)
+    return pressure if pressure.applies_to(request) else None
 
 
 def _too_late(ticket: Ticket, wait_us: int) -> QueueFull:

@@ -129,7 +129,7 @@ class LogRepository(EventStreamRepository):
                 await self._wait_until_durable(partition, index)
                 raise error
             case decided:
-                if refusal := storage.pressure():
+                if (refusal := storage.pressure()) and refusal.applies_to(request):
                     raise refusal.as_error(partition)
                 entry = self._write(partition, decided)
         await self._wait_until_durable(partition, entry.index)

@@ -8,6 +8,7 @@ What lives here
     events      what an event is · `json_text`, `times`, `printable`
     chunks      events packed, compressed or not: the form in which they travel and lie
     append      the one decision: may an append happen, and as what
+    priority    which appends a nearly full disk still accepts
     answers     what public calls answer with
     entry       the log record (format 2): the appends of one turn, with their boundaries
     log         a partition's log as values: what a write changes, what a start reads

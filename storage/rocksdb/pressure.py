@@ -3,7 +3,7 @@
 RocksDB makes its writer wait when flushing or compacting falls behind, and fails for good when the
 disk is full in the middle of a write. Its writer is our event loop, heartbeats included. So the node
 asks here before it gives an append a version, and refuses while there is still room for what must go
-on: votes, and what a leader elsewhere has already sent.
+on: votes, what a leader elsewhere has already sent, and appends of a higher `Priority`.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from allsource.storage.interface import Refusal
 from allsource.storage.model.errors import DiskFull, Overloaded
+from allsource.storage.model.priority import Priority
 from allsource.storage.rocksdb.database import Database
 from allsource.storage.rocksdb.keys import COLUMN_FAMILIES
 from allsource.storage.rocksdb.options import MEMTABLES_MAX
@@ -32,6 +33,9 @@ _LEVEL0_UNCOMPACTED_MAX = 2048
 _UNKNOWN = 1 << 62
 # What is left to writes that may not be refused early (see `refuses`).
 _RESERVE_BYTES_MAX = 64 << 20
+# The free space that appends of these priorities need, in multiples of that reserve.
+_BOOKKEEPING_RESERVES = 2.0
+_MEMBERSHIP_RESERVES = 1.125
 
 
 # RocksDB makes a file for each flush, compaction and write-ahead log. Above the first limit new appends are
@@ -116,16 +120,24 @@ class Pressure:
 
     def _room(self) -> Refusal | None:
         if self._inodes < _INODES_MIN:
-            return Refusal(
-                DiskFull, f"the disk is nearly full: {self._inodes} inodes free (files it can hold)"
+            left = f"{self._inodes} inodes free (files it can hold)"
+        elif self._free < self._disk_free_bytes_min:
+            left = (
+                f"{max(self._free, 0) >> 20} MiB free, {self._disk_free_bytes_min >> 20} MiB must stay free"
             )
-        if self._free >= self._disk_free_bytes_min:
+        else:
             return None
-        return Refusal(
-            DiskFull,
-            f"the disk is nearly full: {max(self._free, 0) >> 20} MiB free,"
-            f" {self._disk_free_bytes_min >> 20} MiB must stay free",
-        )
+        return Refusal(DiskFull, f"the disk is nearly full: {left}", self._refused_priority())
+
+    def _refused_priority(self) -> Priority:
+        """The highest priority that a nearly full disk refuses. Every priority stops above the reserve:
+        below it a replica cannot write its log, and then serves no reads either."""
+        if self._has_less_than(_MEMBERSHIP_RESERVES) or self._stall_reason() is not None:
+            return Priority.MEMBERSHIP
+        return Priority.BOOKKEEPING if self._has_less_than(_BOOKKEEPING_RESERVES) else Priority.EVENTS
+
+    def _has_less_than(self, reserves: float) -> bool:
+        return self._free <= reserves * self._reserve_bytes or self._inodes <= reserves * _INODES_RESERVE
 
     def _stall(self) -> Refusal | None:
         reason = self._stall_reason()

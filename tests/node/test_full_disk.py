@@ -4,20 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import os
+from functools import partial
 
 import pytest
 import structlog
 from structlog.testing import LogCapture
 
 from allsource.cluster.consensus.messages import Message, ReadRound
+from allsource.cluster.membership import changes
 from allsource.cluster.membership.registry import Readiness
-from allsource.cluster.protocol.requests import AppendResult, ReadStream, StreamPage
+from allsource.cluster.protocol.requests import AppendRequest, AppendResult, ReadStream, StreamPage
 from allsource.cluster.shell.replica import DISK_FULL_RETRY_US
 from allsource.node.member import watch
 from allsource.node.member.ending import EXIT_STORAGE
 from allsource.storage.interface import Refusal
+from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import DiskFull, DiskRanFull, OutcomeUnknown, Overloaded
-from tests.node.appends import append, events
+from allsource.storage.model.groups import mark_of_group, parked_stream, stream_of_group
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.priority import Priority
+from tests.node.appends import append, events, marks_alone
 from tests.node.members import Cluster, clock, streams_in, until
 
 FULL = Refusal(DiskFull, "12 MiB free of 256 MiB wanted")
@@ -121,6 +127,38 @@ async def test_where_all_are_full_somebody_leads_and_reads_go_on() -> None:
         )
         assert type(await cluster.ask("n1", append(("a", events())))) is DiskFull
         assert (await cluster.ask("n2", ReadStream("a"))).current_version == 1
+
+
+async def accepted(cluster: Cluster, request: AppendRequest) -> bool:
+    result = await cluster.ask("n1", request)
+    assert isinstance(result, AppendResult | DiskFull)
+    return isinstance(result, AppendResult)
+
+
+async def map_changes(cluster: Cluster) -> bool:
+    try:
+        await cluster.members["n1"].steward.change(partial(changes.leave, node="n3"))
+    except DiskFull:
+        return False
+    return True
+
+
+@pytest.mark.parametrize("refused", list(Priority))
+async def test_where_all_are_full_only_appends_of_a_higher_priority_pass(refused: Priority) -> None:
+    async with Cluster(3) as cluster:
+        press(cluster, FULL._replace(up_to=refused), "n1", "n2", "n3")
+        own, beside = stream_of_group("g"), streams_in(partition_of(stream_of_group("g"), 8), 1)[0]
+        assert not await accepted(cluster, append(("a", events())))
+        assert not await accepted(cluster, append(("a", events()), marks=[Mark("output", 1, 1)]))
+        assert not await accepted(cluster, append((own, events()), (beside, events())))
+        bookkeeping = [
+            marks_alone(Mark(mark_of_group("g"), 0, 1)),
+            append((own, events())),
+            append((parked_stream("g", 3, 8), events()), marks=[Mark(mark_of_group("g"), 1, 1)]),
+        ]
+        for request in bookkeeping:
+            assert await accepted(cluster, request) == (refused < Priority.BOOKKEEPING)
+        assert await map_changes(cluster) == (refused < Priority.MEMBERSHIP)
 
 
 # -- no room at all

@@ -408,7 +408,7 @@ def test_too_much_that_waits_for_a_sync_is_pressure(
     monkeypatch.setattr("allsource.storage.postgres.storage.UNSYNCED_BYTES_MAX", 1 << 20)
     storage, log = open_postgres(postgres_url), LogModel(0)
     storage.write([log.write(log.events(("a", 1), data=Random(1).randbytes(2 << 20)))])
-    error, reason = storage.pressure() or (None, "")
+    error, reason, *_ = storage.pressure() or (None, "")
     assert (error, "falls behind" in reason) == (Overloaded, True)
     storage.sync()
     assert storage.pressure() is None

@@ -27,6 +27,7 @@ from allsource.storage.model.errors import (
     StorageFault,
 )
 from allsource.storage.model.log import HardState, PartitionWrite
+from allsource.storage.model.priority import Priority
 from allsource.storage.open import open_storage
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.options import RocksOptions
@@ -418,7 +419,7 @@ def test_pressure_comes_before_refusal(tmp_path: Path) -> None:
     assert storage.pressure() is None
 
     now, free = 1.0, 255 << 20
-    error, reason = storage.pressure() or (None, "")
+    error, reason, *_ = storage.pressure() or (None, "")
     assert (error, "nearly full" in reason) == (DiskFull, True)
     storage.write([log.write(log.noop())])  # what a leader elsewhere has sent still goes in
 
@@ -432,6 +433,31 @@ def test_pressure_comes_before_refusal(tmp_path: Path) -> None:
 
     now, free = 3.0, 1000 << 20
     assert storage.pressure() is None
+    storage.close()
+
+
+@pytest.mark.parametrize(
+    ("free_mib", "inodes", "refused"),
+    [
+        (255, 10**6, Priority.EVENTS),
+        (129, 10**6, Priority.EVENTS),
+        (127, 10**6, Priority.BOOKKEEPING),
+        (73, 10**6, Priority.BOOKKEEPING),
+        (71, 10**6, Priority.MEMBERSHIP),
+        (1000, 127, Priority.EVENTS),
+        (1000, 79, Priority.BOOKKEEPING),
+        (1000, 44, Priority.MEMBERSHIP),
+    ],
+)
+def test_each_priority_is_refused_while_the_log_can_still_be_written(
+    tmp_path: Path, free_mib: int, inodes: int, refused: Priority
+) -> None:
+    storage = open_rocks(tmp_path)
+    pressure = Pressure(storage._database, 256 << 20, measure=lambda _: Room(free_mib << 20, inodes))
+    refusal = pressure.refusal()
+    assert refusal is not None
+    assert (refusal.error, refusal.up_to) == (DiskFull, refused)
+    assert pressure.refuses(64 << 10) is None
     storage.close()
 
 
@@ -468,7 +494,7 @@ def test_waiting_write_buffers_are_pressure(tmp_path: Path, monkeypatch: pytest.
             return "0"
 
     monkeypatch.setitem(storage._database.families, "ids", Waiting())
-    error, reason = storage.pressure() or (None, "")
+    error, reason, *_ = storage.pressure() or (None, "")
     assert (error, "4 write buffers of ids" in reason) == (Overloaded, True)
     monkeypatch.undo()
     storage.close()

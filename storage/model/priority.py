@@ -1,0 +1,35 @@
+"""Which appends may use the free space that `limits.disk_free_bytes_min` holds back (RULES.md rule 24).
+
+A nearly full disk refuses events. Two kinds of small writes must continue: consumers record their
+progress, and the operator changes the cluster map to add the nodes that end the shortage. The storage
+refuses each priority at a lower level of free space, so consumers cannot use up the space of the map.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+from allsource.storage.model.append import AppendRequest
+from allsource.storage.model.partition import AUDIT_STREAM, CONTROL_STREAM, GROUPS
+
+
+class Priority(IntEnum):
+    """How long an append is accepted while a disk fills up. The lowest is refused first."""
+
+    EVENTS = 0
+    """The events of applications."""
+    BOOKKEEPING = 1
+    """Marks without events, the streams of consumer groups, and audit records."""
+    MEMBERSHIP = 2
+    """Versions of the cluster map."""
+
+
+def priority_of(request: AppendRequest) -> Priority:
+    """The priority of an append: the lowest of its streams."""
+    return min((_of_stream(part.stream) for part in request.parts), default=Priority.BOOKKEEPING)
+
+
+def _of_stream(stream: str) -> Priority:
+    if stream == CONTROL_STREAM:
+        return Priority.MEMBERSHIP
+    return Priority.BOOKKEEPING if stream == AUDIT_STREAM or stream.startswith(GROUPS) else Priority.EVENTS
