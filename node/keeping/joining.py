@@ -48,7 +48,7 @@ class Joining:
         """`doors`: the HTTP addresses to ask, `host:port`. `about`: what the request says of this node."""
         self._refusals: dict[str, str] = {}
         """By door, why the cluster does not take this node in, as it said there last."""
-        self._doors = doors
+        self._doors = list(doors)
         self._secret = secret
         self._body = msgspec.json.encode(dict(about))
         self._log = log
@@ -56,6 +56,10 @@ class Joining:
         self._certificates = certificates
         self._scheme = "http" if certificates is None else "https"
         self._task: asyncio.Task[None] | None = None
+
+    def add_addresses(self, doors: Sequence[str]) -> None:
+        """Ask at these HTTP addresses too."""
+        self._doors += [door for door in doors if door not in self._doors]
 
     def ask(self) -> None:
         """Ask until somebody takes this node in. Asks only once, however often it is called."""

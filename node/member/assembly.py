@@ -83,6 +83,8 @@ class Charter(NamedTuple):
     """Write a newer map down, and have the links go by it."""
     left: Callable[[str], None]
     """This node is no member any more, for that reason."""
+    look: Callable[[Pages, int], None] = lambda pages, commit: None
+    """Called regularly, with the commit index of the cluster map's partition."""
 
 
 class Ground(NamedTuple):
@@ -166,7 +168,13 @@ def build_member(ground: Ground) -> Member:
             promises_last=settings.durability == "fsync",
             peers=PeerWatch(core, ground.network.renew, ground.measures, log),
             rounds=Rounds(
-                (disk.look, clock.look, keeper.look, steward.look),
+                (
+                    disk.look,
+                    clock.look,
+                    keeper.look,
+                    steward.look,
+                    lambda: charter.look(pages, driver.replica.commit_index(present.control)),
+                ),
                 settings.heartbeat_interval_ms / 1000,
                 ground.loop,
             ),

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+FOUNDING_ID = "founding_id"
+"""A key of `Storage.put_meta`: the founding id of the cluster that the directory belongs to."""
+
 
 class Identity(NamedTuple):
     """Who a data directory is (RULES.md rule 9)."""
