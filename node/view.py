@@ -209,12 +209,10 @@ class View:
             return ["this node is shutting down"]
         replica = member.replica
         faults = ["the disk is full: the log cannot be written"] if replica.stuck is not None else []
-        kept = [p for p in range(self._settings.partitions) if replica.hosts(p)]
-        ownerless = [p for p in kept if replica.leader_of(p) is None]
-        if ownerless:
-            listed = ", ".join(map(str, ownerless))
-            faults.append(f"no owner is known of {len(ownerless)} partition(s) kept here: {listed}")
+        if leaderless := self._leaderless_faults(member):
+            faults += leaderless
         elif not self._has_caught_up:
+            kept = [p for p in range(self._settings.partitions) if replica.hosts(p)]
             behind = sum(_lag(member.core.groups[p], replica.commit_index(p)) for p in kept)
             self._has_caught_up = behind <= BEHIND_MAX
             if not self._has_caught_up:
@@ -224,6 +222,29 @@ class View:
             f"{'served by its peers' if replica.leader_of(partition) else 'nobody serves it'}: {found}"
             for partition, found in sorted(member.damage.found.items())
         ]
+        return faults
+
+    def _unavailable(self, member: Member | None) -> list[int]:
+        """The partitions of events, kept here or not, for which this node knows no live leader."""
+        return [p for p in range(self._settings.partitions) if member is None or not _is_led(member, p)]
+
+    def _leaderless_faults(self, member: Member) -> list[str]:
+        """Why partitions without a leader make this node unready. An outage of other nodes' partitions
+        does not, unless it leaves nothing to serve or the map says that their data is gone."""
+        unavailable, newest = self._unavailable(member), self._map()
+        joining = {one.id for one in newest.members if one.state is MemberState.JOINING}
+        lost = [p for p in unavailable if joining.issuperset(newest.nodes_of(p))]
+        here = [p for p in unavailable if p in member.core.groups and p not in lost]
+        faults = []
+        if here:
+            faults.append(f"no owner is known of {len(here)} partition(s) kept here: {_listed(here)}")
+        if lost:
+            faults.append(
+                f"{len(lost)} partition(s) have no leader, and all their replicas are new: {_listed(lost)}."
+                " If every earlier replica is lost, see allsource unsafe-recover"
+            )
+        if not faults and len(unavailable) == self._settings.partitions:
+            faults.append("this node knows no leader of any partition, so it serves nothing")
         return faults
 
     # -- /metrics (`prometheus.NodeView`)
@@ -287,6 +308,7 @@ class View:
             {state.value: members[state.value] for state in MemberState},
             len(moves),
             sum(one.lacks or 0 for move in moves for one in move.catching_up),
+            len(self._unavailable(self._member())),
         )
 
     def peer_states(self) -> Mapping[str, str]:
@@ -304,6 +326,18 @@ class View:
         """The storage backend's own figures."""
         member = self._member()
         return {**self._storage.properties(), **(member.scrub.figures() if member is not None else {})}
+
+
+def _is_led(member: Member, partition: int) -> bool:
+    """Whether the partition has a live leader: by this node's replica, or else by its peers' heartbeats."""
+    leader, registry = member.replica.leader_of(partition), member.core.registry
+    if partition in member.core.groups:
+        return leader is not None
+    return registry.is_healthy(leader or "") or any(registry.hearsay.of(partition))
+
+
+def _listed(partitions: Iterable[int]) -> str:
+    return ", ".join(map(str, partitions))
 
 
 def _move(one: Move) -> dict[str, Any]:

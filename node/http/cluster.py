@@ -174,17 +174,21 @@ async def _apply(steward: Steward, wish: ApplyMembers) -> ClusterMap:
     return await steward.change(make, wish.map_version)
 
 
+_ASKED: changes.Voters = {}
+"""No partition is left to check: `do_without` has had an answer from a quorum of each one's real voters."""
+
+
 async def _remove(steward: Steward, wish: RemoveMember) -> ClusterMap:
     make: Change = partial(changes.leave, node=wish.node)
     if wish.dead:
         await steward.do_without(wish.node)
-        make = partial(changes.take_out, node=wish.node, living=steward.living())
+        make = partial(changes.take_out, node=wish.node, living=steward.living(), voters=_ASKED)
     return await steward.change(make, wish.map_version)
 
 
 async def _replace(steward: Steward, wish: ReplaceMember) -> ClusterMap:
     await steward.do_without(wish.node)
-    make = partial(changes.replace, node=wish.node, living=steward.living())
+    make = partial(changes.replace, node=wish.node, living=steward.living(), voters=_ASKED)
     return await steward.change(make, wish.map_version)
 
 

@@ -75,6 +75,8 @@ class MembershipFigures(NamedTuple):
     """Partitions that this node leads, whose copies are not where the map wants them."""
     missing_entries: int
     """What new copies of these lack."""
+    unavailable: int = 0
+    """Partitions of the whole cluster for which this node knows no live leader."""
 
 
 class NodeView(Protocol):
@@ -402,6 +404,11 @@ def _membership(figures: MembershipFigures) -> Iterator[Metric]:
         "moves_missing_entries",
         "On the owner: entries that new copies of its partitions do not have yet.",
         figures.missing_entries,
+    )
+    yield _gauge(
+        "partitions_unavailable",
+        "Partitions, kept here or not, for which this node knows no live leader.",
+        figures.unavailable,
     )
 
 

@@ -61,7 +61,7 @@ def settings_for(
         secret="not a secret",
         client_secret="not the clients' either",
         partitions=partitions,
-        replication_factor=min(3, nodes),
+        replication_factor=others.pop("replication_factor", min(3, nodes)),
         heartbeat_interval_ms=20,
         suspicion_timeout_ms=150,
         limits=limits or Limits(),

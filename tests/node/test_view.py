@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from allsource.cluster.membership.changes import apply, founding_map, members_of
+from allsource.cluster.membership.changes import apply, founding_map, lose, members_of
 from allsource.cluster.membership.cluster_map import Member
 from allsource.cluster.protocol.requests import AppendResult, MemberBeat
 from allsource.node import view as module
@@ -17,6 +17,7 @@ from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.groups import CREATED, DELETED, mark_of_group, stream_of_group
+from allsource.storage.model.log import PartitionState
 from tests.node.appends import append, events, marks_alone
 from tests.node.members import Cluster, Link, streams_in, until
 
@@ -133,3 +134,31 @@ async def test_a_node_that_leaves_is_not_ready() -> None:
         await until(lambda: view.is_ready)
         cluster.members["n1"].service.close_intake()
         assert view.waits_for() == ["this node is shutting down"]
+
+
+async def test_a_node_that_keeps_nothing_and_knows_no_leader_is_not_ready() -> None:
+    async with Cluster(2, partitions=1, replication_factor=1) as cluster:
+        (keeps,) = cluster.map.nodes_of(0)
+        (view,) = (view for node, view in cluster.views.items() if node != keeps)
+        assert view.is_ready
+        cluster.kill(keeps)
+        await until(lambda: not view.is_ready)
+        assert view.membership_figures().unavailable == 1
+
+
+async def test_a_partition_without_a_copy_makes_every_node_unready_and_an_outage_does_not() -> None:
+    async with Cluster(2, partitions=2, replication_factor=1) as cluster:
+        view = cluster.views["n1"]
+        cluster.kill("n2")
+        await until(lambda: view.membership_figures().unavailable == 1)
+        assert view.is_ready
+        cluster.map = lose(cluster.map, "n2")
+        assert not view.is_ready
+
+
+async def test_an_empty_replica_without_a_leader_makes_its_node_unready() -> None:
+    async with Cluster(2, partitions=2, replication_factor=1) as cluster:
+        (partition,) = (p for p in range(2) if cluster.map.nodes_of(p) == ("n2",))
+        cluster.kill("n2")
+        cluster.members["n1"].driver.host(PartitionState(partition), 7)
+        assert not cluster.views["n1"].is_ready

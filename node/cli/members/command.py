@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -12,9 +12,10 @@ from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
+from allsource.node.cli.control.picture import ClusterPicture
 from allsource.node.cli.loop import run_loop
 from allsource.node.cli.members.door import ClusterDoor
-from allsource.node.cli.members.progress import living, progress
+from allsource.node.cli.members.progress import living, progress, voters
 from allsource.node.cli.members.screen import show, watch
 from allsource.node.cli.members.words import PLAN_COLUMNS, Planned, status_json
 from allsource.node.cli.output import echo_json, echo_table, note, require_person, say, to_type
@@ -57,7 +58,7 @@ def apply(file: Path, **how: bool) -> int:
     """
     settings = load_settings(file)
 
-    def make(now: ClusterMap, up: Collection[str]) -> ClusterMap:
+    def make(now: ClusterMap, pictures: Sequence[ClusterPicture]) -> ClusterMap:
         return changes.apply(now, changes.members_of(settings), settings.replication_factor)
 
     nodes = [
@@ -83,8 +84,12 @@ def remove(node: str, config: Path, dead: bool, **how: bool) -> int:
     """Have member NODE leave the cluster. The others take over all that it keeps; then it is out, and its
     process ends."""
 
-    def make(now: ClusterMap, up: Collection[str]) -> ClusterMap:
-        return changes.take_out(now, node, up) if dead else changes.leave(now, node)
+    def make(now: ClusterMap, pictures: Sequence[ClusterPicture]) -> ClusterMap:
+        return (
+            changes.take_out(now, node, living(pictures), voters(pictures))
+            if dead
+            else changes.leave(now, node)
+        )
 
     return _run(_Change(config, "remove", {"node": node, "dead": dead}, make, **how))
 
@@ -98,8 +103,8 @@ def replace(node: str, config: Path, **how: bool) -> int:
 
     Start the node with an empty directory, before or after: it gets everything from the others."""
 
-    def make(now: ClusterMap, up: Collection[str]) -> ClusterMap:
-        return changes.replace(now, node, up)
+    def make(now: ClusterMap, pictures: Sequence[ClusterPicture]) -> ClusterMap:
+        return changes.replace(now, node, living(pictures), voters(pictures))
 
     return _run(_Change(config, "replace", {"node": node}, make, **how))
 
@@ -136,15 +141,15 @@ class _Change:
         file: Path,
         name: str,
         wish: Mapping[str, Any],
-        make: Callable[[ClusterMap, Collection[str]], ClusterMap],
+        make: Callable[[ClusterMap, Sequence[ClusterPicture]], ClusterMap],
         *,
         as_json: bool,
         no_wait: bool,
         yes: bool,
         only_plan: bool,
     ) -> None:
-        """`file` names the cluster. `make` is what it will do with the `wish`, given the map and the nodes
-        that are up."""
+        """`file` names the cluster. `make` is what it will do with the `wish`, given the map and what the
+        nodes report."""
         self.file, self.settings = file, load_settings(file)
         self.name, self.wish, self.make = name, wish, make
         self.as_json, self.waits, self.asks = as_json, not no_wait, not yes
@@ -182,7 +187,7 @@ async def _plan(change: _Change) -> _Plan:
     async with ClusterDoor(change.settings) as door:
         before, pictures = await door.map(), await door.pictures()
     try:
-        after = change.make(before, living(pictures))
+        after = change.make(before, pictures)
     except InvalidRequest as refusal:
         if "node" in change.wish and before.member(change.wish["node"]) is None:
             raise

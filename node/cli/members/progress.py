@@ -33,6 +33,13 @@ class Progress:
         return [node for node in self.newest.nodes if node.membership != "member"]
 
     @property
+    def without_copy(self) -> list[int]:
+        """Partitions that have no leader, and whose replicas all belong to members that are joining."""
+        joining = {node.id for node in self.newest.nodes if node.membership == "joining"}
+        ownerless = (self.newest.partitions[partition] for partition in self.newest.ownerless())
+        return [one.partition for one in ownerless if one.wanted and joining.issuperset(one.wanted)]
+
+    @property
     def strayed(self) -> list[PartitionPicture]:
         """Partitions that are led by another node than the map prefers, although that one could."""
         able = {node.id for node in self.newest.nodes if node.state != DOWN and not node.yields}
@@ -75,6 +82,12 @@ def living(pictures: Sequence[ClusterPicture]) -> frozenset[str]:
     others are believed."""
     newest = together(pictures)
     return frozenset(node.id for node in newest.nodes if node.state != DOWN) if newest else frozenset()
+
+
+def voters(pictures: Sequence[ClusterPicture]) -> dict[int, tuple[str, ...]]:
+    """The nodes that vote in each partition of events, as its leader reports them."""
+    newest = together(pictures)
+    return {one.partition: one.replicas for one in newest.partitions} if newest else {}
 
 
 class Pace:

@@ -157,6 +157,17 @@ def short_of_copies(now: Progress) -> list[str]:
         if node.state == DOWN and missed:
             since = f"{node.id} is down for {duration(node.silent_s)}"
             lines.append(f"{since}: a copy less of {len(missed)} partitions ({ranges(missed)})")
+        awaiting = [move.partition for move in now.newest.moves if node.id in move.catching_up]
+        if node.state == DOWN and awaiting and node.id not in now.awaited:
+            lines.append(
+                f"{partitions(awaiting)} cannot add a replica on {node.id}. If its data is lost:"
+                f" allsource cluster replace {node.id}, or allsource cluster remove {node.id} --dead"
+            )
+    if now.without_copy:
+        lines.append(
+            f"all replicas of {partitions(now.without_copy)} are new and have no leader. If every earlier"
+            " replica is lost, allsource unsafe-recover restarts them empty"
+        )
     return lines
 
 
@@ -192,6 +203,7 @@ def status_json(now: Progress) -> dict[str, Any]:
         "map_version": one.map_version,
         "settled": now.is_done and not troubles(now),
         "without_owner": one.ownerless(),
+        "without_copy": now.without_copy,
         "members": [_member_json(row) for row in member_rows(now)],
         "moves": [
             {

@@ -430,3 +430,28 @@ def test_a_partition_is_as_large_as_its_share_of_the_events(three: ClusterMap) -
     sizes = sizes_in([ClusterPicture.read(value)])
     assert sizes[0] == (32 << 20) * 330 // 640
     assert sizes[1] == (32 << 20) * 10 // 640
+
+
+@pytest.mark.parametrize("command", [["replace", "n2"], ["remove", "n2", "--dead"]])
+def test_a_dead_member_goes_if_the_real_voters_can_spare_it(
+    toy: ToyCluster, file: Path, command: list[str]
+) -> None:
+    toy.down = {"n2", "n3"}
+    arguments = ["cluster", *command, "--config", str(file), "--yes", "--no-wait"]
+    assert run(arguments) == 1
+
+    forced = describe(toy.map, toy.down)
+    for one in forced["partitions"]:
+        one["replicas"] = ["n1"]
+    toy.service.meet = lambda request, reply: ClusterView(forced)
+    assert run(arguments) == 0
+    assert toy.map.version == 1
+
+
+def test_a_partition_whose_replicas_are_all_new_and_leaderless_has_no_copy(three: ClusterMap) -> None:
+    view = describe(changes.lose(changes.lose(three, "n2"), "n3"))
+    view["partitions"][4].update(owner=None, wanted=["n2", "n3"])
+    view["partitions"][5].update(owner=None)
+    now = progress([ClusterPicture.read(view)])
+    assert now is not None
+    assert (now.without_copy, now.is_done) == ([4], False)
