@@ -12,6 +12,7 @@ What lives here
     answers     what public calls answer with
     entry       the log record (format 2): the appends of one turn, with their boundaries
     log         a partition's log as values: what a write changes, what a start reads
+    restore_point   where a restore ends each log, and how far it rewinds consumer groups
     identity    who a data directory is
     streams     `EventStream`, one stream as an aggregate
     writes      several writes of one partition folded into one

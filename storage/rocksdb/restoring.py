@@ -1,9 +1,9 @@
 """The data directories of a new cluster, made of checkpoints of an old one's nodes.
 
-What was committed is the same in every checkpoint, as far as each one reaches. So of each partition the
-longest committed log is taken, and where one checkpoint has a damaged record, that record is taken from
-another. Every record is verified before it is written, and the indexes are built anew. Then the log gets
-its new voters (`model.forced`); it keeps the entries that name the old ones, as it keeps everything.
+What was committed is the same in every checkpoint, as far as each one reaches. Each log is copied up to the
+restore point (`model.restore_point`), and where one checkpoint has a damaged record, that record is taken
+from another. Every record is verified before it is written, and the indexes are built anew. Then the log
+gets its new voters (`model.forced`); it keeps the entries that name the old ones, as it keeps everything.
 
 The old cluster's map does not come along: the control partition stays empty, and the new cluster founds
 itself, as its file says.
@@ -19,9 +19,11 @@ import hashlib
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
+from allsource.storage.files.cut import read_cut
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.files.format import Format, read_format
 from allsource.storage.files.restoring import check_empty, claim_to_restore, restored
@@ -29,6 +31,14 @@ from allsource.storage.model.entry import Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.forced import RESTORED, forced
 from allsource.storage.model.log import PartitionState, PartitionWrite
+from allsource.storage.model.restore_point import (
+    GroupRewind,
+    LogSummary,
+    Source,
+    choose_restore_point,
+    moving_marks,
+)
+from allsource.storage.model.times import as_microseconds
 from allsource.storage.rocksdb.storage import RocksStorage
 
 _BATCH_BYTES = 4 << 20
@@ -47,6 +57,10 @@ class Restored(NamedTuple):
     partition: int
     events: int
     replicas: Sequence[str]
+    omitted: int = 0
+    """Events in the checkpoints that were committed after the cut."""
+    rewound: Sequence[str] = ()
+    """The consumer groups whose position was moved back."""
 
 
 class _Copy(NamedTuple):
@@ -60,9 +74,9 @@ class _Copy(NamedTuple):
 class Restoring:
     """The restoring of one cluster. To be used in a `with`, which gives the checkpoints back."""
 
-    def __init__(self, checkpoints: Sequence[Path]) -> None:
-        """Open the checkpoints, changing nothing. Raises `InvalidRequest` if something is missing or they
-        do not belong together, and `StorageFault`."""
+    def __init__(self, checkpoints: Sequence[Path], *, all_events: bool = False) -> None:
+        """Open the checkpoints, changing nothing. `all_events`: restore what lies after a cut too. Raises
+        `InvalidRequest` if something is missing or they do not belong together, and `StorageFault`."""
         formats = {path: _format_of(path) for path in checkpoints}
         # The order of the arguments must not change what is written: each machine may use another one.
         formats = dict(sorted(formats.items(), key=lambda item: (item[1].node_id, _id_of(item[1]))))
@@ -86,6 +100,8 @@ class Restoring:
                     f"no checkpoint has anything of partition {missing} that was committed: name one of a"
                     " node that kept it, too"
                 )
+            self._sources = list(map(_source, formats, formats.values(), storages))
+            self.point = choose_restore_point(self._sources, self.source.partitions, all_events=all_events)
             self._undo = undo.pop_all()
 
     def __enter__(self) -> Restoring:
@@ -124,8 +140,8 @@ class Restoring:
             for partition in range(self.source.partitions):
                 row = replicas[partition]
                 names = (voters or replicas)[partition]
-                events = self._restore(partition, names, [targets[node] for node in row if node in targets])
-                yield Restored(partition, events, row)
+                local = [targets[node] for node in row if node in targets]
+                yield self._restore(partition, row, names, local) if local else Restored(partition, 0, row)
             for target in targets.values():
                 target.put_meta({**(meta or {}), RESTORED: self._digest(cluster_id, replicas)})
             for _, path in places:
@@ -133,27 +149,38 @@ class Restoring:
 
     def _digest(self, cluster_id: str, replicas: Sequence[Sequence[str]]) -> bytes:
         """A digest of everything that decides the restored logs, of all partitions on all nodes."""
-        ends = [(copies[0].commit, max(copy.term for copy in copies)) for copies in self._copies]
-        described = json.dumps([self._checkpoint_ids, ends, cluster_id, replicas])
+        terms = [max(copy.term for copy in copies) for copies in self._copies]
+        point = self.point.ends, self.point.horizon_us
+        described = json.dumps([self._checkpoint_ids, point, terms, cluster_id, replicas])
         return hashlib.sha256(described.encode()).hexdigest()[:32].encode()
 
-    def _restore(self, partition: int, voters: Sequence[str], targets: Sequence[RocksStorage]) -> int:
-        """Write a partition; how many events it has."""
-        for entries in self._committed(partition) if targets else ():
+    def _restore(
+        self, partition: int, nodes: Sequence[str], voters: Sequence[str], targets: Sequence[RocksStorage]
+    ) -> Restored:
+        """Write a partition to those of its nodes that are restored here."""
+        rewind = GroupRewind(self.point.horizon_us)
+        for entries in self._committed(partition):
+            rewind.read(entries)
             for target in targets:
                 target.write([PartitionWrite(partition, entries=entries)])
         why = f"restored from checkpoints of {self.source.source}"
         term = max(copy.term for copy in self._copies[partition])
+        marks = rewind.marks()
         for target in targets:
             target.write([forced(target.load(partition), voters, why, term=term)])
+            if marks:
+                target.write([moving_marks(target.load(partition), tuple(marks.values()))])
             target.sync()
-        return targets[0].load(partition).next_position - 1 if targets else 0
+        events = targets[0].load(partition).next_position - 1
+        stored = max(one.logs[partition].events for one in self._sources if partition in one.logs)
+        return Restored(partition, events, nodes, max(0, stored - events), list(marks))
 
     def _committed(self, partition: int) -> Iterator[list[Entry]]:
-        """All that was committed, verified, in pieces."""
-        copies = self._copies[partition]
+        """The log up to the restore point, verified, in pieces."""
+        end = self.point.ends[partition]
+        copies = [copy._replace(commit=min(copy.commit, end)) for copy in self._copies[partition]]
         index, term, position = 1, 0, 1
-        while index <= copies[0].commit:
+        while index <= end:
             found = next(filter(None, (_verified(copy, partition, index) for copy in copies)), None)
             if found is None:
                 raise Corrupt(
@@ -185,6 +212,34 @@ def _format_of(path: Path) -> Format:
 def _id_of(checkpoint: Format) -> str:
     assert checkpoint.checkpoint is not None
     return checkpoint.checkpoint.id
+
+
+def _source(path: Path, found: Format, storage: RocksStorage) -> Source:
+    """What the choice of the restore point needs to know of a checkpoint."""
+    assert found.checkpoint is not None
+    logs, newest_us = {}, 0
+    for partition in range(found.partitions + 1):  # the control partition has timestamps too
+        try:
+            state = storage.load(partition)
+        except Corrupt:
+            continue
+        newest_us = max(newest_us, state.last_timestamp_us)
+        if state.hard.commit and partition < found.partitions:
+            logs[partition] = _summary(storage, state)
+    name, cut = read_cut(path) or (path.resolve().name, None)
+    try:
+        taken_us = as_microseconds(datetime.fromisoformat(found.checkpoint.taken))
+    except ValueError:
+        taken_us = 0
+    return Source(found.node_id, name, cut, taken_us, newest_us, logs)
+
+
+def _summary(storage: RocksStorage, state: PartitionState) -> LogSummary:
+    commit = state.hard.commit
+    last = _verified(_Copy(storage, commit, 0), state.partition, commit)
+    commit_us, events = (last[0].timestamp_us, last[0].next_position - 1) if last else (0, 0)
+    voters = len(state.configurations[-1].configuration.voters) if state.configurations else 1
+    return LogSummary(commit, commit_us, events, state.last_index, voters)
 
 
 def _copies(storages: Sequence[RocksStorage], partition: int) -> list[_Copy]:
