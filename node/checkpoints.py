@@ -12,10 +12,12 @@ bounded (`limits.checkpoints_max`), because each keeps old files on the disk. No
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from allsource.node.cut import CutParticipant
+from allsource.node.member.member import Member
 from allsource.storage.files.checkpoint import (
     CheckpointInfo,
     check_room,
@@ -24,9 +26,10 @@ from allsource.storage.files.checkpoint import (
     read_checkpoint,
     remove_checkpoint,
 )
+from allsource.storage.files.cut import Cut, write_cut
 from allsource.storage.files.directory import CHECKPOINTS
 from allsource.storage.interface import Storage
-from allsource.storage.model.errors import CheckpointsUnsupported, Overloaded
+from allsource.storage.model.errors import AllsourceError, CheckpointsUnsupported, Overloaded
 
 
 class Checkpoints:
@@ -39,26 +42,35 @@ class Checkpoints:
         data_dir: Path,
         save_commits: Callable[[], None],
         most: int,
+        member: Callable[[], Member | None] = lambda: None,
     ) -> None:
         """`save_commits` makes storage know what this node acknowledged (`Driver.save_commits`); `most` is
-        how many checkpoints there may be."""
+        how many checkpoints there may be; `member` returns None until the node has joined its cluster."""
         self._storage = storage
         self._node_id = node_id
         self._data_dir = data_dir
         self._save_commits = save_commits
         self._most = most
         self._making = asyncio.Lock()
+        self._cuts = CutParticipant(member, storage.partition_count)
 
-    async def make(self, name: str) -> dict[str, Any]:
-        """Make a checkpoint; its facts as JSON. Raises as `Storage.checkpoint` does, and
-        `InvalidRequest` for a bad name, `TooManyCheckpoints`, `CheckpointsUnsupported`."""
+    async def commit_indexes(self, *, hold: bool) -> dict[str, Any]:
+        """This node's share of a consistent cut (`CutParticipant.commit_indexes`), as JSON."""
+        self._check_supported()
+        return {"node": self._node_id, "commit_indexes": await self._cuts.commit_indexes(hold=hold)}
+
+    async def make(self, name: str, cut: Sequence[int] | None = None) -> dict[str, Any]:
+        """Make a checkpoint and store the `cut` in it; its facts as JSON. Raises as `Storage.checkpoint`
+        does, and `InvalidRequest` for a bad name or cut, `TooManyCheckpoints`, `CheckpointsUnsupported`."""
         self._check_supported()
         if self._making.locked():
             raise Overloaded("another checkpoint is being made; nothing was done, try again later")
         async with self._making:  # also for the count: the next one sees this one
             place = await asyncio.to_thread(self._place_for, name)
+            if cut is not None:
+                await self._cuts.catch_up(cut)
             self._save_commits()
-            await asyncio.to_thread(self._storage.checkpoint, place)
+            await asyncio.to_thread(self._take, place, cut)
             return self._facts(await asyncio.to_thread(read_checkpoint, place))
 
     async def remove(self, name: str) -> dict[str, Any]:
@@ -66,6 +78,15 @@ class Checkpoints:
         self._check_supported()
         found = await asyncio.to_thread(remove_checkpoint, self._data_dir / CHECKPOINTS, name)
         return self._facts(found)
+
+    def _take(self, place: Path, cut: Sequence[int] | None) -> None:
+        self._storage.checkpoint(place)
+        if cut is not None:
+            try:
+                write_cut(place, Cut(place.name, tuple(cut)))
+            except AllsourceError:  # an error promises that nothing is left
+                remove_checkpoint(place.parent, place.name)
+                raise
 
     def _place_for(self, name: str) -> Path:
         place = place_for(self._data_dir, name)

@@ -1,13 +1,14 @@
 """Request bodies: which kinds are read, and how much of them.
 
-Nothing is parsed here. A body is JSON or msgpack and says so; a compressed one, one without a type, and one
+A body is JSON or msgpack and says so; a compressed one, one without a type, and one
 that is larger than an append can be, is refused before it is read.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
+import msgspec
 from aiohttp import web
 
 from allsource.config.schema import Limits
@@ -16,6 +17,8 @@ from allsource.storage.model.errors import InvalidRequest, Overloaded, TooLarge
 
 MSGPACK = "application/msgpack"
 JSON = "application/json"
+
+_T = TypeVar("_T")
 
 
 class UnsupportedBody(InvalidRequest):
@@ -29,6 +32,14 @@ class Body(NamedTuple):
 
     data: bytes
     is_msgpack: bool
+
+    def decoded(self, kind: type[_T]) -> _T:
+        """The body of an administrative request as a value of this type; raises `InvalidRequest`."""
+        decode = msgspec.msgpack.decode if self.is_msgpack else msgspec.json.decode
+        try:
+            return decode(self.data, type=kind)
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            raise InvalidRequest(f"the body is not what this route takes: {str(error)[:200]}") from error
 
 
 def body_bytes_max(limits: Limits) -> int:

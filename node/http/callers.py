@@ -58,6 +58,7 @@ ROLE_OF: Mapping[str, Role | None] = {
     "POST /v1/cluster/remove": "admin",
     "POST /v1/cluster/replace": "admin",
     "POST /v1/cluster/join": "admin",
+    "POST /v1/cut": "ops",
     "POST /v1/checkpoints": "ops",
     "GET /v1/checkpoints": "ops",
     "DELETE /v1/checkpoints/{name}": "ops",

@@ -2,7 +2,9 @@
 
 ::
 
-    POST /v1/checkpoints {"name": "before-upgrade"}
+    POST /v1/cut {"hold": true}
+        200 {"node", "commit_indexes": [index or null, ...]}; see `node.cut`
+    POST /v1/checkpoints {"name": "before-upgrade", "cut"?: [index, ...]}
         201 {"name", "node", "path", "taken", "size_bytes"}
         400 no such name can be given · 409 it is taken, or there are too many · 501 not with this backend
         503 the disk is nearly full, or another checkpoint is being made
@@ -18,27 +20,50 @@ A request is about the node that it is sent to, and is never forwarded.
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from collections.abc import Sequence
+from typing import Annotated, Any, Protocol
 
+import msgspec
 from aiohttp import web
 
-from allsource.node.http import json_bodies, msgpack_bodies
+from allsource.node.http import schemas
 from allsource.node.http.acts import written_down
 from allsource.node.http.answers import respond
 from allsource.node.http.bodies import read_body
 from allsource.node.http.callers import caller_of
 from allsource.node.http.queries import Query
 from allsource.node.observe.audit import Audit
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.entry import NUMBERS_END
 
-NAME_BODY_BYTES_MAX = 4096
-"""A name of 64 characters needs far less."""
+BODY_BYTES_MAX = 32 << 10
+"""Enough for a name and a cut of 1024 partitions."""
+
+_Name = Annotated[str, msgspec.Meta(description="The folder's name.", extra_json_schema=schemas.CHECKPOINT)]
+_Cut = Annotated[
+    list[Annotated[int, msgspec.Meta(ge=1, lt=NUMBERS_END)]],
+    msgspec.Meta(description="The commit index of each partition at one instant. Restore ends there."),
+]
+
+
+class CheckpointName(msgspec.Struct, forbid_unknown_fields=True):
+    """The name of a new checkpoint, and the consistent cut that it belongs to."""
+
+    name: _Name
+    cut: _Cut | msgspec.UnsetType = msgspec.UNSET
+
+
+class ReadCut(msgspec.Struct, forbid_unknown_fields=True):
+    """Whether to hold appends before the commit indexes are read, or to release them afterwards."""
+
+    hold: bool
 
 
 class Checkpoints(Protocol):
     """What the door needs of the node; `node.checkpoints` is it."""
 
-    async def make(self, name: str) -> dict[str, Any]: ...
+    async def commit_indexes(self, *, hold: bool) -> dict[str, Any]: ...
+
+    async def make(self, name: str, cut: Sequence[int] | None) -> dict[str, Any]: ...
 
     async def listed(self) -> dict[str, Any]: ...
 
@@ -46,16 +71,21 @@ class Checkpoints(Protocol):
 
 
 def checkpoint_routes(checkpoints: Checkpoints, audit: Audit) -> list[web.RouteDef]:
-    """The three rows."""
+    """The routes."""
+
+    async def cut(request: web.Request) -> web.Response:
+        Query(request)
+        body = await read_body(request, BODY_BYTES_MAX)
+        caller_of(request).check_again()
+        return respond(request, await checkpoints.commit_indexes(hold=body.decoded(ReadCut).hold))
 
     async def make(request: web.Request) -> web.Response:
         Query(request)
-        body = await read_body(request, NAME_BODY_BYTES_MAX)
+        body = await read_body(request, BODY_BYTES_MAX)
         caller_of(request).check_again()
-        name = (msgpack_bodies if body.is_msgpack else json_bodies).name_in(body.data)
-        if not isinstance(name, str):
-            raise InvalidRequest('the body must be {"name": "..."}, the name of the checkpoint')
-        made = written_down(audit, request, f"make checkpoint {name}", checkpoints.make(name))
+        asked = body.decoded(CheckpointName)
+        making = checkpoints.make(asked.name, None if asked.cut is msgspec.UNSET else asked.cut)
+        made = written_down(audit, request, f"make checkpoint {asked.name[:80]}", making)
         return respond(request, await made, 201)
 
     async def listed(request: web.Request) -> web.Response:
@@ -69,6 +99,7 @@ def checkpoint_routes(checkpoints: Checkpoints, audit: Audit) -> list[web.RouteD
         return respond(request, await removed)
 
     return [
+        web.post("/v1/cut", cut),
         web.post("/v1/checkpoints", make),
         web.get("/v1/checkpoints", listed),
         web.delete("/v1/checkpoints/{name:[^/]+}", remove),

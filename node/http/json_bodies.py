@@ -69,7 +69,6 @@ _Generation = Annotated[
 _Partition = Annotated[
     Raw, _said("Whose marks they are. Needed where there are no streams.", schemas.OPTIONAL_COUNT)
 ]
-_Checkpoint = Annotated[Raw, _said("The folder's name.", schemas.CHECKPOINT)]
 
 
 class NewEvent(rawjson.Item):
@@ -118,12 +117,6 @@ class Append(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     partition: _Partition | UnsetType = UNSET
 
 
-class CheckpointName(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    """How a checkpoint is to be called."""
-
-    name: _Checkpoint
-
-
 def one_stream(body: bytes, events_max: int) -> AppendDraft:
     """The body of an append to one stream."""
     return AppendDraft([_stream(rawjson.decode(body, AppendToStream, events_max), "")])
@@ -141,11 +134,6 @@ def several_streams(body: bytes, events_max: int) -> AppendDraft:
 def _mark(fields: dict[str, Any], where: str) -> MarkDraft:
     generation = _scalar(fields, "generation", where) if "generation" in fields else 0
     return MarkDraft(_scalar(fields, "name", where), _scalar(fields, "position", where), generation)
-
-
-def name_in(body: bytes) -> Any:
-    """The value of `{"name": ...}`."""
-    return _scalar(rawjson.decode(body, CheckpointName, 0), "name", "")
 
 
 def _stream(fields: dict[str, Any], where: str) -> StreamDraft:

@@ -50,12 +50,6 @@ def several_streams(body: bytes, events_max: int) -> AppendDraft:
     )
 
 
-def name_in(body: bytes) -> Any:
-    """The value of `{"name": ...}`."""
-    reader = _Reader(body, 0)
-    return reader.whole(lambda: reader.fields({"name": reader.scalar}, "").get("name"))
-
-
 _Read = Callable[[str], Any]
 
 

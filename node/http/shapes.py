@@ -148,6 +148,15 @@ class CheckpointFacts(TypedDict):
     size_bytes: _Count
 
 
+class CommitIndexes(TypedDict):
+    """One node's share of a consistent cut."""
+
+    node: str
+    commit_indexes: Annotated[
+        list[_Count | None], Meta(description="By partition; null where this node is not the leader.")
+    ]
+
+
 class CheckpointList(TypedDict):
     """The checkpoints of the node that was asked."""
 

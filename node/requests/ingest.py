@@ -135,12 +135,17 @@ class Ingest:
         self._touched: dict[int, LogView] = {}
         self._checking: tuple[Ticket, Generator[None, None, list[CheckedEvents]]] | None = None
         """The append of the queue that is checked in steps."""
+        self._on_held: Callable[[int], None] | None = None
+        """Set while appends are held."""
+        self._held_bytes = 0
 
     # -- in
 
     def submit(self, ticket: Ticket) -> None:
         """Queue an append for the next turn's pump. Refused if the queue is full, or so long that it would
         take more than half of the time that the append has."""
+        if self._on_held is not None:
+            self._on_held(self._slack_us(ticket))
         if self._pace.per_us is not None:
             wait_us = self._pace.wait_us(self._answers.unanswered())
             if 2 * wait_us > ticket.deadline_us - self._now_us():
@@ -160,7 +165,7 @@ class Ingest:
             for view in self._touched.values():
                 view.written()
             self._touched.clear()
-        if self._queue.is_empty:
+        if self._queue.is_empty or self._on_held is not None:
             return False
         room = self._room()
         at_once, most_us, shared = DRAIN_AT_ONCE, PUMP_US, self._turns.are_shared()
@@ -286,6 +291,32 @@ class Ingest:
                 core.read(partition, _Rejection(self, ticket, decision.error), decision.index)
             else:
                 self._retry(ticket)
+
+    # -- holding (`node.cut`)
+
+    def hold(self, on_held: Callable[[int], None]) -> None:
+        """Leave appends in the queue until `release`. For each, `on_held` is told how many microseconds the
+        hold may still last; if none, it must call `release` at once."""
+        self._on_held, self._held_bytes = on_held, 0
+        oldest = self._queue.peek()
+        if oldest is not None:
+            on_held(self._slack_us(oldest))
+
+    def release(self) -> None:
+        """End the hold."""
+        self._on_held = None
+        self._pace.served(0, 0, self._now_us())  # the hold must not count as slow service
+        self._core.schedule()
+
+    def _slack_us(self, ticket: Ticket) -> int:
+        """How long this append can be held, well before it or a later one would be refused."""
+        self._held_bytes += ticket.size
+        if 2 * len(self._queue) >= self._queue.capacity - 1:
+            return 0
+        if 4 * self._held_bytes >= self._limits.held_bytes_max:
+            return 0
+        wait_us = self._pace.wait_us(self._answers.unanswered())
+        return (ticket.deadline_us - self._now_us()) // 2 - 2 * wait_us
 
     # -- groups
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.node.http import cluster, json_bodies, shapes
+from allsource.node.http import checkpoints, cluster, shapes
 from allsource.node.http.guards import NotSigned
 from allsource.node.http.openapi.operation import ASKS, WITH_BODY, Answer, Errors, Operation
 from allsource.node.http.openapi.parameters import CHECKPOINT_NAME, NO_TIMEOUT
@@ -85,6 +85,17 @@ _MONDAY = {
 }
 
 CHECKPOINTS = {
+    "POST /v1/cut": Operation(
+        "readCommitIndexes",
+        "Read the commit indexes of the partitions that this node leads, for a consistent cut",
+        {200: Answer("Each index is confirmed by a quorum.", shapes.CommitIndexes)},
+        (*WITH_BODY, CheckpointsUnsupported),
+        (NO_TIMEOUT,),
+        checkpoints.ReadCut,
+        {"hold": False},
+        about="With `hold`, the node first holds new appends, for one second at most. Without it, the "
+        "node releases them afterwards. `allsource checkpoint` sends both requests to all nodes.",
+    ),
     "POST /v1/checkpoints": Operation(
         "makeCheckpoint",
         "Have this node, and no other, copy what it has stored, while it serves",
@@ -98,7 +109,7 @@ CHECKPOINTS = {
             DiskFull,
         ),
         (NO_TIMEOUT,),
-        json_bodies.CheckpointName,
+        checkpoints.CheckpointName,
         {"name": "monday"},
     ),
     "GET /v1/checkpoints": Operation(

@@ -195,6 +195,7 @@ ROUTES = [
     Route("POST /v1/cluster/remove", "/v1/cluster/remove", ADMIN, {}),
     Route("POST /v1/cluster/replace", "/v1/cluster/replace", ADMIN, {}),
     Route("POST /v1/cluster/join", "/v1/cluster/join", ADMIN, {}),
+    Route("POST /v1/cut", "/v1/cut", OPS, {"hold": False}),
     Route("POST /v1/checkpoints", "/v1/checkpoints", OPS, {"name": "monday"}),
     Route("GET /v1/checkpoints", "/v1/checkpoints", OPS),
     Route("DELETE /v1/checkpoints/{name}", "/v1/checkpoints/monday", OPS),

@@ -49,7 +49,10 @@ LEFT_OUT = (
 class _Checkpoints:
     """No checkpoints, but their routes."""
 
-    async def make(self, name: str) -> dict[str, Any]:
+    async def commit_indexes(self, *, hold: bool) -> dict[str, Any]:
+        return {"commit_indexes": []}
+
+    async def make(self, name: str, cut: object) -> dict[str, Any]:
         return {"name": name}
 
     async def listed(self) -> dict[str, Any]:
@@ -126,7 +129,7 @@ ROUTES = [route for route in sections() if "/v1" in route]
 WAITING = [
     route
     for route in ROUTES
-    if route != "GET /v1" and not re.search("checkpoints|cluster/|subscribe|openapi|asyncapi", route)
+    if route != "GET /v1" and not re.search("checkpoints|/cut|cluster/|subscribe|openapi|asyncapi", route)
 ]
 """Those that use their timeout."""
 
