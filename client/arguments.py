@@ -23,6 +23,7 @@ from allsource.cluster.protocol.requests import (
     parse_token,
     until_of,
 )
+from allsource.config import compat
 from allsource.storage.model.append import (
     AppendPart,
     AppendRequest,
@@ -30,7 +31,15 @@ from allsource.storage.model.append import (
     check_expected_tag,
     check_marks,
 )
-from allsource.storage.model.arguments import NUMBER_MAX, flag, seconds, shown, text, whole_number
+from allsource.storage.model.arguments import (
+    NUMBER_MAX,
+    flag,
+    is_deprecated_zero,
+    seconds,
+    shown,
+    text,
+    whole_number,
+)
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Events
@@ -106,6 +115,14 @@ def _has_surrogates(value: str) -> bool:
 # -- appending
 
 
+def deprecated_expected(expected: Expectation, expected_version: Expectation) -> Expectation:
+    """The expectation of an append that uses the keyword `expected`."""
+    if expected_version != "any":
+        raise InvalidRequest("give expected_version or its deprecated name expected, not both")
+    compat.warn("expected")
+    return expected
+
+
 def packed_parts(
     parts: Iterable[tuple[str, Events, Expectation]], *, compress: bool
 ) -> tuple[AppendPart, ...]:
@@ -172,7 +189,7 @@ def stream_read(
     check_stream_id(stream)
     return ReadStream(
         stream,
-        0 if from_version is None else whole_number("from_version", from_version),
+        0 if from_version is None else _start("from_version", from_version),
         whole_number(limit_name, limit),
         not flag("backward", backward),
         types_of("types", types),
@@ -208,7 +225,7 @@ def partition_read(
     check_beginning(prefix, "prefix")
     return ReadPartition(
         whole_number("partition", partition, 0),
-        0 if from_position is None else whole_number("from_position", from_position),
+        0 if from_position is None else _start("from_position", from_position),
         whole_number(limit_name, limit),
         not flag("backward", backward),
         prefix,
@@ -244,6 +261,11 @@ def tag_read(
         is_local(consistency),
         text("token", token),
     )
+
+
+def _start(name: str, value: int) -> int:
+    """Where a read starts. 0 is the deprecated way to ask for the natural end."""
+    return 0 if is_deprecated_zero(value, "from_zero") else whole_number(name, value)
 
 
 def _moment(moment: datetime | None) -> int | None:

@@ -15,6 +15,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import Any, TypeVar
 
+from allsource.client import arguments
 from allsource.client.arguments import Consistency
 from allsource.client.blocking_groups import BlockingConsumer, BlockingGroup, in_a_thread
 from allsource.client.blocking_subscription import BlockingSubscription
@@ -24,6 +25,7 @@ from allsource.client.consuming.tables import Table
 from allsource.client.loop_thread import LoopThread
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, PartitionPage
+from allsource.config import compat
 from allsource.storage.following.subscription import Start
 from allsource.storage.model.answers import PartitionStats, StreamInfo
 from allsource.storage.model.errors import InvalidRequest
@@ -121,6 +123,7 @@ class BlockingClient:
     ) -> None:
         self.close()
 
+    @compat.hides("expected")
     def append(
         self,
         stream: str,
@@ -130,8 +133,11 @@ class BlockingClient:
         expected_tag: int | None = None,
         marks: Iterable[tuple[str, int, int]] = (),
         timeout_s: float | None = None,
+        expected: Expectation = compat.UNSET,
     ) -> AppendResult:
         """See `Client.append`."""
+        if expected is not compat.UNSET:
+            expected_version = arguments.deprecated_expected(expected, expected_version)
         return self._wait(
             self._client.append(
                 stream,

@@ -43,6 +43,7 @@ from allsource.cluster.protocol.requests import (
     ReadRequest,
     ReadStream,
 )
+from allsource.config import compat
 from allsource.storage.following.subscription import Start, Subscription
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.append import append_part, partition_of_append
@@ -130,6 +131,7 @@ class Client(ClientFacts):
 
     # -- appending
 
+    @compat.hides("expected")
     async def append(
         self,
         stream: str,
@@ -139,6 +141,7 @@ class Client(ClientFacts):
         expected_tag: int | None = None,
         marks: Iterable[tuple[str, int, int]] = (),
         timeout_s: float | None = None,
+        expected: Expectation = compat.UNSET,
     ) -> AppendResult:
         """Append one event or several to a stream, all or nothing.
 
@@ -150,6 +153,8 @@ class Client(ClientFacts):
         Appending the same events (with the same ids) again is safe: the result is the first one's, with
         `duplicate` set. Raises `Rejected` or `OutcomeUnknown`.
         """
+        if expected is not compat.UNSET:
+            expected_version = arguments.deprecated_expected(expected, expected_version)
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         part = append_part(stream, events, expected_version, compress=self._compress)
         del events  # they are packed: the garbage collector need not go through them while the call waits
@@ -551,3 +556,6 @@ class Client(ClientFacts):
     async def _start_read(self, request: ReadRequest, partition: int, wait_s: float) -> Call:
         arguments.check_token(request.token, partition)
         return await self._start(request, partition, wait_s, local=request.local)
+
+
+compat.install(__name__)

@@ -27,3 +27,7 @@ Trade-offs
 
     *A request goes to the leader that is*, which for a moment may not be the owner by placement.
 """
+
+from allsource.config import compat
+
+compat.install(__name__)

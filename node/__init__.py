@@ -25,3 +25,7 @@ makes one hop, or two where only a peer reaches the leader, never three. An asse
 fails, or a failed sync, ends the process: the others go on, and a node that distrusts its own state
 must not speak.
 """
+
+from allsource.config import compat
+
+compat.install(__name__)

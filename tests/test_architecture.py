@@ -25,8 +25,13 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 MAY_IMPORT = {
     "allsource.config": ("allsource.config",),
-    "allsource.storage": ("allsource.storage", "allsource.config.schema"),
-    "allsource.cluster": ("allsource.cluster", "allsource.storage", "allsource.config.schema"),
+    "allsource.storage": ("allsource.storage", "allsource.config.schema", "allsource.config.compat"),
+    "allsource.cluster": (
+        "allsource.cluster",
+        "allsource.storage",
+        "allsource.config.schema",
+        "allsource.config.compat",
+    ),
     "allsource.node": ("allsource.node", "allsource.cluster", "allsource.storage", "allsource.config"),
     "allsource.node.cli": ("allsource",),
     "allsource.eventsourcing": ("allsource.eventsourcing", "allsource.client", "allsource.storage"),
@@ -34,6 +39,7 @@ MAY_IMPORT = {
         "allsource.client",
         "allsource.cluster.protocol",
         "allsource.cluster.sockets",
+        "allsource.config.compat",
         "allsource.storage.following",
         "allsource.storage.model",
     ),
@@ -62,6 +68,7 @@ PURE = (
     "allsource.cluster.membership",
     "allsource.cluster.protocol",
     "allsource.config.backends",
+    "allsource.config.compat",
     "allsource.config.schema",
     "allsource.node.cli.certs.issue",
     "allsource.node.cli.certs.judge",
@@ -132,7 +139,7 @@ def test_imports_point_down() -> None:
 
 def behind_the_clients_wall(loaded: Iterable[str]) -> list[str]:
     """What of these modules a client may not load. The pages of the folders above it are only text."""
-    pages = ("allsource", "allsource.cluster", "allsource.storage")
+    pages = ("allsource", "allsource.cluster", "allsource.config", "allsource.storage")
     return sorted(
         name
         for name in loaded

@@ -33,6 +33,7 @@ from enum import Enum
 
 from allsource.cluster.membership import placement
 from allsource.cluster.membership.hearsay import Hearsay
+from allsource.config import compat
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import PARTITION_COUNT
 
@@ -65,6 +66,12 @@ class Node:
     assigned_partitions: tuple[int, ...] = ()
     incarnation: int = 0
     readiness: Readiness = Readiness.WILLING
+
+    @property
+    def yields(self) -> bool:
+        """Deprecated: `readiness`."""
+        compat.warn("yields")
+        return self.readiness is not Readiness.WILLING
 
 
 class NodeRegistry:
@@ -159,6 +166,16 @@ class NodeRegistry:
         if node is not None and node.readiness is not readiness:
             self._nodes[node_id] = replace(node, readiness=readiness)
             self._health_changed()
+
+    def set_node_yields(self, node_id: str, yields: bool) -> None:
+        """Deprecated: `set_node_readiness`."""
+        compat.warn("yields")
+        self.set_node_readiness(node_id, Readiness.YIELDS if yields else Readiness.WILLING)
+
+    def yields(self, node_id: str) -> bool:
+        """Deprecated: `readiness`."""
+        compat.warn("yields")
+        return self.readiness(node_id) is not Readiness.WILLING
 
     def record_incarnation(self, node_id: str, incarnation: int) -> bool:
         """A handshake told a node's incarnation. False if a later one was told before.

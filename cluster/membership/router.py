@@ -23,6 +23,7 @@ from typing import Protocol
 
 from allsource.cluster.membership.hearsay import Followed
 from allsource.cluster.membership.registry import Node, NodeRegistry
+from allsource.config import compat
 from allsource.storage.model.errors import NoMajority, NoOwner, NotOwner, Unavailable
 from allsource.storage.model.partition import EntityId, PartitionKey, partition_of
 
@@ -156,6 +157,14 @@ class RequestRouter:
             return Unroutable(_not_reached(partition, healthy[0]))
         self._spread += 1
         return self._forward_to(reached[self._spread % len(reached)])
+
+    def route_read(self, partition: int, *, local: bool = True, spread: int = 0) -> Decision:
+        """Deprecated: `route_local` or `route`. `spread` selects among the healthy replicas."""
+        compat.warn("route_read")
+        if not local:
+            return self.route(partition)
+        self._spread = spread - 1
+        return self.route_local(partition)
 
     def may_answer(self, peer: str) -> bool:
         """Whether a peer that was sent a request can be expected to answer it: it lives, and is reached."""

@@ -12,6 +12,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from allsource.config import compat
 from allsource.storage.model.answers import AppendedStream as AppendedStream
 from allsource.storage.model.answers import AppendResult as AppendResult
 from allsource.storage.model.answers import StreamInfo
@@ -260,6 +261,12 @@ class PartitionPage(NamedTuple):
     def events(self) -> list[Event]:
         """The page's events in reading order (descending if the read was backward)."""
         return _events(self.runs, self.partition, self.forward)
+
+    @property
+    def chunks(self) -> tuple[Run, ...]:
+        """Deprecated: `runs`."""
+        compat.warn("page_chunks")
+        return self.runs
 
 
 class TagPage(NamedTuple):

@@ -18,7 +18,7 @@ from allsource.client.client import PAGE_EVENTS
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.config.backends import BACKENDS
 from allsource.node.cli.control.picture import NODE_COLUMNS, ClusterPicture, node_rows, owner_map
-from allsource.node.cli.given import events_of_lines, given_data
+from allsource.node.cli.given import deprecated, events_of_lines, given_data, nothing_is_piped_in
 from allsource.node.cli.groups import echo_groups, states_of_groups
 from allsource.node.cli.loop import run_loop
 from allsource.node.cli.output import echo, echo_json, echo_table, say
@@ -110,6 +110,7 @@ Examples:
     show_default=True,
     help="any, no_stream, exists, or the stream's exact version.",
 )
+@click.option("--expected", hidden=True)
 @click.option("--binary", is_flag=True, help="DATA is not JSON: store its bytes as they are.")
 @click.option(
     "--lines", is_flag=True, help='Append an event a line: {"type": ..., "data": ..., "metadata"?, "id"?}.'
@@ -123,6 +124,7 @@ def append(
     metadata: str | None,
     id_: UUID | None,
     expected_version: str,
+    expected: str | None,
     binary: bool,
     lines: bool,
     as_json: bool,
@@ -135,6 +137,14 @@ def append(
     """
     if lines and (binary or metadata is not None or id_ is not None or type_ != _TYPE):
         raise click.UsageError("--lines: each line says its own type, metadata and id")
+    if expected is not None:
+        if expected_version != "any":
+            raise click.UsageError("give --expected-version or its deprecated name --expected, not both")
+        deprecated("expected_flag")
+        expected_version = expected
+    if data is None and type_ != _TYPE and not binary and nothing_is_piped_in():
+        deprecated("append_without_data")
+        data = "null"
     raw = given_data(data)
     if lines:
         events = events_of_lines(raw)

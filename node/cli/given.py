@@ -7,18 +7,35 @@ that is run at a terminal without DATA does not wait in silence, and empty input
 from __future__ import annotations
 
 import os
+import stat
 import sys
 from codecs import BOM_UTF8
+from functools import cache
 from uuid import UUID
 
 import click
 
+from allsource.config import compat
+from allsource.node.cli.output import note
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import JSON, NewEvent, new_event_id
 from allsource.storage.model.json_text import members, parse_json
 from allsource.storage.model.printable import printable
 
 _KEYS = {"type", "data", "metadata", "id"}
+
+
+def deprecated(form: str) -> None:
+    """Tell the user on standard error that the command uses a row of `compat.FORMS`."""
+    note(f"allsource: {compat.notice(form)}")
+
+
+def nothing_is_piped_in() -> bool:
+    """Whether standard input is a terminal or /dev/null. An empty pipe may be a producer that failed."""
+    try:
+        return sys.stdin is None or stat.S_ISCHR(os.fstat(sys.stdin.fileno()).st_mode)
+    except (OSError, ValueError):  # not a file of the operating system
+        return False
 
 
 def given_data(data: str | None) -> bytes:
@@ -41,18 +58,28 @@ def events_of_lines(raw: bytes) -> list[NewEvent]:
     return [_event(line, number) for number, line in enumerate(lines, 1) if line.strip()]
 
 
+@cache
+def _note_missing_data() -> None:
+    """Once for all lines."""
+    deprecated("append_without_data")
+
+
 def _event(line: bytes, number: int) -> NewEvent:
     what = f"line {number}"
     match parse_json(line, what):
-        case {"type": str(type_), "data": _, **others} if others.keys() <= _KEYS:
+        case {"type": str(type_), **others} if others.keys() <= _KEYS:
             text = members(line.decode())
+            if "data" not in text:
+                _note_missing_data()
             metadata = b"" if others.get("metadata") is None else text["metadata"].encode()
             try:
-                return NewEvent(type_, text["data"].encode(), metadata, JSON, _id(others.get("id")))
+                return NewEvent(
+                    type_, text.get("data", "null").encode(), metadata, JSON, _id(others.get("id"))
+                )
             except InvalidRequest as error:
                 raise InvalidRequest(f"{what}: {error.message}") from None
         case dict(found):
-            wrong = [key for key in ("type", "data") if key not in found] or sorted(found.keys() - _KEYS)
+            wrong = sorted(found.keys() - _KEYS) or ["type"]
             shown = f" (look at {', '.join(map(repr, wrong))})" if wrong else ""
             raise InvalidRequest(
                 f'{what} is not {{"type": text, "data": value, "metadata"?: value, "id"?: UUID}}{shown}'

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from datetime import datetime
 from typing import NamedTuple
 
-from allsource.storage.model.arguments import flag, whole_number
+from allsource.storage.model.arguments import flag, is_deprecated_zero, whole_number
 from allsource.storage.model.following import types_of
 from allsource.storage.model.partition import (
     EntityId,
@@ -163,7 +163,9 @@ def checked_types(types: Iterable[str] | None) -> tuple[str, ...] | None:
 
 def page_size(limit: int | None) -> int:
     """How many a page may hold; None is all. Raises `InvalidRequest` below 1."""
-    return NO_LIMIT if limit is None else whole_number("limit", limit)
+    if limit is None or is_deprecated_zero(limit, "limit_zero"):
+        return NO_LIMIT
+    return whole_number("limit", limit)
 
 
 def _start_of(name: str, value: int | None) -> int | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import datetime
 from typing import NamedTuple
 
+from allsource.config import compat
 from allsource.storage.model.events import Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.packing import Natural
@@ -98,3 +99,7 @@ class PartitionStats(NamedTuple):
     def newest_update(self) -> datetime | None:
         """When its newest event was appended."""
         return None if self.newest_update_us is None else as_datetime(self.newest_update_us)
+
+
+compat.keep_dataclass_functions(AppendResult)
+compat.keep_dataclass_functions(StreamInfo)

@@ -11,6 +11,7 @@ import math
 import reprlib
 from inspect import iscoroutinefunction
 
+from allsource.config import compat
 from allsource.storage.model.errors import InvalidRequest
 
 NUMBER_MAX = 2**63 - 1
@@ -25,6 +26,11 @@ def whole_number(name: str, value: object, low: int = 1, high: int = NUMBER_MAX)
     if isinstance(value, int) and not isinstance(value, bool) and low <= value <= high:
         return value
     raise InvalidRequest(f"{name} must be a whole number from {low} to {high}, not {shown(value)}")
+
+
+def is_deprecated_zero(value: object, form: str) -> bool:
+    """Whether `value` is a 0 that is still accepted as this row of `compat.FORMS`."""
+    return type(value) is int and value == 0 and compat.tolerates(form)
 
 
 def seconds(name: str, value: object, most: float) -> float:

@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any, NamedTuple, Self, TypeAlias
 from uuid import UUID
 
+from allsource.config import compat
 from allsource.storage.model.arguments import shown
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.json_text import check_json, json_of
@@ -140,6 +141,9 @@ class NewEvent(_Fields):
 
     def __getnewargs__(self) -> tuple[Any, ...]:
         return self.type, self.data, self.metadata, self.encoding, self.id
+
+
+compat.keep_dataclass_functions(NewEvent)
 
 
 def _made(type: str, data: bytes, metadata: bytes, encoding: int, id: bytes) -> NewEvent:

@@ -22,7 +22,7 @@ _AROUND_SHOWN = 30
 """Characters before and behind the place of a fault that an error shows."""
 
 
-def json_of(value: Any, what: str) -> bytes:
+def json_of(value: Any, what: str = "the value") -> bytes:
     """A value of Python as compact JSON in UTF-8; raises `InvalidRequest`, where `what` is its name."""
     try:
         raw = _encode_quickly(value)  # it ends what has no end, and takes more than is JSON
