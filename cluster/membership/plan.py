@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from allsource.cluster.membership.addresses import AddressChange, address_changes
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.copies import node_of
 
@@ -34,12 +35,14 @@ class Plan:
     """By node, how many partitions it keeps before and after."""
     prefers: Mapping[str, tuple[int, int]]
     """By node, how many partitions it is to lead before and after."""
+    addresses: tuple[AddressChange, ...] = ()
 
     @property
     def changes_nothing(self) -> bool:
-        """Whether nobody comes or goes, and nothing is copied or led by another."""
+        """Whether nobody comes, goes or changes its address, and nothing is copied or led by another."""
         numbers = [*self.keeps.values(), *self.prefers.values()]
-        return not (self.joins or self.leaves or self.moves) and all(was == now for was, now in numbers)
+        differs = self.joins or self.leaves or self.moves or self.addresses
+        return not differs and all(was == now for was, now in numbers)
 
     def bytes(self, sizes: Mapping[int, int]) -> int:
         """How much is copied. `sizes`: of one copy of each partition."""
@@ -64,6 +67,7 @@ def difference(before: ClusterMap, after: ClusterMap) -> Plan:
         moves=tuple(move for p in range(before.partitions) for move in _moves(before, after, p)),
         keeps=_both(nodes, _kept(before), _kept(after)),
         prefers=_both(nodes, _preferred(before), _preferred(after)),
+        addresses=address_changes(before, after),
     )
 
 

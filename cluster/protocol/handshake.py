@@ -92,6 +92,8 @@ class Hello:
     """Whom a client speaks for; nobody if it showed the clients' key."""
     credential: str = field(default="", repr=False)
     """What proved that: the digest of a token, or `user_proof.CERTIFICATE`."""
+    listens_at: tuple[str, int, int] | None = None
+    """A peer's host, port and HTTP port, if it sent them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,6 +128,8 @@ class DiallerConfig:
     token: AccessToken | None = field(default=None, repr=False)
     """A client's, if it speaks for a user. `secret` is its digest then."""
     origins: OriginCheck = field(default_factory=NoOriginCheck, repr=False)
+    listens_at: tuple[str, int, int] | None = None
+    """A peer's own host, port and HTTP port, so that the acceptor can dial back."""
 
     @classmethod
     def client(cls, secret: str, *, cluster_id: str = "", name: str = "") -> DiallerConfig:
@@ -275,6 +279,7 @@ class DiallerHandshake:
             _peer_part(me, memory, origin),
             _answer(memory, acceptor.remembers.get(me.node_id, 0)),
             asked.incarnation if asked is not None else 0,
+            config.listens_at,
         )
         return self._said.seal(config.secret, identity.listed())
 
@@ -427,7 +432,8 @@ class AcceptorHandshake:
         config.origins.check_founder(body.node_id, body.peer.origin)
         _meet(config.memory, body.node_id, body.peer, asked)
         accepted = self._said.seal(self._key, (Kind.ACCEPTED, _answer(config.memory, body.asks)))
-        return AcceptorStep(accepted, Hello(self._version, PEER, opening.channel, body.node_id, start))
+        hello = Hello(self._version, PEER, opening.channel, body.node_id, start, listens_at=body.listens_at)
+        return AcceptorStep(accepted, hello)
 
 
 _KEYS = {PEER: "the nodes' key (`secret`)", CLIENT: "the clients' key (`client_secret`)"}

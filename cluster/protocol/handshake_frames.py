@@ -133,9 +133,12 @@ class IdentityBody(NamedTuple):
     """The nonce of the start that the acceptor asked for; empty if it is unknown, or none was asked for."""
     asks: int
     """The number of the acceptor's start that the dialler remembers; 0: none."""
+    listens_at: tuple[str, int, int] | None = None
+    """The dialler's host, port and HTTP port. None from a node of commit 103af6a."""
 
     def listed(self) -> tuple[Any, ...]:
-        return (Kind.IDENTITY, self.node_id, self.peer.listed(), self.answer, self.asks)
+        told = (Kind.IDENTITY, self.node_id, self.peer.listed(), self.answer, self.asks)
+        return told if self.listens_at is None else (*told, list(self.listens_at))
 
 
 _MASK = 0
@@ -305,10 +308,17 @@ def read_welcome(frame: list[Any], role: Role) -> WelcomeBody:
 def read_identity(frame: list[Any]) -> IdentityBody:
     """IDENTITY."""
     match frame:
-        case [_, str(node_id), list(peer), bytes(answer), int(asks), *_]:
+        case [_, str(node_id), list(peer), bytes(answer), int(asks), *more]:
             check_uints((asks,))
-            return IdentityBody(_named(node_id), _read_peer(peer), answer, asks)
+            return IdentityBody(_named(node_id), _read_peer(peer), answer, asks, _read_listener(more))
     raise malformed("an IDENTITY was expected")
+
+
+def _read_listener(more: list[Any]) -> tuple[str, int, int] | None:
+    match more:
+        case [[host, port, http_port, *_], *_]:
+            return *_read_address([host, port]), _read_address([host, http_port])[1]
+    return None
 
 
 def read_accepted(frame: list[Any]) -> bytes:

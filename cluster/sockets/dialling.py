@@ -64,13 +64,17 @@ class Dialling(Generic[ConnectionT]):
         self.trying: ConnectionT | None = None
         """The connection that was made, until who dials says that it is `over`."""
         self.redial = Redial()
-        self._address = address
+        self.address = address
+        """Where the next attempt goes. The caller may change it."""
+        self.dialled = address
+        """Where the latest attempt went."""
         self._make = make
         self._on_failed = on_failed
         self._manner = manner
         self._name = name or f"dial {address[0]}:{address[1]}"
         self._loop = asyncio.get_running_loop()
-        self._found: list[str] = []
+        self._found: dict[str, list[str]] = {}
+        """By host, the result of its last lookup."""
         self._attempt: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._stopped = False
@@ -135,25 +139,25 @@ class Dialling(Generic[ConnectionT]):
                 self._abandon()
 
     async def _dial(self) -> None:
+        address = self.dialled = self.address
         try:
-            await self._resolve()
-            await connect(self._loop, self._make, self._found, self._address, self._manner)
+            await connect(self._loop, self._make, await self._resolve(*address), address, self._manner)
         except (OSError, ValueError, ProtocolError) as error:
             # TimeoutError is an OSError; a bad host name is a ValueError
             self._abandon()
             self.failed(error)
 
-    async def _resolve(self) -> None:
+    async def _resolve(self, host: str, port: int) -> list[str]:
         """Look the host up. While names cannot be looked up (that may be behind the same cut), go on with
         what was found last, and do not wait long for more."""
+        is_known = host in self._found
         try:
-            async with asyncio.timeout(
-                self._manner.connect_timeout_s if self._found else RESOLVE_TIMEOUT_S
-            ):
-                self._found = await resolve(self._loop, *self._address)
+            async with asyncio.timeout(self._manner.connect_timeout_s if is_known else RESOLVE_TIMEOUT_S):
+                self._found[host] = await resolve(self._loop, host, port)
         except (OSError, ValueError):
-            if not self._found:
+            if not is_known:
                 raise
+        return self._found[host]
 
     def _abandon(self) -> None:
         """Let go of a connection that was made in the very turn in which its dialling was given up.

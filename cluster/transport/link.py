@@ -6,13 +6,17 @@ That is why a connection that carries nothing is *renewed*: new ones are dialled
 each for a short time only (the kernel repeats a lost first packet after a whole second). The old one is
 ended when a new one stands. Ending it is safe whatever its state: consensus repeats its messages, and
 requests that were under way are answered with `OutcomeUnknown`.
+
+A peer may have several candidate addresses (`membership.addresses`). A link tries them in turn. Its
+*current* address is the one that worked or was announced last: it is dialled first after a loss, and only
+there does a refused connection mean that the peer is down.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple, Protocol
 
@@ -36,6 +40,10 @@ ANSWER_GRACE_S = 0.5
 """How long beyond its deadline a forwarded request's own answer is waited for."""
 
 Reply = Callable[[Result | AllsourceError], None]
+Address = tuple[str, int]
+
+_ANOTHER_NODE = ("wrong_node", "self")
+"""Codes of refusals which mean that another member listens at the address."""
 
 
 class News(Protocol):
@@ -176,9 +184,12 @@ class Link:
     """One connection to one peer, for ever. See the module's page."""
 
     def __init__(
-        self, settings: LinkSettings, peer: str, channel: Channel, address: tuple[str, int]
+        self, settings: LinkSettings, peer: str, channel: Channel, candidates: Sequence[Address]
     ) -> None:
         self.peer = peer
+        self.address = candidates[0]
+        """The current address."""
+        self._candidates = list(candidates)
         self.connection: LinkConnection | None = None
         """The connection, while it is up."""
         self.welcome: Welcome | None = None
@@ -188,7 +199,7 @@ class Link:
         self._config = replace(settings.config, channel=channel, expected_node=peer)
         self._loop = asyncio.get_running_loop()
         self._dialling: Dialling[LinkConnection] = Dialling(
-            address,
+            self.address,
             self._make,
             self._failed,
             settings.manner,
@@ -204,6 +215,33 @@ class Link:
     def dial(self) -> None:
         """Begin an attempt; its outcome comes through `up` or `ended`."""
         self._dialling.dial()
+
+    def set_candidates(self, candidates: Sequence[Address]) -> None:
+        """Dial these addresses from now on. A connection that works stays, wherever it leads."""
+        if list(candidates) != self._candidates:
+            self._candidates = list(candidates)
+            if self.connection is None:
+                self._aim()
+                self._dialling.hurry()
+
+    def prefer(self, address: Address) -> None:
+        """The peer has announced this address: make the next attempt there."""
+        self._dialling.address = address
+        if self.connection is None:
+            self.address = address
+
+    def _aim(self) -> None:
+        """Make the next attempt at the current address, or at the first candidate if that is obsolete."""
+        if self.address not in self._candidates:
+            self.address = self._candidates[0]
+        self._dialling.address = self.address
+
+    def _try_next(self) -> None:
+        """Make the next attempt at the candidate after the one that failed, unless one was chosen since."""
+        candidates, failed = self._candidates, self._dialling.dialled
+        if self._dialling.address == failed:
+            following = candidates.index(failed) + 1 if failed in candidates else 0
+            self._dialling.address = candidates[following % len(candidates)]
 
     def _make(self) -> LinkConnection:
         config = self._config
@@ -230,6 +268,7 @@ class Link:
         """The handshake has succeeded."""
         silent, self.connection = self.connection, connection
         self.welcome = welcome
+        self.address = self._dialling.dialled
         self._dialling.over(connection)
         self._renews = False
         self._up_since = self._loop.time()
@@ -253,6 +292,7 @@ class Link:
 
     def _lost(self, error: Exception | None) -> None:
         self._renews = False
+        self._aim()
         self._dialling.redial.lost(self._loop.time() - self._up_since, error)
         if not self._dialling.is_at_work:
             self._dialling.retry()
@@ -265,6 +305,12 @@ class Link:
             if self._uses_previous:
                 self._dialling.hurry()
                 return
+        self._try_next()
+        if self._dialling.dialled != self.address:
+            # That nobody or another member listens at an alternative address says nothing about the peer.
+            if self.connection is None and is_refusal(error) and not _is_another_node(error):
+                self._news.link_refused(self.peer, error)
+            return
         nobody_listens = isinstance(error, ConnectionRefusedError)
         if nobody_listens and self.connection is not None:
             self.connection.drop()  # its process is gone, and the end of the silent connection got lost
@@ -306,6 +352,10 @@ class Link:
 
 def _is_wrong_secret(error: Exception) -> bool:
     return isinstance(error, ProtocolError) and error.code == "wrong_secret"
+
+
+def _is_another_node(error: Exception) -> bool:
+    return isinstance(error, ProtocolError) and error.code in _ANOTHER_NODE
 
 
 def _behind(peer: str) -> Overloaded:

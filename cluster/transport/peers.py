@@ -14,7 +14,7 @@ that (`link` says how).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
 from allsource.cluster.consensus.lanes import Traffic
@@ -25,6 +25,7 @@ from allsource.cluster.protocol.requests import Request
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.cluster.transport.link import (
     CONNECT_TIMEOUT_S,
+    Address,
     Link,
     LinkConnection,
     LinkSettings,
@@ -66,11 +67,14 @@ class PeerLinks:
         outgoing_bytes_max: int = OUTGOING_BYTES_MAX,
         connect_timeout_s: float = CONNECT_TIMEOUT_S,
         certificates: NodeCertificates | None = None,
+        alternatives: Callable[[str], Sequence[Address]] = lambda peer: (),
     ) -> None:
         """`addresses` of all members (our own is left out; see `go_by`); `config.channel` and
         `expected_node`
         are set per link; `jitter` gives numbers from 0 to 1 that spread the redialling
-        (`random.random`). Without `certificates` nothing is encrypted."""
+        (`random.random`). Without `certificates` nothing is encrypted. `alternatives` gives further
+        addresses at which a peer may listen."""
+        self._alternatives = alternatives
         self._listener = listener
         self._settings = LinkSettings(
             config, self, jitter, outgoing_bytes_max, connect_timeout_s, certificates
@@ -79,8 +83,6 @@ class PeerLinks:
         """`Server.arriving_bytes`, where peers can connect to this node."""
         self._self_id = config.identity.node_id
         self._wanted = dict(addresses)
-        self._addresses: dict[str, tuple[str, int]] = {}
-        """Of the peers that are dialled."""
         self._data: dict[str, Link] = {}
         self._beat: dict[str, Link] = {}
         self._connected: set[str] = set()
@@ -97,20 +99,34 @@ class PeerLinks:
         self._wanted = dict(addresses)
         if not self._started:
             return
-        peers = {peer: address for peer, address in addresses.items() if peer != self._self_id}
-        for peer, address in list(self._addresses.items()):
-            if peers.get(peer) != address:
+        for peer in list(self._data):
+            if peer not in addresses:
                 self._part_with(peer)
-        for peer, address in peers.items():
-            if peer not in self._addresses:
-                self._addresses[peer] = address
-                self._data[peer] = Link(self._settings, peer, DATA, address)
-                self._beat[peer] = Link(self._settings, peer, BEAT, address)
+        for peer in addresses:
+            if peer in self._data:
+                self._data[peer].set_candidates(self._candidates(peer))
+                self._beat[peer].set_candidates(self._candidates(peer))
+            elif peer != self._self_id:
+                self._data[peer] = Link(self._settings, peer, DATA, self._candidates(peer))
+                self._beat[peer] = Link(self._settings, peer, BEAT, self._candidates(peer))
                 self._data[peer].dial()
                 self._beat[peer].dial()
 
+    def _candidates(self, peer: str) -> list[Address]:
+        return list(dict.fromkeys([self._wanted[peer], *self._alternatives(peer)]))
+
+    def announced(self, peer: str, address: Address) -> None:
+        """The peer says that it listens at this address, which is among its `alternatives` by now."""
+        for links in (self._data, self._beat):
+            if peer in links:
+                links[peer].prefer(address)
+                links[peer].set_candidates(self._candidates(peer))
+
+    def reached_at(self, peer: str) -> Address | None:
+        """The address at which the peer is connected; None while it is not."""
+        return self._data[peer].address if peer in self._connected else None
+
     def _part_with(self, peer: str) -> None:
-        del self._addresses[peer]
         self.link_lost(peer)
         for links in (self._data, self._beat):
             parting = asyncio.get_running_loop().create_task(links.pop(peer).close(), name=f"leave {peer}")
@@ -192,5 +208,5 @@ class PeerLinks:
             self._listener.lost(peer)
 
     def link_refused(self, peer: str, error: Exception) -> None:
-        if peer in self._addresses:
+        if peer in self._data:
             self._listener.refused(peer, error)
