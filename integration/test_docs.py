@@ -22,7 +22,7 @@ VARIES = {"created_at", "id", "path", "size_bytes", "taken", "timestamp", "token
 """Keys of answers whose values are other ones each time."""
 
 
-# -- http.md
+# -- the HTTP API
 
 
 def same(shown: Any, answered: Any, where: str = "") -> list[str]:
@@ -42,7 +42,7 @@ def same(shown: Any, answered: Any, where: str = "") -> list[str]:
 
 @needs_curl
 async def test_the_http_page_shows_what_is_answered(clusters: Clusters, tmp_path: Path) -> None:
-    text = (DOCS / "http.md").read_text()
+    text = "".join(map(page, ("reference/http", "guides/cloudevents", "reference/errors")))
     cluster = await clusters.start(1)
     here = cluster.url("n1").removeprefix("http://")
     examples = re.findall(r"^```sh\n(.*?)^```\n(?:\n```json\n(.*?)^```$)?", text, re.MULTILINE | re.DOTALL)

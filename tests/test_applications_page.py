@@ -1,4 +1,4 @@
-"""`docs/applications.md`: its programs are run as they stand, and say what is shown."""
+"""The guides to typed events, testing and tracing: their programs run, and print what is shown."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.examples import README, fenced
+from tests.examples import fenced, page
 
-PAGE = (README.parent / "docs" / "applications.md").read_text()
+PAGE = "".join(page(f"guides/{name}") for name in ("typed-events", "testing", "tracing"))
 
 
 @pytest.fixture

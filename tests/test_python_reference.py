@@ -1,4 +1,4 @@
-"""`docs/python.md` against the code: every public call with signature and answer, every name, every field.
+"""`docs/reference/python.md` and `errors.md` against the code: every public call, name, field and error.
 
 The page is written by hand, and held here: it can be read in the repository without making anything, and
 who changes a signature is shown the line to write.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -20,12 +19,15 @@ import allsource.telemetry
 import allsource.testing
 import allsource.typed
 from allsource.client import BlockingClient, Client
-from allsource.storage.model.errors import AllsourceError
+from allsource.storage.model.errors import AllsourceError, StorageFault, Unavailable
 from allsource.storage.repository import ADDRESSES, EventStreamRepository, open_repository
 from allsource.testing.node import MemoryNode
 from allsource.typed import EventTypes, Snapshots, Typed
+from tests.examples import page
 
-PAGE = (Path(__file__).resolve().parents[1] / "docs" / "python.md").read_text()
+PAGE = page("reference/python")
+ERRORS = page("reference/errors").partition("\n## HTTP\n")[0]
+EXPORTED_ERRORS, _, OTHER_ERRORS = ERRORS.partition("\n### ")
 
 
 def section(title: str) -> str:
@@ -90,7 +92,7 @@ def test_the_page_has_every_call_of_a_repository() -> None:
 def _compare(told: list[tuple[str, str]], wanted: list[tuple[str, str]]) -> None:
     lines = [f"missing: | `{call}` | {result} |" for call, result in sorted(set(wanted) - set(told))]
     lines += [f"no more: | `{call}` | {result} |" for call, result in sorted(set(told) - set(wanted))]
-    assert not lines, "\n".join(["docs/python.md:", *lines])
+    assert not lines, "\n".join(["docs/reference/python.md:", *lines])
     assert len(told) == len(wanted)
 
 
@@ -107,12 +109,12 @@ def fields(cls: type) -> list[str]:
 
 
 def test_the_page_has_every_field_of_what_is_answered() -> None:
-    for name, told in rows(section("Events and answers")):
+    for name, told in rows(section("Events and results")):
         assert re.findall(r"`(\w+)`", told) == fields(getattr(allsource.client, name)), name
 
 
 def test_the_page_has_every_name_that_is_imported_from_the_client() -> None:
-    missing = [name for name in allsource.client.__all__ if f"`{name}" not in PAGE]
+    missing = [name for name in allsource.client.__all__ if f"`{name}" not in PAGE + EXPORTED_ERRORS]
     assert not missing
 
 
@@ -123,18 +125,36 @@ def test_the_errors_of_the_page_are_those_of_the_client() -> None:
         if isinstance(one := getattr(allsource.client, name), type) and issubclass(one, AllsourceError)
     }
     general = {"AllsourceError", "OutcomeUnknown", "Rejected"}
-    assert {name for name, _ in rows(section("How a call ends"))} == exported - general
+    assert {name for name, _ in rows(EXPORTED_ERRORS)} == exported - general
+
+
+def family(cls: type[AllsourceError]) -> set[type[AllsourceError]]:
+    return {cls}.union(*map(family, cls.__subclasses__()))
+
+
+def test_the_page_has_the_errors_that_the_client_does_not_export() -> None:
+    modules = ("allsource.client.errors", "allsource.storage.model.errors")
+    wanted = {
+        (cls.__name__, cls.__bases__[0].__name__, cls.code)
+        for cls in family(Unavailable) | family(StorageFault)
+        if cls.__module__ in modules and cls.__name__ not in allsource.client.__all__
+    }
+    assert set(re.findall(r"^\| `(\w+)` \| `(\w+)` \| `(\w+)` \|", OTHER_ERRORS, re.MULTILINE)) == wanted
 
 
 @pytest.mark.parametrize("cls", [EventTypes, Typed, Snapshots, MemoryNode])
 def test_the_page_has_every_call_of_the_classes_for_applications(cls: type) -> None:
     """They stand in tables of their own, each behind a line that begins with the class's name."""
-    text = section("For applications").partition(f"\n**`{cls.__name__}`**")[2].partition("\n**`")[0]
+    text = (
+        section("Typed events, tests and tracing")
+        .partition(f"\n**`{cls.__name__}`**")[2]
+        .partition("\n**`")[0]
+    )
     making, _ = shown(cls.__name__, cls.__init__)  # type: ignore[misc]
     assert {call for call, _ in rows(text)} == {making, *(call for call, _ in calls_of(cls))}
 
 
 @pytest.mark.parametrize("room", [allsource.telemetry, allsource.testing, allsource.typed])
 def test_the_page_has_every_name_for_applications(room: ModuleType) -> None:
-    text = section("For applications")
+    text = section("Typed events, tests and tracing")
     assert [name for name in room.__all__ if f"`{name}" not in text] == []

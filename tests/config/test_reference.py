@@ -1,4 +1,4 @@
-"""config/README.md's table says what the code does: each key, its default, what is allowed."""
+"""The configuration reference says what the code does: each key, its default, what is allowed."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from pathlib import Path
 from allsource.config.knobs import Knob, all_knobs, knobs_of
 from allsource.config.schema import NodeSettings
 from allsource.config.values import Count, Duration, File, Name, Secret, Size, Uuid
+from tests.examples import page
 
 README = Path(__file__).resolve().parents[2] / "config" / "README.md"
 
@@ -58,7 +59,7 @@ def allowed(knob: Knob) -> str:
 
 def test_the_table_equals_the_schema() -> None:
     rows = re.findall(
-        r"^\| `([a-z_.\[\]]+)` \| (.+?) \| (.+?) \| (.+) \|$", README.read_text(), re.MULTILINE
+        r"^\| `([a-z_.\[\]]+)` \| (.+?) \| (.+?) \| (.+) \|$", page("reference/configuration"), re.MULTILINE
     )
     assert [row[:3] for row in rows] == expected_rows()
     assert all(meaning.strip().endswith(".") for *_, meaning in rows)

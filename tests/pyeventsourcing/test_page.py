@@ -1,4 +1,4 @@
-"""`docs/eventsourcing.md`: its program is run as it stands, and its limits are the store's."""
+"""`docs/guides/eventsourcing-library.md`: its programs run, and its limits are the store's."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from allsource.eventsourcing import AllsourceFactory
 from allsource.eventsourcing.library import HAS_METADATA
 from allsource.storage.model.append import STREAMS_MAX
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX
-from tests.examples import README, fenced, replaced
+from tests.examples import fenced, page, replaced
 from tests.pyeventsourcing.events import stored
 
-PAGE = (README.parent / "docs" / "eventsourcing.md").read_text()
+PAGE = page("guides/eventsourcing-library")
 
 
 def facts(events: Sequence[StoredEvent]) -> list[tuple[Any, ...]]:

@@ -1,4 +1,4 @@
-"""`docs/http.md` against the door: its routes, parameters, bounds and error codes, no more and no fewer."""
+"""The HTTP and error references against the code: exactly its routes, parameters, bounds and codes."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ from allsource.node.http.app import make_app
 from allsource.node.http.errors import status_of
 from allsource.node.http.streams import DEFAULT_LIMIT
 from allsource.storage.model.errors import AllsourceError, NotOwner, Rejected, StorageFault
+from tests.examples import page
 from tests.toy_service import ToyService
 
 ROOT = Path(__file__).resolve().parents[3]
-PAGE = (ROOT / "docs" / "http.md").read_text()
+PAGE = page("reference/http")
 DOOR = ROOT / "node" / "http"
 
 NEVER_ANSWERED = {
@@ -162,7 +163,7 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:
             elif allowed == "a time":
                 yield route, name, "2026-01-31T12:00:00Z", True
                 yield from ((route, name, value, False) for value in ("", "2026-01-31T12:00:00", "now"))
-            elif allowed == "a beginning":
+            elif allowed == "a prefix":
                 yield from ((route, name, value, True) for value in ("", "order ", "x" * 128))
                 yield from ((route, name, value, False) for value in ("x" * 129, "\x00"))
             else:
@@ -198,7 +199,7 @@ class Row(NamedTuple):
 
 
 def rows() -> list[Row]:
-    table = PAGE.partition("| status | code |")[2].partition("\n\n")[0]
+    table = page("reference/errors").partition("| status | code |")[2].partition("\n\n")[0]
     found = [line.strip("|").split("|") for line in table.splitlines()[2:]]
     return [Row(*(cell.strip().strip("`") for cell in row[:3])) for row in found]
 
