@@ -22,7 +22,6 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.budgets.descriptors import caps_for
 from allsource.cluster.budgets.shares import Shares
-from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.protocol.acquaintance import LogEnd
 from allsource.cluster.protocol.certified import Certified
@@ -44,6 +43,7 @@ from allsource.node.formation.acquaintances import Acquaintances
 from allsource.node.formation.copies import Copies
 from allsource.node.formation.encounters import Encounters
 from allsource.node.formation.formation import Formation, Standing
+from allsource.node.formation.migrated import founding_map_for
 from allsource.node.http.app import make_app
 from allsource.node.http.callers import Callers
 from allsource.node.http.complaints import Complaints
@@ -128,7 +128,7 @@ def build_node(
         storage,
         node_id,
         identity.replica_id,
-        founding_map(settings),
+        founding_map_for(settings, storage),
         incarnation=identity.incarnation,
         joins=bool(doors),
     )

@@ -6,6 +6,7 @@ What lives here
     memory · rocksdb/ · postgres/
                 the backends; `open` opens one by its name
     files/      data directories, checkpoints of them, disks that are full
+    migration/  converts what log format 1 stored, for every backend
     embedded/   the event store without any cluster; `repository` opens one by its URL
 
 Each backend on its own, to be pasted into ``python -m asyncio``::

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from allsource.cluster.membership.changes import founding_map, is_awaited, lose
+from allsource.cluster.membership.changes import is_awaited, lose
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM, MAP_TYPE, ClusterMap
 from allsource.cluster.membership.copies import replica_name
 from allsource.config.load import load_settings
@@ -31,6 +31,7 @@ from allsource.node.cli.elsewhere import refuse_to_begin_empty
 from allsource.node.cli.output import echo_json, echo_table, note, require_person, say, to_type
 from allsource.node.formation.copies import Copies
 from allsource.node.formation.formation import Formation
+from allsource.node.formation.migrated import founding_map_for
 from allsource.node.member.damage import remembered
 from allsource.storage.files.format import now_rfc3339, read_format
 from allsource.storage.interface import Storage
@@ -239,7 +240,11 @@ def _begin_anew(storage: Storage, settings: Settings, node_id: str, lost: Collec
     """Append a map for each lost node to the control partition, which is this node's alone now."""
     identity = storage.identity
     known = Formation(
-        storage, node_id, identity.replica_id, founding_map(settings), incarnation=identity.incarnation
+        storage,
+        node_id,
+        identity.replica_id,
+        founding_map_for(settings, storage),
+        incarnation=identity.incarnation,
     )
     newest = _map_in(storage, settings.partitions) or known.map
     maps = []

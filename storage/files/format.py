@@ -6,18 +6,34 @@ import json
 import os
 from dataclasses import asdict, dataclass
 from datetime import UTC, datetime
+from enum import Enum
 from pathlib import Path
 
 from allsource.storage.files.durable import explained, fsync_directory, write_durably
-from allsource.storage.model.errors import BEGIN_ANEW, Corrupt, FormatTooNew, FormatTooOld
+from allsource.storage.model.errors import BEGIN_ANEW, Corrupt, FormatTooNew
 
 _PLAIN, _CHECKPOINT = 3, 4
-FORMAT_OLDEST, FORMAT_VERSION = _PLAIN, _CHECKPOINT
-"""What is read: log format 2, of a store and of a checkpoint. (1 and 2 were the same of log format 1.)"""
+"""The `format` field of a store and of a checkpoint in log format 2."""
+_PLAIN_1, _CHECKPOINT_1 = 1, 2
+"""The same in log format 1."""
+_SWITCHING = 100
+"""Higher than any release reads, so that none opens a database whose files are being replaced."""
+FORMAT_OLDEST, FORMAT_VERSION = _PLAIN_1, _CHECKPOINT
 _MAGIC = "allsource"
 FORMAT, FORMAT_NEW = "FORMAT", "FORMAT.new"
+MIGRATED = "MIGRATED"
+"""An empty file in a node's directory that was migrated from log format 1. It can be checked without
+opening the database."""
 STANDALONE = "standalone"
 """Cluster and node id of a store that belongs to no cluster."""
+
+
+class Layout(Enum):
+    """What the database in a directory holds (see `storage.rocksdb.migration`)."""
+
+    CURRENT = "log format 2"
+    FORMAT_1 = "log format 1"
+    SWITCHING = "a finished migration whose files are replacing those of log format 1"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +60,8 @@ class Format:
     """RFC 3339, UTC. For people; nothing depends on it."""
     checkpoint: CheckpointMark | None = None
     magic: str = _MAGIC
+    layout: Layout = Layout.CURRENT
+    """Stored as part of the `format` field."""
 
     @property
     def source(self) -> str:
@@ -53,16 +71,17 @@ class Format:
         return f"node {self.node_id!r} of cluster {self.cluster_id!r}"
 
     def encode(self) -> bytes:
-        """FORMAT's content."""
+        """FORMAT's content. Log format 1 is never written: a store is migrated before it is changed."""
         value = {**asdict(self), "format": _PLAIN if self.checkpoint is None else _CHECKPOINT}
+        if value.pop("layout") is Layout.SWITCHING:
+            value["format"] = _SWITCHING
         if self.checkpoint is None:
             del value["checkpoint"]
         return json.dumps(value, indent=2).encode() + b"\n"
 
 
 def read_format(directory: Path) -> Format | None:
-    """What a directory's FORMAT says, None if there is no such file; raises `FormatTooNew`,
-    `FormatTooOld`, `Corrupt`."""
+    """What a directory's FORMAT says, None if there is no such file; raises `FormatTooNew`, `Corrupt`."""
     path = directory / FORMAT
     with explained(directory, "read"):
         try:
@@ -74,29 +93,24 @@ def read_format(directory: Path) -> Format | None:
         magic, version = value["magic"], value.pop("format")
     except (ValueError, TypeError, KeyError, AttributeError):
         magic, version = None, None
-    if magic != _MAGIC or not isinstance(version, int):
+    if magic != _MAGIC or not isinstance(version, int) or version < FORMAT_OLDEST:
         raise Corrupt(f"{path} is unreadable; {BEGIN_ANEW}")
-    if version > FORMAT_VERSION:
+    if version > FORMAT_VERSION and version != _SWITCHING:
         raise FormatTooNew(
             f"{path} has format {version}, this version of allsource reads up to {FORMAT_VERSION};"
             " start the newer version that wrote it",
             found=version,
             supported=FORMAT_VERSION,
         )
-    if version < FORMAT_OLDEST:
-        raise FormatTooOld(
-            f"{path} has format {version}, of a log that this version of allsource does not read;"
-            " nothing was changed. Start the version that wrote it, read its events there and append"
-            " them, with their ids, to a new data directory",
-            found=version,
-            supported=FORMAT_OLDEST,
-        )
+    layout = Layout.SWITCHING if version == _SWITCHING else Layout.CURRENT
+    if version in (_PLAIN_1, _CHECKPOINT_1):
+        layout = Layout.FORMAT_1
     try:
-        if version == _CHECKPOINT:
+        if version in (_CHECKPOINT, _CHECKPOINT_1) or (version == _SWITCHING and "checkpoint" in value):
             value["checkpoint"] = CheckpointMark(**value["checkpoint"])
         elif "checkpoint" in value:
             raise TypeError(f"format {version} knows no checkpoints")
-        return Format(**value)
+        return Format(**value, layout=layout)
     except (TypeError, KeyError) as error:
         raise Corrupt(f"{path} lacks or has unknown fields ({error}); {BEGIN_ANEW}") from error
 

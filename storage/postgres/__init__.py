@@ -3,8 +3,8 @@
 What lives here
     the server   `driver` (asyncpg when it is wanted, where the server is, what its errors mean) ·
                  `migrations/` (the schema, plain SQL, version by version) · `migrate` (bringing a schema
-                 up to date, refusing one that is not ours) · `tables` (writing `events`, `event_streams`
-                 and `marks`)
+                 up to date, refusing one that is not ours) · `format1` (migrating log format 1) · `tables`
+                 (writing `events`, `event_streams` and `marks`)
     repository   `PostgresEventStreamRepository`: appends are transactions (`appending`) on connections of
                  a `pool`; many processes may share it
     a node       `storage` (the node's `Storage`; `reading` is the half that only reads) over `overlay`

@@ -4,24 +4,31 @@ The steps are plain SQL files, `migrations/NNNN_name.sql`, applied in order, eac
 transaction together with the note that they were: a schema is at one version or at the next, never in
 between. An advisory lock makes a second process wait until the first has committed, then find nothing
 left to do. A file that was released is never changed; what is new goes into a new one.
+
+A schema of log format 1 is migrated in the same transaction (`format1`).
 """
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 from importlib import resources
 from typing import Any
 from uuid import uuid4
 
 from allsource.storage.model.entry import FORMAT
-from allsource.storage.model.errors import ForeignDirectory, FormatTooNew, FormatTooOld, StorageFault
+from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory, FormatTooNew, StorageFault
 from allsource.storage.model.identity import Identity
+from allsource.storage.postgres import format1
 from allsource.storage.postgres.driver import Target, quoted
 
 REPOSITORY, NODE = "repository", "node"
 SERVER_VERSION_MIN = 14
+LOCK_PATIENCE_S = 10.0
+"""How long a start waits until the connection of a process that was just killed is gone."""
 
 _LOCK = "SELECT pg_advisory_xact_lock(hashtextextended('allsource migrations ' || $1, 0))"
+_NODE_LOCK = "SELECT pg_try_advisory_lock(hashtextextended('allsource node ' || $1, 0))"
 _TABLE = """
     CREATE TABLE IF NOT EXISTS allsource_migrations (
         version integer PRIMARY KEY, name text NOT NULL, applied_at timestamptz NOT NULL DEFAULT now())
@@ -66,18 +73,47 @@ def migrations() -> list[Migration]:
     return sorted(found, key=lambda migration: migration.version)
 
 
-async def prepare(connection: Any, target: Target, wanted: Wanted) -> Identity:
+async def prepare(
+    connection: Any, target: Target, wanted: Wanted, *, lock_patience_s: float = LOCK_PATIENCE_S
+) -> Identity:
     """Make the schema or bring it up to date, check whose it is, and return that.
 
-    May be called at any time, by many at once. Raises `FormatTooNew`, `FormatTooOld` or
-    `ForeignDirectory`, having changed nothing, or `StorageFault` for a server that cannot be used.
+    May be called at any time, by many at once. Raises `FormatTooNew`, `ForeignDirectory`, `Corrupt` or
+    `DirectoryInUse` (a node of log format 1 is running), having changed nothing, or `StorageFault` for a
+    server that cannot be used.
     """
     await _check_server(connection, target)
+    progress = None
     async with connection.transaction():
         await connection.execute(_LOCK, target.schema)
         await _make_schema(connection, target)
-        await _migrate(connection, target, wanted.partitions)
-        return await _owner(connection, target, wanted)
+        if await _log_format(connection, target) == 1:
+            owner = await connection.fetchrow("SELECT kind, partitions, cluster_id, node_id FROM store")
+            _check_owner(owner, target, wanted)
+            if wanted.kind == NODE:
+                await take_schema(connection, target, lock_patience_s)
+            progress = await format1.alter_schema(connection, target.shown)
+        await _migrate(connection, wanted.partitions)
+        if progress is not None:
+            await format1.convert_data(connection, progress, is_node=wanted.kind == NODE)
+        identity = await _owner(connection, target, wanted)
+    if progress is not None:
+        progress.finish()
+    return identity
+
+
+async def take_schema(connection: Any, target: Target, patience_s: float) -> None:
+    """Become the one node process that writes here, for as long as the connection lives."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + patience_s
+    while not await connection.fetchval(_NODE_LOCK, target.schema):
+        if loop.time() > deadline:
+            raise DirectoryInUse(
+                f"{target.shown} is in use by another process; stop it, or give this node another"
+                " id or schema (?schema=NAME)",
+                schema=target.schema,
+            )
+        await asyncio.sleep(0.02)
 
 
 async def schema_version(connection: Any) -> int:
@@ -110,34 +146,20 @@ async def _make_schema(connection: Any, target: Target) -> None:
             )
 
 
-async def _migrate(connection: Any, target: Target, partitions: int) -> None:
-    known = migrations()
-    applied = await schema_version(connection)
-    if applied > known[-1].version:
+async def _log_format(connection: Any, target: Target) -> int:
+    """The schema's log format. Refuses a schema of a newer version, before anything is changed."""
+    applied, known = await schema_version(connection), migrations()[-1].version
+    if applied > known:
         raise FormatTooNew(
             f"{target.shown} is at version {applied}, this version of allsource reads up to"
-            f" {known[-1].version}; start the newer version that made it",
+            f" {known}; start the newer version that made it",
             found=applied,
-            supported=known[-1].version,
+            supported=known,
         )
-    if applied:
-        await _check_format(connection, target)
-    await connection.execute(f"SET LOCAL allsource.partitions = {partitions:d}")
     if applied == 0:
-        await connection.execute(_TABLE)
-    for migration in known[applied:]:
-        await connection.execute(migration.sql)
-        await connection.execute(
-            "INSERT INTO allsource_migrations (version, name) VALUES ($1, $2)",
-            migration.version,
-            migration.name,
-        )
-
-
-async def _check_format(connection: Any, target: Target) -> None:
-    """Refuse what is stored in another format, before anything is changed."""
+        return FORMAT
     says = await connection.fetchval(_SAYS_FORMAT)
-    found = await connection.fetchval("SELECT log_format FROM store") if says else 1
+    found: int = await connection.fetchval("SELECT log_format FROM store") if says else 1
     if found > FORMAT:
         raise FormatTooNew(
             f"{target.shown} has log format {found}, this version of allsource reads {FORMAT}; start the"
@@ -145,13 +167,20 @@ async def _check_format(connection: Any, target: Target) -> None:
             found=found,
             supported=FORMAT,
         )
-    if found < FORMAT:
-        raise FormatTooOld(
-            f"{target.shown} has log format {found}, which this version of allsource does not read;"
-            " nothing was changed. Start the version that made it, read its events there and append them,"
-            " with their ids, to a new schema (?schema=NAME)",
-            found=found,
-            supported=FORMAT,
+    return found
+
+
+async def _migrate(connection: Any, partitions: int) -> None:
+    applied = await schema_version(connection)
+    await connection.execute(f"SET LOCAL allsource.partitions = {partitions:d}")
+    if applied == 0:
+        await connection.execute(_TABLE)
+    for migration in migrations()[applied:]:
+        await connection.execute(migration.sql)
+        await connection.execute(
+            "INSERT INTO allsource_migrations (version, name) VALUES ($1, $2)",
+            migration.version,
+            migration.name,
         )
 
 
@@ -167,6 +196,11 @@ async def _owner(connection: Any, target: Target, wanted: Wanted) -> Identity:
         uuid4().hex,
     )
     row = await connection.fetchrow("SELECT * FROM store")
+    _check_owner(row, target, wanted)
+    return Identity(row["cluster_id"], row["node_id"], row["replica_id"], row["incarnation"])
+
+
+def _check_owner(row: Any, target: Target, wanted: Wanted) -> None:
     for column, what in (
         ("kind", "kind of use"),
         ("partitions", "partition count"),
@@ -181,4 +215,3 @@ async def _owner(connection: Any, target: Target, wanted: Wanted) -> Identity:
                 found=found,
                 expected=ours,
             )
-    return Identity(row["cluster_id"], row["node_id"], row["replica_id"], row["incarnation"])

@@ -17,7 +17,6 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, TypeVar
 
-from allsource.storage.model.errors import DirectoryInUse
 from allsource.storage.model.identity import Identity
 from allsource.storage.postgres import log_tables
 from allsource.storage.postgres.bridge import Bridge
@@ -32,15 +31,14 @@ from allsource.storage.postgres.driver import (
     is_passing,
 )
 from allsource.storage.postgres.erasing import STRIDE, Erasing, named, partition_of, read_log_ids
-from allsource.storage.postgres.migrate import Wanted, prepare
+from allsource.storage.postgres.migrate import LOCK_PATIENCE_S as LOCK_PATIENCE_S
+from allsource.storage.postgres.migrate import Wanted, prepare, take_schema
 from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.projection import Projection
 from allsource.storage.postgres.seen import BloomFilter, Seen, tag_key
 
 T = TypeVar("T")
 
-LOCK_PATIENCE_S = 10.0
-"""How long a start waits until the connection of a process that was just killed is gone."""
 FULL_PATIENCE_S = 60.0
 """How long a sync goes on trying while the server's disk is full; then it fails."""
 FULL_RETRY_S = 0.25
@@ -50,7 +48,6 @@ READ_TIMEOUT_S = 30.0
 CATCH_UP_S = 2.0
 """How long `close` waits for the tables that people query."""
 
-_LOCK = "SELECT pg_try_advisory_lock(hashtextextended('allsource node ' || $1, 0))"
 _NEXT_INCARNATION = "UPDATE store SET incarnation = incarnation + 1 RETURNING incarnation"
 _SEEN_COUNT = """
     SELECT count(*)
@@ -88,8 +85,8 @@ class Session:
 
     async def _open(self, wanted: Wanted, commit: str, patience_s: float) -> None:
         self._writer = await connect(self.target, synchronous_commit=commit)
-        identity = await prepare(self._writer, self.target, wanted)
-        await self._take(patience_s)
+        identity = await prepare(self._writer, self.target, wanted, lock_patience_s=patience_s)
+        await take_schema(self._writer, self.target, patience_s)
         incarnation = await self._writer.fetchval(_NEXT_INCARNATION)
         self.identity = identity._replace(incarnation=incarnation)
         commits = await self._writer.fetch("SELECT partition_id, commit_index FROM hard_states")
@@ -106,19 +103,6 @@ class Session:
     async def _connect_aside(self) -> Any:
         """A connection for what can be done again after a crash."""
         return await connect(self.target, synchronous_commit="off")
-
-    async def _take(self, patience_s: float) -> None:
-        """Become the one process that writes here."""
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + patience_s
-        while not await self._writer.fetchval(_LOCK, self.target.schema):
-            if loop.time() > deadline:
-                raise DirectoryInUse(
-                    f"{self.target.shown} is in use by another process; stop it, or give this node another"
-                    " id or schema (?schema=NAME)",
-                    schema=self.target.schema,
-                )
-            await asyncio.sleep(0.02)
 
     async def _read_seen(self) -> None:
         """Fill the filter with what the log held at the start.

@@ -12,7 +12,7 @@ What only reads is in `reading`. `keys` has the layout, `batch` how a write beco
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -36,6 +36,7 @@ from allsource.storage.rocksdb.checkpoint import take_checkpoint
 from allsource.storage.rocksdb.database import Batch, fault_of, named_faults
 from allsource.storage.rocksdb.figures import figures
 from allsource.storage.rocksdb.mending import Damage
+from allsource.storage.rocksdb.migration import ConvertedCopy, migrated
 from allsource.storage.rocksdb.opening import open_database
 from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
@@ -57,7 +58,8 @@ class RocksStorage(RocksReads):
         disk_free_bytes_min: int = 0,
         read_only: bool = False,
     ) -> None:
-        """Open the database in a directory that was claimed, making it if the directory is new.
+        """Open the database in a directory that was claimed, making it if the directory is new, and
+        migrating it if it has log format 1.
 
         `read_only`: nothing is written, and recovery changes no file. Raises `StorageFault` and its kinds;
         then the directory is released.
@@ -75,9 +77,10 @@ class RocksStorage(RocksReads):
         self._tidying: Tidying | None = None
         options = replace(options or RocksOptions(), compacts=not directory.is_suspect)
         try:
+            self._directory = migrated(directory, options, read_only=read_only)
             self._open(options, read_only=read_only)
         except BaseException:
-            directory.release()
+            self._directory.release()
             raise
         self._pressure = Pressure(self._database, disk_free_bytes_min)
         if not read_only:
@@ -213,6 +216,12 @@ class RocksStorage(RocksReads):
             raise self._fault
         self._commit(dropping(self._database, (), values))
         self._sync()
+
+    def verify(self, partition: int) -> Iterator[str]:
+        if isinstance(self._directory, ConvertedCopy) and partition in self._directory.faults:
+            yield f"partition {partition}: {self._directory.faults[partition]}"
+        else:
+            yield from super().verify(partition)
 
     @named_faults
     def check_meta(self) -> None:

@@ -19,7 +19,6 @@ from allsource.storage.model.errors import (
     DiskFull,
     ForeignDirectory,
     FormatTooNew,
-    FormatTooOld,
     StorageFault,
 )
 
@@ -105,18 +104,6 @@ def test_a_newer_format_is_refused_whatever_else_it_holds(tmp_path: Path) -> Non
     (tmp_path / "FORMAT").write_text('{"magic": "allsource", "format": 5, "unheard_of": true}')
     with pytest.raises(FormatTooNew, match=r"format 5.*reads up to 4.*newer version"):
         claim(tmp_path)
-
-
-@pytest.mark.parametrize("older", [1, 2])
-def test_a_directory_of_log_format_1_is_refused_with_what_to_do(tmp_path: Path, older: int) -> None:
-    content = f'{{"magic": "allsource", "format": {older}, "cluster_id": "c1", "node_id": "n1"}}'
-    (tmp_path / "FORMAT").write_text(content)
-    with pytest.raises(
-        FormatTooOld, match=rf"format {older}.*nothing was changed.*with their ids, to a new"
-    ):
-        claim(tmp_path)
-    assert (tmp_path / "FORMAT").read_text() == content
-    assert [path.name for path in tmp_path.iterdir() if path.name not in ("FORMAT", "LOCK")] == []
 
 
 @pytest.mark.parametrize(

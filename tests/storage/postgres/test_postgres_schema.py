@@ -14,7 +14,6 @@ import pytest
 from allsource.storage.model.errors import (
     ForeignDirectory,
     FormatTooNew,
-    FormatTooOld,
     StorageFault,
     Unavailable,
 )
@@ -135,17 +134,6 @@ async def test_a_newer_schema_is_refused_and_left_alone(made: Any, target: Targe
     with pytest.raises(FormatTooNew, match="start the newer version"):
         await prepare(made, target, OURS)
     assert await schema_version(made) == newer
-
-
-@pytest.mark.parametrize("of_it", ["ALTER TABLE store DROP log_format", "UPDATE store SET log_format = 1"])
-async def test_an_older_log_format_is_refused_and_left_alone(made: Any, target: Target, of_it: str) -> None:
-    """Also by a version that knows a further migration: it must not begin to apply it."""
-    await made.execute(of_it)
-    await made.execute("DELETE FROM allsource_migrations WHERE version > 1; DROP TABLE log")
-    with pytest.raises(FormatTooOld, match=r"log format 1.*Start the version that made it.*\?schema=NAME"):
-        await prepare(made, target, OURS)
-    assert await schema_version(made) == 1
-    assert await made.fetchval("SELECT to_regclass('log')") is None
 
 
 async def test_a_newer_log_format_is_refused(made: Any, target: Target) -> None:

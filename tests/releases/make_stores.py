@@ -1,0 +1,121 @@
+"""Writes `archives/COMMIT.tar.xz`: small stores written by a released commit, taken from git history.
+
+    python -m tests.releases.make_stores COMMIT...
+
+Run it once for each new release. The archives of earlier releases never change. An archive holds:
+
+    repository/, checkpoint/   a RocksDB repository and its checkpoint
+    cluster-N/NODE/            the data directories of N nodes after kill -9, each with checkpoints/backup
+    postgres-repository.sql    a dump of a PostgreSQL repository
+    postgres-cluster.sql       a dump of the schemas of three nodes after kill -9
+    NAME.json                  what the release itself read from that store (`programs/write_store.py`)
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+from allsource.node.cli.control.cluster import ClusterProcess, write_config
+from allsource.storage.model.partition import partition_of
+from tests.releases.builds import FORMAT_1, Build, build_of
+from tests.releases.stores import ARCHIVES, CLUSTERS, SETTINGS, UNACKNOWLEDGED
+from tests.storage.postgres_server import PostgresServer, find_binaries
+
+PROGRAM = Path(__file__).with_name("programs") / "write_store.py"
+
+
+async def make(build: Build, out: Path) -> None:
+    written = build.run(PROGRAM, "repository", f"rocksdb://{out}/repository", out / "checkpoint")
+    (out / "repository.json").write_text(written)
+    for size in CLUSTERS if build.commit == FORMAT_1 else (3,):
+        name = f"cluster-{size}"
+        with tempfile.TemporaryDirectory() as scratch:
+            (out / f"{name}.json").write_text(await run_cluster(build, Path(scratch), size))
+            for node_id in CLUSTERS[size]:
+                shutil.move(Path(scratch, node_id), out / name / node_id)
+    with PostgresServer() as server, tempfile.TemporaryDirectory() as scratch:
+        written = build.run(PROGRAM, "repository", f"{server.dsn}&schema=shop")
+        (out / "postgres-repository.json").write_text(written)
+        (out / "postgres-repository.sql").write_text(dump(server, "shop"))
+        written = await run_cluster(build, Path(scratch), 3, f"{server.dsn}&schema=nodes")
+        (out / "postgres-cluster.json").write_text(written)
+        (out / "postgres-cluster.sql").write_text(dump(server, "nodes_*"))
+
+
+async def run_cluster(build: Build, directory: Path, size: int, dsn: str = "") -> str:
+    """Fill a cluster, checkpoint it and kill it. Returns the JSON of what it holds."""
+    storage = {"storage": {"backend": "postgres", "dsn": dsn}} if dsn else {}
+    config = write_config(directory, CLUSTERS[size], **SETTINGS, **storage, suspicion_timeout="3s")
+    async with ClusterProcess(config) as cluster:
+        secret = SETTINGS["secret"] if build.commit == FORMAT_1 else cluster.settings.client_secret
+        build.put_into(cluster)
+        cluster.start()
+        await cluster.ready(timeout_s=120)
+        found = json.loads(build.run(PROGRAM, "cluster", secret, *cluster.addresses))
+        await asyncio.sleep(1)  # for the followers to learn the commit indexes
+        if not dsn:
+            build.allsource("checkpoint", "backup", "--config", config)
+        if size > 1:
+            await leave_uncommitted_entry(build, cluster, secret)
+        cluster.kill()
+    settings = cluster.settings
+    found["logs"] = {}
+    for node in settings.nodes:
+        # Read a copy: opening a data directory would recover its write-ahead log.
+        place = dsn or shutil.copytree(node.data_dir, directory / f"copy-{node.id}")
+        arguments = settings.storage.backend, place, settings.cluster_id, node.id, settings.partitions
+        found["logs"][node.id] = json.loads(build.run(PROGRAM, "logs", *arguments))
+    return json.dumps(found)
+
+
+async def leave_uncommitted_entry(build: Build, cluster: ClusterProcess, secret: str) -> None:
+    first, *others = cluster.ids
+    _, view = await cluster.get(first, "/v1/cluster")
+    names = (f"{UNACKNOWLEDGED}{number}" for number in itertools.count())
+    owners = [partition["owner"] for partition in view["partitions"]]
+    stream = next(name for name in names if owners[partition_of(name, len(owners))] == first)
+    line = [*build.python, PROGRAM, "unacknowledged", secret, cluster.addresses[0], stream]
+    writer = await asyncio.create_subprocess_exec(*line, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    await writer.stdout.readline()
+    for node_id in others:
+        cluster.nodes[node_id].pause()
+    await writer.communicate(b"\n")
+    assert writer.returncode == 0
+
+
+def dump(server: PostgresServer, schemas: str) -> str:
+    """Plain SQL that needs neither psql nor the newest server."""
+    line = [find_binaries() / "pg_dump", server.dsn, "--schema", schemas, "--inserts", "--no-owner"]
+    lines = subprocess.run(line, capture_output=True, text=True, check=True).stdout.splitlines(True)
+    return "".join(line for line in lines if not line.startswith(("\\", "SET transaction_timeout")))
+
+
+def portable(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+    """Leave out RocksDB's text logs, which describe the machine, and the owners of files."""
+    if Path(member.name).name.startswith("LOG"):
+        return None
+    member.uid = member.gid = 0
+    member.uname = member.gname = ""
+    return member
+
+
+def main(commits: list[str]) -> None:
+    ARCHIVES.mkdir(exist_ok=True)
+    for commit in commits:
+        with tempfile.TemporaryDirectory() as out:
+            asyncio.run(make(build_of(commit), Path(out)))
+            with tarfile.open(ARCHIVES / f"{commit}.tar.xz", "w:xz", preset=9) as archive:
+                for path in sorted(Path(out).iterdir()):
+                    archive.add(path, path.name, filter=portable)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -1,0 +1,111 @@
+"""The stores that released commits wrote (`make_stores`), and what must be found in them."""
+
+from __future__ import annotations
+
+import json
+import tarfile
+from collections import Counter
+from pathlib import Path
+
+from allsource.client import Event, NewEvent
+from allsource.config.schema import default_cluster_id
+from allsource.storage.interface import Storage
+from allsource.storage.open import open_storage
+
+ARCHIVES = Path(__file__).with_name("archives")
+
+SETTINGS = {"cluster_name": "released", "secret": "a-secret-for-the-fixtures", "partitions": 7}
+CLUSTERS = {1: ["a"], 2: ["b", "a"], 3: ["c", "a", "b"], 5: ["d", "b", "e", "a", "c"]}
+"""Node ids by cluster size. They are not sorted: format 1 placed replicas in the order of the file."""
+UNACKNOWLEDGED = "unacknowledged-"
+"""The prefix of a stream with one append that only its leader stored."""
+
+TAGS = {
+    "cart-{anna}": "anna",
+    "wallet-{anna}": "anna",
+    "{anna}": "anna",
+    "a{{b}}": "{b",
+    "blank-{ }": " ",
+    "straße-{ü}": "ü",
+}
+"""The streams that have a tag."""
+RENAMED = {"$cluster": "${$cluster}", "$audit": "${$audit}", "${$audit}": "$${$audit}"}
+"""The format-1 streams that have another name in a cluster."""
+
+
+def unpack(commit: str, name: str, into: Path) -> Path:
+    """Extract a file or directory of a release's archive, and return its path."""
+    with tarfile.open(ARCHIVES / f"{commit}.tar.xz") as archive:
+        members = [member for member in archive if member.name.partition("/")[0] == name]
+        assert members, f"{commit} has no {name}"
+        archive.extractall(into, members, filter="data")
+    return into / name
+
+
+class Recorded:
+    """What a release read from one of its stores, with the tag numbers that the events must have."""
+
+    def __init__(self, commit: str, name: str, *, in_cluster: bool = False) -> None:
+        with tarfile.open(ARCHIVES / f"{commit}.tar.xz") as archive:
+            found = json.load(archive.extractfile(f"{name}.json"))
+        self.logs = found.get("logs", {})
+        self.appends = found["appends"]
+        self.events: list[Event] = []
+        numbers = Counter()
+        for stream, *counters, id_, type_, data, metadata, encoding in found["events"]:
+            if tag := TAGS.get(stream):
+                numbers[tag] += 1
+            stream = RENAMED.get(stream, stream) if in_cluster else stream
+            id_, data, metadata = map(bytes.fromhex, (id_, data, metadata))
+            self.events.append(Event(stream, *counters, id_, type_, data, metadata, encoding, numbers[tag]))
+
+    def streams(self) -> dict[str, list[Event]]:
+        found = {}
+        for event in self.events:
+            found.setdefault(event.stream, []).append(event)
+        return found
+
+    def retry_of(self, append: dict) -> list[tuple[str, list[NewEvent], str]]:
+        """The parts of one of `appends`, with the same ids and contents."""
+        by_id = {event.id.hex(): event for event in self.events}
+        return [
+            (by_id[ids[0]].stream, [NewEvent.again(by_id[id_]) for id_ in ids], "no_stream")
+            for _, ids in append["parts"]
+        ]
+
+
+def acknowledged(events: list[Event]) -> list[Event]:
+    """Scanned events in the order of `Recorded.events`, without the append that may or may not survive."""
+    kept = [event for event in events if not event.stream.startswith(UNACKNOWLEDGED)]
+    return sorted(kept, key=lambda event: (event.partition, event.position))
+
+
+def open_node(node_id: str, **where: object) -> Storage:
+    """The storage of a node of a fixture's cluster. `where`: a `data_dir` or a `dsn`."""
+    return open_storage(
+        backend="postgres" if "dsn" in where else "rocksdb",
+        cluster_id=default_cluster_id(SETTINGS["cluster_name"]),
+        node_id=node_id,
+        partitions=SETTINGS["partitions"],
+        **where,
+    )
+
+
+def check_log(storage: Storage, recorded: dict) -> list[list[bytes]]:
+    """Compare a node's logs with its entry in `Recorded.logs`. Returns the committed records."""
+    assert storage.identity.replica_id == recorded["replica_id"]
+    committed = []
+    for partition, expected in enumerate(recorded["partitions"]):
+        state = storage.load(partition)
+        entries = storage.entries(partition, 1, state.last_index, 1 << 30)
+        headers = [[e.index, e.term, e.kind, e.first_position, e.count, e.timestamp_us] for e in entries]
+        assert {"hard": list(state.hard), "entries": headers} == expected
+        assert list(storage.verify(partition)) == []
+        committed.append([entry.record for entry in entries[: state.hard.commit]])
+    return committed
+
+
+def contents(directory: Path) -> dict[Path, bytes]:
+    """All files below a directory, except the lock."""
+    files = [path for path in directory.rglob("*") if path.is_file() and path.name != "LOCK"]
+    return {path.relative_to(directory): path.read_bytes() for path in files}
