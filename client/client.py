@@ -17,6 +17,7 @@ from __future__ import annotations
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from datetime import datetime
+from functools import partial
 from typing import Any, TypeVar
 
 from allsource.client import arguments, paging, unpacking
@@ -25,6 +26,7 @@ from allsource.client.calls import Call
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Backoff, Options, Poison
+from allsource.client.consuming.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.tables import Table
 from allsource.client.dispatch import Dispatcher
@@ -201,8 +203,16 @@ class Client(ClientFacts):
         return await self._append(dispatcher, request, partition, wait_s)
 
     def _append(
-        self, dispatcher: Dispatcher, request: AppendRequest, partition: int, wait_s: float
+        self,
+        dispatcher: Dispatcher,
+        request: AppendRequest,
+        partition: int,
+        wait_s: float,
+        as_is: bool = False,
     ) -> Awaitable[AppendResult]:
+        if IN_BATCH_HANDLER.get() and request.parts and not as_is:
+            send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s, as_is=True)
+            return append_each_once(request, send, compress=self._compress)
         size = _REQUEST_ROOM
         for part in request.parts:
             for chunk in part.chunks:

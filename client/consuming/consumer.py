@@ -18,6 +18,7 @@ from typing import Any, Generic, TypeVar
 from allsource.client.consuming.errors import HandlerFailed
 from allsource.client.consuming.holding import Holding
 from allsource.client.consuming.options import Context, Handle, Options
+from allsource.client.consuming.outputs import batch_handler
 from allsource.client.consuming.persistence import GivenUp, persist
 from allsource.client.consuming.store import Access
 from allsource.client.errors import ClientClosed
@@ -193,10 +194,12 @@ class Consumer(Generic[_H]):
     def _handle(self) -> Handle:
         """The handler, as it is called here: with a list of events."""
         handler = self.handler
-        if self._options.batch:
-            return handler
+
+        async def batch(events: list[Event], context: Context) -> None:
+            with batch_handler():
+                await handler(events, context)
 
         async def one(events: list[Event], context: Context) -> None:
             await handler(events[0], context)
 
-        return one
+        return batch if self._options.batch else one

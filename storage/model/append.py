@@ -43,6 +43,7 @@ from allsource.storage.model.chunks import (
     check_in_steps,
     pack_chunks,
     same_content,
+    unpack_chunks,
 )
 from allsource.storage.model.entry import Append, Mark, NewAppend, Part, Place, StoredAppend, chunk_heads
 from allsource.storage.model.errors import (
@@ -494,12 +495,43 @@ def answer_again(
         same_content(before[stream], chunks) for stream, chunks in wanted.items()
     ):
         return result_of(stored, duplicate=True)
-    return EventIdConflict(
+    conflict = EventIdConflict(
         f"the event ids of this append are already stored in partition {stored.partition}, position "
-        f"{stored.first_position}, with other content; a new append needs new event ids",
+        f"{stored.first_position}, with other content. A retry must repeat the same events "
+        "and no others; a new append needs new event ids",
         partition=stored.partition,
         first_position=stored.first_position,
     )
+    if repeated := _repeated(parts, stored, content):
+        conflict.details.update(stored=repeated, index=stored.index)
+    return conflict
+
+
+def _repeated(
+    parts: Sequence[AppendPart], stored: StoredAppend, content: Sequence[Sequence[Chunk]]
+) -> list[list[int]]:
+    """`[number of the part, version, position, tag number]` for each part that is one event, which the
+    stored append has too. With these a client can send the other parts again."""
+    wanted: dict[bytes, int] = {}
+    for number, part in enumerate(parts):
+        if len(part.chunks) == 1 and part.chunks[0].count == 1:
+            wanted[unpack_chunks(part.chunks)[0][0]] = number
+    if not wanted:
+        return []
+    found: list[list[int]] = []
+    position = stored.first_position
+    for head, chunks in zip(stored.parts, content, strict=True):
+        for at, event in enumerate(unpack_chunks(chunks)):
+            number = wanted.get(event[0], -1)
+            if (
+                number >= 0
+                and parts[number].stream == head.stream
+                and unpack_chunks(parts[number].chunks) == [event]
+            ):
+                tag_number = head.first_tag_number + at if head.first_tag_number else 0
+                found.append([number, head.first_version + at, position + at, tag_number])
+        position += head.count
+    return found
 
 
 def _by_stream(streams: Sequence[str], content: Sequence[Sequence[Chunk]]) -> dict[str, list[Chunk]]:

@@ -55,7 +55,7 @@ def drawn_seed() -> int:
 def comparable(answer: AppendResult | AllsourceError) -> Any:
     """An answer that can be compared. Where there is no log, results have no index."""
     if isinstance(answer, AllsourceError):
-        return type(answer), answer.message, answer.details
+        return type(answer), answer.message, {**answer.details, "index": 0}
     return answer._replace(index=0)
 
 

@@ -367,7 +367,7 @@ def test_known_ids_with_other_content_are_a_conflict() -> None:
     ):
         conflict = answer_again(other, entry.stored(0), entry.content(0))
         assert isinstance(conflict, EventIdConflict)
-        assert conflict.details == {"partition": 0, "first_position": 5}
+    assert (conflict.details["partition"], conflict.details["first_position"]) == (0, 5)
         assert conflict.message.startswith(
             "the event ids of this append are already stored in partition 0, position 5, with other content"
         )

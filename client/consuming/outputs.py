@@ -1,0 +1,145 @@
+"""Appends of a batch handler: each event is stored once, however the batches are cut.
+
+A node recognizes a retry by the first event id of each *part* of an append, and only if the whole append is
+repeated. That keeps bulk appends cheap, but a batch handler cannot repeat an append: after a crash, a
+failed attempt or a reset it gets other batches. So while a batch handler runs, the client sends each event
+as a part of its own, which indexes every id. If some ids are stored already, the node's `EventIdConflict`
+lists the events that are stored with the same content, and the client sends the rest again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+
+from allsource.storage.model.answers import AppendedStream, AppendResult
+from allsource.storage.model.append import STREAMS_MAX, AppendPart, AppendRequest
+from allsource.storage.model.chunks import pack_chunks, unpack_chunks
+from allsource.storage.model.errors import EventIdConflict, OutcomeUnknown, Rejected
+from allsource.storage.model.expected import ANY
+from allsource.storage.model.partition import tag_of
+
+Send = Callable[[AppendRequest], Awaitable[AppendResult]]
+
+IN_BATCH_HANDLER = ContextVar("allsource.in_batch_handler", default=False)
+
+
+@contextmanager
+def batch_handler() -> Iterator[None]:
+    """Mark the appends of this block, and of the tasks that it starts, as those of a batch handler."""
+    before = IN_BATCH_HANDLER.set(True)
+    try:
+        yield
+    finally:
+        IN_BATCH_HANDLER.reset(before)
+
+
+async def append_each_once(request: AppendRequest, send: Send, *, compress: bool) -> AppendResult:
+    """Append those events of the request that are not stored yet; the result covers all of them.
+
+    An append has at most `STREAMS_MAX` parts. More events become several appends, unless the request has a
+    condition or marks: then it must stay atomic, and is sent as it is.
+    """
+    parts = _one_event_each(request.parts, compress=compress)
+    if len(parts) > STREAMS_MAX and _is_conditional(request):
+        return await send(request)
+    results: list[AppendResult] = []
+    try:
+        for at in range(0, len(parts), STREAMS_MAX):
+            await _append_missing(request._replace(parts=parts[at : at + STREAMS_MAX]), send, results)
+    except Rejected as error:
+        if all(result.duplicate for result in results):
+            raise
+        raise OutcomeUnknown(
+            f"only the first events of this append were stored: {error.message}. Retry with the same ids",
+            reason=error.code,
+        ) from error
+    return _combined(results)
+
+
+def _one_event_each(parts: Sequence[AppendPart], *, compress: bool) -> tuple[AppendPart, ...]:
+    split: list[AppendPart] = []
+    for part in parts:
+        split += [
+            AppendPart(
+                part.stream, ANY if number else part.expected, pack_chunks([event], compress=compress)
+            )
+            for number, event in enumerate(unpack_chunks(part.chunks))
+        ] or [part]  # the node rejects a part without events
+    return tuple(split)
+
+
+def _is_conditional(request: AppendRequest) -> bool:
+    expects = any(part.expected != ANY for part in request.parts)
+    return expects or request.expected_tag != ANY or bool(request.marks)
+
+
+async def _append_missing(request: AppendRequest, send: Send, results: list[AppendResult]) -> None:
+    """Send the request until each of its events is stored, and add what is known of them to `results`."""
+    while request.parts:
+        try:
+            results.append(await send(request))
+            return
+        except EventIdConflict as conflict:
+            stored = _stored_in(conflict, request)
+            if not stored:  # an id was used for another event
+                raise
+        results += stored.values()
+        request = _without(request, stored)
+
+
+def _stored_in(conflict: EventIdConflict, request: AppendRequest) -> dict[int, AppendResult]:
+    """By the number of its part, the result for each event that the conflict lists as stored."""
+    details = conflict.details
+    return {
+        number: AppendResult(
+            details["partition"],
+            details["index"],
+            position,
+            position,
+            (AppendedStream(request.parts[number].stream, version, version),),
+            duplicate=True,
+            tag_number=tag_number,
+        )
+        for number, version, position, tag_number in details.get("stored", ())
+    }
+
+
+def _without(request: AppendRequest, stored: dict[int, AppendResult]) -> AppendRequest:
+    """The request without its stored events. What they expected is expected by the next event instead,
+    counted on past each stored event that met the expectation."""
+    parts = []
+    pending: dict[str, int] = {}
+    expected_tag = request.expected_tag
+    for number, part in enumerate(request.parts):
+        expected = pending.pop(part.stream, ANY)
+        if part.expected != ANY:
+            expected = part.expected
+        if (result := stored.get(number)) is None:
+            parts.append(part._replace(expected=expected))
+        else:
+            pending[part.stream] = _past(expected, result.streams[0].first_version)
+            expected_tag = _past(expected_tag, result.tag_number)
+    return request._replace(parts=tuple(parts), expected_tag=expected_tag)
+
+
+def _past(expected: int, number: int) -> int:
+    return number if expected >= 0 and number == expected + 1 else expected
+
+
+def _combined(results: Sequence[AppendResult]) -> AppendResult:
+    """One result from the first to the last event of all these."""
+    if len(results) == 1:
+        return results[0]
+    ordered = sorted(results, key=lambda result: result.first_position)
+    streams: dict[str, AppendedStream] = {}
+    for result in ordered:
+        for one in result.streams:
+            streams[one.stream] = streams.get(one.stream, one)._replace(last_version=one.last_version)
+    return ordered[-1]._replace(
+        first_position=ordered[0].first_position,
+        streams=tuple(streams.values()),
+        duplicate=all(result.duplicate for result in results),
+        tag_number=ordered[-1].tag_number if len(set(map(tag_of, streams))) == 1 else 0,
+    )
