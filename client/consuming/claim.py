@@ -17,7 +17,13 @@ from typing import NamedTuple, Protocol
 from allsource.client.consuming.tables import Table
 from allsource.cluster.protocol.requests import AppendResult, MarkState
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.groups import attempts_mark, deleted_mark, mark_of_group, parking_mark
+from allsource.storage.model.groups import (
+    attempts_mark,
+    claim_mark,
+    deleted_mark,
+    mark_of_group,
+    parking_mark,
+)
 
 _ATTEMPTS_BASE = 1024
 """The mark that counts attempts says both: behind which position (times this), and how many there were."""
@@ -61,19 +67,24 @@ async def claim(
     main = await marks.read_mark(partition, mark_of_group(group))
     deleted = await marks.read_mark(partition, deleted_mark(group))
     tried = await marks.read_mark(partition, attempts_mark(group))
-    name, position, generation = mark_of_group(group), main.position, main.generation + 1
+    position, generation = main.position, main.generation + 1
+
+    async def take(*others: Mark) -> Mark:
+        # The random position tells this claim from a rival's, which would otherwise pass for its retry.
+        parking = Mark(parking_mark(group), random.getrandbits(48), generation)
+        taken = [Mark(mark_of_group(group), position, generation), Mark(claim_mark(group), 0, generation)]
+        await marks.move_marks(partition, [*taken, parking, *others])
+        return parking
+
     is_new = main.index == 0 or (deleted.index > 0 and deleted.position == main.generation)
     if is_new:
-        not_begun = Mark(deleted_mark(group), generation, 0)
-        await marks.move_marks(partition, [Mark(name, position, generation), not_begun])
+        await take(Mark(deleted_mark(group), generation, 0))
         if table is None:
             position = await begin()
         else:
             position = await _place_in(table, group, partition, generation, begin)
         generation += 1
-    # Drawn: if two who take the same generation at once asked for the very same, both would have it.
-    parking = Mark(parking_mark(group), random.getrandbits(48), generation)
-    await marks.move_marks(partition, [Mark(name, position, generation), parking])
+    parking = await take()
     if table is not None:  # what is true is there; the mark only tells others how far it is
         position = await _place_in(table, group, partition, generation, begin)
     behind, attempts = divmod(tried.position, _ATTEMPTS_BASE)

@@ -68,6 +68,12 @@ def parking_mark(name: str) -> str:
     return f"{_MARKS}{name}/parking"
 
 
+def claim_mark(name: str) -> str:
+    """The mark that each claim sets to position 0 of its generation. A mark cannot be set twice to the same
+    value, so only one claim gets a generation."""
+    return f"{_MARKS}{name}/claim"
+
+
 def deleted_mark(name: str) -> str:
     """The mark whose position is the last generation in which the group had no place: it was deleted then,
     or claimed by a member that had still to find out where to begin."""
