@@ -7,16 +7,18 @@ subscription never goes back; and when a node dies, the same read goes to anothe
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Protocol
 
 from allsource.client.dispatch import Dispatcher
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.client.unpacking import events_of
-from allsource.cluster.protocol.following import Page, read_of, span_of
+from allsource.cluster.protocol.following import Page, history_token, lineage_from, read_of, span_of
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import NotFound, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.following import TYPES_MAX, Selection, Span, Track
+from allsource.storage.model.history import Lineage
 
 WAIT_S = 30.0
 """How long a node may wait for news before it says that there is none."""
@@ -26,15 +28,21 @@ class Reader(Protocol):
     """The part of a `Client` that finds where to begin."""
 
     async def read_stream(
-        self, stream: str, *, from_version: int | None = None, limit: int = 100
+        self, stream: str, *, from_version: int | None = None, limit: int = 100, token: str = ""
     ) -> StreamEvents: ...
 
     async def read_tag(
-        self, tag: str, *, from_number: int | None = None, limit: int = 100
+        self, tag: str, *, from_number: int | None = None, limit: int = 100, token: str = ""
     ) -> TagEvents: ...
 
     async def read_partition(
-        self, partition: int, *, from_position: int = 1, limit: int = 1000, prefix: str = ""
+        self,
+        partition: int,
+        *,
+        from_position: int = 1,
+        limit: int = 1000,
+        prefix: str = "",
+        token: str = "",
     ) -> PartitionEvents: ...
 
 
@@ -66,11 +74,11 @@ class ClientFeed:
             return True
 
     async def follow(
-        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool
+        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
     ) -> Span:
         has_too_many = len(selection.types) > TYPES_MAX  # then the node sends all, and `span_of` filters
         asked = selection._replace(types=()) if has_too_many else selection
-        read = read_of(track, first, asked, limit, waits=waits)
+        read = read_of(track, first, asked, limit, waits=waits, token=history_token(track, history))
         is_live = track in self._at_end
         call = self._dispatcher().watch(read, track.partition, WAIT_S, is_live=is_live)
         try:
@@ -90,26 +98,29 @@ class ClientFeed:
         """One look past every number tells how many there are."""
         return (await self._look(track, NUMBER_MAX))[0]
 
+    async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
+        return await lineage_from(partial(self._look, track, NUMBER_MAX), track, known)
+
     async def time_at(self, track: Track, number: int) -> int:
         """Of a partition: when the first event from there on was appended that has the prefix."""
         _, events = await self._look(track, number)
         return events[0].timestamp_us if events else NUMBER_MAX
 
-    async def _look(self, track: Track, number: int) -> tuple[int, list[Event]]:
+    async def _look(self, track: Track, number: int, token: str = "") -> tuple[int, list[Event]]:
         """The number of the track's newest event, and the event of this number."""
         reader = self._reader
         if track.kind == "stream":
             try:
-                stream = await reader.read_stream(track.name, from_version=number, limit=1)
+                stream = await reader.read_stream(track.name, from_version=number, limit=1, token=token)
             except NotFound:
                 return 0, []
             return stream.current_version, stream.events
         if track.kind == "tag":
-            tag = await reader.read_tag(track.name, from_number=number, limit=1)
+            tag = await reader.read_tag(track.name, from_number=number, limit=1, token=token)
             return tag.last_number, tag.events
         while True:
             partition = await reader.read_partition(
-                track.partition, from_position=number, limit=1, prefix=self._prefix
+                track.partition, from_position=number, limit=1, prefix=self._prefix, token=token
             )
             if partition.events or not number < partition.next_from <= partition.last_position:
                 return partition.last_position, partition.events

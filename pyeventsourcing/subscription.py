@@ -63,6 +63,7 @@ class Tail:
             (track,) = Selection(tag=self._sequences.tag).tracks(events.partition_count)
             after = write_cursor({track: self._after + 1})
             following = events.subscribe(tag=self._sequences.tag, types=self._topics, after=after)
+            following.trusts_cursor = True  # the library keeps a notification id, which has no history
             self._following = await following.__aenter__()
         _, span = await self._following.next_span()
         return [notification(event, self._sequences.prefix) for event in reversed(span.events)]

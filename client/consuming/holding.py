@@ -8,6 +8,9 @@ moved, then the next member may have it. *Lost*: the mark refuses, for another m
 is under way is cancelled. *Failed*: the handler gave up on an event, and the group does not set events
 aside: given up too, and then the failure is raised.
 
+A forced recovery of the partition also ends the claim as lost: what this member has handled may no longer
+exist, so it must not move the mark there. The next claim starts from the mark that the recovery has kept.
+
 If the cluster is away when it is given up, what could not be written down is the next member's to do again.
 """
 
@@ -31,10 +34,11 @@ from allsource.client.consuming.store import Access
 from allsource.client.consuming.tables import PatientTable, ahead_of_store
 from allsource.storage.following.subscription import Subscription, first_of
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import MarkRefused
+from allsource.storage.model.errors import HistoryChanged, MarkRefused
 from allsource.storage.model.events import Event
 from allsource.storage.model.following import Span, Track, write_cursor
 from allsource.storage.model.groups import REPLAY_ASKED, mark_of_group, parked_stream
+from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.partition import OWN, partition_of
 
 MARK_EVERY_S = 0.25
@@ -64,6 +68,8 @@ class Holding:
         self._is_doubtful = False
         self._progress = Progress(0)
         self._newest = 0
+        self._lineage: Lineage = ()
+        """Of the partition, from before the claim."""
         self._attempt: Mark | None = None
         """What was written down last of an attempt."""
         self._room = asyncio.Semaphore(options.concurrency * AHEAD)
@@ -94,7 +100,7 @@ class Holding:
             pass
         except BaseExceptionGroup as group:
             first = _first_of(group)
-            if not isinstance(first, PartitionLost):
+            if not isinstance(first, PartitionLost | HistoryChanged):
                 raise first from first.__cause__
             _log.info("group %s: %s", self._options.group, first.message)
 
@@ -126,9 +132,10 @@ class Holding:
 
     async def _claimed(self) -> Claim:
         options, partition = self._options, self._track.partition
+        self._lineage = await persist(lambda: self._feed.lineage(self._track), self._given_up)
         table = options.table
         if table is not None:
-            table = PatientTable(table, options.retry, self._given_up)
+            table = PatientTable(table, options.retry, self._given_up, self._lineage)
 
         async def begin() -> int:
             return await first_of(self._feed, self._track, options.start) - 1
@@ -154,17 +161,23 @@ class Holding:
             prefix=selection.prefix,
             types=selection.types,
             not_types=selection.not_types,
-            after=write_cursor({track: self._progress.position + 1}),
+            after=write_cursor({track: self._progress.position + 1}, {track: self._lineage}),
         )
         events.held_bytes_max //= self._feed.partition_count  # this member may have them all
         async with events:
             while (span := await self._next(events)) is not None:
+                self._check_history(events.history_of(track))
                 self._newest = span.newest
                 wanted = [event for event in span.events if not event.stream.startswith(OWN)]
                 take = self._side_by_side if self._options.concurrency > 1 else self._one_after_another
                 if not await take(wanted, work):
                     return
                 self._progress.reach(span.next - 1)
+
+    def _check_history(self, history: int) -> None:
+        """Raise `PartitionLost` unless the partition was claimed in this history."""
+        if history != current_history(self._lineage):
+            raise PartitionLost(f"{self._track} was recovered by force since it was claimed")
 
     async def _next(self, events: Subscription) -> Span | None:
         """The next span; None when the partition is given up."""
@@ -260,8 +273,13 @@ class Holding:
             marks.append(Mark(mark_of_group(self._options.group), position, self._claim.generation))
         if not marks:
             return
+
+        async def move() -> None:
+            self._check_history(current_history(await self._feed.lineage(self._track, self._lineage)))
+            await self._store.move_marks(self._track.partition, marks)
+
         try:
-            await persist(lambda: self._store.move_marks(self._track.partition, marks), given_up)
+            await persist(move, given_up)
         except MarkRefused as refused:
             if refused.details.get("generation") != self._claim.generation:
                 raise PartitionLost(f"another member has {self._track} by now") from refused
@@ -290,9 +308,9 @@ class Holding:
         """Handle what was set aside, whenever somebody asks for it in the stream of links, or did while
         nobody had the partition."""
         track = Track("stream", partition_of(self._links), self._links)
-        async with self._store.subscribe(
-            stream=self._links, after=write_cursor({track: links_read + 1})
-        ) as links:
+        links = self._store.subscribe(stream=self._links, after=write_cursor({track: links_read + 1}))
+        links.trusts_cursor = True  # read under this claim
+        async with links:
             for stream in self._parking.asked:
                 await self._begin(self._replay(stream), work)
             async for link in links:

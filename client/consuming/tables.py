@@ -4,6 +4,9 @@ A handler changes its tables and calls `advance` in one transaction. Either both
 member that has lost the partition meanwhile, or meets an event for the second time, gets `PartitionLost`
 and its transaction is rolled back. So each event has its effect exactly once, whoever dies when.
 
+A row also stores the lineage of its partition (`model.history`), so a position among events that a restore
+has lost is refused instead of skipping their successors.
+
 ::
 
     db = sqlite3.connect("totals.db")
@@ -19,13 +22,15 @@ and its transaction is rolled back. So each event has its effect exactly once, w
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 from allsource.client.consuming.errors import HandlerFailed, PartitionLost
 from allsource.client.consuming.persistence import GivenUp, pause
-from allsource.storage.model.errors import AllsourceError, InvalidRequest
+from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest
+from allsource.storage.model.history import Lineage, common_end, lineage_of
 
 if TYPE_CHECKING:
     import sqlite3
@@ -37,10 +42,12 @@ TABLE = "allsource_marks"
 _log = logging.getLogger("allsource.consumer")
 _T = TypeVar("_T")
 
+_LINEAGE_COLUMN = "lineage text"
+"""JSON, or NULL for a partition without forks. An older table gets the column when it first needs it."""
 _CREATE = f"""
 CREATE TABLE IF NOT EXISTS {TABLE} (
     name text NOT NULL, partition integer NOT NULL, position bigint NOT NULL, generation bigint NOT NULL,
-    PRIMARY KEY (name, partition)
+    {_LINEAGE_COLUMN}, PRIMARY KEY (name, partition)
 )"""
 _UNKNOWN = -1
 """The position of a partition that was claimed, before it is known where to begin."""
@@ -60,18 +67,50 @@ class Table(Protocol):
         ...
 
 
+@runtime_checkable
+class LineageTable(Protocol):
+    """What a `Table` may offer in addition, so that a consumer notices a restore."""
+
+    async def lineage(self, group: str, partition: int) -> str | None:
+        """What `set_lineage` stored last for a claimed partition; None if nothing."""
+        ...
+
+    async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
+        """Store a text beside the position, unless somebody has a higher generation."""
+        ...
+
+
 class PatientTable:
     """A table whose database may fail as often as a handler, with the same waits between. Raises
     `HandlerFailed` then, and `GivenUp` if nobody waits for the partition any more."""
 
-    def __init__(self, table: Table, retry: Backoff, given_up: asyncio.Event) -> None:
+    def __init__(self, table: Table, retry: Backoff, given_up: asyncio.Event, lineage: Lineage) -> None:
+        """`lineage`: of the partition that will be claimed."""
         self._table = table
+        self._lineage = lineage
         self._retry = retry
         self._given_up = given_up
 
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
-        """See `Table`."""
-        return await self._insist(lambda: self._table.claim(group, partition, generation), group, partition)
+        """See `Table`. Raises `HandlerFailed` if the position is among events that were lost."""
+        table = self._table
+        position = await self._insist(lambda: table.claim(group, partition, generation), group, partition)
+        if isinstance(table, LineageTable):
+            await self._insist(
+                lambda: self._check_history(table, group, partition, generation, position), group, partition
+            )
+        return position
+
+    async def _check_history(
+        self, table: LineageTable, group: str, partition: int, generation: int, position: int | None
+    ) -> None:
+        """Check the row's position against the partition's lineage, which the row has from then on."""
+        seen = lineage_of(json.loads(await table.lineage(group, partition) or "[]"))
+        if seen == self._lineage:
+            return
+        if position is not None and (end := common_end(seen, position, self._lineage)) != position:
+            raise _history_changed(group, partition, position, end)
+        await table.set_lineage(group, partition, generation, json.dumps(self._lineage))
 
     async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
         """See `Table`."""
@@ -148,6 +187,23 @@ class SqliteTable:
             if done.rowcount != 1:
                 raise _claimed_since(group, partition)
 
+    async def lineage(self, group: str, partition: int) -> str | None:
+        """See `LineageTable`."""
+        found: str | None = self._row(group, partition).get("lineage")
+        return found
+
+    async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
+        """See `LineageTable`."""
+        with self._connection as connection:
+            if "lineage" not in self._row(group, partition):
+                connection.execute(f"ALTER TABLE {TABLE} ADD COLUMN {_LINEAGE_COLUMN}")
+            connection.execute(_SET_LINEAGE.format(*"????"), (lineage, group, partition, generation))
+
+    def _row(self, group: str, partition: int) -> dict[str, Any]:
+        found = self._connection.execute(_ROW.format("?", "?"), (group, partition))
+        rows = found.fetchall()
+        return {name: rows[0][at] if rows else None for at, (name, *_) in enumerate(found.description)}
+
     def advance(self, context: Context) -> None:
         """Once within the transaction of an event's effects: they count, and count once. Raises
         `PartitionLost` if they were there already, or if another member has the partition by now."""
@@ -189,6 +245,25 @@ class PostgresTable:
         if done != "UPDATE 1":
             raise _claimed_since(group, partition)
 
+    async def lineage(self, group: str, partition: int) -> str | None:
+        """See `LineageTable`."""
+        found: str | None = (await self._row(group, partition)).get("lineage")
+        return found
+
+    async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
+        """See `LineageTable`."""
+        if "lineage" not in await self._row(group, partition):
+            await self._pool.execute(f"ALTER TABLE {TABLE} ADD COLUMN IF NOT EXISTS {_LINEAGE_COLUMN}")
+        await self._pool.execute(
+            _SET_LINEAGE.format("$1", "$2", "$3", "$4"), lineage, group, partition, generation
+        )
+
+    async def _row(self, group: str, partition: int) -> dict[str, Any]:
+        # As one JSON value: a prepared `SELECT *` would break when the column is added.
+        query = f"SELECT to_json(known)::text FROM ({_ROW.format('$1', '$2')}) AS known"
+        found: dict[str, Any] = json.loads(await self._pool.fetchval(query, group, partition) or "{}")
+        return found
+
     async def advance(self, connection: Any, context: Context) -> None:
         """As `SqliteTable.advance`, within the transaction that `connection` is in."""
         if not connection.is_in_transaction():
@@ -210,6 +285,9 @@ ON CONFLICT (name, partition) DO UPDATE SET generation = excluded.generation
 WHERE known.generation < excluded.generation RETURNING position"""
 _BEGIN = f"""
 UPDATE {TABLE} SET position = {{}} WHERE name = {{}} AND partition = {{}} AND generation = {{}}"""
+_ROW = f"SELECT * FROM {TABLE} WHERE name = {{}} AND partition = {{}}"
+_SET_LINEAGE = f"""
+UPDATE {TABLE} SET lineage = {{}} WHERE name = {{}} AND partition = {{}} AND generation = {{}}"""
 _ADVANCE = f"""
 UPDATE {TABLE} SET position = {{}}
 WHERE name = {{}} AND partition = {{}} AND generation = {{}} AND position < {{}}"""
@@ -229,6 +307,18 @@ def _outside(context: Context) -> InvalidRequest:
     return InvalidRequest(
         f"group {context.group!r}: `advance` belongs in the transaction of the event's effects, and there "
         "is none: the connection commits each statement by itself"
+    )
+
+
+def _history_changed(group: str, partition: int, position: int, end: int | None) -> HandlerFailed:
+    keep = f"; or, to keep the effects, set the row's position to {end}" if end is not None else ""
+    return HandlerFailed(
+        f"group {group!r}: its table has handled partition {partition} up to position {position}, and a "
+        f"restore or a forced recovery has lost that event. Delete the group's rows in {TABLE} and the "
+        f"effects of its handler, so that it starts again{keep}",
+        partition=partition,
+        reason=HistoryChanged.code,
+        last_position=end,
     )
 
 

@@ -13,7 +13,8 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from allsource.storage.model.entry import CONFIG, Configuration, Entry
-from allsource.storage.model.log import ConfigurationAt, PartitionState
+from allsource.storage.model.history import Lineage
+from allsource.storage.model.log import ConfigurationAt, PartitionState, forks_in
 
 TAIL_BYTES_MAX: int = 1 << 20
 """Newest entries that a leader keeps in memory for each partition while a follower lacks them, so that
@@ -43,6 +44,8 @@ class RaftLog:
     """The newest configuration in the log, committed or not (rule 8)."""
     configuration_index: int
     """Index of its entry."""
+    lineage: Lineage
+    """Where the log was restored or recovered, by log index."""
 
     def __init__(self, state: PartitionState, reader: LogReader) -> None:
         self.partition = state.partition
@@ -176,6 +179,7 @@ class RaftLog:
     def _note_configuration(self) -> None:
         newest = self._configurations[-1] if self._configurations else ConfigurationAt(0, Configuration(()))
         self.configuration_index, self.configuration = newest
+        self.lineage = forks_in(self._configurations)
 
     def _entry_at(self, index: int) -> Entry:
         if self.in_memory(index):

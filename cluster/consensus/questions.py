@@ -6,6 +6,7 @@ from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.moves import Move, Moves
 from allsource.cluster.consensus.syncs import LogEnd
 from allsource.cluster.membership.registry import NodeRegistry
+from allsource.storage.model.history import Lineage
 
 
 class Questions:
@@ -47,6 +48,11 @@ class Questions:
         recognises it by `(term, index)`, never by the index alone (rule 32)."""
         group = self.groups.get(partition)
         return group.log.term_at(index) if group is not None else None
+
+    def lineage(self, partition: int) -> Lineage:
+        """Where a hosted partition's log was restored or recovered, by log index (rule 40)."""
+        group = self.groups.get(partition)
+        return group.log.lineage if group is not None else ()
 
     def next_index(self, partition: int) -> int:
         """The index that the next entry of a partition, which is hosted here, will have."""

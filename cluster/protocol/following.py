@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 from allsource.cluster.protocol.requests import (
     PartitionPage,
     ReadPartition,
@@ -9,25 +11,46 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
     StreamPage,
     TagPage,
+    make_token,
 )
+from allsource.storage.model.errors import HistoryChanged, NotFound
 from allsource.storage.model.events import Event
 from allsource.storage.model.following import Selection, Span, Track
+from allsource.storage.model.history import Lineage, current_history, lineage_of, stamped
 
 Page = StreamPage | PartitionPage | TagPage
 
 
+def history_token(track: Track, history: int) -> str:
+    """The token with which a read is refused unless `history` is the current one. It names no entry."""
+    return make_token(track.partition, stamped(0, history))
+
+
+async def lineage_from(look: Callable[[str], Awaitable[object]], track: Track, known: Lineage) -> Lineage:
+    """`Feed.lineage` of a cluster. `look` makes a linearizable read of the track with the given token."""
+    try:
+        await look(history_token(track, current_history(known)))
+    except HistoryChanged as changed:
+        return lineage_of(changed.details["forks"])
+    except NotFound:
+        pass
+    return known
+
+
 def read_of(
-    track: Track, first: int, selection: Selection, limit: int, *, waits: bool = True
+    track: Track, first: int, selection: Selection, limit: int, *, waits: bool = True, token: str = ""
 ) -> ReadStream | ReadTag | ReadPartition:
     """The read that any replica answers when there is something on the track at or behind `first`; at once,
     if it does not wait."""
     _, _, _, prefix, types, not_types = selection
     if track.kind == "stream":
         return ReadStream(
-            track.name, first, limit, types=types, not_types=not_types, local=True, waits=waits
+            track.name, first, limit, types=types, not_types=not_types, local=True, token=token, waits=waits
         )
     if track.kind == "tag":
-        return ReadTag(track.name, first, limit, types=types, not_types=not_types, local=True, waits=waits)
+        return ReadTag(
+            track.name, first, limit, types=types, not_types=not_types, local=True, token=token, waits=waits
+        )
     return ReadPartition(
         track.partition,
         first,
@@ -36,6 +59,7 @@ def read_of(
         types=types,
         not_types=not_types,
         local=True,
+        token=token,
         waits=waits,
     )
 

@@ -141,6 +141,7 @@ class Replica:
         self.is_leader = core.is_leader
         self.can_propose = core.can_propose
         self.entry_term = core.entry_term
+        self.lineage = core.lineage
         self.next_index = core.next_index
         self.propose: Callable[[int, Sequence[NewAppend], int], Entry] = core.propose
 

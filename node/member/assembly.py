@@ -16,6 +16,7 @@ from allsource.cluster.budgets.turns import Turns
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.founding import founding_id
 from allsource.cluster.membership.recovery import highest_copy
 from allsource.cluster.membership.router import RequestRouter
 from allsource.cluster.protocol.acquaintance import LogEnd
@@ -43,6 +44,8 @@ from allsource.node.requests.reads import Reads
 from allsource.node.requests.service import Service
 from allsource.node.requests.tickets import Ticket
 from allsource.storage.interface import Storage
+from allsource.storage.model.forced import RESTORED, start_history
+from allsource.storage.model.history import history_id
 from allsource.storage.model.log import PartitionState
 
 PARKED_MAX = 8192
@@ -121,6 +124,8 @@ def build_member(ground: Ground) -> Member:
     present = charter.map()
     copies = Copies(storage, present.partitions + 1)
     damage = DamagedPartitions(storage, sorted(copies.kept))
+    if present.version == 0 and storage.get_meta(RESTORED):
+        _start_history(storage, present, damage.states())
     states = damage.states()
     core = _build_core(ground, present, copies.kept, states)
     cluster_clock = ClusterClock()
@@ -209,6 +214,15 @@ def build_member(ground: Ground) -> Member:
         are_shared=ground.are_shared,
     )
     return driver.work
+
+
+def _start_history(storage: Storage, founding: ClusterMap, states: Mapping[int, PartitionState]) -> None:
+    """Start a history in the logs of a restored founder. Its id comes from the founding id: all founders
+    write the same entries, and another restore of the same checkpoints gets another id."""
+    history = history_id(founding_id(founding).encode())
+    for partition, state in states.items():
+        storage.write(start_history(state, founding.replicas[partition], history))
+    storage.sync()
 
 
 def _build_core(

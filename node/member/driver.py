@@ -120,6 +120,7 @@ class Driver(Generic[_W]):
         self.is_leader = self.replica.is_leader
         self.can_propose = self.replica.can_propose
         self.entry_term = self.replica.entry_term
+        self.lineage = self.replica.lineage
         self.next_index = self.replica.next_index
         self.propose = self.replica.propose
         self.commit_index = self.replica.commit_index

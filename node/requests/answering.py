@@ -25,6 +25,7 @@ from allsource.node.requests.tickets import Ticket
 from allsource.storage.model.append import answer_again
 from allsource.storage.model.entry import Place
 from allsource.storage.model.errors import AllsourceError, Corrupt
+from allsource.storage.model.history import Lineage, current_history, history_at
 
 ANSWERED_AT_ONCE = 64
 """Appends answered in one step of a turn."""
@@ -36,6 +37,8 @@ class Confirmer(Protocol):
     def commit_index(self, partition: int) -> int: ...
 
     def entry_term(self, partition: int, index: int) -> int | None: ...
+
+    def lineage(self, partition: int) -> Lineage: ...
 
     def quarantine(self, partition: int, error: Corrupt) -> None: ...
 
@@ -95,6 +98,7 @@ class Answering:
         waited = self._measures.append_waited
         term_at = self._core.entry_term
         term = term_at(partition, commit)
+        history = current_history(self._core.lineage(partition))
         taken = appends = events = size = 0
         while pending and pending[0].entry.index <= commit and taken < ANSWERED_AT_ONCE:
             proposed = pending[0]
@@ -106,7 +110,7 @@ class Answering:
                 taken += len(proposed)
                 self._lose(proposed.unanswered())
                 continue
-            answers = proposed.answers(ANSWERED_AT_ONCE - taken)
+            answers = proposed.answers(ANSWERED_AT_ONCE - taken, history)
             if not proposed:
                 pending.popleft()
                 events += entry.count
@@ -175,7 +179,9 @@ class Answering:
             assert isinstance(request, AppendRequest)
             try:
                 (entry,) = self._entries.at(ticket.partition, [place.index])
-                answer = answer_again(request, entry.stored(place.ordinal), entry.content(place.ordinal))
+                history = history_at(self._core.lineage(ticket.partition), place.index)
+                stored = entry.stored(place.ordinal, history)
+                answer = answer_again(request, stored, entry.content(place.ordinal))
             except Corrupt as error:
                 self._core.quarantine(ticket.partition, error)
                 self._lose([ticket])

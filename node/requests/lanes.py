@@ -16,6 +16,7 @@ from allsource.node.requests.tickets import Ticket
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import result_of
 from allsource.storage.model.entry import Entry, NewAppend, Place, StoredAppend
+from allsource.storage.model.history import ORIGIN, stamped
 from allsource.storage.model.packing import new_tuple
 
 GROUP_BYTES_MAX = 256 << 10
@@ -54,14 +55,16 @@ class Proposed:
         """Those who wait."""
         return self._tickets[self._answered :]
 
-    def answers(self, most: int) -> list[tuple[Ticket, AppendResult]]:
-        """The answers of the next `most` appends, each its own; they do not wait any more."""
+    def answers(self, most: int, history: int = ORIGIN) -> list[tuple[Ticket, AppendResult]]:
+        """The answers of the next `most` appends, each its own; they do not wait any more.
+        `history`: that of the entry."""
         entry, position = self.entry, self._position
+        index = stamped(entry.index, history)
         first = self._answered
         end = min(first + most, len(self._tickets))
         found = []
         for ordinal in range(first, end):
-            stored = StoredAppend(entry.partition, entry.index, position, entry.appends[ordinal].parts)
+            stored = StoredAppend(entry.partition, index, position, entry.appends[ordinal].parts)
             result = result_of(stored, duplicate=False)
             position = result.last_position + 1
             found.append((self._tickets[ordinal], result))

@@ -13,6 +13,7 @@ from allsource.cluster.protocol.requests import (
     ListStreams,
     LogRead,
     MarkState,
+    PageRead,
     PartitionPage,
     ReadMark,
     ReadPartition,
@@ -33,6 +34,7 @@ from allsource.node.requests.listing import Listing
 from allsource.node.requests.rereads import Rereads
 from allsource.node.requests.runs import Axis, RunsOfPage, StreamAxis, TagAxis
 from allsource.node.requests.scans import Scan
+from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import NotFound
 from allsource.storage.model.log import MarkAt, StreamHead, TagHead
@@ -82,13 +84,25 @@ class Pages:
             return self._listing.stats(request, bound)
         return self.read_mark(request, bound)
 
+    def newest(self, request: PageRead, partition: int, bound: int) -> int:
+        """The last version, tag number or position up to log index `bound` of what a read is about."""
+        if isinstance(request, ReadPartition):
+            return self.last_position(partition, bound)
+        if isinstance(request, ReadTag):
+            return self._last_number(partition, request.tag, bound)
+        info = self._info(partition, request.stream, bound)
+        return 0 if info is None else info.current_version
+
     # -- a stream
+
+    def _info(self, partition: int, stream: str, bound: int) -> StreamInfo | None:
+        head = self._log.head(partition, stream)
+        return None if head is None else info_of(self._log, partition, stream, head, bound)
 
     def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:
         """The stream's facts and a page of its events; raises `NotFound`."""
         stream = request.stream
-        head = self._log.head(partition, stream)
-        info = None if head is None else info_of(self._log, partition, stream, head, bound)
+        info = self._info(partition, stream, bound)
         if info is None:
             raise NotFound(f"no stream {stream!r}: nothing was appended to it yet", stream=stream)
         axis = StreamAxis(self._log, partition, stream)
@@ -107,13 +121,17 @@ class Pages:
     def read_tag(self, request: ReadTag, partition: int, bound: int) -> TagPage:
         """A page of a tag's events; an empty one if there are none."""
         axis = TagAxis(self._log, partition, request.tag)
-        head = self._log.tag_head(partition, request.tag)
-        last = 0 if head is None else head.number
-        if head is not None and head.index > bound:
-            last = last_of(newest_slice(axis, head.number, lambda found: found.index <= bound))
+        last = self._last_number(partition, request.tag, bound)
         page = self._page(partition, request)
         next_from = _collect(page, axis, request.forward, request.from_number, last)
         return TagPage(request.tag, partition, last, next_from, request.forward, tuple(page.runs))
+
+    def _last_number(self, partition: int, tag: str, bound: int) -> int:
+        head = self._log.tag_head(partition, tag)
+        if head is None or head.index <= bound:
+            return 0 if head is None else head.number
+        axis = TagAxis(self._log, partition, tag)
+        return last_of(newest_slice(axis, head.number, lambda found: found.index <= bound))
 
     # -- a mark
 

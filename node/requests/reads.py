@@ -8,6 +8,10 @@ known to be committed; that bound is what distinguishes the three kinds:
 * local, at any replica: this replica's commit index, which may lag and is never uncommitted,
 * local with a token: as local, after waiting until this replica has committed the token's entry.
 
+A token also names a history (rule 40). A token with an index is refused if that entry is of another history
+here. A subscription states the history that it follows as a token with the index 0. That token is refused
+unless the history is the current one, and the leader's refusal lists the forks of what was to be read.
+
 A local read may also wait until there is something to tell (`watchers`).
 
 Reads are served in turns: so many milliseconds of them in each turn of the loop, every caller's in turn,
@@ -25,6 +29,7 @@ from allsource.cluster.budgets.turns import AtOnce
 from allsource.cluster.protocol.following import Page, newest_of
 from allsource.cluster.protocol.requests import (
     AppendRequest,
+    MarkState,
     MemberBeat,
     MemberShare,
     PageRead,
@@ -41,14 +46,17 @@ from allsource.node.requests.faults import OnFault, not_expected
 from allsource.node.requests.pages import Found, Pages
 from allsource.node.requests.tickets import Source, Stage, Ticket
 from allsource.node.requests.watchers import BYTES_MAX, Watchers
+from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model.errors import (
     AllsourceError,
     Corrupt,
+    HistoryChanged,
     InvalidRequest,
     NotFound,
     Overloaded,
     ShuttingDown,
 )
+from allsource.storage.model.history import Lineage, end_of, history_at, stamped
 
 Answer = Found | MemberShare
 
@@ -68,6 +76,8 @@ class Confirmer(Protocol):
     def commit_index(self, partition: int) -> int: ...
 
     def told_commit(self, partition: int) -> int: ...
+
+    def lineage(self, partition: int) -> Lineage: ...
 
     def quarantine(self, partition: int, error: Corrupt) -> None: ...
 
@@ -136,7 +146,7 @@ class Reads:
         """
         partition = ticket.partition
         commit = self._core.commit_index(partition)
-        if ticket.min_index <= commit:
+        if ticket.min_index <= commit or self._is_lost(ticket):
             self._ready(ticket, commit)
         elif self._waiting_count >= BEHIND_MAX:
             error = Overloaded(
@@ -193,12 +203,17 @@ class Reads:
         """The read barrier of a linearizable read ended."""
         if not ok:
             self._retry(ticket)
-        elif index < ticket.min_index:
+        elif index < ticket.min_index and not self._is_lost(ticket):
             error = _from_the_future(ticket)
             self._measures.refused(error)
             ticket.finish(error)
         else:
             self._ready(ticket, index)
+
+    def _is_lost(self, ticket: Ticket) -> bool:
+        """Whether the token's history ended before the token's entry, so that waiting is pointless."""
+        end = end_of(self._core.lineage(ticket.partition), ticket.history)
+        return end is not None and ticket.min_index > end
 
     @property
     def is_full(self) -> bool:
@@ -250,6 +265,9 @@ class Reads:
         assert not isinstance(request, AppendRequest)
         answer: Answer | AllsourceError
         try:
+            if request.token and (changed := self._check_history(ticket, request)) is not None:
+                ticket.finish(changed)
+                return
             answer = self._read(request, ticket.partition, bound, ticket.user)
         except Corrupt as damage:  # another replica has it whole
             self._core.quarantine(ticket.partition, damage)
@@ -272,15 +290,39 @@ class Reads:
             self._turns.charge(RENDERING_US_PER_EVENT * sum(run.take for run in answer.runs))
         ticket.finish(answer)
 
+    def _check_history(self, ticket: Ticket, request: ReadRequest) -> HistoryChanged | None:
+        """The refusal of a token of another history; None if the token is valid. Raises `Corrupt`."""
+        partition = ticket.partition
+        lineage = self._core.lineage(partition)
+        if ticket.history == history_at(lineage, ticket.min_index or INDEX_MAX):
+            return None
+        error = HistoryChanged(
+            f"token {request.token!r} belongs to another history of partition {partition}: a restore or a "
+            "forced recovery has lost the append that returned it. Read without the token, and repeat the "
+            "append if it is still wanted",
+            partition=partition,
+        )
+        if ticket.min_index:
+            self._measures.refused(error)
+        elif isinstance(request, PageRead) and not ticket.local:
+            error.details["forks"] = [
+                [self._pages.newest(request, partition, fork.after), fork.history] for fork in lineage
+            ]
+        return error
+
     def _read(self, request: ReadRequest, partition: int, bound: int, user: str) -> Answer:
         if isinstance(request, MemberBeat):
             return self.groups.beat(request, partition, bound, user)
         try:
-            return self._pages.answer(request, partition, bound)
+            found = self._pages.answer(request, partition, bound)
         except NotFound:
             if not isinstance(request, ReadStream) or not request.waits:
                 raise
             return StreamPage(request.stream, partition, 0, 0, 0, 0, True, ())
+        if isinstance(found, MarkState):  # its index is a token too
+            history = history_at(self._core.lineage(partition), found.index)
+            return found._replace(index=stamped(found.index, history))
+        return found
 
 
 class _Lane:

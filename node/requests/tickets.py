@@ -36,6 +36,7 @@ from allsource.storage.model.errors import (
     WrongExpectedTag,
     WrongExpectedVersion,
 )
+from allsource.storage.model.history import unstamped
 
 Reply = Callable[[Result | AllsourceError], None]
 
@@ -85,7 +86,8 @@ class Ticket:
     `passes_on`: a peer asked for it to be passed on to the leader. `waits`: a read that is answered when
     there is something to tell (`watchers`). `has_waited`: it did; `passed_over_us`: when it was first woken
     by something that it does not want, or 0.
-    `local`: any replica may answer it. `min_index`: log index that a read's token names; 0 for none.
+    `local`: any replica may answer it. `min_index` and `history`: the log index and the history that a
+    read's token names, 0 without a token. The constructor takes them as one number (`parse_token`).
     `source`: None for a caller that has one request at a time (HTTP). `user`: on whose behalf it is
     forwarded; empty if that is nobody in particular.
 
@@ -102,6 +104,7 @@ class Ticket:
         "deadlines",
         "forwarded",
         "has_waited",
+        "history",
         "in_doubt",
         "local",
         "min_index",
@@ -140,7 +143,7 @@ class Ticket:
         self.reply: Reply | None = reply
         self.in_doubt = False
         self.out = False
-        self.min_index = min_index
+        self.min_index, self.history = unstamped(min_index)
         self.source = source
         self.passes_on = passes_on
         self.user = user

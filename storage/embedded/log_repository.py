@@ -32,6 +32,7 @@ from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, Place, make_entry
 from allsource.storage.model.errors import EventIdConflict, NotFound, StorageFault
 from allsource.storage.model.events import Event
+from allsource.storage.model.history import Fork, Lineage
 from allsource.storage.model.log import (
     HardState,
     MarkAt,
@@ -40,6 +41,7 @@ from allsource.storage.model.log import (
     StreamHead,
     StreamSlice,
     TagSlice,
+    forks_in,
 )
 from allsource.storage.model.partition import EntityId, partition_of
 
@@ -168,6 +170,13 @@ class LogRepository(EventStreamRepository):
         return end
 
     # -- reading
+
+    def _lineage(self, partition: int) -> Lineage:
+        forks = forks_in(self._end(partition).configurations)
+        entries = self._storage.entries_at(partition, [fork.after + 1 for fork in forks]) if forks else []
+        return tuple(
+            Fork(entry.first_position - 1, fork.history) for entry, fork in zip(entries, forks, strict=True)
+        )
 
     async def _read_stream(self, wanted: StreamRead) -> list[Event]:
         stream, partition, start, most, backward, until_us = wanted

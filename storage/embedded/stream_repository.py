@@ -49,6 +49,7 @@ from allsource.storage.model.errors import EventIdConflict, NotFound, OutcomeUnk
 from allsource.storage.model.events import Event, Events, NewEvent, as_events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.following import selection_of
+from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import EntityId, check_name
 from allsource.storage.model.streams import EventStream
@@ -302,8 +303,12 @@ class EventStreamRepository(ABC):
         (`Subscription.cursor`, `Batch.cursor`), or at the `start`: `"beginning"`, `"end"` or a `datetime`.
         """
         selection = selection_of(stream, tag, partition, prefix, types, not_types, types_max=None)
-        feed = RepositoryFeed(self, self._news, self._look_every_s)
+        feed = RepositoryFeed(self, self._news, self._look_every_s, self._lineage)
         return Subscription(feed, selection, after=after, start=start)
+
+    def _lineage(self, partition: int) -> Lineage:
+        """Where a partition was continued from a checkpoint, by position."""
+        return ()
 
     async def read_all(
         self,

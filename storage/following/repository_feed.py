@@ -6,12 +6,14 @@ Where other processes append too (PostgreSQL) nobody tells, and it looks again e
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Protocol
 
-from allsource.storage.model.errors import NotFound
+from allsource.storage.model.errors import HistoryChanged, NotFound
 from allsource.storage.model.events import Event
 from allsource.storage.model.following import Selection, Span, Track
+from allsource.storage.model.history import Fork, Lineage, current_history
 
 WAIT_S = 30.0
 """After so long without news an empty span says that there was none."""
@@ -70,7 +72,11 @@ class RepositoryFeed:
     is_closed = False
     """A repository that was closed says so itself, with a `StorageFault`."""
 
-    def __init__(self, repository: Repository, news: News, look_every_s: float) -> None:
+    def __init__(
+        self, repository: Repository, news: News, look_every_s: float, lineage_of: Callable[[int], Lineage]
+    ) -> None:
+        """`lineage_of`: the lineage of a partition, by position."""
+        self._lineage_of = lineage_of
         self._repository = repository
         self._news = news
         self._look_every_s = look_every_s
@@ -80,8 +86,10 @@ class RepositoryFeed:
         return self._repository.partition_count
 
     async def follow(
-        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool
+        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
     ) -> Span:
+        if history != current_history(self._lineage_of(track.partition)):
+            raise HistoryChanged(f"{track} continues in another history")
         loop = asyncio.get_running_loop()
         end = loop.time() + (WAIT_S if waits else 0.0)
         while not (found := await self._read(track, first, limit)) and loop.time() < end:
@@ -97,6 +105,21 @@ class RepositoryFeed:
     async def newest(self, track: Track) -> int:
         found = await self._read(track, None, 1, backward=True)
         return track.number_of(found[0]) if found else 0
+
+    async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
+        forks = self._lineage_of(track.partition)
+        return tuple([Fork(await self._number_at(track, after), history) for after, history in forks])
+
+    async def _number_at(self, track: Track, position: int) -> int:
+        """The number of the track's last event at or before a position of its partition."""
+        low, high = 0, await self.newest(track)
+        while low < high:
+            middle = (low + high + 1) // 2
+            if (await self._read(track, middle, 1))[0].position <= position:
+                low = middle
+            else:
+                high = middle - 1
+        return low
 
     async def time_at(self, track: Track, number: int) -> int:
         return (await self._read(track, number, 1))[0].timestamp_us

@@ -4,6 +4,10 @@ Each track has a task that asks its `Feed` for the next span, from where the las
 there was trouble: the death of a node is a pause, never a gap. Spans are handed out in the order in which
 they came, so events of one partition (so of one stream, of one tag) are in order, and those of several mix.
 
+Each request names the history that the track follows. When a restore or a forced recovery has started
+another one, the subscription fetches the track's lineage. It continues if everything that it has read still
+exists, and raises `HistoryChanged` if not.
+
 What was fetched and not taken yet is bounded: tracks ask no further while more than `HELD_BYTES_MAX` waits.
 Each of them may have a page on its way then.
 """
@@ -19,16 +23,23 @@ from types import TracebackType
 from typing import Literal, NamedTuple, Protocol, Self, TypeAlias
 
 from allsource.storage.model.arguments import shown
-from allsource.storage.model.errors import AllsourceError, Corrupt, InvalidRequest, Unavailable
+from allsource.storage.model.errors import (
+    AllsourceError,
+    Corrupt,
+    HistoryChanged,
+    InvalidRequest,
+    Unavailable,
+)
 from allsource.storage.model.events import Event
 from allsource.storage.model.following import (
     Cursor,
     Selection,
     Span,
     Track,
-    read_cursor,
+    read_cursor_and_lineages,
     write_cursor,
 )
+from allsource.storage.model.history import Lineage, common_end, current_history
 from allsource.storage.model.times import as_microseconds
 
 Start: TypeAlias = Literal["beginning", "end"] | datetime
@@ -58,11 +69,16 @@ class Feed(Protocol):
         ...
 
     async def follow(
-        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool
+        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
     ) -> Span:
         """What there is at or behind the number `first`, at most `limit` events. If there is nothing: an
         empty span at once, or, if it `waits`, what comes, or an empty span after a while. Raises
-        `Unavailable` for what may pass."""
+        `Unavailable` for what may pass, and `HistoryChanged` unless `history` is the current one."""
+        ...
+
+    async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
+        """The track's forks, including every one from before this call. May return `known` if that ends in
+        the current history."""
         ...
 
     async def newest(self, track: Track) -> int:
@@ -110,6 +126,10 @@ class Subscription:
         self._page = page
         self._start = start
         self._cursor: Cursor = {}
+        self._lineages: dict[Track, Lineage] = {}
+        """Of the tracks that have forks."""
+        self.trusts_cursor = False
+        """Set before it is opened: the numbers in `after` count in the current history, whichever it is."""
         self._tasks: list[asyncio.Task[None]] = []
         self._ready: deque[tuple[Track, Span]] = deque()
         self._begun: tuple[Track, Span] | None = None
@@ -127,8 +147,11 @@ class Subscription:
     async def __aenter__(self) -> Self:
         tracks = self._selection.tracks(self._feed.partition_count)
         if self._after:
-            self._cursor = read_cursor(self._after, tracks)
+            self._cursor, self._lineages = read_cursor_and_lineages(self._after, tracks)
         else:
+            if self._start != "beginning":  # first: if a fork comes between, the numbers are refused
+                found = await asyncio.gather(*[self._feed.lineage(track) for track in tracks])
+                self._lineages = {track: one for track, one in zip(tracks, found, strict=True) if one}
             firsts = await asyncio.gather(*[first_of(self._feed, track, self._start) for track in tracks])
             self._cursor = dict(zip(tracks, firsts, strict=True))
         self.go_on()
@@ -162,7 +185,7 @@ class Subscription:
         """Where it stands: behind the event, or the batch, that was given out last."""
         if not self._cursor:
             raise InvalidRequest("this subscription was not begun: use it in `async with`")
-        return write_cursor(self._cursor)
+        return write_cursor(self._cursor, self._lineages)
 
     async def __aiter__(self) -> AsyncGenerator[Event, None]:
         while True:
@@ -177,12 +200,16 @@ class Subscription:
         while True:
             track, span = await self.next_unpassed()
             self.passed(track, span.next)
-            yield Batch(span.events, write_cursor(self._cursor), self.is_caught_up)
+            yield Batch(span.events, write_cursor(self._cursor, self._lineages), self.is_caught_up)
 
     @property
     def is_caught_up(self) -> bool:
         """Whether there was nothing further behind what was given out last."""
         return not self._ready and len(self._at_end) == len(self._cursor)
+
+    def history_of(self, track: Track) -> int:
+        """The history in which the track continues, as far as the subscription has learned."""
+        return current_history(self._lineages.get(track, ()))
 
     def passed(self, track: Track, following: int) -> None:
         """Everything before the number `following` was given out."""
@@ -202,6 +229,8 @@ class Subscription:
     async def next_span(self) -> tuple[Track, Span]:
         """What comes next, for those who give out its events themselves, and say so (`passed`)."""
         while not self._ready:
+            if isinstance(self._failure, HistoryChanged):
+                self._failure.details["cursor"] = await self._rewound()
             if self._failure is not None:
                 raise self._failure
             if not self._tasks:
@@ -216,14 +245,31 @@ class Subscription:
             self._room.set()
         return track, span
 
+    async def _rewound(self) -> str | None:
+        """The cursor without the events that were lost; None if the feed cannot say which those are."""
+        cursor = dict(self._cursor)
+        try:
+            found = await asyncio.gather(*[self._feed.lineage(track) for track in cursor])
+        except Unavailable:
+            return None
+        lineages = dict(zip(cursor, found, strict=True))
+        for track, lineage in lineages.items():
+            end = common_end(self._lineages.get(track, ()), cursor[track] - 1, lineage)
+            if end is None:
+                return None
+            cursor[track] = end + 1
+        return write_cursor(cursor, lineages)
+
     # -- fetching
 
     async def _pull(self, track: Track) -> None:
         first, waits = self._cursor[track], False  # that there is nothing now is news too: `is_caught_up`
+        trusted = self.trusts_cursor
         try:
             while True:
                 await self._room.wait()
-                span = await self._span(track, first, waits=waits)
+                span = await self._span(track, first, waits=waits, trusted=trusted)
+                trusted = False
                 first, waits = span.next, span.reaches_the_end
                 if span.reaches_the_end:
                     self._at_end.add(track)
@@ -241,12 +287,12 @@ class Subscription:
                 if task is not asyncio.current_task():
                     task.cancel()
 
-    async def _span(self, track: Track, first: int, *, waits: bool) -> Span:
+    async def _span(self, track: Track, first: int, *, waits: bool, trusted: bool) -> Span:
         """The next span, however long it takes. Raises what waiting does not mend."""
         tries = unreadable = 0
         while True:
             try:
-                span = await self._feed.follow(track, first, self._selection, self._page, waits=waits)
+                span = await self._follow(track, first, waits=waits, trusted=trusted)
                 span.check(track, first, self._selection)
             except (Unavailable, Corrupt) as error:
                 unreadable += isinstance(error, Corrupt)
@@ -258,6 +304,37 @@ class Subscription:
                 return span
             await asyncio.sleep(min(_BACKOFF_S * 2**tries, _BACKOFF_MAX_S) * random.uniform(0.5, 1))
             tries = min(tries + 1, 10)
+
+    async def _follow(self, track: Track, first: int, *, waits: bool, trusted: bool) -> Span:
+        """One span from the feed, in the current history. Raises `HistoryChanged` if events before `first`
+        were lost, unless `first` is `trusted`."""
+        while True:
+            history = self.history_of(track)
+            try:
+                return await self._feed.follow(
+                    track, first, self._selection, self._page, waits=waits, history=history
+                )
+            except HistoryChanged:
+                pass
+            lineage = await self._feed.lineage(track)
+            if current_history(lineage) == history:
+                raise Unavailable(f"a replica of {track} has not caught up with a restore or recovery yet")
+            end = common_end(self._lineages.get(track, ()), first - 1, lineage)
+            if end != first - 1 and not trusted:
+                raise _history_changed(track, first - 1, end)
+            self._lineages[track] = lineage
+
+
+def _history_changed(track: Track, last: int, end: int | None) -> HistoryChanged:
+    what = f"event {last}, which the cursor has passed, is of a history that this store does not have"
+    if end is not None:
+        what = f"events {end + 1} to {last}, which the cursor has passed, were lost"
+    return HistoryChanged(
+        f"{track} was restored or recovered: {what}. Rebuild what you derived from the events and "
+        "subscribe from the beginning; or, to keep it, continue after the `cursor` in this error's details "
+        "if there is one",
+        partition=track.partition,
+    )
 
 
 def _ahead_of_store(track: Track, span: Span) -> Unavailable:

@@ -13,6 +13,7 @@ What lives here
     entry       the log record (format 2): the appends of one turn, with their boundaries
     log         a partition's log as values: what a write changes, what a start reads
     restore_point   where a restore ends each log, and how far it rewinds consumer groups
+    history     which continuation of a restored or recovered log a position belongs to · `forced`
     identity    who a data directory is
     streams     `EventStream`, one stream as an aggregate
     writes      several writes of one partition folded into one

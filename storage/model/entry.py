@@ -61,7 +61,7 @@ from allsource.storage.model.chunks import (
 )
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX, Event
-from allsource.storage.model.history import HISTORY_MAX
+from allsource.storage.model.history import HISTORY_MAX, ORIGIN, stamped
 from allsource.storage.model.packing import new_tuple, pack
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, check_name, tag_of
 from allsource.storage.model.structs import NativeStruct, PackedStruct
@@ -162,7 +162,7 @@ class NewAppend(NativeStruct, frozen=True, gc=False):
 
 
 class StoredAppend(NativeStruct, frozen=True, gc=False):
-    """An append that is in a log. `index` is 0 where there is none."""
+    """An append that is in a log. `index` is as in `AppendResult`."""
 
     partition: int
     index: int
@@ -245,13 +245,15 @@ class Entry(NativeStruct, eq=False, gc=False):
             )
         return new_tuple(Chunk, (head.count, head.raw_size, head.codec, data))
 
-    def stored(self, ordinal: int) -> StoredAppend:
-        """The append with this number."""
+    def stored(self, ordinal: int, history: int = ORIGIN) -> StoredAppend:
+        """The append with this number. `history`: that of this entry."""
         position = self.first_position
         for append in self.appends[:ordinal]:
             for part in append.parts:
                 position += part.count
-        return StoredAppend(self.partition, self.index, position, self.appends[ordinal].parts)
+        return StoredAppend(
+            self.partition, stamped(self.index, history), position, self.appends[ordinal].parts
+        )
 
     def content(self, ordinal: int) -> list[list[Chunk]]:
         """The chunks of each part of the append with this number; raises `Corrupt`."""

@@ -6,7 +6,8 @@
     ├── Rejected                  it surely did not happen (definite)
     │   ├── AccessDenied          the user has no grant for it; an operator gives one
     │   ├── InvalidRequest        the request breaks a documented rule; change it
-    │   │   └── TooLarge          ... a size limit
+    │   │   ├── TooLarge          ... a size limit
+    │   │   └── HistoryChanged    a cursor or token refers to events that a restore or recovery lost
     │   ├── WrongExpectedVersion  somebody else appended first; read, decide again
     │   ├── WrongExpectedTag      somebody else appended under the tag first; read, decide again
     │   ├── MarkRefused           the mark is already there or further, or of a higher generation
@@ -122,6 +123,12 @@ class TooLarge(InvalidRequest):
     code = "too_large"
 
 
+class HistoryChanged(InvalidRequest):
+    """The cursor or consistency token refers to events that a restore or a forced recovery has lost."""
+
+    code = "history_changed"
+
+
 class WrongExpectedVersion(Rejected):
     """The stream is not at the version that the caller expected."""
 
@@ -151,7 +158,7 @@ class WrongExpectedTag(Rejected):
 
 
 class MarkRefused(Rejected):
-    """The mark is already at or behind its position, or belongs to a higher generation; `details` say where
+    """The mark is already at or past the position, or belongs to a higher generation; `details` say where
     it is."""
 
     code = "mark_refused"

@@ -7,7 +7,8 @@ before `next` is accounted for, and the matching events are inside. What a filte
 spans, so a filter that never matches still moves the cursor; and because each span begins where the former
 one ended, nothing can be missing without being noticed (`Span.check`).
 
-A `Cursor` says for each track which number comes next. It is kept by whoever follows, as text.
+A `Cursor` says for each track which number comes next. The subscriber keeps it as text, which also names
+the history of each track's last event (`history`).
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import msgpack
 from allsource.storage.model.arguments import NUMBER_MAX, shown, whole_number
 from allsource.storage.model.errors import Corrupt, InvalidRequest, TooLarge
 from allsource.storage.model.events import Event, check_event_type
+from allsource.storage.model.history import HISTORY_MAX, ORIGIN, Fork, Lineage, history_at
 from allsource.storage.model.partition import (
     check_beginning,
     check_stream_id,
@@ -170,31 +172,54 @@ class Span(NamedTuple):
 Cursor = dict[Track, int]
 """For each track, the number that comes next."""
 
-_VERSION = 1
+_IN_ORIGIN, _WITH_HISTORIES = 1, 2
+"""Versions of a cursor's text. The first has no histories: all its events are of `ORIGIN`."""
 _KINDS = ("everything", "partition", "stream", "tag")
 
 
-def write_cursor(cursor: Mapping[Track, int]) -> str:
-    """A cursor over the tracks of one selection as text, which may stand in URLs and headers."""
-    packed: bytes = msgpack.packb([_VERSION, *_scope(list(cursor)), *cursor.values()])
+def write_cursor(cursor: Mapping[Track, int], lineages: Mapping[Track, Lineage] | None = None) -> str:
+    """A cursor over the tracks of one selection as text, which may stand in URLs and headers. `lineages`:
+    of the tracks that have forks."""
+    version, histories = _IN_ORIGIN, []
+    if lineages:
+        found = [history_at(lineages.get(track, ()), following - 1) for track, following in cursor.items()]
+        if any(found):
+            version, histories = _WITH_HISTORIES, found
+    packed: bytes = msgpack.packb([version, *_scope(list(cursor)), *cursor.values(), *histories])
     return base64.urlsafe_b64encode(packed).rstrip(b"=").decode()
 
 
 def read_cursor(text: str, tracks: Sequence[Track]) -> Cursor:
     """The cursor over these tracks that was written so; raises `InvalidRequest` for any other text."""
+    return read_cursor_and_lineages(text, tracks)[0]
+
+
+def read_cursor_and_lineages(text: str, tracks: Sequence[Track]) -> tuple[Cursor, dict[Track, Lineage]]:
+    """`read_cursor`, and as much of the tracks' lineages as the text knows: the last history of each."""
     try:
         raw = base64.b64decode(text.encode("ascii") + b"=" * (-len(text) % 4), b"-_", validate=True)
         version, kind, scope, *numbers = msgpack.unpackb(raw)
     except (ValueError, TypeError, AttributeError, msgpack.UnpackException) as error:
         raise _no_cursor(text) from error
-    if version != _VERSION or not all(type(one) is int and 1 <= one <= NUMBER_MAX for one in numbers):
+    histories = [ORIGIN] * len(numbers)
+    if version == _WITH_HISTORIES:
+        numbers, histories = numbers[: len(numbers) // 2], numbers[len(numbers) // 2 :]
+    if (
+        version not in (_IN_ORIGIN, _WITH_HISTORIES)
+        or len(histories) != len(numbers)
+        or not all(type(one) is int and 1 <= one <= NUMBER_MAX for one in numbers)
+        or not all(type(one) is int and 0 <= one <= HISTORY_MAX for one in histories)
+    ):
         raise _no_cursor(text)
     if (kind, scope) != _scope(tracks) or len(numbers) != len(tracks):
         raise InvalidRequest(
             f"the cursor {shown(text)} is of another subscription: of another stream, tag or partition, or "
             "of a cluster with another number of partitions"
         )
-    return dict(zip(tracks, numbers, strict=True))
+    lineages: dict[Track, Lineage] = {
+        track: (Fork(0, history),) for track, history in zip(tracks, histories, strict=True) if history
+    }
+    return dict(zip(tracks, numbers, strict=True)), lineages
 
 
 def _scope(tracks: Sequence[Track]) -> tuple[int, int]:

@@ -23,7 +23,7 @@ from allsource.storage.model.entry import (
     make_entry,
 )
 from allsource.storage.model.events import NewEvent
-from allsource.storage.model.log import HardState, PartitionState, PartitionWrite
+from allsource.storage.model.log import HardState, PartitionState, PartitionWrite, forks_in
 
 FORCED = "forced/"
 """Before a partition's number, a key of `Storage.put_meta`: what was done to it, until the node's log has
@@ -53,6 +53,13 @@ def forced(
         payload=Configuration(tuple(sorted(voters)), history=history).encode(why),
     )
     return PartitionWrite(state.partition, HardState(term, "", entry.index), None, [entry])
+
+
+def start_history(state: PartitionState, voters: Iterable[str], history: int) -> list[PartitionWrite]:
+    """The write that starts this history in a log that was taken from a checkpoint; none if it has."""
+    if any(fork.history == history for fork in forks_in(state.configurations)):
+        return []
+    return [forced(state, voters, "continued from a checkpoint", history=history)]
 
 
 def own_events(

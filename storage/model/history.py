@@ -11,7 +11,8 @@ tokens and table rows therefore store the history of the last event that they ha
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import zlib
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 ORIGIN = 0
@@ -34,8 +35,13 @@ Lineage = Sequence[Fork]
 
 
 def history_id(entropy: bytes) -> int:
-    """A history id made of at least four random bytes."""
-    return int.from_bytes(entropy, "big") % HISTORY_MAX + 1
+    """A history id that depends on these bytes alone."""
+    return zlib.crc32(entropy) % HISTORY_MAX + 1
+
+
+def lineage_of(pairs: Iterable[Sequence[int]]) -> Lineage:
+    """A lineage from its serialized form, a list of `[after, history]`."""
+    return tuple([Fork(after, history) for after, history in pairs])
 
 
 def current_history(lineage: Lineage) -> int:
@@ -59,6 +65,13 @@ def end_of(lineage: Lineage, history: int) -> int | None:
             return fork.after
         before = fork.history
     return None
+
+
+def common_end(seen: Lineage, number: int, lineage: Lineage) -> int | None:
+    """How much of a sequence that was read up to `number` under the lineage `seen` exists under `lineage`:
+    `number` if all of it does, the last number before the fork if not, and None if that is unknown."""
+    history = history_at(seen, number)
+    return number if history_at(lineage, number) == history else end_of(lineage, history)
 
 
 def stamped(index: int, history: int) -> int:

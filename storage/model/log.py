@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from allsource.storage.model.entry import CONFIG, Configuration, Entry
+from allsource.storage.model.history import Fork, Lineage
 from allsource.storage.model.structs import NativeStruct
 
 
@@ -36,6 +37,11 @@ class ConfigurationAt(NamedTuple):
 
     index: int  # type: ignore[assignment]
     configuration: Configuration
+
+
+def forks_in(configurations: Sequence[ConfigurationAt]) -> Lineage:
+    """The lineage of a log with these CONFIG entries, by log index."""
+    return tuple([Fork(index - 1, found.history) for index, found in configurations if found.history])
 
 
 @dataclass(slots=True)

@@ -2,7 +2,8 @@
 
 Of a node's log only what was committed is events: each partition is cut to its commit index (of a
 repository's checkpoint that cuts nothing). The votes go, and the identity becomes a new one, so that no
-cluster ever meets this store under the old name.
+cluster ever meets this store under the old name. Each log starts a new history (`model.history`), because
+the original may have later events.
 
 Every step may be interrupted and done again: the database changes first, its own replica id last of
 all in it, and is synced; only then does FORMAT lose the mark, by one rename. Until that rename the
@@ -19,6 +20,8 @@ from pathlib import Path
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.files.format import now_rfc3339, read_format, write_format
 from allsource.storage.model.errors import StorageFault
+from allsource.storage.model.forced import start_history
+from allsource.storage.model.history import history_id
 from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.partition import PARTITION_COUNT
 from allsource.storage.rocksdb.storage import RocksStorage
@@ -50,6 +53,9 @@ def _adopt(path: Path, cluster_id: str, node_id: str) -> None:
     storage = RocksStorage(directory)
     try:
         storage.write([_cut(storage, partition) for partition in range(found.partitions + 1)])
+        history = history_id(os.urandom(8))
+        for partition in range(found.partitions):
+            storage.write(start_history(storage.load(partition), (), history))
         storage.become(found.checkpoint.id)
         write_format(
             path,

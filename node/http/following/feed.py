@@ -10,9 +10,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Protocol
 
-from allsource.cluster.protocol.following import Page, newest_of, read_of, span_of
+from allsource.cluster.protocol.following import (
+    Page,
+    history_token,
+    lineage_from,
+    newest_of,
+    read_of,
+    span_of,
+)
 from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag, Request, Result
 from allsource.node.http.gate import Gate
 from allsource.node.http.holder import Holder
@@ -21,6 +29,7 @@ from allsource.node.requests.tickets import Source
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AllsourceError, NotFound, ShuttingDown
 from allsource.storage.model.following import Selection, Span, Track
+from allsource.storage.model.history import Lineage
 
 WAIT_MS = 30_000
 """How long a replica may wait for news at a time."""
@@ -88,9 +97,10 @@ class ServiceFeed:
         self.closing = True
 
     async def follow(
-        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool
+        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
     ) -> Span:
-        asked, place = read_of(track, first, selection, limit, waits=waits), (track, first)
+        asked = read_of(track, first, selection, limit, waits=waits, token=history_token(track, history))
+        place = track, first
         try:
             page = await self._ask(asked, WAIT_MS, place)
         except NotFound:
@@ -141,6 +151,9 @@ class ServiceFeed:
         except NotFound:
             return 0
 
+    async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
+        return await lineage_from(partial(self._look, track, NUMBER_MAX), track, known)
+
     async def time_at(self, track: Track, number: int) -> int:
         """Of a partition whose other streams the user may not see: when the first event from there on was
         appended that has the prefix."""
@@ -152,12 +165,12 @@ class ServiceFeed:
                 return NUMBER_MAX
             number = page.next_from
 
-    async def _look(self, track: Track, number: int) -> Page:
+    async def _look(self, track: Track, number: int, token: str = "") -> Page:
         """The event of this number, or the next one that the user may see."""
         asked = read_of(track, number, Selection(), 1)
         if not self._gate.allows(asked):
             asked = read_of(track, number, Selection(prefix=self._prefix), 1)
-        page = await self._ask(asked._replace(local=False, waits=False), FIND_MS)
+        page = await self._ask(asked._replace(local=False, token=token, waits=False), FIND_MS)
         assert isinstance(page, Page)
         return page
 

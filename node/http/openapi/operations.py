@@ -40,6 +40,7 @@ from allsource.node.http.openapi.parameters import (
 )
 from allsource.storage.model.errors import (
     EventIdConflict,
+    HistoryChanged,
     MarkRefused,
     NotFound,
     OutcomeUnknown,
@@ -174,7 +175,7 @@ STREAMS = {
                 is_page=True,
             )
         },
-        (*ASKS, NotFound),
+        (*ASKS, NotFound, HistoryChanged),
         (
             STREAM,
             first("version", "the stream's end"),
@@ -204,7 +205,7 @@ STREAMS = {
                 },
             )
         },
-        (*ASKS, NotFound),
+        (*ASKS, NotFound, HistoryChanged),
         (STREAM, *CONSISTENCY, *TIMEOUTS),
     ),
     "GET /v1/streams": Operation(
@@ -247,7 +248,7 @@ STREAMS = {
                 is_page=True,
             )
         },
-        ASKS,
+        (*ASKS, HistoryChanged),
         (
             PARTITION,
             first("position", "the partition's end")._replace(example=2),
@@ -280,7 +281,7 @@ STREAMS = {
                 is_page=True,
             )
         },
-        ASKS,
+        (*ASKS, HistoryChanged),
         (
             TAG_NAME,
             first("number", "the tag's end"),
@@ -317,7 +318,7 @@ STREAMS = {
                 {"partition": 8, "name": "payments", "position": 17, "generation": 1, "token": "8:4"},
             )
         },
-        ASKS,
+        (*ASKS, HistoryChanged),
         (PARTITION, MARK, *CONSISTENCY, *TIMEOUTS),
     ),
     "GET /v1/cluster": Operation(

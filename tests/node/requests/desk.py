@@ -19,6 +19,7 @@ from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, make_entry
 from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import PartitionWrite
 from tests.node.appends import events
 from tests.storage.logs import new_append
@@ -42,6 +43,7 @@ class Core:
         self.reads: list[tuple[Any, int]] = []
         self.scheduled = 0
         self.quarantined: list[tuple[int, Corrupt]] = []
+        self.forks: Lineage = ()
 
     def quarantine(self, partition: int, found: Corrupt) -> None:
         self.quarantined.append((partition, found))
@@ -58,6 +60,9 @@ class Core:
 
     def quorum_is_up(self, partition: int) -> bool:
         return self.quorum
+
+    def lineage(self, partition: int) -> Lineage:
+        return self.forks
 
     def commit_index(self, partition: int) -> int:
         return self.commit

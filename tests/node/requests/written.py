@@ -29,6 +29,7 @@ from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import EVENTS, NOOP, Mark, NewAppend, make_entry
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import tag_of
 from tests.storage.logs import new_append
@@ -43,10 +44,14 @@ class Core:
         self.told: int | None = None
         """How far the leader is said to have committed; None: as far as this replica."""
         self.quarantined: list[int] = []
+        self.forks: Lineage = ()
         self.barriers: list[tuple[Barrier, int]] = []
 
     def read(self, partition: int, ticket: Any, min_index: int) -> None:
         self.barriers.append((ticket, min_index))
+
+    def lineage(self, partition: int) -> Lineage:
+        return self.forks
 
     def commit_index(self, partition: int) -> int:
         return self.commit

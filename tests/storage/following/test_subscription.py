@@ -39,7 +39,7 @@ class Log:
         self.news = asyncio.Event()
 
     async def follow(
-        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool
+        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
     ) -> Span:
         self.asked.append((track.partition, first))
         of = self.events[track.partition]
@@ -50,6 +50,9 @@ class Log:
 
     async def newest(self, track: Track) -> int:
         return len(self.events[track.partition])
+
+    async def lineage(self, track, known=()):
+        return ()
 
     async def time_at(self, track: Track, number: int) -> int:
         return self.events[track.partition][number - 1].timestamp_us
@@ -154,7 +157,9 @@ async def test_a_cursor_ahead_of_the_store_is_told_as_trouble() -> None:
     log = Log()
     log.append(0, 3)
 
-    async def no_news(track: Track, first: int, selection: Selection, limit: int, *, waits: bool) -> Span:
+    async def no_news(
+        track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+    ) -> Span:
         await asyncio.sleep(0.001)
         return Span(first, first, len(log.events[0]), [])
 
@@ -170,7 +175,9 @@ async def test_it_looks_before_it_waits_also_after_a_rest() -> None:
     """So whoever has everything hears that at once."""
     log = Log()
 
-    async def nothing(track: Track, first: int, selection: Selection, limit: int, *, waits: bool) -> Span:
+    async def nothing(
+        track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+    ) -> Span:
         if waits:
             await asyncio.Event().wait()
         return Span(first, first, 0, [])
@@ -202,7 +209,7 @@ class Busy(Log):
     """Its first partition always has more; of the others nothing can be read."""
 
     async def follow(
-        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool
+        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
     ) -> Span:
         if track.partition:
             raise NotFound("gone")
