@@ -357,17 +357,18 @@ def test_known_ids_with_other_content_are_a_conflict() -> None:
     event = NewEvent("T", b"1")
     log = log_with(request(("z", events(4))), request(("a", [event])))
     entry = log.entries[1]
-    for other in (
-        request(("a", [NewEvent("T", b"2", id=event.id)])),
-        request(("a", [NewEvent("U", b"1", id=event.id)])),
-        request(("a", [NewEvent("T", b"1", b"1", id=event.id)])),
-        request(("b", [event])),
-        request(("a", [event, NewEvent("T", b"3")])),
-        request(("a", [event]), ("c", events())),
+    listed = {"stored": [[0, 1, 5, 0]], "index": 2}
+    for other, more in (
+        (request(("a", [NewEvent("T", b"2", id=event.id)])), {}),
+        (request(("a", [NewEvent("U", b"1", id=event.id)])), {}),
+        (request(("a", [NewEvent("T", b"1", b"1", id=event.id)])), {}),
+        (request(("b", [event])), {}),
+        (request(("a", [event, NewEvent("T", b"3")])), {}),
+        (request(("a", [event]), ("c", events())), listed),
     ):
         conflict = answer_again(other, entry.stored(0), entry.content(0))
         assert isinstance(conflict, EventIdConflict)
-    assert (conflict.details["partition"], conflict.details["first_position"]) == (0, 5)
+        assert conflict.details == {"partition": 0, "first_position": 5, **more}
         assert conflict.message.startswith(
             "the event ids of this append are already stored in partition 0, position 5, with other content"
         )
