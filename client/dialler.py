@@ -49,6 +49,11 @@ class Dialler:
         connected = {line.node_id for line in self._lines.values()}
         self.dial(address for node_id, address in addresses.items() if node_id not in connected)
 
+    def is_connected(self, address: Address) -> bool:
+        """Whether a handshake at this address has succeeded, and its connection is still open."""
+        line = self._lines.get(address)
+        return line is not None and bool(line.node_id)
+
     async def close(self) -> None:
         """End every connection and stop dialling."""
         await asyncio.gather(*[line.close() for line in self._lines.values()])

@@ -15,7 +15,7 @@ from allsource.client.addresses import members_in
 from allsource.client.calls import Call, Next, asked_to_wait_s, error_at_deadline, judge
 from allsource.client.cluster_map import Address, ClusterMap
 from allsource.client.connection import AlreadyConnected, NodeConnection
-from allsource.client.errors import ClientClosed
+from allsource.client.errors import ClientClosed, ConnectionRefused
 from allsource.client.gate import Gate
 from allsource.client.routes import Routes
 from allsource.client.watch import Watch
@@ -61,6 +61,7 @@ class Dispatcher:
         self._watched_at = 0.0
         """When the calls that wait for news were looked at last."""
         self._closed = False
+        self._refusal: ConnectionRefused | None = None
 
     # -- calls
 
@@ -70,13 +71,24 @@ class Dispatcher:
         return self._closed
 
     def check_usable(self) -> None:
-        """Raise if the client is closed, or if the caller runs in another event loop."""
+        """Raise if the client is closed or refuses calls, or if the caller runs in another event loop."""
         if self._closed:
             raise ClientClosed("this client is closed")
+        if self._refusal is not None:
+            raise ConnectionRefused(self._refusal.message, **self._refusal.details)
         if self._loop is not asyncio.get_running_loop():
             raise InvalidRequest(
                 "this client was opened in another event loop; open one in each loop, or use BlockingClient"
             )
+
+    def refuse_calls(self, refusal: ConnectionRefused | None) -> None:
+        """Fail new calls, and those that wait for a node, with this error. None accepts calls again."""
+        self._refusal = refusal
+        if refusal is not None:
+            waiting, self._waiting = self._waiting, []
+            for call in waiting:
+                call.last_error = refusal
+                self._settle(call, error_at_deadline(call))
 
     def start(
         self, request: Request, partition: int, timeout_s: float, size: int, *, local: bool = False

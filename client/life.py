@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from types import TracebackType
 from typing import Self
 
@@ -18,7 +19,8 @@ from allsource.client.dialler import Dialler
 from allsource.client.dispatch import Dispatcher
 from allsource.client.errors import ClientClosed
 from allsource.client.gate import Gate
-from allsource.client.opening import connect_to_one, shut_out
+from allsource.client.opening import compare_seeds, connect_to_one, shut_out, two_clusters
+from allsource.client.same_cluster import SameCluster
 from allsource.cluster.protocol.handshake import DiallerConfig
 from allsource.cluster.protocol.requests import Request
 from allsource.storage.model.arguments import flag, seconds, whole_number
@@ -42,13 +44,16 @@ class ClientLife:
         inflight_bytes_max: int,
         compression: bool,
         tls: ssl.SSLContext | None,
+        founding_id: str = "",
     ) -> None:
         self._seeds = arguments.seeds(addresses)
-        self._config = DiallerConfig.client(
+        self._cluster = SameCluster(arguments.name_of("founding_id", founding_id))
+        config = DiallerConfig.client(
             arguments.secret_of(secret, tls),
             cluster_id=arguments.name_of("cluster_id", cluster_id),
             name=arguments.name_of("name", name),
         )
+        self._config = replace(config, origins=self._cluster)
         self._timeout_s = seconds("timeout_s", timeout_s, arguments.TIMEOUT_S_MAX)
         self._gate = Gate(
             whole_number("inflight_max", inflight_max),
@@ -62,22 +67,28 @@ class ClientLife:
     async def open(self) -> None:
         """Connect to at least one node; once in a client's life.
 
-        Raises `ConnectionRefused` (wrong secret, wrong cluster) at once, and `Unavailable` with each
-        address's reason when none can be reached within the timeout.
+        Raises `ConnectionRefused` (wrong secret, wrong cluster, two clusters) at once, and `Unavailable`
+        with each address's reason when none can be reached within the timeout.
         """
         if self._dispatcher is not None:
             raise InvalidRequest("a client is opened once; make a new one to connect again")
         news = asyncio.Event()
 
-        def learned(members: Mapping[str, Address]) -> None:
-            dialler.dial_members(members)
+        def changed() -> None:
+            dispatcher.refuse_calls(two_clusters(dialler))
             news.set()
 
+        def learned(members: Mapping[str, Address]) -> None:
+            dialler.dial_members(members)
+            changed()
+
         dispatcher = Dispatcher(self._gate, learned, lambda: shut_out(dialler))
-        dialler = Dialler(self._config, dispatcher, news.set, self._tls)
+        dialler = Dialler(self._config, dispatcher, changed, self._tls)
         self._dispatcher, self._dialler = dispatcher, dialler
         try:
             await connect_to_one(self._seeds, dialler, dispatcher.connected, news, self._timeout_s)
+            if not self._cluster.is_given:
+                await compare_seeds(self._seeds, dialler, news)
         except BaseException:  # cancelled too: nobody will call `close`
             await self.close()
             raise

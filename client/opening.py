@@ -9,17 +9,23 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 
 from allsource.client.cluster_map import Address
 from allsource.client.connection import AlreadyConnected
 from allsource.client.dialler import Dialler
 from allsource.client.errors import ConnectionRefused
+from allsource.client.same_cluster import TwoClusters
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.storage.model.errors import AllsourceError, Unavailable
 
 OTHERS_S = 0.5
 """How long other nodes have to accept the client when one has refused it for good: an operator may be
 changing their secret, node after node."""
+
+COMPARE_S = 0.25
+"""How long the other addresses have to answer after the first one, so that a client that is given nodes of
+two clusters fails before its first call."""
 
 _LASTING = frozenset(
     ("frame_too_large", "malformed", "tls", "tls_needed", "version", "wrong_cluster", "wrong_secret")
@@ -55,6 +61,26 @@ async def connect_to_one(
             break
     if not connected.is_set():
         raise _why_not(seeds, dialler, timeout_s)
+
+
+async def compare_seeds(seeds: Sequence[Address], dialler: Dialler, news: asyncio.Event) -> None:
+    """Wait briefly until each address has answered or failed. Raises `ConnectionRefused` if they belong to
+    two clusters."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(COMPARE_S):
+            while not all(seed in dialler.failures or dialler.is_connected(seed) for seed in seeds):
+                news.clear()
+                await news.wait()
+    if (error := two_clusters(dialler)) is not None:
+        raise error
+
+
+def two_clusters(dialler: Dialler) -> ConnectionRefused | None:
+    """The error for all calls while a node of a second cluster answers; None if none does."""
+    for (host, port), failure in dialler.failures.items():
+        if isinstance(failure, TwoClusters) and not dialler.is_connected((host, port)):
+            return ConnectionRefused(f"{host}:{port}: {failure.message}", reason=failure.code)
+    return None
 
 
 def shut_out(dialler: Dialler) -> AllsourceError | None:
