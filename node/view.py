@@ -85,6 +85,7 @@ class View:
         queue: LockFreeEventQueue[Ticket],
         member: Callable[[], Member | None],
         newest_map: Callable[[], ClusterMap],
+        founding_id: Callable[[], str] = str,
     ) -> None:
         """`member` gives this node as a member, None while it takes no part. `newest_map`: the cluster map
         that this node goes by."""
@@ -95,6 +96,8 @@ class View:
         self._member = member
         self._incarnations = {node_id: storage.identity.incarnation}
         self._map = newest_map
+        self.founding_id = founding_id
+        """Gives the cluster's founding id; empty while this node does not know it."""
         self._idle_groups = IdleGroups(settings.partitions, time.monotonic)
         self._recently_stored = shared(
             self._stored, lambda: None, lambda: int(time.monotonic() * 1e6), _STORED_BYTES_US
@@ -132,6 +135,7 @@ class View:
             "pid": os.getpid(),
             "cluster": self._settings.cluster_name,
             "cluster_id": self._settings.cluster_id,
+            "founding_id": self.founding_id(),
             "storage": self._settings.storage.backend,
             "durability": promise.durability,
             "durability_means": promise.meaning,

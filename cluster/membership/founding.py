@@ -3,12 +3,16 @@
 The configured `cluster_id` is the same every time a file is started on empty data directories. The
 *founding id* differs every time: it is a digest of the founders' replica ids, which are random. Every
 founder knows those ids when it has met the others, so the founders need no further round to agree on it.
+
+Each founder computes the founding map from its own file, and may start from restored logs. The *terms* are
+the inputs of both. Founders with different terms would each hold another version of the same log entries.
 """
 
 from __future__ import annotations
 
 import hashlib
 import json
+from collections.abc import Mapping
 
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 
@@ -23,6 +27,50 @@ def founding_id(first: ClusterMap) -> str:
     assert first.version <= 1, "later versions do not tell founders from other members"
     founders = {one.replica_id for one in first.members if one.state is not MemberState.JOINING}
     return _digest([first.cluster_id, sorted(founders.union(first.removed))])
+
+
+def founding_terms(founding: ClusterMap, restored: str) -> dict[str, str]:
+    """What all founders must agree on. `restored`: the digest that a restore recorded, or empty.
+
+    Addresses are left out: they decide no placement, and nodes may reach each other by different ones."""
+    return {
+        "nodes": ", ".join(one.id for one in founding.members),
+        "partitions": str(founding.partitions),
+        "replication_factor": str(founding.replication_factor),
+        "zones": ", ".join(f"{one.id}={one.zone}" for one in founding.members if one.zone),
+        "restored": restored,
+    }
+
+
+def disagreement(node: str, ours: Mapping[str, str], peer: str, theirs: Mapping[str, str]) -> str:
+    """Why two nodes cannot found a cluster together, and what to do; empty if there is no such reason.
+
+    A node that does not intend to found, or runs 103af6a, has no terms. Two different lists of nodes are
+    not judged here: one of the two may be joining the other's cluster.
+    """
+    if not ours or (theirs and theirs.get("nodes") != ours["nodes"]):
+        return ""
+    for name in ("partitions", "replication_factor", "zones"):
+        if theirs and theirs.get(name) != ours[name]:
+            return (
+                f"the files of the founders {node} and {peer} differ in `{name}`. Start all founders with "
+                f"the same file; {node} has {ours[name] or 'none'}, and {peer} has "
+                f"{theirs.get(name) or 'none'}"
+            )
+    if theirs.get("restored", "") == ours["restored"]:
+        return ""
+    if not theirs:
+        found = f"{node} was restored, and {peer} runs an older version or was told to join"
+    elif ours["restored"] and theirs.get("restored"):
+        found = f"{node} and {peer} were restored from different checkpoints or into different files"
+    else:
+        restored, empty = (node, peer) if ours["restored"] else (peer, node)
+        found = f"{restored} was restored from checkpoints, and {empty} was not"
+    return (
+        f"{found}, so their logs would differ. Stop all founders, remove their new data directories, and "
+        "run `allsource restore` for each node with the same checkpoints (one of every old node) and the "
+        "same file"
+    )
 
 
 def _digest(value: object) -> str:

@@ -12,6 +12,8 @@ from typing import Any, NamedTuple, Protocol
 
 WRONG_CLUSTER = "wrong_cluster"
 """Code of the refusal of a node or client of another cluster."""
+FOUNDING_HEADER = "X-Allsource-Founding-Id"
+"""The request header in which an HTTP caller names the cluster that it means."""
 
 
 class Origin(NamedTuple):

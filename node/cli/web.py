@@ -10,6 +10,7 @@ import aiohttp
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
 
 from allsource.cluster.protocol.access_token import read_access_token
+from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.admin_key import SIGNATURE_HEADER, signature
 from allsource.config.schema import Settings
 from allsource.node.cli.trust import trust_of
@@ -64,6 +65,11 @@ _REDIRECTS = (301, 302, 303, 307, 308)
 
 PLAIN = Web()
 """Without TLS, and without the nodes' key."""
+
+
+def only_for(founding_id: str) -> dict[str, str]:
+    """Request headers that make nodes with another founding id refuse; none if the id is empty."""
+    return {FOUNDING_HEADER: founding_id} if founding_id else {}
 
 
 def web_of(settings: Settings) -> Web:

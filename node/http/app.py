@@ -12,6 +12,7 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
+from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
 from allsource.node.http.answers import JSON_TYPE, Answer, answer, respond
 from allsource.node.http.callers import Callers
@@ -22,7 +23,7 @@ from allsource.node.http.errors import RETRY_AFTER_S, error_response, http_error
 from allsource.node.http.following.feed import Service
 from allsource.node.http.following.subscribe import Subscriptions
 from allsource.node.http.gate import Turnstile
-from allsource.node.http.guards import Hosts, check_source
+from allsource.node.http.guards import Hosts, check_founding, check_source
 from allsource.node.http.holder import holder_of
 from allsource.node.http.openapi import asyncapi
 from allsource.node.http.openapi.asyncapi import PATH as ASYNCAPI
@@ -56,14 +57,16 @@ def make_app(
     callers: Callers | None = None,
     audit: Audit | None = None,
     turnstile: Turnstile | None = None,
+    founding_id: Callable[[], str] = str,
 ) -> web.Application:
     """The application. `metrics_render` gives a body and its content type; `readiness` names, one sentence
     each, what this node still waits for (nothing: it is ready). `answered` is told the status of each
     answer. Without `checkpoints` there is no `/v1/checkpoints`. `steward` changes the members for who
     signs with one of `secrets`, the nodes' keys; without one nobody can. `hosts` are the names under which
     a browser may ask. `callers` finds out who asks; without it nobody is asked for a name.
-    With a `turnstile` users have limits, and wait for each other."""
-    every_answer = _every_answer(answered, default_complaints(), hosts or Hosts(), callers)
+    With a `turnstile` users have limits, and wait for each other. `founding_id` gives the cluster's, or
+    an empty string while this node has none."""
+    every_answer = _every_answer(answered, default_complaints(), hosts or Hosts(), callers, founding_id)
     audit = audit or default_audit()
     app = web.Application(middlewares=[every_answer], client_max_size=0)
     subscriptions = Subscriptions(service, partitions, callers, turnstile)
@@ -138,7 +141,11 @@ def _described(
 
 
 def _every_answer(
-    answered: Callable[[int], None], complaints: Complaints, hosts: Hosts, callers: Callers | None
+    answered: Callable[[int], None],
+    complaints: Complaints,
+    hosts: Hosts,
+    callers: Callers | None,
+    founding_id: Callable[[], str],
 ) -> Middleware:
     """Every answer passes here: whatever a handler raises becomes the one shape, never a traceback."""
 
@@ -147,6 +154,8 @@ def _every_answer(
             check_source(request.headers, hosts)
             if callers is not None:
                 await callers.admit(request)
+            if FOUNDING_HEADER in request.headers:
+                check_founding(request.headers[FOUNDING_HEADER], founding_id())
             return await handler(request)
         except AllsourceError as error:
             return error_response(request, error)

@@ -21,7 +21,7 @@ from functools import lru_cache
 from urllib.parse import urlsplit
 
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
-from allsource.storage.model.errors import Rejected
+from allsource.storage.model.errors import InvalidRequest, Rejected
 
 _NAME_MAX = 253
 """Characters of a host name (RFC 1035 §2.3.4)."""
@@ -45,6 +45,12 @@ class NotSigned(Rejected):
     """A change of the members came without the proof that its sender knows the nodes' key."""
 
     code = "not_signed"
+
+
+class WrongCluster(InvalidRequest):
+    """The request names another founding id than that of this node's cluster."""
+
+    code = "wrong_cluster"
 
 
 class Hosts:
@@ -85,6 +91,17 @@ def check_source(headers: Mapping[str, str], hosts: Hosts) -> None:
     origin = headers.get("Origin")
     if site not in _OWN_SITES or (origin is not None and not _same(origin, host or "")):
         raise CrossSite("a web page of another origin may not use this API; a program sends no Origin")
+
+
+def check_founding(meant: str, ours: str) -> None:
+    """Raise `WrongCluster` if a caller means another founding of the cluster. A node without an id is not a
+    member yet, or has just joined; it cannot tell."""
+    if meant and ours and meant != ours:
+        raise WrongCluster(
+            f"this node belongs to the cluster with founding id {ours}, not {meant[:64]!r}: the cluster "
+            "was re-created, or a wiped node has founded a second one. Nothing was done",
+            founding_id=ours,
+        )
 
 
 def check_signed(

@@ -215,6 +215,7 @@ class ClusterView(TypedDict):
     pid: int
     cluster: str
     cluster_id: str
+    founding_id: str
     storage: str
     durability: str
     durability_means: str

@@ -30,6 +30,7 @@ from allsource.storage.files.restoring import check_empty, claim_to_restore, res
 from allsource.storage.model.entry import Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.forced import RESTORED, forced
+from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState, PartitionWrite
 from allsource.storage.model.restore_point import (
     GroupRewind,
@@ -94,6 +95,7 @@ class Restoring:
             for path in formats:
                 storages.append(RocksStorage(claim_existing(path), read_only=True))
                 undo.callback(storages[-1].close)
+            _check_one_founding(dict(zip(formats, storages, strict=True)))
             self._copies = [_copies(storages, partition) for partition in range(self.source.partitions)]
             if missing := ", ".join(str(p) for p, copies in enumerate(self._copies) if not copies):
                 raise InvalidRequest(
@@ -207,6 +209,17 @@ def _format_of(path: Path) -> Format:
             " each data directory"
         )
     return found
+
+
+def _check_one_founding(checkpoints: Mapping[Path, RocksStorage]) -> None:
+    """Raise `InvalidRequest` for checkpoints of two clusters that share their configured id."""
+    paths = {storage.get_meta(FOUNDING_ID): path for path, storage in checkpoints.items()}
+    paths.pop(None, None)  # taken by a version without founding ids
+    if len(paths) > 1:
+        raise InvalidRequest(
+            f"{' and '.join(map(str, paths.values()))} belong to clusters that were founded separately from"
+            " one file: name checkpoints of one cluster"
+        )
 
 
 def _id_of(checkpoint: Format) -> str:

@@ -77,6 +77,8 @@ class ClusterPicture:
     moves: tuple[MovePicture, ...] = ()
     open_to_others: str = ""
     """What others on the network can do, as a sentence; empty if nothing."""
+    founding_id: str = ""
+    """Empty if the node is not a member yet, or runs a version without founding ids."""
 
     @classmethod
     def read(cls, value: Mapping[str, Any]) -> ClusterPicture:
@@ -94,6 +96,7 @@ class ClusterPicture:
             value.get("stored_bytes", 0),
             tuple(_move(one) for one in value.get("moves", ())),
             value.get("open_to_others", ""),
+            value.get("founding_id", ""),
         )
 
     @property

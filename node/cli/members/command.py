@@ -154,6 +154,8 @@ class _Change:
         self.name, self.wish, self.make = name, wish, make
         self.as_json, self.waits, self.asks = as_json, not no_wait, not yes
         self.only_plan = only_plan or (as_json and not yes)  # a program cannot be asked
+        self.founding_id = ""
+        """That of the cluster which the plan was made for."""
 
 
 def _run(change: _Change) -> int:
@@ -168,7 +170,7 @@ def _run(change: _Change) -> int:
     if not change.waits:
         return 0
     try:
-        run_loop(_wait(change.settings, version))
+        run_loop(_wait(change, version))
     except KeyboardInterrupt:
         again = to_type("cluster", "status", "--watch", "--config", change.file)
         note(f"the cluster goes on by itself; to watch it again: {again}")
@@ -186,6 +188,7 @@ async def _plan(change: _Change) -> _Plan:
     """Show what the change would mean."""
     async with ClusterDoor(change.settings) as door:
         before, pictures = await door.map(), await door.pictures()
+        change.founding_id = door.founding_id
     try:
         after = change.make(before, pictures)
     except InvalidRequest as refusal:
@@ -205,7 +208,7 @@ async def _plan(change: _Change) -> _Plan:
 
 async def _make(change: _Change, before: ClusterMap) -> int:
     """Have it done, if the map is still the one that was planned with: the version to wait for."""
-    async with ClusterDoor(change.settings) as door:
+    async with ClusterDoor(change.settings, change.founding_id) as door:
         await door.map()  # who is a member can be asked, too
         made = await door.change(change.name, {"map_version": before.version, **change.wish})
     return made.version
@@ -224,7 +227,7 @@ def _ask() -> None:
     click.confirm("Do it?", abort=True, err=True)
 
 
-async def _wait(settings: Settings, version: int) -> None:
-    async with ClusterDoor(settings) as door:
+async def _wait(change: _Change, version: int) -> None:
+    async with ClusterDoor(change.settings, change.founding_id) as door:
         await door.map()
         await watch(door, version, until_done=True)

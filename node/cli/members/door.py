@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from types import TracebackType
 from typing import Any
@@ -17,11 +17,12 @@ from allsource.config.schema import Settings
 from allsource.config.values import written_address
 from allsource.node.cli.control.picture import ClusterPicture
 from allsource.node.cli.targets import given_secret
-from allsource.node.cli.web import web_of
+from allsource.node.cli.web import only_for, web_of
 from allsource.storage.model.errors import Corrupt
 
 LOOK_TIMEOUT_S = 2.0
 CHANGE_TIMEOUT_S = 15.0
+_VIEW = "/v1/cluster"
 
 
 class Silence(click.ClickException):
@@ -30,9 +31,11 @@ class Silence(click.ClickException):
 
 class ClusterDoor:
     """A context: inside it, all nodes that are known can be asked. Whom the file names is known at first,
-    then whom the cluster map names too."""
+    then whom the cluster map names too. All of them must have one founding id."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, founding_id: str = "") -> None:
+        """`founding_id`: that of the cluster which an earlier step of the command reached."""
+        self.founding_id = founding_id
         self._settings = settings
         self._web = web_of(settings).speaking_for(given_secret())
         self._addresses = {node.id: written_address(node.host, node.http_port) for node in settings.nodes}
@@ -47,8 +50,9 @@ class ClusterDoor:
         await self._http.close()
 
     async def map(self) -> ClusterMap:
-        """The newest cluster map that any node knows. Raises a `ClickException` if it is another's,
-        and `Silence` if there is none."""
+        """The newest cluster map that any node knows. Raises a `ClickException` if it is another's
+        or two clusters answer, and `Silence` if there is none."""
+        await self.pictures()  # maps do not say which founding they belong to
         found: list[ClusterMap] = []
         for body in await self._ask_all("/v1/cluster/map"):
             try:
@@ -64,19 +68,20 @@ class ClusterDoor:
         return newest
 
     async def pictures(self) -> list[ClusterPicture]:
-        """The cluster as each node that answers sees it."""
+        """The cluster as each node that answers sees it. Raises a `ClickException` if two clusters do."""
         found: list[ClusterPicture] = []
-        for body in await self._ask_all("/v1/cluster"):
+        for body in await self._ask_all(_VIEW):
             try:
                 found.append(ClusterPicture.read(json.loads(body)))
             except (ValueError, KeyError, TypeError):
                 continue
+        self.founding_id = _one_founding(found, self.founding_id)
         return found
 
     async def change(self, name: str, wish: Mapping[str, Any]) -> ClusterMap:
         """Have one node change the map. Raises a `ClickException` with what the cluster said against it."""
         path, body = f"/v1/cluster/{name}", json.dumps(wish).encode()
-        headers = {"Content-Type": "application/json"}
+        headers = {"Content-Type": "application/json", **only_for(self.founding_id)}
         timeout = aiohttp.ClientTimeout(total=CHANGE_TIMEOUT_S, sock_connect=LOOK_TIMEOUT_S)
         refusal = f"no node of the cluster answers; asked {self._asked()}"
         for address in self._addresses.values():
@@ -104,18 +109,41 @@ class ClusterDoor:
 
     async def _ask_all(self, path: str) -> list[bytes]:
         """The bodies of the answers of all nodes that give one."""
-        asked = [self._ask(self._web.url(address, path)) for address in self._addresses.values()]
+        headers = {} if path == _VIEW else only_for(self.founding_id)  # a view says its founding id
+        asked = [self._ask(self._web.url(address, path), headers) for address in self._addresses.values()]
         return [body for body in await asyncio.gather(*asked) if body is not None]
 
-    async def _ask(self, url: str) -> bytes | None:
+    async def _ask(self, url: str, headers: Mapping[str, str]) -> bytes | None:
         try:
-            async with self._http.get(url, timeout=aiohttp.ClientTimeout(total=LOOK_TIMEOUT_S)) as answer:
+            async with self._http.get(
+                url, headers=headers, timeout=aiohttp.ClientTimeout(total=LOOK_TIMEOUT_S)
+            ) as answer:
                 said = await answer.read()
-                if answer.status == HTTPStatus.UNAUTHORIZED:
+                if answer.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PRECONDITION_FAILED):
                     raise click.ClickException(_refusal(said, answer.status))
                 return said if answer.ok else None
         except (aiohttp.ClientError, TimeoutError, OSError):
             return None
+
+
+def _one_founding(pictures: Sequence[ClusterPicture], known: str) -> str:
+    """The founding id of these nodes. Raises a `ClickException` unless all have one id, and it is `known`
+    where that is given."""
+    nodes: dict[str, list[str]] = {known: []} if known else {}
+    for picture in pictures:
+        if picture.founding_id:
+            nodes.setdefault(picture.founding_id, []).append(picture.node)
+    if len(nodes) > 1:
+        found = "; ".join(
+            f"{', '.join(names) or 'the nodes that answered earlier'}: founding id {one}"
+            for one, names in nodes.items()
+        )
+        raise click.ClickException(
+            f"nodes of different clusters answer ({found}). A wiped node may have founded a second cluster."
+            " Stop the nodes of the wrong cluster, then run `allsource cluster replace` for each"
+            " [wrong_cluster]"
+        )
+    return next(iter(nodes), "")
 
 
 def _check_same(now: ClusterMap, settings: Settings) -> None:
