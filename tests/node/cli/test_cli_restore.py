@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from allsource.node.cli.app import run
+from allsource.storage.files.cut import Cut, write_cut
 from allsource.storage.files.directory import RESTORING, claim_directory, claim_existing
 from allsource.storage.files.format import read_format
 from allsource.storage.model.entry import Configuration
@@ -250,3 +251,39 @@ def test_the_digest_is_equal_only_for_the_same_checkpoints(tmp_path: Path, file:
         storage.close()
     assert digests["n1"] == digests["n2"]
     assert len({digests["n1"], digests["n3"], digests["n4"], None}) == 4
+
+
+def test_certificates_of_another_name_and_a_missing_users_file_are_reported(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    security = (
+        "tls: {cert: '{node}.pem', key: '{node}.key', peer_ca: ca.pem}\nauth: {users_file: users.yaml}\n"
+    )
+    file = write_file(tmp_path / "new", security)
+    old = file.with_name("old.yaml")
+    old.write_text(file.read_text().replace("cluster_name: new", "cluster_name: old"))
+    assert run(["certs", "init", str(old)]) == 0
+    copy = checkpoint(tmp_path / "a", (11, 11))
+
+    def obstacles(node: str) -> str:
+        capsys.readouterr()
+        assert restore(file, copy, more=["--id", node, "--json"]) == 0
+        return "\n".join(json.loads(capsys.readouterr().out)["before_start"])
+
+    found = obstacles("n1")
+    assert [name in found for name in ("n1.pem", "n2.pem", "users.yaml")] == [True, False, True]
+    assert run(["certs", "node", str(file), "n2", "--authority", str(file.parent / "authority/old")]) == 0
+    assert run(["users", "add", str(file), "orders", "--role", "read"]) == 0
+    assert obstacles("n2") == ""
+
+
+def test_all_events_go_past_the_cut(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    copy = checkpoint(tmp_path / "a", (11, 11))
+    write_cut(copy, Cut("a", (4, 7)))
+    assert restore(write_file(tmp_path / "cut"), copy, more=["--json"]) == 0
+    cut = json.loads(capsys.readouterr().out)
+    assert restore(write_file(tmp_path / "all"), copy, more=["--json", "--all-events"]) == 0
+    everything = json.loads(capsys.readouterr().out)
+    assert (cut["consistent_cut"], everything["consistent_cut"]) == (True, False)
+    assert cut["events"] == log_of(0, 3).next_position + log_of(1, 6).next_position - 2
+    assert cut["events"] + cut["omitted_events"] == everything["events"]
