@@ -7,6 +7,7 @@
 * `promise`: what an acknowledgement rests on, in words.
 * `load`: YAML + environment + overrides -> `Settings`, or `ConfigFault` with all faults at once.
 * `compat`: the old names and forms that released commits had. Every package may import it.
+* `upgraded`: what stays valid in the file of a cluster that release 8472666 created.
 * `exposure`: whether others can read the secrets.
 * `document`, `knobs`: YAML that remembers its lines; the schema as a list.
 * `describe`: the settings in force, as YAML.

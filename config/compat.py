@@ -98,18 +98,15 @@ FORMS: dict[str, Form] = {
     "dataclass": Form("`dataclasses.replace` or `asdict` on an event or a result", "`_replace`, `_asdict`"),
     "expected_flag": Form("`allsource append --expected`", "`--expected-version`"),
     "append_without_data": Form("`allsource append` of a typed event without data", "the data `null`"),
-    "secret_as_client_key": Form(
-        "`secret` as a client's key, without a `client_secret`", "`client_secret`"
-    ),
+    "secret_as_client_key": Form("`secret` as a client's key, if no other is named", "`client_secret`"),
     "untyped_body": Form("A POST without a JSON content type, not from a browser", "`application/json`"),
-    "msgpack_value": Form("A value as `data` in a msgpack body", 'JSON text as bin, `"encoding": "json"`'),
-    "insecure": Form(
-        "An upgraded cluster on a network without `tls` and `auth`", "both, or `insecure: true`"
-    ),
+    "insecure": Form("An upgraded cluster on a network without `tls` and `auth`", "both, or `insecure`"),
     "example_secret": Form("An upgraded cluster on a network with an example's secret", "your own secret"),
-    "any_host": Form("Any `Host` at an upgraded node, not from a browser", "`http.allowed_hosts`"),
-    "frame_bytes_max": Form("An upgraded cluster's smaller `limits.frame_bytes_max`", "1 MiB more"),
+    "frame_bytes_max": Form("An upgraded cluster's smaller frame limit", "a larger `frame_bytes_max`"),
     "data_dir": Form("An upgraded node's `data_dir` below the current directory", "an absolute path"),
+    "any_host": Form("An upgraded node that serves programs under any `Host`", "`http.allowed_hosts`"),
+    "msgpack_values": Form("An upgraded node's default of values in msgpack", "`http.msgpack_data`"),
+    "checkpoints_max": Form("An upgraded node's default of 1000 checkpoints", "`limits.checkpoints_max`"),
 }
 """Every other old form that is still accepted. "Upgraded" means that release 8472666 wrote the data."""
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,13 +26,15 @@ from typing import Any, NamedTuple
 from allsource.config.client_secret import derived_client_secret
 from allsource.config.document import ConfigFault, Fault, Item, Items, Keys, Text, read_document
 from allsource.config.knobs import NODES, SECTIONS, Knob, all_knobs, keys_of, knobs_of
-from allsource.config.rules import contradictions
+from allsource.config.rules import contradictions, with_room_for_frames
 from allsource.config.schema import (
     NodeSettings,
     Settings,
+    Waiver,
     default_cluster_id,
     default_replication_factor,
 )
+from allsource.config.upgraded import data_dir_of, is_upgraded
 from allsource.config.values import File, Secret
 
 __all__ = ["ENVIRONMENT_PREFIX", "ConfigFault", "Fault", "load_settings", "load_unfinished"]
@@ -43,10 +46,18 @@ _COMPUTED = frozenset(("client_secret", "cluster_id", "replication_factor", "dat
 
 
 def load_settings(
-    path: Path, env: Mapping[str, str] = os.environ, overrides: Mapping[str, str] | None = None
+    path: Path,
+    env: Mapping[str, str] = os.environ,
+    overrides: Mapping[str, str] | None = None,
+    *,
+    as_client: bool = False,
 ) -> Settings:
-    """The settings of the cluster that the file describes; raises `ConfigFault` with all its faults."""
-    reader = _Reader(Path(os.path.abspath(path)).parent, env, overrides or {})
+    """The settings of the cluster that the file describes; raises `ConfigFault` with all its faults.
+
+    A cluster upgraded from release 8472666 is exempt from the rules that came later (`Settings.waived`).
+    `as_client` grants that exemption without looking for the cluster's data: the caller starts no node.
+    """
+    reader = _Reader(Path(os.path.abspath(path)).parent, env, overrides or {}, as_client=as_client)
     top = read_document(Path(path), reader.faults)
     settings = reader.settings(top) if top is not None else None
     if settings is None or reader.faults:
@@ -70,11 +81,15 @@ class _Given(NamedTuple):
 class _Reader:
     """One reading of a configuration: collects faults, and which keys they concern."""
 
-    def __init__(self, folder: Path, env: Mapping[str, str], overrides: Mapping[str, str]) -> None:
+    def __init__(
+        self, folder: Path, env: Mapping[str, str], overrides: Mapping[str, str], *, as_client: bool
+    ) -> None:
         """`folder`: where relative paths start."""
         self.faults: list[Fault] = []
         self._folder = folder
         self._env = env
+        self._as_client = as_client
+        self._waived: list[Waiver] = []
         self._faulty: set[str] = set()
         self._lines: dict[str, int] = {}
         self._outside = dict(self._outside_values(env, overrides))
@@ -85,17 +100,20 @@ class _Reader:
         for section, cls in SECTIONS.items():
             keys = self._section(top, section)
             values[section] = cls(**self._knobs(cls, keys, section))
-        values["nodes"] = self._nodes(top, values["cluster_name"])
+        values["cluster_id"] = values["cluster_id"] or default_cluster_id(values["cluster_name"])
+        values["nodes"] = self._nodes(top, values["cluster_name"], values["cluster_id"])
+        values["left_out"] = frozenset(key for key, _ in all_knobs()) - {*self._lines, *self._outside}
         values["client_secret"] = values["client_secret"] or derived_client_secret(values["secret"])
         if values["previous_secret"] and not values["previous_client_secret"]:
             values["previous_client_secret"] = derived_client_secret(values["previous_secret"])
-        values["cluster_id"] = values["cluster_id"] or default_cluster_id(values["cluster_name"])
         values["replication_factor"] = values["replication_factor"] or default_replication_factor(
             len(values["nodes"])
         )
         settings = Settings(**values)
         self._check_rules(settings)
-        return settings
+        if any(waiver.form == "frame_bytes_max" for waiver in self._waived):
+            settings = replace(settings, limits=with_room_for_frames(settings.limits))
+        return replace(settings, waived=tuple(self._waived))
 
     # -- the parts of a file
 
@@ -110,16 +128,19 @@ class _Reader:
             self._fault(line, section, f"found {found}; allowed: a mapping of {allowed}")
         return Keys(line)
 
-    def _nodes(self, top: Keys, cluster_name: str) -> tuple[NodeSettings, ...]:
+    def _nodes(self, top: Keys, cluster_name: str, cluster_id: str) -> tuple[NodeSettings, ...]:
         found = top.values.get(NODES)
         line = self._lines[NODES] = top.lines.get(NODES, top.line)
         if not isinstance(found, Items):
             what = "missing" if found is None else f"found {found}"
             self._fault(line, NODES, f"{what}; allowed: a list of nodes, each with {_listed(NodeSettings)}")
             return ()
-        return tuple(self._node(item, f"{NODES}[{i}]", cluster_name) for i, item in enumerate(found.items))
+        return tuple(
+            self._node(item, f"{NODES}[{i}]", cluster_name, cluster_id)
+            for i, item in enumerate(found.items)
+        )
 
-    def _node(self, item: Item, key: str, cluster_name: str) -> NodeSettings:
+    def _node(self, item: Item, key: str, cluster_name: str, cluster_id: str) -> NodeSettings:
         if not isinstance(item, Keys):
             self._fault(item.line, key, f"found {item}; allowed: a mapping of {_listed(NodeSettings)}")
             self._faulty.update(f"{key}.{name}" for name in knobs_of(NodeSettings))
@@ -129,7 +150,10 @@ class _Reader:
             self._faulty.add(f"{key}.data_dir")
         if values["data_dir"] is None:
             values["data_dir"] = Path("data", cluster_name, values["id"])
-        values["data_dir"] = self._folder / values["data_dir"]
+        written = Path(values["data_dir"])
+        values["data_dir"] = data_dir_of(self._folder, written, cluster_id, values["id"])
+        if values["data_dir"] != self._folder / written and not self._waived:
+            self._waived.append(Waiver("data_dir"))
         return NodeSettings(**values)
 
     def _knobs(self, cls: type, keys: Keys, prefix: str) -> dict[str, Any]:
@@ -214,9 +238,19 @@ class _Reader:
                 self.faults.append(Fault(0, key, f"unknown key in an override{_did_you_mean(key, known)}"))
 
     def _check_rules(self, settings: Settings) -> None:
-        for keys, message in contradictions(settings):
-            if self._faulty.isdisjoint(keys):
+        for keys, message, form in contradictions(settings):
+            if not self._faulty.isdisjoint(keys):
+                continue
+            if form and self._may_be_upgraded(settings):
+                self._waived.append(Waiver(form, f"{keys[0]}: {message}"))
+            else:
                 self.faults.append(Fault(self._line_of(keys), keys[0], message))
+
+    def _may_be_upgraded(self, settings: Settings) -> bool:
+        """Only a node can tell for data in a server; it checks `Settings.waived` when it has opened it."""
+        if self._as_client or settings.storage.traits.in_server:
+            return True
+        return any(is_upgraded(node.data_dir, settings.cluster_id, node.id) for node in settings.nodes)
 
     def _line_of(self, keys: tuple[str, ...]) -> int:
         """The line of the first of these keys that the file gives."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os.path
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import NamedTuple
 
 from allsource.config.knobs import knobs_of
@@ -30,6 +31,8 @@ class Contradiction(NamedTuple):
 
     keys: tuple[str, ...]
     message: str
+    form: str = ""
+    """The row of `compat.FORMS`, if release 8472666 accepted these settings."""
 
 
 def contradictions(settings: Settings) -> Iterator[Contradiction]:
@@ -89,18 +92,34 @@ def _sizes(limits: Limits) -> Iterator[Contradiction]:
             ("limits.held_bytes_max", "limits.frame_bytes_max"),
             f"found {written_size(limits.held_bytes_max)}; allowed: at least 2 x frame_bytes_max "
             f"({written_size(2 * limits.frame_bytes_max)}), or one frame could be too much",
+            "frame_bytes_max" if limits.held_bytes_max == Limits.held_bytes_max else "",
         )
     for what in ("append", "read"):
         bytes_max, events_max = f"{what}_bytes_max", f"{what}_events_max"
-        events = EVENT_OVERHEAD_BYTES * getattr(limits, events_max)
-        least = getattr(limits, bytes_max) + events + ENTRY_ROOM_BYTES
+        least = _frame_bytes_min(limits, what)
         if limits.frame_bytes_max < least:
             yield Contradiction(
                 ("limits.frame_bytes_max", f"limits.{bytes_max}", f"limits.{events_max}"),
                 f"found {written_size(limits.frame_bytes_max)}; allowed: at least {bytes_max} + "
                 f"{EVENT_OVERHEAD_BYTES} x {events_max} + {written_size(ENTRY_ROOM_BYTES)} "
                 f"({written_size(least)})",
+                "frame_bytes_max" if limits.frame_bytes_max >= least - ENTRY_ROOM_BYTES else "",
             )
+
+
+def _frame_bytes_min(limits: Limits, what: str) -> int:
+    """The frame that the largest "append" or "read" needs."""
+    size: int = getattr(limits, f"{what}_bytes_max")
+    events: int = getattr(limits, f"{what}_events_max")
+    return size + EVENT_OVERHEAD_BYTES * events + ENTRY_ROOM_BYTES
+
+
+def with_room_for_frames(limits: Limits) -> Limits:
+    """Limits that release 8472666 accepted, raised to what frames need today."""
+    frame = max(
+        limits.frame_bytes_max, _frame_bytes_min(limits, "append"), _frame_bytes_min(limits, "read")
+    )
+    return replace(limits, frame_bytes_max=frame, held_bytes_max=max(limits.held_bytes_max, 2 * frame))
 
 
 def _storage(settings: Settings) -> Iterator[Contradiction]:
@@ -126,6 +145,7 @@ def _secrets(settings: Settings) -> Iterator[Contradiction]:
                 f" can be reached from other machines ({reachable[0].host}); allowed: one of your own."
                 " `allsource config secret > FILE; chmod 600 FILE` makes one,"
                 f" and `{key}: {{file: FILE}}` uses it",
+                "example_secret" if key == "secret" else "",
             )
 
 
@@ -151,6 +171,7 @@ def _openness(settings: Settings) -> Iterator[Contradiction]:
             f"missing, while {node.id} can be reached from other machines ({node.host}) and {told};"
             " allowed: the sections `tls` (`allsource certs init FILE` makes what it needs) and `auth`"
             " (`allsource users add`), or `insecure: true` on a network that nobody else uses",
+            "insecure",
         )
 
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, NamedTuple
 from uuid import UUID, uuid5
 
 from allsource.config.backends import BACKENDS, Traits
@@ -141,6 +141,13 @@ class HttpSettings:
     the machine's own; addresses in numbers are always served. A name that is not known is refused, so
     that a web page cannot reach a node by pointing its own name at it."""
 
+    msgpack_data: Annotated[str, Choice(("bin", "values"))] = "bin"
+    """How msgpack bodies and responses carry JSON data: as JSON text in a bin, byte for byte, or as msgpack
+    values. A node upgraded from release 8472666 defaults to `values`. The same on every node."""
+
+    programs_use_any_host: bool = False
+    """Whether only browsers must use a known `Host`. Not a key of the file; see `upgraded`."""
+
 
 @dataclass(frozen=True)
 class TlsSettings:
@@ -237,6 +244,15 @@ class LogSettings:
     """The least serious line that is written. `info` tells every change of state, no single request."""
 
 
+class Waiver(NamedTuple):
+    """A deprecated form in a configuration file."""
+
+    form: str
+    """Its row of `compat.FORMS`."""
+    fault: str = ""
+    """Why a node refuses to start with it unless its data was migrated; empty if every node may start."""
+
+
 @dataclass(frozen=True, kw_only=True)
 class Settings:
     """A whole cluster, the same in each of its processes."""
@@ -254,7 +270,7 @@ class Settings:
     NAME}`. The examples' secrets (`change-me...`) are refused where a node listens on an address that
     others can reach."""
 
-    client_secret: Annotated[str, Secret(8, 1024)] = field(repr=False)
+    client_secret: Annotated[str, Secret(8, 1024)] = field(default="", repr=False)
     """The clients' key: native clients and nodes prove to each other that they know it. It makes nobody a
     node, so it is the one to hand out. Default: derived from `secret`, one way; `allsource config
     client-secret FILE` prints it. Another one than `secret`."""
@@ -300,6 +316,17 @@ class Settings:
     log: LogSettings = LogSettings()
     nodes: tuple[NodeSettings, ...]
     """1 to 15 nodes, in any order: partitions are dealt in the order of the ids, n2 before n10."""
+
+    left_out: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
+    """The dotted keys for which the loader used a default. Not a key of the file."""
+    waived: tuple[Waiver, ...] = field(default=(), compare=False)
+    """What the loader accepted for a cluster upgraded from release 8472666. Not a key of the file."""
+
+    @property
+    def deprecated_client_keys(self) -> tuple[str, ...]:
+        """The nodes' keys, which clients may use too until the file names a `client_secret`."""
+        is_named = self.client_secret and "client_secret" not in self.left_out
+        return () if is_named else (self.secret, self.previous_secret)
 
     @property
     def http_scheme(self) -> str:

@@ -45,6 +45,7 @@ from allsource.node.formation.encounters import Encounters
 from allsource.node.formation.formation import Formation, Standing
 from allsource.node.formation.migrated import founding_map_for
 from allsource.node.http.app import make_app
+from allsource.node.http.bodies import MSGPACK_VALUES
 from allsource.node.http.callers import Callers
 from allsource.node.http.complaints import Complaints
 from allsource.node.http.door import DoorLimits
@@ -347,7 +348,7 @@ def _http_app(
     )
     secrets = (settings.secret, settings.previous_secret)
     client_secrets = (settings.client_secret, settings.previous_client_secret)
-    return make_app(
+    app = make_app(
         part,
         limits=limits,
         metrics_render=lambda: render(metrics, part.view),
@@ -364,6 +365,8 @@ def _http_app(
         audit=audit,
         turnstile=turnstile,
     )
+    app[MSGPACK_VALUES] = settings.http.msgpack_data == "values"
+    return app
 
 
 def _acceptor(
@@ -387,6 +390,7 @@ def _acceptor(
         settings.previous_client_secret,
         users,
         formation.founders,
+        deprecated_client_keys=settings.deprecated_client_keys,
     )
 
 

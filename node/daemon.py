@@ -36,18 +36,21 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.budgets.descriptors import wanted
 from allsource.cluster.transport.certificates import LOOK_S, BadCertificates
+from allsource.config import compat
 from allsource.config.document import ConfigFault
 from allsource.config.exposure import is_open_to_others
 from allsource.config.openness import openness_of
 from allsource.config.promise import promise_of
 from allsource.config.schema import Settings
+from allsource.config.upgraded import with_old_defaults
 from allsource.node.assembly import Parts, TakenOut, build_node, open_node_storage
 from allsource.node.compiled import loading
 from allsource.node.member.damage import DamagedPartitions, Suspect
 from allsource.node.member.ending import EXIT_LEFT, EXIT_STORAGE, EXIT_UNAVAILABLE
 from allsource.node.observe.logging import node_log
 from allsource.storage.interface import Storage
-from allsource.storage.model.errors import AllsourceError, DiskFull, StorageFault
+from allsource.storage.migration.format1 import MIGRATED_FROM
+from allsource.storage.model.errors import AllsourceError, DiskFull, InvalidRequest, StorageFault
 from allsource.storage.model.forced import FORCED
 from allsource.storage.model.printable import printable_lines
 
@@ -65,6 +68,10 @@ has it back before a waiting thread is awake; that thread then begins to wait an
 this interval a busy node's syncs waited for up to 120 ms."""
 TIMER_SLACK_NS = 1_000
 """By so much Linux may prolong that wait. Its default is 50 us (prctl(2), PR_SET_TIMERSLACK)."""
+
+
+class SettingsRefused(InvalidRequest):
+    """The file is valid only for a cluster that was upgraded from release 8472666."""
 
 
 def run_node(
@@ -107,7 +114,7 @@ async def _live(settings: Settings, node_id: str, log: FilteringBoundLogger, joi
         return _refuse(node_id, error.message, EXIT_STORAGE)
     except ConfigFault as fault:
         return _refuse(node_id, str(fault), EXIT_SETTINGS)
-    except BadCertificates as error:
+    except (BadCertificates, SettingsRefused) as error:
         return _refuse(node_id, error.message, EXIT_SETTINGS)
     except AllsourceError as error:
         return _refuse(node_id, error.message, EXIT_UNAVAILABLE)
@@ -173,6 +180,7 @@ async def start_node(
         # remember anything may promise nothing to anybody.
         storage = open_node_storage(settings, node_id)
         undo.callback(storage.close)
+        settings = _settings_for(storage, settings, log)
         # Look for damage now, while nobody waits for us: it may take a while, and is seldom needed.
         _look_for_damage(storage, settings, log)
         _say_what_was_forced(storage, settings, log)
@@ -211,7 +219,10 @@ async def start_node(
                 in_file=here,
             )
         if is_open := openness_of(settings):
-            log.warning("is insecure, as the configuration allows", means=is_open)
+            log.warning(
+                "is insecure, as the configuration allows" if settings.insecure else "is insecure",
+                means=is_open,
+            )
         return Node(parts, undo.pop_all())
 
 
@@ -251,6 +262,17 @@ def _settle_memory() -> None:
     gc.set_threshold(50_000, 20, 100)
     with contextlib.suppress(OSError, AttributeError):  # another C library than glibc has no such knob
         ctypes.CDLL(None).mallopt(_M_MMAP_THRESHOLD, LARGE_BYTES)
+
+
+def _settings_for(storage: Storage, settings: Settings, log: FilteringBoundLogger) -> Settings:
+    """Only a node whose data was migrated from release 8472666 may run with what that release allowed."""
+    if storage.get_meta(MIGRATED_FROM):
+        settings, forms = with_old_defaults(settings)
+        for form in forms:
+            log.warning(compat.notice(form))
+    elif faults := [waiver.fault for waiver in settings.waived if waiver.fault]:
+        raise SettingsRefused("; ".join(faults))
+    return settings
 
 
 def _look_for_damage(storage: Storage, settings: Settings, log: FilteringBoundLogger) -> None:

@@ -54,3 +54,7 @@ Trade-offs
     that were given after it (RULES.md rule 9), so its FORMAT says what it is, and only a repository
     opens it. `await events.checkpoint(path)` makes one; opening `path` is the restore.
 """
+
+from allsource.config import compat
+
+compat.install(__name__)

@@ -160,13 +160,15 @@ class AcceptorConfig:
     founders: Mapping[str, tuple[str, int]] | None = None
     """With whom the cluster began, which is what peers are told; None: with the members."""
     origins: OriginCheck = field(default_factory=NoOriginCheck, repr=False)
+    deprecated_client_keys: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
+    """Further keys that prove the role client."""
 
     def keys_of(self, role: Role) -> list[str]:
         """The keys that prove the role, the newest first."""
         if role == PEER:
             keys = [self.secret, self.previous_secret]
         else:
-            keys = [self.client_secret, self.previous_client_secret]
+            keys = [self.client_secret, self.previous_client_secret, *self.deprecated_client_keys]
         return [key for key in keys if key]
 
 

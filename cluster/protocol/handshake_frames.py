@@ -216,6 +216,13 @@ def _printable(text: str) -> str:
 def read_opening(frame: list[Any]) -> Opening:
     """HELLO."""
     match frame:
+        case [Kind.HELLO, "allsource", 1, 1, str(), str(role), str(), str(), *_]:  # protocol 1's shape
+            who = "client library" if role == CLIENT else "node"
+            raise ProtocolError(
+                "version",
+                f"this {who} speaks protocol 1, and the cluster needs protocol {VERSION_MIN} or later;"
+                " upgrade its allsource package",
+            )
         case [
             Kind.HELLO,
             str(magic),

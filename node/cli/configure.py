@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from allsource.cluster.transport.certificates import BadCertificates, CertificateFiles, read_contexts
+from allsource.config import compat
 from allsource.config.describe import describe
 from allsource.config.exposure import exposures
 from allsource.config.load import ConfigFault, Fault, load_settings
@@ -108,7 +109,7 @@ def _missing(settings: Settings) -> dict[Path, str]:
 
 def _warnings(settings: Settings, file: Path) -> list[str]:
     """What is allowed and yet not what most people want, or will not work here."""
-    found = exposures(file)
+    found = [*exposures(file), *dict.fromkeys(compat.notice(waiver.form) for waiver in settings.waived)]
     if is_open := openness_of(settings):
         found.append(f"INSECURE: {is_open}")
     if absent := _missing(settings):  # no fault of the file either: they may be where its nodes are
@@ -125,5 +126,5 @@ def _warnings(settings: Settings, file: Path) -> list[str]:
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 def client_secret(file: Path) -> int:
     """Print the clients' key of FILE's cluster: the one to hand out, which makes nobody a node."""
-    echo(load_settings(file).client_secret)
+    echo(load_settings(file, as_client=True).client_secret)
     return 0

@@ -138,7 +138,7 @@ def find_target(
                 "which cluster? Give --config FILE, or --node HOST:PORT and your token or the clients' key"
             )
         config = DEFAULT_CONFIG
-    known = _target_of(load_settings(config)) if config is not None else None
+    known = _target_of(load_settings(config, as_client=True)) if config is not None else None
     if papers.cert is not None and papers.ca is None:
         raise click.UsageError("--cert needs --ca: the authorities of the nodes' certificates")
     given = given_secret(secret_file)

@@ -31,7 +31,7 @@ from allsource.cluster.protocol.requests import (
     make_token,
     of_types,
 )
-from allsource.node.http.bodies import MSGPACK
+from allsource.node.http.bodies import MSGPACK, MSGPACK_VALUES
 from allsource.node.http.cloudevents.attributes import BATCH as CLOUD_EVENTS
 from allsource.node.http.cloudevents.outgoing import batch
 from allsource.node.http.holder import holder_of
@@ -50,6 +50,8 @@ from allsource.storage.model.partition import tag_of
 from allsource.storage.model.times import rfc3339
 
 JSON_TYPE = "application/json"
+_MSGPACK_OF_VALUES = f"{MSGPACK};values"
+"""A form of pages. Its media type is that of msgpack."""
 _quote = json.encoder.encode_basestring
 
 
@@ -87,13 +89,13 @@ def answer(
     body: bytes, form: str, status: int = 200, headers: Mapping[str, str] | None = None
 ) -> web.Response:
     """An answer with a body that is made already. `form`: its media type."""
-    return Answer(body=body, status=status, headers=headers, content_type=form)
+    return Answer(body=body, status=status, headers=headers, content_type=form.partition(";")[0])
 
 
-def form_of(request: web.BaseRequest) -> str:
+def form_of(request: web.Request) -> str:
     """The media type of pages of events: JSON unless msgpack or CloudEvents are asked for."""
     if wants_msgpack(request):
-        return MSGPACK
+        return _MSGPACK_OF_VALUES if request.app.get(MSGPACK_VALUES) else MSGPACK
     return CLOUD_EVENTS if CLOUD_EVENTS in request.headers.get("Accept", "") else JSON_TYPE
 
 
@@ -110,6 +112,11 @@ def _page(form: str, facts: Mapping[str, Any], events: list[Event]) -> bytes:
         return batch(events)
     if form == MSGPACK:
         return _pack({**facts, "events": list(map(_event_map, events))})
+    if form == _MSGPACK_OF_VALUES:
+        try:
+            return _pack({**facts, "events": [_with_values(_event_map(event)) for event in events]})
+        except (ValueError, OverflowError, RecursionError):  # msgpack has no integers beyond 64 bits
+            return _page(MSGPACK, facts, events)
     head = json.dumps(facts, separators=(",", ":"), ensure_ascii=False).encode()
     return b'%b,"events":[%b]}\n' % (head[:-1], b",".join(map(event_json, events)))
 
@@ -259,6 +266,14 @@ def _event_map(event: Event) -> dict[str, Any]:
     if event.metadata and is_json(event.metadata):
         found["metadata_encoding"] = "json"
     return found
+
+
+def _with_values(event: dict[str, Any]) -> dict[str, Any]:
+    """Replace the JSON text in an event's map with its value."""
+    for key, encoding_key in (("data", "encoding"), ("metadata", "metadata_encoding")):
+        if event.pop(encoding_key, None):
+            event[key] = json.loads(event[key])
+    return event
 
 
 def _pack(value: Mapping[str, Any], default: Callable[[Any], Any] | None = None) -> bytes:

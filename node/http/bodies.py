@@ -1,11 +1,12 @@
 """Request bodies: which kinds are read, and how much of them.
 
-A body is JSON or msgpack and says so; a compressed one, one without a type, and one
-that is larger than an append can be, is refused before it is read.
+A body is JSON unless its type is msgpack. A compressed body, a browser's body of any other type, and a body
+larger than an append can be are refused before they are read.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple, TypeVar
 
 import msgspec
@@ -17,6 +18,9 @@ from allsource.storage.model.errors import InvalidRequest, Overloaded, TooLarge
 
 MSGPACK = "application/msgpack"
 JSON = "application/json"
+
+MSGPACK_VALUES = web.AppKey("msgpack_values", bool)
+"""True in an application whose msgpack carries JSON data as values (`http.msgpack_data`)."""
 
 _T = TypeVar("_T")
 
@@ -99,11 +103,18 @@ def _check_not_compressed(request: web.Request) -> None:
         )
 
 
+def is_from_browser(headers: Mapping[str, str]) -> bool:
+    """Whether a request has a header that browsers add. They add `Origin` to every POST."""
+    return "Origin" in headers or "Sec-Fetch-Site" in headers
+
+
 def _is_msgpack(request: web.Request) -> bool:
     kind = request.content_type if "Content-Type" in request.headers else ""
     if kind == MSGPACK:
         return True
     if kind == JSON or (kind.startswith("application/") and kind.endswith("+json")):
+        return False
+    if not is_from_browser(request.headers):  # `curl -d` calls its body a form (compat: untyped_body)
         return False
     # A web page may send text/plain or a form to any address without asking; these two types it may not.
     raise UnsupportedBody(

@@ -24,20 +24,22 @@ from allsource.node.http.appends import (
 )
 from allsource.storage.model.append import MARKS_MAX, too_many_marks
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import BINARY, too_many_events
+from allsource.storage.model.events import BINARY, event_too_large, too_many_events
+from allsource.storage.model.json_text import json_of
 
 
-def one_stream(body: bytes, events_max: int) -> AppendDraft:
-    """The body of an append to one stream."""
-    reader = _Reader(body, events_max)
+def one_stream(body: bytes, events_max: int, value_bytes_max: int = 0) -> AppendDraft:
+    """The body of an append to one stream. With `value_bytes_max`, data and metadata may be msgpack values
+    of up to that size, which are stored as JSON."""
+    reader = _Reader(body, events_max, value_bytes_max)
     fields = {"expected_version": reader.scalar, "events": reader.events}
     draft: AppendDraft = reader.whole(lambda: AppendDraft([reader.stream(fields, "")]))
     return draft
 
 
-def several_streams(body: bytes, events_max: int) -> AppendDraft:
+def several_streams(body: bytes, events_max: int, value_bytes_max: int = 0) -> AppendDraft:
     """The body of an append to several."""
-    reader = _Reader(body, events_max)
+    reader = _Reader(body, events_max, value_bytes_max)
     known = {
         "streams": reader.streams,
         "expected_tag": reader.scalar,
@@ -56,7 +58,8 @@ _Read = Callable[[str], Any]
 class _Reader:
     """One body. Methods named after a thing read that thing; their argument is its place, for errors."""
 
-    def __init__(self, body: bytes, events_max: int) -> None:
+    def __init__(self, body: bytes, events_max: int, value_bytes_max: int = 0) -> None:
+        self._value_bytes_max = value_bytes_max
         self._body = body
         self._unpacker = msgpack.Unpacker(max_buffer_size=len(body) or 1, max_ext_len=0)
         self._unpacker.feed(body)
@@ -97,6 +100,15 @@ class _Reader:
         if self._next_is(0x80, 0x9F, 0xDC, 0xDF):
             raise InvalidRequest(f"{where}: must not be a list or a map")
         return self._unpacker.unpack()
+
+    def value(self, where: str) -> Any:
+        """Any value. It is measured first, because unpacking allocates for every element."""
+        start = self._unpacker.tell()
+        self._unpacker.skip()
+        size = self._unpacker.tell() - start
+        if size > self._value_bytes_max:
+            raise placed(where, event_too_large(self._value_bytes_max, size))
+        return msgpack.unpackb(self._body[start : start + size], max_ext_len=0)
 
     def items(self, read: _Read, where: str) -> list[Any]:
         """A list of ours. Each item ends up being an event or having one."""
@@ -143,10 +155,15 @@ class _Reader:
 
     def event(self, where: str) -> EventDraft:
         names = ("id", "type", "data", "metadata", "encoding", "metadata_encoding")
-        found = self.fields(dict.fromkeys(names, self.scalar), where)
+        known: dict[str, _Read] = dict.fromkeys(names, self.scalar)
+        if self._value_bytes_max:
+            known["data"] = known["metadata"] = self.value
+        found = self.fields(known, where)
         for key in ("type", "data"):
             if key not in found:
                 raise InvalidRequest(f"{where[:-1]}: {key!r} is missing")
+        if self._value_bytes_max:
+            _values_as_text(found, where)
         data = _content(found, "data", "encoding", where)
         metadata = None
         if found.get("metadata") is not None:
@@ -160,6 +177,15 @@ class _Reader:
             raise msgpack.OutOfData
         byte = self._body[at]
         return low <= byte <= high or other_low <= byte <= other_high
+
+
+def _values_as_text(fields: dict[str, Any], where: str) -> None:
+    """Rewrite an event's values as the JSON text that `_content` reads. Nil metadata means none."""
+    for key, encoding_key in (("data", "encoding"), ("metadata", "metadata_encoding")):
+        value = fields.get(key)
+        is_absent = key == "metadata" and value is None
+        if not is_absent and not isinstance(value, bytes) and fields.get(encoding_key) in (None, "json"):
+            fields[key], fields[encoding_key] = json_of(value, f"{where}{key}"), "json"
 
 
 def _content(fields: Mapping[str, Any], key: str, encoding_key: str, where: str) -> Content:

@@ -36,7 +36,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.config.schema import Limits
 from allsource.node.http import answers, json_bodies, msgpack_bodies
 from allsource.node.http.appends import AppendDraft, request_of
-from allsource.node.http.bodies import body_bytes_max, read_body, read_bytes
+from allsource.node.http.bodies import MSGPACK_VALUES, body_bytes_max, read_body, read_bytes
 from allsource.node.http.callers import Unauthorized, caller_of
 from allsource.node.http.cloudevents.incoming import EFFORT, append_in, mode_of
 from allsource.node.http.gate import Gate, Turnstile
@@ -140,6 +140,10 @@ class Streams:
             bodies = msgpack_bodies if is_msgpack else json_bodies
             reader = bodies.one_stream if stream is not None else bodies.several_streams
             read, effort = partial(reader, data, events_max), len(data)
+            if is_msgpack and request.app.get(MSGPACK_VALUES):
+                unpack = msgpack_bodies.one_stream if stream is not None else msgpack_bodies.several_streams
+                # A float takes 9 bytes in msgpack and as few as 4 in JSON, which the limit applies to.
+                read = partial(unpack, data, events_max, 3 * limits.event_bytes_max)
         else:
             why = "'expected_version' in the URL is for CloudEvents; this body has a key for it"
             raise InvalidRequest(why)

@@ -56,13 +56,16 @@ async def post(http: Http, headers: dict[str, str]) -> tuple[int, dict[str, Any]
         None,
     ],
 )
-async def test_a_body_says_that_it_is_json_or_msgpack(
+async def test_only_a_browser_must_say_that_its_body_is_json_or_msgpack(
     http: Http, service: ToyService, kind: str | None
 ) -> None:
-    status, answer = await post(http, {} if kind is None else {"Content-Type": kind})
-    assert (status, answer["error"], answer["definite"]) == (415, "unsupported_body", True)
-    assert "-H 'content-type: application/json'" in answer["message"]
+    typed = {} if kind is None else {"Content-Type": kind}
+    for browser in ({"Sec-Fetch-Site": "same-origin"}, {"Origin": "http://localhost", "Host": "localhost"}):
+        status, answer = await post(http, typed | browser)
+        assert (status, answer["error"], answer["definite"]) == (415, "unsupported_body", True)
+        assert "-H 'content-type: application/json'" in answer["message"]
     assert service.seen == []
+    assert (await post(http, typed))[0] == 201
 
 
 @pytest.mark.parametrize(
