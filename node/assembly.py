@@ -341,6 +341,7 @@ def _http_app(
         settings.node(node_id).data_dir,
         lambda: part.now.save_commits(),
         limits.checkpoints_max,
+        lambda: part.member,
     )
     # The names under which a browser may ask us.
     hosts = Hosts(
