@@ -137,6 +137,14 @@ class Hosting(Questions):
         target = self._moves.target(partition)
         return not target or replica_name(self.node_id, copy) in target
 
+    def voting_nodes(self) -> dict[int, set[str]]:
+        """The nodes that vote, by the log of each partition in which this node votes."""
+        return {
+            partition: {node_of(replica) for replica in group.log.configuration.members()}
+            for partition, group in self.groups.items()
+            if group.votes
+        }
+
     def _note_voters(self, group: Group) -> None:
         """The registry judges by who votes, where that is not what the map says."""
         configuration = group.take_configuration()

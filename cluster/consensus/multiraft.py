@@ -118,7 +118,7 @@ class MultiRaft(Hosting):
         missing = [
             partition
             for partition in self.registry.hosted_by(node_id)
-            if partition not in states and self._is_named(partition, copies.get(partition, 0))
+            if partition not in states and (partition in copies or self._is_named(partition, 0))
         ]
         self.damaged = {node_id: tuple(missing)}
         self._beat_due = now

@@ -3,6 +3,7 @@
 What lives here
     keeper     takes up each new version of the map: peers, partitions to begin with and to give up
     steward    changes the map: what operators ask for, and the steps that follow by themselves
+    eraser     erases damaged and released copies, once an intact copy is known to exist
     joining    how a node that the map does not know asks to be taken in
 
 Trade-offs

@@ -5,13 +5,12 @@ counts. What follows is done in an order that a crash may interrupt anywhere: fi
 down, then the core and the links go by it, then new copies begin. A start finds the map, the copies, and
 the rest to do.
 
-A copy that this node has, and the map gives to others, is not dropped for that: it votes until its own log
-says that it is out (`Ready.released`). Only a damaged copy, which has no voice any more, is replaced at
-once."""
+No map erases a copy. One that the map gives to others votes until its own log says that it is out
+(`Ready.released`). A released or damaged copy stays on the disk until `eraser` knows of an intact one."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable
 from typing import Protocol
 
 from structlog.typing import FilteringBoundLogger
@@ -26,9 +25,6 @@ NEWEST = ReadStream(CONTROL_STREAM, limit=1, forward=False)
 """Asks for the newest version of the map."""
 LOOKS_BEHIND = 20
 """So often in a row a peer must be ahead until it is asked: with the default heartbeat, for 2 s."""
-LOOKS_KEPT = 20
-"""So long what copies held stays when they are over. While members come and go a copy is over every few
-moments, and whenever something is erased the whole node waits for its disk."""
 
 
 def map_in(page: StreamPage) -> ClusterMap:
@@ -104,10 +100,8 @@ class Keeper:
         self._late_commit = 0
         """Up to where the control partition was committed when a newer map could not be written down."""
         self._is_behind = True
-        """Whether there may be copies to begin with, or to give up."""
-        self._given_up: set[int] = set()
-        """The copies that are over, and not erased yet."""
-        self._looks_kept = 0
+        """Whether there may be copies to begin with."""
+        self._released: dict[int, tuple[str, ...]] = {}
         self._looks_behind = 0
         """How often in a row a peer went by a newer map."""
 
@@ -119,8 +113,7 @@ class Keeper:
         """Go on with what a crash, or a full disk, has left undone. To be called now and then."""
         if self._late_commit:
             self.committed(self._late_commit)
-        self._looks_kept = self._looks_kept + 1 if self._given_up else 0
-        if self._is_behind or self._looks_kept >= LOOKS_KEPT or self.map.control in self._damage.found:
+        if self._is_behind:
             self._begin_copies()
         self._catch_up()
 
@@ -171,49 +164,58 @@ class Keeper:
         self._begin_copies()
 
     def _begin_copies(self) -> None:
-        """Begin with the partitions that the map gives to this node, as far as there is room for the
-        copy."""
-        kept = {p: copy for p, copy in self._copies.kept.items() if p not in self._given_up}
-        new = {
-            partition: self.map.copy_to_begin(copy, self._copies.kept.get(partition))
-            for partition, copy in self._wanted(kept)
-            if kept.get(partition) != copy and (partition not in kept or partition in self._damage.found)
-        }
-        try:
-            self._copies.give_up(self._given_up)
-            self._copies.begin(new)
-        except DiskFull:
-            self._is_behind = True
-            return
-        self._is_behind = False
-        for partition in self._given_up.union(new).intersection(self._damage.found):
-            self._damage.mended(partition)
-        if self._given_up:
-            self._log.info("gave up partitions that others keep now", partitions=sorted(self._given_up))
-            self._given_up.clear()
-        if not new:
-            return
-        for partition, copy in new.items():
-            self._host.host(self._store.load(partition), copy)
-        self._log.info("begins to keep partitions", partitions=sorted(new))
-
-    def _wanted(self, kept: Mapping[int, int]) -> Iterator[tuple[int, int]]:
-        """The partitions that the map gives to this node, each with the number of its copy."""
-        control = self.map.control
-        for partition in range(control + 1):
-            copy = self.map.copy_at(partition, self._node_id)
-            if copy is not None:
-                yield partition, copy
-            elif partition == control and (control not in kept or control in self._damage.found):
-                # Who does not vote about the map follows it. No version gives it a number, so it takes one.
-                yield control, max(self.map.copy_number, kept.get(control, 0) + 1)
+        """Begin the partitions that the map gives to this node and of which it has no copy."""
+        missing = [p for p in range(self.map.control + 1) if p not in self._copies.kept]
+        self._is_behind = not self._replace(missing)
 
     def released(self, partitions: Iterable[int]) -> None:
-        """These copies are out of their groups. What they held is erased before long; at once where a new
-        copy is to take its place."""
-        self._given_up.update(partitions)
-        if any(partition in self._given_up for partition, _ in self._wanted({})):
-            self._begin_copies()
+        """These copies are out of their groups, whose voters are now the replicas in the map."""
+        self._released.update({partition: self.map.nodes_of(partition) for partition in partitions})
+
+    def unused(self) -> dict[int, tuple[str, ...]]:
+        """The copies that serve nothing, by partition. The value of a released copy is the nodes that voted
+        when it was released; that of a damaged copy is empty."""
+        return {**self._released, **{p: () for p in self._damage.found if p in self._copies.kept}}
+
+    def erase(self, partitions: Collection[int]) -> None:
+        """Erase these unused copies, and begin new ones where the map asks for them. For `eraser` alone,
+        which repeats the call if the disk has no room."""
+        assert self.unused().keys() >= set(partitions), "a copy that serves is never erased"
+        if partitions:
+            self._replace(partitions)
+
+    def _replace(self, partitions: Collection[int]) -> bool:
+        """Hold what the map asks for, an empty copy or none, of these partitions. False: no room."""
+        new = {p: number for p in partitions if (number := self._number_to_begin(p)) is not None}
+        gone = [p for p in partitions if p not in new and p in self._copies.kept]
+        try:
+            self._copies.give_up(gone)
+            self._forget(gone)
+            if gone:
+                self._log.info("gave up partitions that others keep now", partitions=sorted(gone))
+            self._copies.begin(new)
+        except DiskFull:
+            return False
+        self._forget(new)
+        for partition, copy in new.items():
+            self._host.host(self._store.load(partition), copy)
+        if new:
+            self._log.info("begins to keep partitions", partitions=sorted(new))
+        return True
+
+    def _forget(self, erased: Iterable[int]) -> None:
+        for partition in erased:
+            self._released.pop(partition, None)
+            if partition in self._damage.found:
+                self._damage.mended(partition)
+
+    def _number_to_begin(self, partition: int) -> int | None:
+        """The number that a new copy of the partition has here; None if this node is to keep none."""
+        named, kept = self.map.copy_at(partition, self._node_id), self._copies.kept.get(partition)
+        if named is None and partition == self.map.control:
+            # Who does not vote about the map follows it. No version gives it a number, so it takes one.
+            named = max(self.map.copy_number, (kept or 0) + 1)
+        return None if named is None else self.map.copy_to_begin(named, kept)
 
 
 def _renewed(before: ClusterMap, newest: ClusterMap) -> list[str]:

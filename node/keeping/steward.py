@@ -12,19 +12,20 @@ what can be seen in the map and in the groups alone: whoever leads next goes on 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import Protocol
 
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.membership import changes, recovery
+from allsource.cluster.membership.addresses import Endpoint, check_reachable
 from allsource.cluster.membership.cluster_map import (
     CONTROL_STREAM,
     MAP_TYPE,
     ClusterMap,
+    Member,
     MemberState,
 )
 from allsource.cluster.protocol.requests import (
@@ -35,6 +36,7 @@ from allsource.cluster.protocol.requests import (
     ReadMark,
     StreamPage,
 )
+from allsource.node.keeping.eraser import Eraser, Peers
 from allsource.node.keeping.keeper import NEWEST, Keeper, map_in
 from allsource.node.requests.own import SubmitOwn, asked
 from allsource.storage.model.chunks import pack_events
@@ -58,22 +60,14 @@ Change = Callable[[ClusterMap], ClusterMap]
 """Makes the next map, or gives back the same object if there is nothing to change."""
 
 
-class Groups(Protocol):
+class Groups(Peers, Protocol):
     """What the steps need of the core."""
-
-    damaged: dict[str, tuple[int, ...]]
 
     def is_leader(self, partition: int) -> bool: ...
 
-    def leader_of(self, partition: int) -> str | None: ...
-
     def is_settled(self) -> bool: ...
 
-
-class Damage(Protocol):
-    """The part of `DamagedPartitions` that says which copies here are damaged."""
-
-    found: dict[int, str]
+    def voting_nodes(self) -> Mapping[int, Collection[str]]: ...
 
 
 def _first(now: ClusterMap) -> ClusterMap:
@@ -93,28 +87,31 @@ class Steward:
         ask: SubmitOwn,
         keeper: Keeper,
         groups: Groups,
-        damage: Damage,
         living: Callable[[], Collection[str]],
         node_id: str,
         loop: asyncio.AbstractEventLoop,
         log: FilteringBoundLogger,
         highest_copy: int = 0,
+        *,
+        read_bytes_per_s: int,
+        locate: Callable[[Member], Endpoint] = Endpoint.of,
     ) -> None:
-        """`damage`: of this node's copies. `living`: the members that are up. `highest_copy`: the highest
-        replica number in this node's logs of events at its start."""
+        """`living`: the members that are up. `highest_copy`: the highest replica number in this node's logs
+        of events at its start. `read_bytes_per_s` limits the reads of the `eraser`. `locate` tells where a
+        member listens."""
+        self._locate = locate
         self._highest_copy = highest_copy
         self._ask = ask
         self._keeper = keeper
         self._began_with = keeper.map
         self._groups = groups
-        self._damage = damage
         self.living = living
         """The members that are up, this node included."""
-        self._node_id = node_id
         self._loop = loop
         self._log = log
         self._step: asyncio.Task[None] | None = None
         self._looked_at = loop.time()
+        self.eraser = Eraser(node_id, keeper, groups, living, ask, self.change, read_bytes_per_s, log)
 
     @property
     def map(self) -> ClusterMap:
@@ -152,6 +149,12 @@ class Steward:
         """Whether a change was planned for this map. To write the founding one down changes nothing."""
         founding = replace(newest, version=0, copy_offset=self._began_with.copy_offset)
         return newest.version == expected or (expected == 0 and founding == self._began_with)
+
+    def check_addresses(self, before: ClusterMap, after: ClusterMap) -> None:
+        """Raise `InvalidRequest` if the addresses in `after` would cut off a majority."""
+        living = self.living()
+        listening = {one.id: self._locate(one).address for one in before.members if one.id in living}
+        check_reachable(before, after, listening, self._groups.voting_nodes())
 
     async def do_without(self, node: str) -> None:
         """Raise `InvalidRequest` if a partition has no majority without this member, which is down. Its
@@ -192,28 +195,11 @@ class Steward:
             return
         self._looked_at = now
         present = self._keeper.map
-        self._part_from_damaged(present)
+        self.eraser.look()
         # What is due is so for this version alone: a newer one may come before the task begins.
-        if (damaged := self._to_renew()) is not None:
-            step = self._renew(*damaged, present.version)
-        elif (due := self._due(present)) is not None:
+        if (due := self._due(present)) is not None:
             step = self._take(due, present.version)
-        else:
-            return
-        self._step = self._loop.create_task(step, name="a step of the cluster map")
-
-    def _part_from_damaged(self, present: ClusterMap) -> None:
-        """Give up damaged copies that the map gives to others by now, or has another number for (one that
-        was given away and back went on as it was). No group tells that they are over: none has them."""
-        over = [
-            partition
-            for partition in self._damage.found
-            if partition != present.control  # of which each member has a copy, so the keeper renews it
-            and self._keeper.copy_of(partition) not in (None, present.copy_at(partition, self._node_id))
-            and self._is_whole_elsewhere(partition)
-        ]
-        if over:
-            self._keeper.released(over)
+            self._step = self._loop.create_task(step, name="a step of the cluster map")
 
     def _due(self, present: ClusterMap) -> Change | None:
         """The change of this map that is due at this node, None if there is none."""
@@ -232,35 +218,6 @@ class Steward:
         its copies along."""
         return changes.settle(newest) if self._groups.is_settled() else newest
 
-    def _to_renew(self) -> tuple[int, int] | None:
-        """A damaged copy of this node that may begin anew: its partition, and its number."""
-        for partition in self._damage.found:
-            copy = self._keeper.copy_of(partition)
-            if copy is not None and self._is_whole_elsewhere(partition, others_min=1):
-                return partition, copy
-        return None
-
-    async def _renew(self, partition: int, copy: int, expected: int) -> None:
-        """Begin a copy anew if the others are a majority without it. Of two copies that needs somebody to
-        go on with the whole one by force, and until then who leads it may only look so."""
-        with suppress(AllsourceError):
-            if partition != self._keeper.map.control:  # for which the change itself takes a majority
-                await asked(self._ask, ReadMark(partition, _ANY_MARK), MarkState)
-            due = partial(changes.renew, partition=partition, node=self._node_id, copy=copy)
-            await self._take(due, expected)
-
-    def _is_whole_elsewhere(self, partition: int, others_min: int = 2) -> bool:
-        """Whether the other copies of a partition are in order, and a majority without ours. Those who vote
-        are one if somebody leads: a copy may have begun anew just before, and not vote yet."""
-        others = [node for node in self._keeper.map.nodes_of(partition) if node != self._node_id]
-        damaged, living = self._groups.damaged, self.living()
-        is_led = self._groups.leader_of(partition) in living
-        return (
-            is_led
-            and len(others) >= others_min
-            and all(partition not in damaged.get(node, ()) and node in living for node in others)
-        )
-
     async def _take(self, due: Change, expected: int) -> None:
         try:
             changed = await self.change(due, expected)
@@ -275,5 +232,6 @@ class Steward:
 
     def stop(self) -> None:
         """Take no further step."""
+        self.eraser.stop()
         if self._step is not None:
             self._step.cancel()

@@ -14,8 +14,10 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.budgets.turns import Turns
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
+from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.cluster_map import Member as MapMember
 from allsource.cluster.membership.founding import founding_id
 from allsource.cluster.membership.recovery import highest_copy
 from allsource.cluster.membership.router import RequestRouter
@@ -88,6 +90,8 @@ class Charter(NamedTuple):
     """This node is no member any more, for that reason."""
     look: Callable[[Pages, int], None] = lambda pages, commit: None
     """Called regularly, with the commit index of the cluster map's partition."""
+    locate: Callable[[MapMember], Endpoint] = Endpoint.of
+    """Where a member listens, which may differ from its address in the map."""
 
 
 class Ground(NamedTuple):
@@ -154,12 +158,13 @@ def build_member(ground: Ground) -> Member:
             service.submit,
             keeper,
             core,
-            damage,
             lambda: [node.id for node in core.registry.healthy_nodes()],
             ground.node_id,
             ground.loop,
             log,
             highest_copy(state for partition, state in states.items() if partition != present.control),
+            read_bytes_per_s=settings.storage.catch_up_bytes_per_s,
+            locate=charter.locate,
         )
         return Member(
             driver,

@@ -10,7 +10,7 @@ import structlog
 from allsource.cluster.membership.cluster_map import MAP_TYPE, ClusterMap
 from allsource.cluster.membership.recovery import recovered
 from allsource.cluster.protocol.requests import ReadStream, Run, StreamPage
-from allsource.node.keeping.keeper import LOOKS_BEHIND, LOOKS_KEPT, Keeper
+from allsource.node.keeping.keeper import LOOKS_BEHIND, Keeper
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
 from allsource.storage.model.events import NewEvent
@@ -146,36 +146,40 @@ def test_a_partition_that_others_are_given_stays_until_it_is_released() -> None:
     assert case.commit(again) == [("remember", 2), ("adopt", 2)], "the old copy votes still"
     case.told.clear()
     case.keeper.released([partition])
+    assert case.told == []
+    case.keeper.erase([partition])
     assert case.told == [
-        ("give up", [partition]),
         ("begin", {partition: 2}),
         ("host", f"state of {partition}", 2),
     ]
 
 
-def test_copies_that_are_over_within_a_while_are_erased_together() -> None:
+def test_released_copies_stay_until_they_are_erased_together() -> None:
     """Members come and go: each time the node would wait for its disk."""
     case = Case()
     one, other = [p for p in case.kept if p != 8][:2]
     case.commit(dealt(dealt(case.founding, one, "n2", "n3", "n4"), other, "n2", "n3", "n4"))
     case.told.clear()
     case.keeper.released([one])
-    for _ in range(LOOKS_KEPT - 1):
-        case.keeper.look()
     case.keeper.released([other])
-    assert case.told == []
     case.keeper.look()
+    assert case.told == []
+    assert case.keeper.unused() == dict.fromkeys([one, other], ("n2", "n3", "n4"))
+    case.keeper.erase([one, other])
     assert case.told == [("give up", [one, other])]
-    for _ in range(LOOKS_KEPT):
-        case.keeper.look()
-    assert len(case.told) == 1
+    assert case.keeper.unused() == {}
 
 
-def test_a_damaged_copy_that_the_map_renews_is_replaced_at_once() -> None:
+def test_a_new_number_in_the_map_does_not_erase_a_damaged_copy() -> None:
     case = Case()
     case.found[0] = "a bad record"
     newest = replace(case.founding, version=1, replicas=(("n1@1", "n2", "n3"), *case.founding.replicas[1:]))
-    assert case.commit(newest)[2:] == [("begin", {0: 1}), ("host", "state of 0", 1)]
+    assert case.commit(newest) == [("remember", 1), ("adopt", 1)]
+    case.told.clear()
+    case.keeper.look()
+    assert case.told == []
+    case.keeper.erase([0])
+    assert case.told == [("begin", {0: 1}), ("host", "state of 0", 1)]
     assert case.found == {}
 
 
@@ -186,9 +190,7 @@ def test_a_damaged_copy_that_is_given_up_is_no_damage_any_more() -> None:
     case.commit(dealt(case.founding, partition, "n2", "n3", "n4"))
     case.found[partition] = "a bad record"
     case.told.clear()
-    case.keeper.released([partition])
-    for _ in range(LOOKS_KEPT):
-        case.keeper.look()
+    case.keeper.erase([partition])
     assert case.told == [("give up", [partition])]
     assert case.found == {}
 
@@ -256,6 +258,8 @@ def test_a_damaged_copy_of_the_map_begins_anew_at_who_does_not_vote_about_it() -
     case.found[8] = "a bad record"
     case.told.clear()
     case.keeper.look()
+    assert case.told == [], "it may be the only voter still"
+    case.keeper.erase([8])
     assert case.told == [("begin", {8: 1}), ("host", "state of 8", 1)]
     case.keeper.look()
     assert len(case.told) == 2

@@ -38,7 +38,7 @@ NEWCOMER = Member("n4", "127.0.0.1", 7044, 8044, replica_id="r4")
 
 
 class Case:
-    """The steward of n1 of three, and the stream that it appends to: its own keeper, core and damage."""
+    """The steward of n1 of three, and the stream that it appends to: its own keeper and core."""
 
     def __init__(self, highest_copy: int = 0) -> None:
         self.map = changes.acquainted(founded_by("n1", "n2", "n3"), {"n1": "r1", "n2": "r2", "n3": "r3"})
@@ -47,14 +47,9 @@ class Case:
         self.rival: ClusterMap | None = None
         """Is appended by somebody else just before the next append."""
         self.fails: Exception | None = None
-        self.found: dict[int, str] = {}
-        self.damaged: dict[str, tuple[int, ...]] = {}
         self.ownerless: set[int] = set()
         self.up = {"n1", "n2", "n3"}
         self.leads = True
-        self.leader: str | None = "n2"
-        """Of each partition of events."""
-        self.released_copies: list[int] = []
         self.settled = True
         self.newest = self.map
         """That the keeper was told of."""
@@ -63,12 +58,12 @@ class Case:
             self.ask,
             self,  # type: ignore[arg-type]
             self,
-            self,
             lambda: self.up,
             "n1",
             self.loop,
             structlog.wrap_logger(None, processors=[lambda *_: ""]),
             highest_copy,
+            read_bytes_per_s=1 << 30,
         )
 
     def ask(self, request: AppendRequest | ReadRequest, *, reply: Any, own: bool, **_: Any) -> None:
@@ -107,11 +102,11 @@ class Case:
 
     # -- `Keeper`, `Groups`
 
-    def copy_of(self, partition: int) -> int | None:
-        return 0
+    def unused(self) -> dict[int, tuple[str, ...]]:
+        return {}
 
-    def released(self, partitions: list[int]) -> None:
-        self.released_copies += partitions
+    def erase(self, partitions: list[int]) -> None:
+        assert not partitions
 
     def heard(self, newest: ClusterMap) -> bool:
         self.newest = newest
@@ -120,8 +115,8 @@ class Case:
     def is_leader(self, partition: int) -> bool:
         return self.leads and partition == 8
 
-    def leader_of(self, partition: int) -> str | None:
-        return self.leader
+    def voting_nodes(self) -> dict[int, set[str]]:
+        return {}
 
     def is_settled(self) -> bool:
         return self.settled
@@ -283,71 +278,6 @@ async def test_only_the_leader_of_the_map_takes_its_steps() -> None:
     case.leads = False
     await case.look()
     assert case.asked == []
-
-
-async def test_a_damaged_copy_is_renewed_once_the_others_are_in_order() -> None:
-    case = Case()
-    await case.look()
-    case.leads = False
-    case.found[3] = "a bad record"
-    case.damaged["n2"] = (3,)
-    await case.look()
-    case.damaged["n2"] = ()
-    case.up.discard("n3")
-    await case.look()
-    assert case.map.version == 1, "of two that are fetched anew at one time, neither counts"
-    case.up.add("n3")
-    case.leader = None
-    await case.look()
-    assert case.map.version == 1, "the copy of n2 has begun anew, and does not vote yet"
-    case.leader = "n3"
-    await case.look()
-    assert case.map.copy_at(3, "n1") == 2
-    await case.look()
-    assert case.map.version == 2
-
-
-@pytest.mark.parametrize("partition", [3, 8], ids=["of events", "of the map"])
-async def test_of_two_copies_a_damaged_one_is_renewed_once_the_other_goes_on_alone(partition: int) -> None:
-    """Nothing ever did, also after the other one was told to go on by force."""
-    case = Case()
-    rows = list(case.map.replicas)
-    rows[partition] = ("n1", "n2")
-    case.map = replace(case.map, version=1, replicas=tuple(rows))
-    case.versions = [case.map]
-    case.leads = False
-    case.found[partition] = "a bad record"
-    case.fails = NoOwner("n2 was its leader a moment ago, and has no majority")
-    await case.look()
-    assert case.map.version == 1
-    case.fails = None
-    await case.look()
-    assert case.map.copy_at(partition, "n1") == 2
-
-
-@pytest.mark.parametrize(
-    ("replicas", "are_given_up"),
-    [(("n2", "n3", "n4"), [3]), (("n1@1", "n2", "n3"), [3]), (("n1", "n2", "n3"), [])],
-    ids=["given to others", "given away and back", "kept"],
-)
-async def test_a_damaged_copy_that_the_map_does_not_mean_is_given_up(
-    replicas: tuple[str, ...], are_given_up: list[int]
-) -> None:
-    """No group has it any more that could tell that it is over. The node kept the damage for ever, and its
-    storage, which waits for that, never tidied up again."""
-    case = Case()
-    rows = case.map.replicas
-    case.map = replace(case.map, version=1, replicas=(*rows[:3], replicas, *rows[4:]))
-    case.versions = [case.map]
-    case.leads = False
-    case.up.add("n4")
-    case.found[3] = "a bad record"
-    case.damaged["n3"] = (3,)
-    await case.look()
-    assert case.released_copies == [], "the others may need what is whole of it"
-    case.damaged["n3"] = ()
-    await case.look()
-    assert case.released_copies == are_given_up
 
 
 async def test_a_map_whose_numbers_are_in_the_logs_already_gets_an_offset_at_any_node() -> None:
