@@ -37,9 +37,9 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import HistoryChanged, MarkRefused
 from allsource.storage.model.events import Event
 from allsource.storage.model.following import Span, Track, write_cursor
-from allsource.storage.model.groups import REPLAY_ASKED, mark_of_group, parked_stream
+from allsource.storage.model.groups import REPLAY_ASKED, is_group_event, mark_of_group, parked_stream
 from allsource.storage.model.history import Lineage, current_history
-from allsource.storage.model.partition import OWN, partition_of
+from allsource.storage.model.partition import partition_of
 
 MARK_EVERY_S = 0.25
 LAST_MARK_S = 2.0
@@ -168,7 +168,7 @@ class Holding:
             while (span := await self._next(events)) is not None:
                 self._check_history(events.history_of(track))
                 self._newest = span.newest
-                wanted = [event for event in span.events if not event.stream.startswith(OWN)]
+                wanted = [event for event in span.events if not is_group_event(event.stream, event.type)]
                 take = self._side_by_side if self._options.concurrency > 1 else self._one_after_another
                 if not await take(wanted, work):
                     return

@@ -106,7 +106,7 @@ def request_of(
 ) -> AppendRequest:
     """The request of `POST /v1/append`, or of `POST /v1/streams/{stream}/events` with that `stream`."""
     if stream is not None:
-        check_own_stream(stream)
+        check_own_stream(stream, parse_expected(draft.streams[0].expected))
         parts = [_part(stream, draft.streams[0], "", limits)]
     elif draft.streams or draft.marks:
         parts = [_named_part(one, f"streams[{i}]", limits) for i, one in enumerate(draft.streams)]
@@ -144,9 +144,10 @@ def _partition(draft: AppendDraft) -> int:
 
 
 def _named_part(draft: StreamDraft, where: str, limits: Limits) -> AppendPart:
+    expected = parse_expected(draft.expected)
     try:
         check_stream_id(draft.stream)
-        check_own_stream(draft.stream)
+        check_own_stream(draft.stream, expected)
     except InvalidRequest as error:
         raise InvalidRequest(f"{where}.stream: {error.message}") from error
     return _part(draft.stream, draft, f"{where}.", limits)

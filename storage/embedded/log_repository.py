@@ -43,7 +43,7 @@ from allsource.storage.model.log import (
     TagSlice,
     forks_in,
 )
-from allsource.storage.model.partition import EntityId, partition_of
+from allsource.storage.model.partition import EntityId, partition_of, partition_of_tag
 
 _TERM = 1  # one writer needs no other term; a log that was a node's goes on in that node's last one
 _SCAN_BYTES = 1 << 20
@@ -180,6 +180,7 @@ class LogRepository(EventStreamRepository):
 
     async def _read_stream(self, wanted: StreamRead) -> list[Event]:
         stream, partition, start, most, backward, until_us = wanted
+        partition = self._holder_of(stream, partition)
         head = self._existing_head(partition, stream)
         version = _first_wanted(start, head.version, backward=backward)
         found: list[Event] = []
@@ -327,7 +328,7 @@ class LogRepository(EventStreamRepository):
     # -- facts
 
     async def _stream_info(self, stream: EntityId) -> StreamInfo:
-        partition = partition_of(stream, self.partition_count)
+        partition = self._holder_of(stream, partition_of(stream, self.partition_count))
         head = self._existing_head(partition, stream)
         await self._wait_until_durable(partition, head.index)
         return _info(partition, stream, head)
@@ -376,6 +377,14 @@ class LogRepository(EventStreamRepository):
         if self._sync.failure is not None:
             raise StorageFault(f"a sync failed ({self._sync.failure}); close this repository and reopen it")
         return self._opened
+
+    def _holder_of(self, stream: str, partition: int) -> int:
+        """The partition that holds a stream. Log format 1 hashed `$cluster` and `$audit` like any name."""
+        if partition == self.partition_count:
+            hashed = partition_of_tag(stream, self.partition_count)
+            if self._storage.head(hashed, stream) is not None:
+                return hashed
+        return partition
 
     def _existing_head(self, partition: int, stream: str) -> StreamHead:
         self._end(partition)

@@ -18,6 +18,7 @@ import asyncio
 import heapq
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence
+from contextlib import suppress
 from datetime import datetime
 from itertools import takewhile
 from pathlib import Path
@@ -45,13 +46,19 @@ from allsource.storage.model.append import (
 )
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import EventIdConflict, NotFound, OutcomeUnknown, Unavailable
+from allsource.storage.model.errors import (
+    EventIdConflict,
+    InvalidRequest,
+    NotFound,
+    OutcomeUnknown,
+    Unavailable,
+)
 from allsource.storage.model.events import Event, Events, NewEvent, as_events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.following import selection_of
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.partition import EntityId, check_name
+from allsource.storage.model.partition import EntityId, check_name, is_reserved, partition_of_tag
 from allsource.storage.model.streams import EventStream
 
 _PAGE_OF_EACH = 100
@@ -179,8 +186,24 @@ class EventStreamRepository(ABC):
         `TooLarge`, `Overloaded`, `DiskFull` (nothing happened) or `OutcomeUnknown` (reopen and retry, with
         the same ids).
         """
-        request = append_request("appends", appends, expected_tag, marks, compress=self._compresses)
+        try:
+            request = append_request("appends", appends, expected_tag, marks, compress=self._compresses)
+        except InvalidRequest:
+            adjusted = tuple([await self._expecting_reserved(append) for append in appends])
+            if all(one is other for one, other in zip(adjusted, appends, strict=True)):
+                raise
+            request = append_request("appends", adjusted, expected_tag, marks, compress=self._compresses)
         return await self._append_checked(request, [as_events(events) for _, events, _ in appends])
+
+    async def _expecting_reserved(self, append: StreamAppend) -> StreamAppend:
+        """A stream of log format 1 may have a name that is now reserved. If it exists, "any" means the same
+        as "exists", which such a stream accepts."""
+        match append:
+            case (str(stream), events, "any") if is_reserved(stream):
+                with suppress(NotFound):
+                    if (await self.get_stream_info(stream)).partition < self.partition_count:
+                        return StreamAppend(stream, events, "exists")
+        return append
 
     async def move_marks(self, partition: int, marks: Iterable[Mark]) -> AppendResult:
         """Move marks of a partition, all or none, durable when it returns; raises `MarkRefused`."""
@@ -191,6 +214,10 @@ class EventStreamRepository(ABC):
         self, request: AppendRequest, events: Sequence[Sequence[NewEvent]]
     ) -> AppendResult:
         partition = partition_of_append(request, self.partition_count)
+        if partition == self.partition_count:  # at most a format-1 stream, which was hashed like any name
+            if len({part.stream for part in request.parts}) > 1:
+                raise InvalidRequest("these streams are in different partitions", reason="cross_partition")
+            partition = partition_of_tag(request.parts[0].stream, self.partition_count)
         checked = check_append(request, self._limits, events=events)
         appended = await self._append(partition, request, checked)
         self._news.tell()

@@ -159,9 +159,9 @@ def append_part(
 ) -> AppendPart:
     """The events for one stream, packed, from a caller's values; raises `InvalidRequest`."""
     check_stream_id(stream)
-    check_own_stream(stream)
-    chunks = pack_chunks(as_events(events), compress=compress)
     expected = ANY if expected_version == "any" else parse_expected(expected_version)
+    check_own_stream(stream, expected)
+    chunks = pack_chunks(as_events(events), compress=compress)
     return new_tuple(AppendPart, (stream, expected, chunks))
 
 
@@ -301,7 +301,7 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, own: bool) -
                 f"an expected version is a version or one of the words, not {shown(expected)}"
             )
         if not own:
-            check_own_stream(stream)
+            check_own_stream(stream, expected)
     if size > limits.append_bytes_max:
         raise too_many_bytes(limits.append_bytes_max, size)
     if request.marks:

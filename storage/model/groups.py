@@ -21,6 +21,15 @@ PARKED, REPLAYED, REPLAY_ASKED, REPLAY_BEGUN = "EventParked", "EventReplayed", "
 may have ended its process: it is begun again when somebody asks for it. `DELETED` stands there too."""
 
 
+_TYPES = frozenset((CREATED, PAUSED, RESUMED, DELETED, PARKED, REPLAYED, REPLAY_ASKED, REPLAY_BEGUN))
+
+
+def is_group_event(stream: str, event_type: str) -> bool:
+    """Whether a consumer group wrote this event about itself. In log format 1, applications could use any
+    stream name, so the name alone does not decide it."""
+    return stream.startswith(GROUPS) and event_type in _TYPES
+
+
 def check_group(name: object) -> None:
     """Raise `InvalidRequest` unless a group may have this name."""
     check_name(name, "a group's name")

@@ -19,6 +19,7 @@ import zlib
 from dataclasses import dataclass
 
 from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.expected import ANY, NO_STREAM
 
 PARTITION_COUNT = 32
 STREAM_ID_BYTES_MAX = 128
@@ -54,11 +55,20 @@ def check_stream_id(value: object) -> None:
     check_name(value, "a stream id")
 
 
-def check_own_stream(stream: str) -> None:
-    """Raise `InvalidRequest` if only the store itself appends to this stream."""
-    if stream[:1] == OWN and not stream.startswith(GROUPS):
+def is_reserved(stream: str) -> bool:
+    """Whether only the store itself may create this stream."""
+    return stream[:1] == OWN and not stream.startswith(GROUPS)
+
+
+def check_own_stream(stream: str, expected: int = ANY) -> None:
+    """Raise `InvalidRequest` if an append with this expected version could create a reserved stream.
+
+    Log format 1 reserved no names. Its streams accept appends that expect them to exist.
+    """
+    if stream[:1] == OWN and is_reserved(stream) and expected in (ANY, NO_STREAM):
         raise InvalidRequest(
-            f"stream {stream!r}: names that begin with {OWN} are the store's own; choose another name"
+            f"stream {stream!r}: names that begin with {OWN} are the store's own; choose another name. To"
+            ' append to such a stream of log format 1, expect its version or "exists"'
         )
 
 

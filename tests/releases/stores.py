@@ -69,7 +69,7 @@ class Recorded:
         """The parts of one of `appends`, with the same ids and contents."""
         by_id = {event.id.hex(): event for event in self.events}
         return [
-            (by_id[ids[0]].stream, [NewEvent.again(by_id[id_]) for id_ in ids], "no_stream")
+            (by_id[ids[0]].stream, [NewEvent.again(by_id[id_]) for id_ in ids], "exists")
             for _, ids in append["parts"]
         ]
 

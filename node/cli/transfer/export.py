@@ -32,7 +32,7 @@ from allsource.node.cli.transfer.sections import (
 from allsource.storage.following.subscription import Start
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.following import Selection, selection_of
-from allsource.storage.model.partition import OWN
+from allsource.storage.model.groups import is_group_event
 
 SECTION_BYTES = 8 << 20
 """Text after which a section ends, and is synced."""
@@ -193,7 +193,7 @@ class Export:
 
 def _lines(events: Sequence[Event]) -> list[bytes]:
     """The events' lines, without what the store notes for itself."""
-    return [event_bytes(event) for event in events if event.stream[:1] != OWN]
+    return [event_bytes(event) for event in events if not is_group_event(event.stream, event.type)]
 
 
 def _options(what: dict[str, Any]) -> str:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import groupby
 from typing import NamedTuple, ParamSpec, TypeVar
 
@@ -34,7 +35,7 @@ from allsource.client import (
 )
 from allsource.node.cli.output import note
 from allsource.node.cli.transfer.lines import Stored
-from allsource.storage.model.partition import partition_of
+from allsource.storage.model.partition import is_reserved, partition_of
 
 APPEND_EVENTS_MAX = 1000
 """Each may be of another stream than the one before it, and an append names at most 1,024 of them."""
@@ -72,6 +73,7 @@ class Storing:
         self._behind = behind
         self._places: OrderedDict[str, int] = OrderedDict()
         """Behind which version of a stream its next event belongs, where its own does not tell."""
+        self._reserved: dict[str, str] = {}
         self._waits = False
 
     async def store(self, events: Iterable[Stored]) -> None:
@@ -79,15 +81,33 @@ class Storing:
         takes."""
         lanes: dict[int, list[Stored]] = {}
         for one in events:
+            if is_reserved(one.stream):
+                one = one._replace(stream=await self._name_for_reserved(one.stream))
             lanes.setdefault(partition_of(one.stream, self._partitions), []).append(one)
         done = await asyncio.gather(*map(self._store_lane, lanes.values()), return_exceptions=True)
         for result in done:
             if result is not None:
                 raise result
 
+    async def _name_for_reserved(self, stream: str) -> str:
+        """Where a format-1 stream with a reserved name goes. No client can create such a stream,
+        so `_` replaces the `$` unless the cluster already has it."""
+        if stream not in self._reserved:
+            self._reserved[stream] = f"_{stream[1:]}"
+            with suppress(NotFound):
+                if (await self._patiently(self._client.stream_info, stream)).partition < self._partitions:
+                    self._reserved[stream] = stream
+            if self._reserved[stream] != stream:
+                note(f"stream {stream!r} has a reserved name and is imported as {self._reserved[stream]!r}")
+        return self._reserved[stream]
+
     async def _store_lane(self, events: Sequence[Stored]) -> None:
         for some in appends_of(events, whole=self._whole):
-            await self._append(some)
+            left = some
+            if any(is_reserved(one.stream) for one in some):  # it refuses an append that expects version 0
+                left = await self._not_there(some)
+                self.known += len(some) - len(left)
+            await self._append(left)
 
     async def _append(self, events: Sequence[Stored]) -> None:
         """Append what is not there yet, all at once if the cluster takes so much."""
