@@ -50,6 +50,10 @@ class Suspect(Protocol):
         """Replace some of what has damaged blocks; False if nothing is left to do. Raises `Corrupt` with
         the partition whose copy must go first, or `DiskFull`."""
 
+    def check_indexes(self, partition: int, start: bytes, bytes_max: int) -> tuple[int, bytes]:
+        """Read some of a partition's index rows; the bytes read and the next `start`, empty at the end.
+        After `Corrupt`, `mend` rebuilds that index."""
+
 
 class DamagedPartitions:
     """See the module's page. `found` holds what was found, by partition."""

@@ -3,7 +3,8 @@
 A disk says nothing of a block that it has lost until somebody reads it, and most events are read once. A
 copy that is damaged and unread counts towards every majority, until the day when it is the last one. So the
 scrub reads each record of each partition kept here, verifies it, and reports damage as a reader would
-(`Driver.quarantine`): the copy is then fetched anew from the peers.
+(`Driver.quarantine`): the copy is then fetched anew from the peers. After a partition's log, it reads the
+partition's indexes. A corrupt index is rebuilt from the local log, so it costs no replica.
 
 It reads in short turns on the event loop, each followed by a pause that keeps it within its budget. One
 pass begins a day after the one before began, or as soon as that has ended. Where it stands is written down
@@ -27,6 +28,8 @@ from allsource.storage.model.errors import AllsourceError, Corrupt
 
 TURN_BYTES = 128 << 10
 """Read in one turn: half a millisecond from the page cache."""
+INDEX_TURN_BYTES = TURN_BYTES // 8
+"""Index rows are small, and each one costs a few calls."""
 MEND_BYTES_PER_S = 8 << 20
 """How fast damaged blocks are replaced: an eighth of what a loop can copy."""
 PASS_EVERY_S = 24 * 3600
@@ -80,6 +83,8 @@ class Scrub:
         self._partition, self._began_s, self.passed_s = _read(storage.get_meta(_STANDS))
         self._next = 1
         """The entry that is read next."""
+        self._in_indexes = b""
+        """Where to resume while the partition's indexes are being read."""
         self.bytes = 0
         """What was read since the start."""
 
@@ -125,12 +130,12 @@ class Scrub:
         """Read and verify some more; how long to pause then."""
         if not self._bytes_per_s:
             return 60 * AGAIN_S
-        if self._partition == 0 and self._next == 1:
+        if self._partition == 0 and self._next == 1 and not self._in_indexes:
             wait_s = self._began_s + PASS_EVERY_S - self._now_s()
             if 0 < wait_s <= PASS_EVERY_S:  # longer: it began while the clock was ahead
                 return min(wait_s, 60 * AGAIN_S)
             self._began_s = int(self._now_s())
-        if self._hosts(self._partition):
+        if not self._in_indexes and self._hosts(self._partition):
             try:
                 found = self._storage.check(self._partition, self._next, TURN_BYTES)
             except Corrupt as fault:
@@ -140,8 +145,27 @@ class Scrub:
                 self._next += found.entries
                 self.bytes += found.size
                 return found.size / self._bytes_per_s
-        self._go_on()
-        return 0
+        size = self._read_indexes()
+        self.bytes += size
+        if not self._in_indexes:
+            self._go_on()
+        return size / self._bytes_per_s
+
+    def _read_indexes(self) -> int:
+        """Read more of the partition's indexes; how many bytes."""
+        start, self._in_indexes = self._in_indexes, b""
+        if not isinstance(self._storage, Suspect):
+            return 0
+        try:
+            size, self._in_indexes = self._storage.check_indexes(self._partition, start, INDEX_TURN_BYTES)
+        except Corrupt as fault:
+            self._log.error(
+                "an index is damaged; rebuilding it from the log. Check whether the disk is failing",
+                partition=self._partition,
+                reason=fault.message,
+            )
+            return 0
+        return size
 
     def _go_on(self) -> None:
         """With the next partition."""

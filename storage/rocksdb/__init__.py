@@ -7,10 +7,11 @@ What lives here
     options     every option that is not RocksDB's default, and why
     opening     opening and recovery: up to the first broken record, and whether that is far enough
     wal         whether the write-ahead log files are complete, checked before recovery
+    contiguity  whether a partition's log has a hole, checked after recovery
     database    a database that is open, with its lock and its syncs
     pressure    when appends are refused, long before RocksDB would slow them down
     mending     a damaged file goes, while the store goes on; `families` says which of two counts
-    tidying     what was dropped gives its room back
+    tidying     reclaims the space of dropped partitions, blob files included
     checkpoint  a copy of a database that is open
     adoption    a copy becomes a store of its own
     figures     RocksDB's own figures, for the metrics

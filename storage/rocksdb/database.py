@@ -25,7 +25,7 @@ from contextlib import ExitStack, suppress
 from functools import wraps
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Concatenate, ParamSpec, Protocol, TypeAlias, TypeVar
+from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar
 
 from rocksdict import AccessType, DbClosedError, Rdict, WriteBatch, WriteOptions
 
@@ -68,10 +68,21 @@ _REPAIRED = (
 )
 """... and with one that is open: nobody is to throw away what is being repaired."""
 _LOST_FILE = re.compile(r"No such file or directory.*\d\.(sst|blob)|\d\.(sst|blob): No such file")
+_BLOB_FILE = re.compile(r"blob_file_number: (\d+) .*total_blob_bytes: (\d+) .*garbage_blob_bytes: (\d+)")
 _LINKS = "allsource-read-only-"
 _IN_LINKS = re.compile(rf"/\S*{_LINKS}\w+")
 
 Batch: TypeAlias = WriteBatch | BothBatch
+
+
+class BlobFile(NamedTuple):
+    """RocksDB's accounting for a file of large entries."""
+
+    path: Path
+    size: int
+    """Bytes of all entries."""
+    garbage: int
+    """Bytes of the deleted entries that compactions have found."""
 
 
 class Database:
@@ -145,6 +156,12 @@ class Database:
             cursor.next()
         cursor.status()
 
+    def blob_files(self) -> list[BlobFile]:
+        """Oldest first. Only `events` has any."""
+        listing = self.events.property_value("rocksdb.sstables") or ""
+        found = sorted(tuple(map(int, fields)) for fields in _BLOB_FILE.findall(listing))
+        return [BlobFile(self.path / f"{number:06}.blob", size, garbage) for number, size, garbage in found]
+
     # -- putting a copy in the place of a family (`mending`)
 
     def begin_copy(self, family: str) -> Any:
@@ -172,17 +189,29 @@ class Database:
         with suppress(Exception):  # it cannot flush what was dropped, and lets go of it
             replaced.close()
 
+    def abort_compactions(self) -> None:
+        """Before `close`, which then flushes nothing: the next start replays the write-ahead log."""
+        self.db.cancel_all_background(False)
+
     def close(self) -> None:
         with ExitStack() as parts:  # one that fails to close must not keep the others open
             parts.callback(self._remove_links)
-            parts.callback(self.db.close)
+            parts.callback(_close, self.db)
             parts.callback(self.handles.clear)
             for family in self.families.values():
-                parts.callback(family.close)
+                parts.callback(_close, family)
 
     def _remove_links(self) -> None:
         if self._links is not None:
             self._links.cleanup()
+
+
+def _close(family: Rdict) -> None:
+    try:
+        family.close()
+    except Exception as error:
+        if not str(error).startswith("Shutdown in progress"):  # after `abort_compactions`
+            raise
 
 
 def _link_files(path: Path, without: Collection[Path]) -> TemporaryDirectory[str]:

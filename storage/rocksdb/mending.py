@@ -27,11 +27,11 @@ from rocksdict import DbClosedError, WriteBatch
 
 from allsource.storage.files.directory import DataDirectory
 from allsource.storage.model.entry import Entry
-from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
 from allsource.storage.model.recent import Recent
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import BatchBuilder, Tail
-from allsource.storage.rocksdb.database import Database, of_partition
+from allsource.storage.rocksdb.database import Database, fault_of, of_partition
 from allsource.storage.rocksdb.families import OneFamilyBatch
 
 _FILE = re.compile(r"(\d+)\.sst")
@@ -63,6 +63,9 @@ class Damage:
             self._compact(set(database.families) - set(self.families), "false")
             if not self.families:  # those files are gone
                 directory.clear()
+        for blob in database.blob_files():  # on opening, RocksDB checks only its tables
+            if not blob.path.exists() or blob.path.stat().st_size < blob.size:
+                self.note(Corrupt(f"{blob.path} is missing or truncated"))
 
     def note(self, fault: Corrupt) -> None:
         """A block fails its checksum: compact no more where it is, now and after a restart."""
@@ -178,6 +181,10 @@ class Copying:
     def _copy_all(self) -> None:
         """Of `meta`, which is small."""
         batch = WriteBatch(raw_mode=True)
-        for key, value in self._database.scan(keys.META, b""):
-            batch.put(key, value, self._copy)
+        try:
+            for key, value in self._database.scan(keys.META, b""):
+                batch.put(key, value, self._copy)
+        except Exception as error:
+            advice = f"this file holds Raft votes and cannot be rebuilt from the log; {BEGIN_ANEW}"
+            raise fault_of(error, self._database.path, advice=advice) from error
         self._database.db.write(batch)

@@ -33,6 +33,9 @@ from allsource.storage.rocksdb.keys import COLUMN_FAMILIES, EVENTS, IDS
 
 MEMTABLES_MAX = 8
 """Write buffers per column family; writes would stop when all are full."""
+BLOB_FILE_BYTES = 256 << 20
+COMPACTION_BYTES_MAX = 1600 << 20
+"""Of `events`. `tidying` lowers both for a while."""
 _NEVER = 1 << 20
 _NEVER_BYTES = 1 << 50
 _BLOOM_BITS = 10
@@ -110,7 +113,8 @@ def family_options(options: RocksOptions) -> dict[str, Options]:
     events = families[EVENTS]
     events.set_enable_blob_files(True)
     events.set_min_blob_size(_BLOB_BYTES_MIN)
-    events.set_blob_file_size(256 << 20)
+    events.set_blob_file_size(BLOB_FILE_BYTES)
+    events.set_max_compaction_bytes(COMPACTION_BYTES_MAX)
     events.set_blob_compression_type(DBCompressionType.lz4())
     # Nearly every id that is asked for is new: let the write buffer say so without a search.
     families[IDS].set_memtable_whole_key_filtering(True)

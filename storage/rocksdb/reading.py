@@ -1,13 +1,14 @@
 """The half of `RocksStorage` that only reads: the log, its indexes, and whether they agree.
 
 What a start needs is never found by a scan: the end of a log by one reverse seek, terms and configurations
-by small marks in `meta`.
+by small marks in `meta`, holes by counting keys (`contiguity`).
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from itertools import starmap
 from pathlib import Path
 from typing import TypeVar
@@ -40,6 +41,7 @@ from allsource.storage.model.log import (
 from allsource.storage.model.recent import Recent
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import CACHED_HEADS, HeadCache, Tail
+from allsource.storage.rocksdb.contiguity import count_keys, find_holes
 from allsource.storage.rocksdb.database import Database, named_faults, noted_fault
 
 
@@ -58,6 +60,8 @@ class RocksReads(ABC):
         self._tails: dict[int, Tail] = {}
         self._heads: HeadCache = Recent(CACHED_HEADS)
         self._found: dict[int, tuple[int, int, int]] = {}
+        self._holes: dict[int, int] = {}
+        """By partition, an index that its log lacked when the database was opened."""
 
     @abstractmethod
     def note_damage(self, fault: Corrupt) -> None:
@@ -65,8 +69,23 @@ class RocksReads(ABC):
 
     # -- the start
 
+    def _survey(self, partitions: int) -> list[int]:
+        """Look for holes in the logs of a database that was just recovered. Returns the partitions that
+        may have been dropped without their space being reclaimed."""
+        last_indexes = {}
+        for partition in range(partitions):
+            with suppress(Exception):  # `load` reports it
+                last_indexes[partition] = self._last_index(partition)
+        count = count_keys(self._database.events)
+        self._holes = find_holes(self._database.events, count, last_indexes)
+        if count is None or not count.range_tombstones:
+            return []
+        return [partition for partition, last in last_indexes.items() if not last]
+
     @named_faults
     def load(self, partition: int) -> PartitionState:
+        if partition in self._holes:
+            raise self._missing(partition, self._holes[partition])
         tail = self._tail(partition)
         stored = self._database.meta.get(keys.hard_key(partition))
         hard = keys.unpack_hard(stored) if stored else HardState()
@@ -124,6 +143,31 @@ class RocksReads(ABC):
         for index, record in enumerate(records, first):
             check_record(record, partition, index)
         return Checked(len(records), sum(map(len, records)))
+
+    @named_faults
+    def check_indexes(self, partition: int, start: bytes, bytes_max: int) -> tuple[int, bytes]:
+        """Read about `bytes_max` of a partition's rows in the families other than `events`, so that RocksDB
+        verifies their blocks. `meta` and the default family are read with partition 0. Raises `Corrupt`.
+
+        Returns the bytes read and the next `start`, which is empty before the first row and after the last.
+        """
+        options = ReadOptions()
+        options.fill_cache(False)  # type: ignore[call-arg]
+        database, own = self._database, keys.partition_prefix(partition)
+        ranges = [(database.families[name], own) for name in keys.BY_PARTITION if name != keys.EVENTS]
+        if partition == 0:
+            ranges += [(database.meta, b""), (database.db, b"")]
+        size, first, resume = 0, start[0] if start else 0, start[1:]
+        for number, (family, prefix) in enumerate(ranges[first:], first):
+            cursor = family.iter(options)
+            cursor.seek(resume if number == first and resume else prefix)
+            while cursor.valid() and (key := cursor.key()).startswith(prefix):
+                if size and size >= bytes_max:
+                    return size, bytes([number]) + key
+                size += len(key) + len(cursor.value())
+                cursor.next()
+            cursor.status()
+        return size, b""
 
     def _raw(
         self, partition: int, first: int, last: int, bytes_max: int, options: ReadOptions | None = None

@@ -87,6 +87,7 @@ class RocksStorage(RocksReads):
             self._damage = Damage(self._database, directory, self, self.partition_count + 1)
             self._pressure.uncompacted = self._damage.families
             self._tidying = Tidying(self._database, self._damage)
+            self._tidying.dropped(self._survey(self.partition_count + 1))
         else:
             self._fault = StorageFault("this storage was opened to be checked; nothing is written")
 
@@ -130,11 +131,11 @@ class RocksStorage(RocksReads):
         for partition in partitions:
             self._tails[partition] = Tail()
             self._found.pop(partition, None)
+            self._holes.pop(partition, None)
         self._heads.clear()
         self._sync()
         if self._tidying is not None:
-            for partition in partitions:
-                self._tidying.dropped(partition)
+            self._tidying.dropped(partitions)
 
     @property
     def sync_is_short(self) -> bool:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -10,12 +12,21 @@ import pytest
 import structlog
 
 from allsource.node.member.damage import Suspect
-from allsource.node.member.scrub import MEND_BYTES_PER_S, PASS_EVERY_S, TURN_BYTES, Scrub, Store
+from allsource.node.member.scrub import (
+    INDEX_TURN_BYTES,
+    MEND_BYTES_PER_S,
+    PASS_EVERY_S,
+    TURN_BYTES,
+    Scrub,
+    Store,
+)
 from allsource.storage.interface import Checked
 from allsource.storage.memory import MemoryStorage
+from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import Corrupt
+from allsource.storage.rocksdb import keys
 from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_rocksdb import damaged_partitions, open_rocks, with_a_damaged_block
+from tests.storage.rocksdb.test_rocksdb import damaged_partitions, flip, open_rocks, with_a_damaged_block
 
 RATE = 1 << 20
 
@@ -178,3 +189,65 @@ def test_a_storage_that_fails_is_asked_again_later() -> None:
     bench.turn()
     assert bench.pause_s == 60
     assert bench.found == []
+
+
+def with_indexes(path: Path) -> list[LogModel]:
+    """Two partitions with several blocks in every index."""
+    logs = [LogModel(partition) for partition in range(2)]
+    with closing(open_rocks(path)) as storage:
+        for log in logs:
+            names = [Random(f"{log.partition}/{number}").randbytes(20).hex() for number in range(250)]
+            entries = [log.events((f"{{{name}}}", 1), marks=[Mark(name, 1, 1)]) for name in names]
+            storage.write([log.write(*entries)])
+    return logs
+
+
+def corrupt_table(path: Path, family: str, where: float) -> None:
+    with closing(open_rocks(path)) as storage:
+        listing = storage._database.families[family].property_value("rocksdb.sstables")
+    size, number = max(
+        (int(size), int(n)) for n, size in re.findall(r"^ (\d+):(\d+)", listing, re.MULTILINE)
+    )
+    flip(path / "db" / f"{number:06}.sst", int(size * where))
+
+
+@pytest.mark.parametrize("family", [name for name in keys.BY_PARTITION if name != keys.EVENTS])
+@pytest.mark.parametrize("where", [0.2, 0.75])
+def test_a_corrupt_index_is_found_and_rebuilt_from_the_log(
+    tmp_path: Path, family: str, where: float
+) -> None:
+    logs = with_indexes(tmp_path)
+    corrupt_table(tmp_path, family, where)
+    with closing(open_rocks(tmp_path)) as storage:
+        bench = Bench(storage)
+        assert not storage.is_suspect
+        bench.run_until(lambda: storage.is_suspect)
+        assert not bench.scrub.passed_s
+        bench.run_until(lambda: bench.scrub.passed_s)
+        assert (storage.is_suspect, bench.found) == (False, [])
+        assert [fault for log in logs for fault in storage.verify(log.partition)] == []
+
+
+def test_corrupt_metadata_is_found_and_cannot_be_rebuilt(tmp_path: Path) -> None:
+    with closing(open_rocks(tmp_path)) as storage:
+        storage.put_meta({f"note/{number}": Random(number).randbytes(500) for number in range(100)})
+    corrupt_table(tmp_path, keys.META, 0.5)
+    with closing(open_rocks(tmp_path)) as storage:
+        bench = Bench(storage)
+        bench.run_until(lambda: storage.is_suspect)
+        with pytest.raises(Corrupt, match="allsource cluster replace"):
+            storage.mend(TURN_BYTES)
+
+
+def test_a_pass_reads_each_index_row_once_in_short_turns(tmp_path: Path) -> None:
+    with_indexes(tmp_path)
+    with closing(open_rocks(tmp_path)) as storage:
+        rows = [row for name in keys.COLUMN_FAMILIES[1:] for row in storage._database.scan(name, b"")]
+        bench = Bench(storage)
+        bench.hosted.clear()  # no log is read
+        before, most = 0, 0
+        while not bench.scrub.passed_s:
+            bench.turn()
+            before, most = bench.scrub.bytes, max(most, bench.scrub.bytes - before)
+    assert bench.scrub.bytes == sum(len(key) + len(value) for key, value in rows)
+    assert INDEX_TURN_BYTES <= most < INDEX_TURN_BYTES + 100

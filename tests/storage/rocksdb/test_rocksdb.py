@@ -769,7 +769,8 @@ def test_a_dropped_partition_gives_its_room_back(tmp_path: Path) -> None:
     for log in logs:
         entries = [log.events(("s", 1), data=Random(i).randbytes(9000)) for i in range(300)]
         storage.write([log.write(*entries)])
-    storage._database.events.flush(wait=True)
+    for family in storage._database.families.values():
+        family.flush(wait=True)
 
     def size() -> int:
         return sum(int(file["size"]) for file in storage._database.db.live_files())
