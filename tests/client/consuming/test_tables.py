@@ -17,6 +17,7 @@ from allsource.client import (
     Event,
     HandlerFailed,
     InvalidRequest,
+    MarkRefused,
     NewEvent,
     PartitionLost,
     PostgresTable,
@@ -268,3 +269,46 @@ async def test_who_advances_twice_is_told_so_in_both_databases(kept: Sqlite | Po
         await kept.advance(first)
     with pytest.raises(PartitionLost):
         await kept.advance(first._replace(attempt=2))
+
+
+async def test_a_table_of_an_earlier_version_gets_its_lineage_column(kept):
+    drop = "ALTER TABLE allsource_marks DROP COLUMN lineage"
+    kept.connection.execute(drop) if isinstance(kept, Sqlite) else await kept._pool.execute(drop)
+    await kept.table.claim("totals", 3, 5)
+    assert await kept.table.lineage("totals", 3) is None
+    await kept.table.set_lineage("totals", 3, 5, "[[4, 7]]")
+    await kept.table.set_lineage("totals", 3, 4, "of a former member")
+    assert await kept.table.lineage("totals", 3) == "[[4, 7]]"
+
+
+async def test_two_members_that_read_different_positions_cannot_claim_one_generation():
+    class Delayed:
+        """A member whose first write waits."""
+
+        def __init__(self, client):
+            self.read_mark, self._move_marks = client.read_mark, client.move_marks
+            self.has_read, self.may_write = asyncio.Event(), asyncio.Event()
+
+        async def move_marks(self, partition, marks):
+            self.has_read.set()
+            await self.may_write.wait()
+            return await self._move_marks(partition, marks)
+
+    async def begin():
+        return 0
+
+    with MemoryNode() as node:
+        async with node.client() as client:
+            for partition in range(20):  # a claim also draws a number, which refused half of the rivals
+                former = await claim(client, "g", partition, None, begin)
+                one, other = Delayed(client), Delayed(client)
+                first = asyncio.create_task(claim(one, "g", partition, None, begin))
+                await one.has_read.wait()
+                await client.move_marks(partition, [(mark_of_group("g"), 5, former.generation)])
+                second = asyncio.create_task(claim(other, "g", partition, None, begin))
+                await other.has_read.wait()
+                one.may_write.set()
+                await first
+                other.may_write.set()
+                with pytest.raises(MarkRefused):
+                    await second

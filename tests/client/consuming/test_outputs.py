@@ -1,0 +1,90 @@
+"""What a batch handler appends is stored once, however its batches are cut."""
+
+from __future__ import annotations
+
+import random
+from uuid import NAMESPACE_OID, uuid5
+
+import pytest
+
+from allsource.client import Backoff, EventIdConflict, NewEvent, WrongExpectedVersion
+from allsource.client.consuming.outputs import batch_handler
+from allsource.storage.model.append import STREAMS_MAX
+from allsource.testing.node import MemoryNode
+from tests.client.consuming.test_consumers import Running
+from tests.waiting import until
+
+
+@pytest.fixture
+async def client():
+    with MemoryNode() as node:
+        async with node.client() as client:
+            yield client
+
+
+def outputs(numbers):
+    return [NewEvent.json("Out", number, id=uuid5(NAMESPACE_OID, str(number))) for number in numbers]
+
+
+async def stored(client, stream="out"):
+    return [event.json() async for event in client.stream(stream)]
+
+
+async def test_overlapping_appends_store_each_event_once(client):
+    seed = random.randrange(2**32)
+    print("seed", seed)
+    dice, end = random.Random(seed), 0
+    with batch_handler():
+        for _ in range(40):
+            first = dice.randint(max(0, end - 15), end)
+            last = first + dice.randint(1, 12)
+            result = await client.append("out", outputs(range(first, last)))
+            assert result.streams[0][1:] == (first + 1, last)
+            assert (result.first_position, result.last_position) == (first + 1, last)
+            assert result.duplicate == (last <= end)
+            end = max(end, last)
+    assert await stored(client) == list(range(end))
+
+
+async def test_more_events_than_an_append_has_parts(client):
+    with batch_handler():
+        await client.append("out", outputs(range(STREAMS_MAX + 5)))
+        await client.append("out", outputs(range(STREAMS_MAX + 3, STREAMS_MAX + 9)))
+    assert await stored(client) == list(range(STREAMS_MAX + 9))
+
+
+async def test_expectations_apply_to_the_missing_events(client):
+    with batch_handler():
+        await client.append("out{t}", outputs(range(3)), "no_stream", expected_tag=0)
+        await client.append("out{t}", outputs(range(5)), "no_stream", expected_tag=0)
+        result = await client.append("out{t}", outputs(range(2, 7)), 5, expected_tag=5)
+        assert result.tag_number == 7
+        with pytest.raises(WrongExpectedVersion):
+            await client.append("out{t}", outputs(range(6, 9)), 3)
+    assert await stored(client, "out{t}") == list(range(7))
+
+
+async def test_an_id_with_other_content_is_still_a_conflict(client):
+    first, second, third = outputs(range(3))
+    with batch_handler():
+        await client.append("out", [first, second])
+        with pytest.raises(EventIdConflict):
+            await client.append("out", [first, NewEvent.json("Out", "other", id=second.id), third])
+    assert await stored(client) == [0, 1]
+
+
+async def test_a_batch_that_fails_after_its_append_is_repeated_singly_without_duplicates(client):
+    await client.append("in", [NewEvent.json("In", number) for number in range(6)])
+    done = []
+
+    @client.consumer("g", types=["In"], batch=10, retry=Backoff(attempts=1))
+    async def handle(events, context):
+        await client.append("out", outputs(event.json() for event in events))
+        if len(events) > 1:
+            raise RuntimeError("after the append")
+        done.extend(events)
+
+    async with Running() as running:
+        task = running.start(handle)
+        await until(lambda: len(done) == 6 or task.done())
+    assert (len(done), await stored(client)) == (6, list(range(6)))
