@@ -15,7 +15,7 @@ A record is a fixed header, the heads, and the chunks, big-endian::
     heads_bytes    u32   length of the heads
     heads                EVENTS: msgpack [append, ...]
                          CONFIG: msgpack {"voters": [...], "learners": [...], "outgoing": [...]},
-                                 and "history" in an entry that starts one (`history`)
+                                 and "fork": [after, history] in an entry that starts a history
                          NOOP:   empty
     chunks               the chunks' bytes (`chunks`), one behind the other, in the order of the heads
 
@@ -61,7 +61,7 @@ from allsource.storage.model.chunks import (
 )
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX, Event
-from allsource.storage.model.history import HISTORY_MAX, ORIGIN, stamped
+from allsource.storage.model.history import HISTORY_MAX, ORIGIN, Fork, stamped
 from allsource.storage.model.packing import new_tuple, pack
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, check_name, tag_of
 from allsource.storage.model.structs import NativeStruct, PackedStruct
@@ -489,18 +489,18 @@ class Configuration(NamedTuple):
 
     `outgoing` is the old voter set while two must agree (joint consensus, Raft §6), else empty. Names of
     replicas, sorted. `learners` has a place in the log and no use: who only follows is not in it.
-    `history` is the id of the history that starts with this entry, and 0 if none does.
+    `fork`: the history that this entry starts, if it starts one, and the log index after which it does.
     """
 
     voters: tuple[str, ...]
     learners: tuple[str, ...] = ()
     outgoing: tuple[str, ...] = ()
-    history: int = 0
+    fork: Fork | None = None
 
     def encode(self, why: str = "") -> bytes:
         """The payload of a CONFIG entry. `why` is for whoever reads the log later, and nobody else."""
         said = {"voters": self.voters, "learners": self.learners, "outgoing": self.outgoing}
-        optional = {"why": why, "history": self.history}
+        optional = {"why": why, "fork": self.fork}
         return pack({**said, **{key: value for key, value in optional.items() if value}})
 
     @classmethod
@@ -510,7 +510,7 @@ class Configuration(NamedTuple):
             found = _decode_configuration(payload)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise Corrupt(f"unreadable configuration entry: {error}") from error
-        return cls(found.voters, found.learners, found.outgoing, found.history)
+        return cls(found.voters, found.learners, found.outgoing, found.fork and Fork(*found.fork))
 
     def members(self) -> tuple[str, ...]:
         """Everybody who receives the log, sorted, each once."""
@@ -527,7 +527,7 @@ class _Configuration(msgspec.Struct):
     voters: tuple[str, ...]
     learners: tuple[str, ...]
     outgoing: tuple[str, ...]
-    history: Annotated[int, msgspec.Meta(ge=0, le=HISTORY_MAX)] = 0
+    fork: tuple[_Natural, Annotated[int, msgspec.Meta(ge=1, le=HISTORY_MAX)]] | None = None
 
 
 _decode_configuration = msgspec.msgpack.Decoder(_Configuration).decode

@@ -23,6 +23,7 @@ from allsource.storage.model.entry import (
     make_entry,
 )
 from allsource.storage.model.events import NewEvent
+from allsource.storage.model.history import Fork
 from allsource.storage.model.log import HardState, PartitionState, PartitionWrite, forks_in
 
 FORCED = "forced/"
@@ -43,6 +44,7 @@ def forced(
     it. `term`: the newest that an old voter may have been in, where `state` does not know it.
     `history`: the id of the history that starts here, if the log may have lost entries (`history`)."""
     term = max(term, state.hard.term, state.last_term) + 1
+    fork = Fork(_confirmed(state), history) if history else None
     entry = make_entry(
         partition=state.partition,
         index=state.last_index + 1,
@@ -50,9 +52,18 @@ def forced(
         kind=CONFIG,
         first_position=state.next_position,
         timestamp_us=state.last_timestamp_us,
-        payload=Configuration(tuple(sorted(voters)), history=history).encode(why),
+        payload=Configuration(tuple(sorted(voters)), fork=fork).encode(why),
     )
     return PartitionWrite(state.partition, HardState(term, "", entry.index), None, [entry])
+
+
+def _confirmed(state: PartitionState) -> int:
+    """The last index up to which the log is known to be what readers have seen. The other voters may have
+    replaced later entries, and committed theirs."""
+    for index, last in state.configurations[-1:]:
+        if index <= state.hard.commit and len(last.members()) < 3:  # no quorum without this replica
+            return state.last_index
+    return state.hard.commit
 
 
 def start_history(state: PartitionState, voters: Iterable[str], history: int) -> list[PartitionWrite]:

@@ -17,6 +17,9 @@ from typing import NamedTuple
 
 ORIGIN = 0
 """The history of a log that was never restored or recovered."""
+RESTORING_HISTORY = 1
+"""The history of the entries that `restore` itself appends, which hold no events. They must be the same on
+every machine, so the restored cluster's own history starts later, at its founding."""
 INDEX_BITS = 42
 HISTORY_MAX = (1 << 63 - INDEX_BITS) - 1
 """A history id and a log index share one 63-bit number (`stamped`)."""
@@ -36,7 +39,7 @@ Lineage = Sequence[Fork]
 
 def history_id(entropy: bytes) -> int:
     """A history id that depends on these bytes alone."""
-    return zlib.crc32(entropy) % HISTORY_MAX + 1
+    return zlib.crc32(entropy) % (HISTORY_MAX - 1) + 2
 
 
 def lineage_of(pairs: Iterable[Sequence[int]]) -> Lineage:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from allsource.storage.model.entry import CONFIG, Configuration, Entry
-from allsource.storage.model.history import Fork, Lineage
+from allsource.storage.model.history import Lineage
 from allsource.storage.model.structs import NativeStruct
 
 
@@ -41,7 +41,7 @@ class ConfigurationAt(NamedTuple):
 
 def forks_in(configurations: Sequence[ConfigurationAt]) -> Lineage:
     """The lineage of a log with these CONFIG entries, by log index."""
-    return tuple([Fork(index - 1, found.history) for index, found in configurations if found.history])
+    return tuple([found.fork for _, found in configurations if found.fork is not None])
 
 
 @dataclass(slots=True)

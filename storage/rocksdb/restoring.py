@@ -30,6 +30,7 @@ from allsource.storage.files.restoring import check_empty, claim_to_restore, res
 from allsource.storage.model.entry import Entry, decode_entry
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.forced import RESTORED, forced
+from allsource.storage.model.history import RESTORING_HISTORY
 from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import PartitionState, PartitionWrite
 from allsource.storage.model.restore_point import (
@@ -169,7 +170,9 @@ class Restoring:
         term = max(copy.term for copy in self._copies[partition])
         marks = rewind.marks()
         for target in targets:
-            target.write([forced(target.load(partition), voters, why, term=term)])
+            state = target.load(partition)
+            state.hard = state.hard._replace(commit=state.last_index)
+            target.write([forced(state, voters, why, term=term, history=RESTORING_HISTORY)])
             if marks:
                 target.write([moving_marks(target.load(partition), tuple(marks.values()))])
             target.sync()

@@ -16,6 +16,7 @@ from allsource.storage.files.format import read_format
 from allsource.storage.model.entry import Configuration
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory
 from allsource.storage.model.forced import RESTORED
+from allsource.storage.model.history import RESTORING_HISTORY, Fork
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.rocksdb import keys, restoring
 from allsource.storage.rocksdb.restoring import Place, Restoring
@@ -113,7 +114,8 @@ def test_of_each_partition_the_longest_committed_log_is_there(
             assert state.hard == HardState(5 + partition, "", end), (
                 "newer than any term that a checkpoint knows"
             )
-            assert state.configurations[-1] == (end, Configuration(tuple(sorted(rows[partition]))))
+            voters, fork = tuple(sorted(rows[partition])), Fork(end - 1, RESTORING_HISTORY)
+            assert state.configurations[-1] == (end, Configuration(voters, fork=fork))
             said = storage.entries(partition, end, end, 0)[0].payload()
             assert b"restored from checkpoints of node 'n1' of cluster '%b'" % OLD.encode() in said
             assert list(storage.verify(partition)) == []

@@ -1,0 +1,251 @@
+"""Saved positions across a restore and a forced recovery: valid before the fork, refused after it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import sqlite3
+from contextlib import closing
+
+import aiohttp
+import pytest
+import structlog
+
+from allsource.client import HandlerFailed, HistoryChanged, NewEvent, SqliteTable
+from allsource.client.consuming import consumer as consumer_module
+from allsource.config.load import load_settings
+from allsource.node.cli.app import run
+from allsource.node.cli.control.ports import free_ports
+from allsource.node.groups import coordinator
+from allsource.storage.repository import RocksDBEventStreamRepository
+from tests.client.consuming.test_consumers import Running
+from tests.node.test_daemon import Nodes
+from tests.waiting import until
+
+STREAM, OTHER = "order-{t}", "other"
+SELECTIONS = [{}, {"stream": STREAM}, {"tag": "t"}, {"prefix": "order-"}]
+
+
+class Store:
+    """A cluster of one node that can be set back to a saved point."""
+
+    def __init__(self, directory, how):
+        self._directory, self._how = directory, how
+        self._ports = free_ports(2)
+        self._file = self._write("first")
+
+    def _write(self, name):
+        port, http_port = self._ports
+        node = {"id": "n1", "host": "127.0.0.1", "port": port, "http_port": http_port, "data_dir": name}
+        file = self._directory / f"{name}.yaml"
+        cluster = {"cluster_name": name, "secret": "not a secret", "partitions": 1, "nodes": [node]}
+        file.write_text(json.dumps(cluster))
+        return file
+
+    async def start(self):
+        self.nodes = Nodes(load_settings(self._file))
+        await self.nodes.start()
+        await self.nodes.ready()
+
+    async def save(self):
+        data = self.nodes.settings.node("n1").data_dir
+        if self._how == "restore":
+            assert (await self.nodes.http("n1", "/v1/checkpoints", {"name": "saved"}))[0] == 201
+            data /= "checkpoints/saved"
+        await self.nodes.stop()
+        shutil.copytree(data, self._directory / "saved")
+        await self.start()
+
+    async def go_back(self):
+        await self.nodes.stop()
+        saved = self._directory / "saved"
+        if self._how == "restore":
+            self._file = self._write("next")
+            shutil.rmtree(self._directory / "next", ignore_errors=True)
+            command = ["restore", str(saved), "--into", str(self._file)]
+        else:
+            shutil.rmtree(self._directory / "first")
+            shutil.copytree(saved, self._directory / "first")
+            command = ["unsafe-recover", str(self._file), "--id", "n1", "--partitions", "0", "--yes"]
+        assert await asyncio.to_thread(run, command) == 0
+        await self.start()
+
+
+@pytest.fixture(params=["restore", "recover"])
+async def store(request, tmp_path, monkeypatch):
+    monkeypatch.setattr(consumer_module, "BEAT_S", 0.05)
+    monkeypatch.setattr(coordinator, "SETTLING_US", 100_000)
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    store = Store(tmp_path, request.param)
+    await store.start()
+    yield store
+    await store.nodes.stop()
+
+
+async def write(append, era, count):
+    """Append `count` events to STREAM, each after one of another stream; the first one's token."""
+    results = []
+    for _ in range(count):
+        results.append(await append(OTHER, NewEvent.json("T", "other")))
+        await append(STREAM, NewEvent.json("T", era))
+    return results[0].token
+
+
+async def follow(source, selection, **where):
+    """What STREAM has after a cursor or start, and the cursor at the end."""
+    eras = []
+    async with asyncio.timeout(60), source.subscribe(**selection, **where) as subscription:
+        async for batch in subscription.batches():
+            eras += [event.json() for event in batch.events if event.stream == STREAM]
+            if batch.caught_up:
+                break
+    return eras, batch.cursor
+
+
+async def cursors(source):
+    return [(await follow(source, selection))[1] for selection in SELECTIONS]
+
+
+async def check_cursors(source, kept, lost):
+    """Three events are new. The cursors `kept` deliver them, and `lost` say how to get them."""
+    for selection, before, after in zip(SELECTIONS, kept, lost, strict=True):
+        eras, end = await follow(source, selection, after=before)
+        assert eras == ["new"] * 3
+        assert (await follow(source, selection, after=end))[0] == []
+        with pytest.raises(HistoryChanged) as refused:
+            await follow(source, selection, after=after)
+        assert (await follow(source, selection, after=refused.value.details["cursor"]))[0] == ["new"] * 3
+        assert await follow(source, selection, start="end") == ([], end)
+
+
+async def test_cursors_and_tokens_are_valid_up_to_the_fork(store):
+    async with store.nodes.client() as client:
+        kept_token, kept = await write(client.append, "old", 2), await cursors(client)
+    await store.save()
+    async with store.nodes.client() as client:
+        lost_token, lost = await write(client.append, "lost", 2), await cursors(client)
+    await store.go_back()
+    async with store.nodes.client() as client:
+        with pytest.raises(HistoryChanged):  # before any event has taken its position
+            await follow(client, {}, after=lost[0])
+        new_token = await write(client.append, "new", 3)
+        await check_cursors(client, kept, lost)
+        for consistency in ("local", "linearizable"):
+            for token in (kept_token, new_token):
+                page = await client.read_stream(STREAM, consistency=consistency, token=token)
+                assert page.current_version == 5
+            with pytest.raises(HistoryChanged):
+                await client.read_stream(STREAM, consistency=consistency, token=lost_token)
+        event = NewEvent.json("T", "retried")
+        assert (await client.append(OTHER, event)).token == (await client.append(OTHER, event)).token
+    status, body = await store.nodes.http("n1", f"/v1/streams/other?consistency=local&token={lost_token}")
+    assert (status, body["error"]) == (409, "history_changed")
+    url = f"http://127.0.0.1:{store.nodes.settings.node('n1').http_port}/v1/subscribe?after={lost[0]}"
+    async with aiohttp.ClientSession() as session, session.get(url) as response:
+        text = await response.text()
+    assert "event: end" in text
+    assert '"history_changed"' in text
+    assert '"new"' not in text
+
+
+async def test_a_second_continuation_of_the_same_point_is_another_history(store):
+    async with store.nodes.client() as client:
+        await write(client.append, "old", 2)
+    await store.save()
+    await store.go_back()
+    async with store.nodes.client() as client:
+        _, before_fork = await follow(client, {})
+        token = await write(client.append, "lost", 2)
+        _, after_fork = await follow(client, {})
+    await store.go_back()
+    async with store.nodes.client() as client:
+        await write(client.append, "new", 3)
+        assert (await follow(client, {}, after=before_fork))[0] == ["new"] * 3
+        with pytest.raises(HistoryChanged) as refused:
+            await follow(client, {}, after=after_fork)
+        assert refused.value.details["cursor"] is None
+        with pytest.raises(HistoryChanged):
+            await client.read_stream(STREAM, consistency="local", token=token)
+
+
+async def test_a_table_is_valid_up_to_the_fork(store):
+    async def count(db, until_events):
+        async with store.nodes.client() as client, Running() as running:
+
+            @client.consumer("totals", prefix="order-", table=(table := SqliteTable(db)))
+            async def handle(event, context):
+                with db:
+                    db.execute("INSERT INTO seen VALUES (?)", [event.json()])
+                    table.advance(context)
+
+            task = running.start(handle)
+            await until(lambda: task.done() or len(seen(db)) >= until_events)
+            handle.stop()
+            await task
+
+    def seen(db):
+        return [era for (era,) in db.execute("SELECT * FROM seen")]
+
+    async def add(era, events):
+        async with store.nodes.client() as client:
+            await write(client.append, era, events)
+
+    with closing(sqlite3.connect(":memory:")) as ahead, closing(sqlite3.connect(":memory:")) as kept:
+        ahead.execute("CREATE TABLE seen (era)")
+        await add("old", 2)
+        await count(ahead, 2)
+        ahead.backup(kept)
+        await store.save()
+        await add("lost", 2)
+        await count(ahead, 4)
+        await store.go_back()
+        await add("new", 3)
+        await count(kept, 5)
+        await add("newer", 1)
+        await count(kept, 6)
+        assert seen(kept) == ["old"] * 2 + ["new"] * 3 + ["newer"]
+        with pytest.raises(HandlerFailed) as refused:
+            await count(ahead, 5)
+        assert refused.value.details["reason"] == "history_changed"
+        with ahead:
+            ahead.execute(
+                "UPDATE allsource_marks SET position = ?", [refused.value.details["last_position"]]
+            )
+        await count(ahead, 8)
+        assert seen(ahead) == ["old"] * 2 + ["lost"] * 2 + ["new"] * 3 + ["newer"]
+
+
+@pytest.mark.parametrize("store", ["recover"], indirect=True)
+async def test_a_member_that_outlives_a_recovery_skips_no_new_event(store):
+    handled, released = [], asyncio.Event()
+    async with store.nodes.client() as client, Running() as running:
+
+        @client.consumer("billing", prefix="order-")
+        async def handle(event, context):
+            handled.append(event.json())
+            if handled.count("lost") == 2:  # it will move the mark to a lost position, after the recovery
+                await released.wait()
+
+        running.start(handle)
+        await write(client.append, "old", 1)
+        await until(lambda: handled == ["old"])
+        await store.save()
+        await write(client.append, "lost", 2)
+        await until(lambda: handled.count("lost") == 2)
+        await store.go_back()
+        await write(client.append, "new", 3)
+        released.set()
+        await until(lambda: handled.count("new") >= 3)
+
+
+async def test_a_checkpoint_that_is_opened_as_a_repository_starts_a_history(tmp_path):
+    async with RocksDBEventStreamRepository(tmp_path / "original") as events:
+        await write(events.append_to_stream, "old", 2)
+        kept = await cursors(events)
+        await events.checkpoint(tmp_path / "copy")
+        await write(events.append_to_stream, "lost", 2)
+        lost = await cursors(events)
+    async with RocksDBEventStreamRepository(tmp_path / "copy") as events:
+        await write(events.append_to_stream, "new", 3)
+        await check_cursors(events, kept, lost)
