@@ -94,7 +94,7 @@ class Restoring:
         with ExitStack() as undo:
             storages = []
             for path in formats:
-                storages.append(RocksStorage(claim_existing(path), read_only=True))
+                storages.append(RocksStorage(claim_existing(path, read_only=True), read_only=True))
                 undo.callback(storages[-1].close)
             _check_one_founding(dict(zip(formats, storages, strict=True)))
             self._copies = [_copies(storages, partition) for partition in range(self.source.partitions)]
