@@ -31,12 +31,14 @@ from allsource.cluster.consensus.messages import (
     VoteReply,
 )
 from allsource.cluster.consensus.sense import (
+    SURPLUS,
     PeerNonsense,
     check_append,
     check_commit,
     check_follows,
     check_reply,
     check_term,
+    was_forced_since,
 )
 from allsource.cluster.consensus.voter import Voter
 from allsource.cluster.membership.copies import replica_name
@@ -49,6 +51,7 @@ from allsource.storage.model.entry import (
     NewAppend,
     make_entry,
 )
+from allsource.storage.model.errors import AllsourceError, Corrupt
 from allsource.storage.model.log import HardState, PartitionState, PartitionWrite
 
 
@@ -164,7 +167,7 @@ class Group(Voter):
         self._hear_leader(sender, now)
         prev = message.prev_index
         if self.log.term_at(prev) != message.prev_term:
-            if prev <= self.commit:
+            if prev <= self.commit and not was_forced_since(message.term, self.log.last_term):
                 raise PeerNonsense(
                     f"partition {self.partition}: its log has {prev}/{message.prev_term}, where a majority "
                     f"stored {prev}/{self.log.term_at(prev)}"
@@ -186,9 +189,7 @@ class Group(Voter):
                 break
             if self.log.term_at(entry.index) != entry.term:
                 if entry.index <= self.commit:
-                    raise PeerNonsense(
-                        f"partition {self.partition}: it overwrites the committed entry {entry.index}"
-                    )
+                    raise self._overwritten(entry)
                 self.log.truncate(entry.index)
                 self.durable_index = min(self.durable_index, entry.index - 1)
                 break
@@ -198,6 +199,20 @@ class Group(Voter):
         for new in entries[entry.index - prev - 1 :]:
             self.log.append(new)
         self._environment.touch(self.partition)
+
+    def _overwritten(self, entry: Entry) -> AllsourceError:
+        """The error for a leader's entry in the place of a committed one. After a forced recovery that did
+        not have the committed entry, this replica is unusable, as a damaged one is (rule 30)."""
+        if not was_forced_since(self.term, self.log.last_term):
+            return PeerNonsense(
+                f"partition {self.partition}: it overwrites the committed entry {entry.index}"
+            )
+        if self.log.next_position == entry.first_position:
+            return Corrupt(f"unsafe-recover on another node gave up entry {entry.index} of this replica")
+        return Corrupt(
+            f"{SURPLUS}, from position {entry.first_position} on. To keep them, recover the partition on"
+            " this node; to discard them, give this node an empty directory: allsource cluster replace"
+        )
 
     def _accept_append(self, sender: str, index: int) -> None:
         out = self.durable_out

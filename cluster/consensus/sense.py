@@ -26,6 +26,9 @@ TERM_JUMP_MAX = 1 << 32
 """How far above its own a replica believes a peer's term. Terms rise by one with each election, and only
 with a majority's consent (pre-vote): a replica that was away for a year is this far behind only if its
 group elected somebody every seven milliseconds all the while."""
+MISSED_TERMS_MAX = 1 << 20
+"""How many terms a replica may have missed when its log is recovered by force (rule 30). The recovery skips
+that many, so that no entry of a missed term can pass for the entry that it writes."""
 TERM_MAX = 1 << 62
 """Where terms end. It takes a thousand million of the largest jumps to get there."""
 INDEX_MAX = 1 << 48
@@ -38,6 +41,17 @@ class PeerNonsense(AllsourceError):
     """A peer said what no peer in order can say; whoever carries its messages ends the connection."""
 
     code = "nonsense"
+
+
+SURPLUS = "this replica has committed events that unsafe-recover gave up on another node"
+"""How the report of such a replica begins. No other copy has those events, so no node erases it by
+itself."""
+
+
+def was_forced_since(term: int, last_term: int) -> bool:
+    """Whether a leader of `term` continues a log that was recovered by force after our own ended, in
+    `last_term`. Only such a leader can rightly contradict a committed entry."""
+    return term - last_term > MISSED_TERMS_MAX // 2
 
 
 def check_term(term: int, own: int, partition: int) -> None:

@@ -28,7 +28,7 @@ CONTROL_VOTERS_MAX = 5
 """Members that vote about the map; the others follow."""
 NUMBERS_PER_OFFSET = 1_000_000
 """`ClusterMap.copy_offset` is a multiple of this. The map assigns numbers from the lower half of each such
-range; the upper half is for `ClusterMap.copy_to_begin`."""
+range; the upper half begins with `ClusterMap.spare_number`."""
 
 
 class MemberState(StrEnum):
@@ -72,12 +72,17 @@ class ClusterMap:
     removed: dict[str, int] = field(default_factory=dict)
     """Data directories that may never come back, by their id, and the version that took them out."""
     copy_offset: int = 0
-    """Added to `version` to number new replicas. A restore and a forced recovery raise it."""
+    """Added to `version` to number new replicas. A restore and a forced recovery raise it (rule 41)."""
 
     @property
     def copy_number(self) -> int:
         """The number of the replicas that begin with this version."""
         return self.copy_offset + self.version
+
+    @property
+    def spare_number(self) -> int:
+        """The first of the replica numbers that no map assigns, and a node may take by itself."""
+        return self.copy_offset + NUMBERS_PER_OFFSET // 2
 
     @property
     def control(self) -> int:
@@ -107,7 +112,7 @@ class ClusterMap:
         that replica under map versions that were lost, so it takes a number that no map assigns."""
         if named >= self.copy_offset:
             return named
-        return max(self.copy_offset + NUMBERS_PER_OFFSET // 2, (kept or 0) + 1)
+        return max(self.spare_number, (kept or 0) + 1)
 
     def with_rows(self, rows: Sequence[Sequence[str]]) -> ClusterMap:
         """The next version, in which these nodes keep each partition. A node that kept it goes on with its

@@ -1,4 +1,4 @@
-"""The cluster map after a restore or a forced recovery, and why replica names never repeat.
+"""The cluster map after a restore or a forced recovery, and why replica names never repeat (rule 41).
 
 A new replica fetches its partition's log from the first entry on, and obeys the newest configuration that
 it has so far. If an old configuration contains its name, it takes itself for a voter, and replicas that are
@@ -52,6 +52,11 @@ def recovered(now: ClusterMap, lost: Collection[str], entropy: int) -> ClusterMa
         if member.id in lost or is_awaited(member):  # an awaited node may have joined in a missed version
             newest = lose(newest, member.id)
     return replace(newest, version=newest.version + MISSED_VERSIONS_MAX)
+
+
+def without_copy(now: ClusterMap, gone: Collection[str]) -> list[int]:
+    """The partitions of events that the map gives to none but these nodes."""
+    return [p for p in range(now.partitions) if all(node in gone for node in now.nodes_of(p))]
 
 
 def above_logs(now: ClusterMap, highest: int) -> ClusterMap:

@@ -15,6 +15,7 @@ from typing import Protocol
 
 from structlog.typing import FilteringBoundLogger
 
+from allsource.cluster.consensus.sense import SURPLUS
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM, ClusterMap
 from allsource.cluster.protocol.requests import ReadStream, StreamPage
 from allsource.node.formation.copies import Copies
@@ -174,8 +175,15 @@ class Keeper:
 
     def unused(self) -> dict[int, tuple[str, ...]]:
         """The copies that serve nothing, by partition. The value of a released copy is the nodes that voted
-        when it was released; that of a damaged copy is empty."""
-        return {**self._released, **{p: () for p in self._damage.found if p in self._copies.kept}}
+        when it was released; that of a damaged copy is empty. A copy with events that a forced recovery gave
+        up is not among them: only an operator discards it."""
+        damaged = {
+            partition: ()
+            for partition, reason in self._damage.found.items()
+            if partition in self._copies.kept
+            and (partition == self.map.control or not reason.startswith(SURPLUS))
+        }
+        return {**self._released, **damaged}
 
     def erase(self, partitions: Collection[int]) -> None:
         """Erase these unused copies, and begin new ones where the map asks for them. For `eraser` alone,

@@ -12,18 +12,21 @@ import pytest
 import structlog
 
 from allsource.cluster.consensus.messages import AppendReply
-from allsource.cluster.membership.changes import acquainted, founding_map, is_awaited
+from allsource.cluster.consensus.sense import SURPLUS, PeerNonsense
+from allsource.cluster.membership.changes import acquainted, founding_map, is_awaited, lose
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM
+from allsource.cluster.membership.recovery import MISSED_VERSIONS_MAX
 from allsource.config.load import load_settings
 from allsource.node import daemon
 from allsource.node.assembly import open_node_storage
 from allsource.node.cli import recover
 from allsource.node.cli.app import run
-from allsource.node.formation.copies import founding_copies
+from allsource.node.formation.copies import Copies, founding_copies
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import CONFIG
+from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import HardState, PartitionWrite
-from tests.cluster.consensus.lab import Bench
+from tests.cluster.consensus.lab import Bench, entry
 from tests.storage.logs import LogModel
 
 CONTROL = 4
@@ -141,7 +144,8 @@ def test_who_is_lost_begins_anew_by_the_map(file: Path) -> None:
     founding = acquainted(founding_map(load_settings(file)), {"n1": "the old disk of n1"})
     storage.put_meta({"map": founding.encode()})
     storage.close()
-    for _ in range(2):  # the second time there is nothing left to change in the map
+    names, version = {"n1"}, 0
+    for _ in range(2):
         assert (
             run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "all", "--lost", "n1", "--yes"])
             == 0
@@ -150,9 +154,12 @@ def test_who_is_lost_begins_anew_by_the_map(file: Path) -> None:
         head, newest = storage.head(CONTROL, CONTROL_STREAM), recover._map_in(storage, CONTROL)
         assert head is not None
         assert newest is not None
-        assert newest.version == head.version == 1
+        assert newest.version == head.version > version + MISSED_VERSIONS_MAX
         assert [is_awaited(member) for member in newest.members] == [True, False, False]
-        assert newest.replicas[1] == ("n2", "n3", "n1@1")
+        *others, name = newest.replicas[1]
+        assert (others, name in names) == (["n2", "n3"], False)
+        assert name == f"n1@{newest.copy_offset + version + 1}"
+        names, version = {*names, name}, newest.version
         assert newest.removed == {"the old disk of n1": 1}
         state = storage.load(CONTROL)
         assert state.hard.commit == state.last_index
@@ -170,7 +177,10 @@ def test_where_a_copy_is_only_damaged_nobody_is_lost(
     )
     assert voters() == {1: ALL, 2: ALL, CONTROL: ("n2",)}
     storage = opened(file)
-    assert recover._map_in(storage, CONTROL) is None, "it is as it was"
+    newest, founding = recover._map_in(storage, CONTROL), founding_map(load_settings(file))
+    assert newest is not None
+    assert (newest.replicas, newest.removed) == (founding.replicas, {})
+    assert not any(map(is_awaited, newest.members))
     storage.close()
 
 
@@ -225,3 +235,67 @@ def test_what_it_has_as_json(file: Path, capsys: pytest.CaptureFixture[str]) -> 
         (2, 3, 5),
         (CONTROL, 3, 5),
     ]
+
+
+def test_a_partition_without_a_copy_is_offered_and_restarts_empty_only_when_it_is_named(
+    file: Path, voters: Callable[[], dict[int, Any]], capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ["unsafe-recover", str(file), "--id", "n2", "--yes", "--partitions"]
+    assert run([*command, "0", "--lost", "n1"]) == 2, "n3 has a copy"
+    assert run([*command, "all", "--lost", "n1,n3"]) == 0
+    assert "--id n2 --partitions 0,3 --lost n1,n3" in capsys.readouterr().out
+    assert voters().keys() == {1, 2, CONTROL}
+
+    assert run([*command, "3"]) == 0, "the node remembers which nodes are lost"
+    assert "--partitions 0 --lost" in capsys.readouterr().out
+    storage = opened(file)
+    state, copy = storage.load(3), Copies(storage, CONTROL + 1).kept[3]
+    assert (state.last_index, state.hard.commit, state.next_position) == (1, 1, 1)
+    assert state.configurations[0].configuration.voters == (f"n2@{copy}",)
+    assert state.configurations[0].configuration.history
+    assert list(storage.verify(3)) == []
+    storage.close()
+
+
+def test_the_advice_names_the_former_voters_and_what_still_lacks_a_majority(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ["unsafe-recover", str(file), "--id", "n2", "--yes", "--partitions"]
+    assert run([*command, "1"]) == 0
+    told = capsys.readouterr().out
+    assert all(f"cluster replace {n}" in told and f"remove {n} --dead" in told for n in ("n1", "n3"))
+    assert run([*command, "2", "--lost", "n1,n3"]) == 0
+    assert f"no majority is left of partition {CONTROL}:" in capsys.readouterr().out
+
+
+def test_the_recovered_map_continues_one_that_the_node_knows_and_its_log_lacks(file: Path) -> None:
+    heard = lose(acquainted(founding_map(load_settings(file)), {"n3": "the old disk of n3"}), "n3")
+    storage = opened(file)
+    storage.put_meta({"map": heard.encode()})
+    storage.close()
+    assert (
+        run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "4", "--lost", "n1", "--yes"]) == 0
+    )
+    storage = opened(file)
+    newest = recover._map_in(storage, CONTROL)
+    storage.close()
+    assert newest is not None
+    assert "the old disk of n3" in newest.removed
+
+
+def test_a_replica_whose_committed_events_were_given_up_stands_still_and_can_be_recovered(
+    file: Path, voters: Callable[[], dict[int, Any]]
+) -> None:
+    def overwrite(term: int) -> None:
+        survivor = Bench([3, 3, 3], hard=HardState(3, "", 4))
+        survivor.append("b", term, (2, 3), [entry(3, term)], commit=3)
+
+    with pytest.raises(PeerNonsense):
+        overwrite(4)
+    with pytest.raises(Corrupt, match=SURPLUS) as found:
+        overwrite(4 + recover.MISSED_TERMS_MAX)
+    storage = opened(file)
+    storage.put_meta({"damaged/1": found.value.message.encode()})
+    storage.close()
+    assert run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "1", "--yes"]) == 0
+    assert voters()[1] == ("n2",)

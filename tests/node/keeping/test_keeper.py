@@ -7,6 +7,7 @@ from typing import Any
 
 import structlog
 
+from allsource.cluster.consensus.sense import SURPLUS
 from allsource.cluster.membership.cluster_map import MAP_TYPE, ClusterMap
 from allsource.cluster.membership.recovery import recovered
 from allsource.cluster.protocol.requests import ReadStream, Run, StreamPage
@@ -273,3 +274,10 @@ def test_after_a_recovery_a_copy_that_was_dropped_does_not_begin_under_its_old_n
     case.commit(newest)
     assert newest.copy_at(partition, "n1") == 0
     assert case.kept[partition] > newest.copy_offset
+
+
+def test_events_that_a_recovery_gave_up_are_not_offered_for_erasing_but_maps_are() -> None:
+    case = Case()
+    surplus, damaged, *_, control = sorted(case.kept)
+    case.found.update({surplus: SURPLUS, damaged: "a bad record", control: SURPLUS})
+    assert case.keeper.unused().keys() == {damaged, control}
