@@ -6,7 +6,7 @@ or inside a network that is no reason for a page somewhere on the web to append 
 checkpoints, which a browser would do for it:
 
 * a **cross-origin** request is known by `Origin` and `Sec-Fetch-Site`, which scripts cannot change.
-  (Without these, a page could only send text/plain or a form, and `bodies` takes neither.)
+  (Without these, a page could only send text/plain or a form, and `bodies` refuses both from a browser.)
 * **DNS rebinding** makes the node same-origin with a page: the page's own name is pointed at the node's
   address. The name stands in `Host`. So names are served that are known: `localhost`, those of the
   configuration and this machine's. An address that is written as numbers cannot be rebound, and is
@@ -21,6 +21,7 @@ from functools import lru_cache
 from urllib.parse import urlsplit
 
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
+from allsource.node.http.bodies import is_from_browser
 from allsource.storage.model.errors import InvalidRequest, Rejected
 
 _NAME_MAX = 253
@@ -54,9 +55,11 @@ class WrongCluster(InvalidRequest):
 
 
 class Hosts:
-    """The names under which a node is served; `*.example.org` is each name below it, `*` is any."""
+    """The names under which a node is served; `*.example.org` is each name below it, `*` is any.
+    With `only_for_browsers`, other programs may use any name (`compat.FORMS`, `any_host`)."""
 
-    def __init__(self, names: Iterable[str] = ()) -> None:
+    def __init__(self, names: Iterable[str] = (), *, only_for_browsers: bool = False) -> None:
+        self.only_for_browsers = only_for_browsers
         lowered = {name.lower().rstrip(".") for name in names}
         self._any = "*" in lowered
         self._names = {"localhost", *lowered}
@@ -81,7 +84,7 @@ def check_source(headers: Mapping[str, str], hosts: Hosts) -> None:
     """Raise `HostRefused` or `CrossSite` if a browser may have been led here. Programs that send none of
     the headers are served."""
     host = headers.get("Host")
-    if host and _name_of(host) not in hosts:
+    if host and _name_of(host) not in hosts and (not hosts.only_for_browsers or _may_be_browser(headers)):
         shown = host[:100]
         raise HostRefused(
             f"this node does not serve under the name {shown!r}; if it should, add the name to "
@@ -114,6 +117,11 @@ def check_signed(
             f"who changes the cluster's members signs it with the nodes' key ({SIGNATURE_HEADER}):"
             f" `allsource cluster` does, with the cluster's file. Here {fault}"
         )
+
+
+def _may_be_browser(headers: Mapping[str, str]) -> bool:
+    """Over plain HTTP, a same-origin GET has neither `Origin` nor `Sec-Fetch-Site`."""
+    return is_from_browser(headers) or headers.get("User-Agent", "").startswith("Mozilla/")
 
 
 def _name_of(host: str) -> str:

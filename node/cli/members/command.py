@@ -56,7 +56,7 @@ def apply(file: Path, **how: bool) -> int:
     caught up and led as planned. Ctrl-C stops watching, not moving. Start new nodes before or after:
     `allsource node FILE --id n4`.
     """
-    settings = load_settings(file)
+    settings = load_settings(file, as_client=True)
 
     def make(now: ClusterMap, pictures: Sequence[ClusterPicture]) -> ClusterMap:
         return changes.apply(now, changes.members_of(settings), settings.replication_factor)
@@ -115,7 +115,7 @@ def replace(node: str, config: Path, **how: bool) -> int:
 @click.option("--json", "as_json", is_flag=True, help="JSON instead of text.")
 def status(config: Path, keeps_on: bool, as_json: bool) -> int:
     """The members, what is being copied, and what lacks a copy."""
-    return run_loop(_status(load_settings(config), keeps_on=keeps_on, as_json=as_json))
+    return run_loop(_status(load_settings(config, as_client=True), keeps_on=keeps_on, as_json=as_json))
 
 
 async def _status(settings: Settings, *, keeps_on: bool, as_json: bool) -> int:
@@ -150,7 +150,7 @@ class _Change:
     ) -> None:
         """`file` names the cluster. `make` is what it will do with the `wish`, given the map and what the
         nodes report."""
-        self.file, self.settings = file, load_settings(file)
+        self.file, self.settings = file, load_settings(file, as_client=True)
         self.name, self.wish, self.make = name, wish, make
         self.as_json, self.waits, self.asks = as_json, not no_wait, not yes
         self.only_plan = only_plan or (as_json and not yes)  # a program cannot be asked
