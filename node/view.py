@@ -15,6 +15,7 @@ from typing import Any
 
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.moves import Move
+from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.cluster.membership.cluster_map import Member as MapMember
 from allsource.cluster.membership.copies import node_of
@@ -98,6 +99,8 @@ class View:
         self._map = newest_map
         self.founding_id = founding_id
         """Gives the cluster's founding id; empty while this node does not know it."""
+        self.locate: Callable[[MapMember], Endpoint] = Endpoint.of
+        """Gives the endpoint at which a member listens, which may differ from the one in the map."""
         self._idle_groups = IdleGroups(settings.partitions, time.monotonic)
         self._recently_stored = shared(
             self._stored, lambda: None, lambda: int(time.monotonic() * 1e6), _STORED_BYTES_US
@@ -110,7 +113,7 @@ class View:
         self._incarnations[peer] = incarnation
 
     def address_of(self, node_id: str) -> tuple[str, int, int] | None:
-        """Where the others look for a node: host, port and HTTP port by the cluster map, if that has it."""
+        """A node's host, port and HTTP port by the cluster map, if that has it."""
         known = self._map().member(node_id)
         return None if known is None else (known.host, known.port, known.http_port)
 
@@ -149,7 +152,7 @@ class View:
         }
 
     def _node(self, one: MapMember) -> dict[str, Any]:
-        node_id, member = one.id, self._member()
+        node_id, member, at = one.id, self._member(), self.locate(one)
         return {
             "id": node_id,
             "state": self._state(node_id),
@@ -159,8 +162,8 @@ class View:
             "yields": member is not None and member.core.registry.readiness(node_id) is Readiness.YIELDS,
             "damaged": list(member.core.damaged.get(node_id, ())) if member is not None else [],
             "incarnation": self._incarnations.get(node_id, 0),
-            "address": written_address(one.host, one.port),
-            "http_address": written_address(one.host, one.http_port),
+            "address": written_address(at.host, at.port),
+            "http_address": written_address(at.host, at.http_port),
         }
 
     def _state(self, node_id: str) -> str:

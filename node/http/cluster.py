@@ -58,10 +58,6 @@ class Steward(Protocol):
         """The members that are up, this node included."""
         ...
 
-    def check_addresses(self, before: ClusterMap, after: ClusterMap) -> None:
-        """Raise `InvalidRequest` if the addresses in `after` would cut off a majority."""
-        ...
-
     async def do_without(self, node: str) -> None:
         """Raise `InvalidRequest` if a partition has no majority without this member, which is down."""
         ...
@@ -174,12 +170,7 @@ def cluster_routes(
 
 async def _apply(steward: Steward, wish: ApplyMembers) -> ClusterMap:
     members = [_member(one) for one in wish.members]
-
-    def make(now: ClusterMap) -> ClusterMap:
-        changed = changes.apply(now, members, wish.replication_factor)
-        steward.check_addresses(now, changed)
-        return changed
-
+    make = partial(changes.apply, wanted=members, replication_factor=wish.replication_factor)
     return await steward.change(make, wish.map_version)
 
 

@@ -16,6 +16,7 @@ from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
 from allsource.node.cli.control.picture import ClusterPicture
+from allsource.node.cli.members.progress import listening
 from allsource.node.cli.targets import given_secret
 from allsource.node.cli.web import only_for, web_of
 from allsource.storage.model.errors import Corrupt
@@ -31,7 +32,8 @@ class Silence(click.ClickException):
 
 class ClusterDoor:
     """A context: inside it, all nodes that are known can be asked. Whom the file names is known at first,
-    then whom the cluster map names too. All of them must have one founding id."""
+    then the other members, at the addresses that the cluster reports.
+    All of them must have one founding id."""
 
     def __init__(self, settings: Settings, founding_id: str = "") -> None:
         """`founding_id`: that of the cluster which an earlier step of the command reached."""
@@ -52,7 +54,7 @@ class ClusterDoor:
     async def map(self) -> ClusterMap:
         """The newest cluster map that any node knows. Raises a `ClickException` if it is another's
         or two clusters answer, and `Silence` if there is none."""
-        await self.pictures()  # maps do not say which founding they belong to
+        pictures = await self.pictures()  # maps do not say which founding they belong to
         found: list[ClusterMap] = []
         for body in await self._ask_all("/v1/cluster/map"):
             try:
@@ -64,7 +66,10 @@ class ClusterDoor:
         for one in found:
             _check_same(one, self._settings)
         newest = max(found, key=lambda one: one.version)
-        self._addresses |= {one.id: written_address(one.host, one.http_port) for one in newest.members}
+        known = {one.id: written_address(one.host, one.http_port) for one in newest.members}
+        known |= {node: written_address(at.host, at.http_port) for node, at in listening(pictures).items()}
+        answered = {one.node for one in pictures}.intersection(self._addresses)
+        self._addresses |= {node: address for node, address in known.items() if node not in answered}
         return newest
 
     async def pictures(self) -> list[ClusterPicture]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from allsource.client.addresses import read_address
+from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.liveness import DOWN
 from allsource.node.cli.control.picture import ClusterPicture, NodePicture, PartitionPicture, together
 
@@ -82,6 +84,19 @@ def living(pictures: Sequence[ClusterPicture]) -> frozenset[str]:
     others are believed."""
     newest = together(pictures)
     return frozenset(node.id for node in newest.nodes if node.state != DOWN) if newest else frozenset()
+
+
+def listening(pictures: Sequence[ClusterPicture]) -> dict[str, Endpoint]:
+    """Where each member that is not down listens: by its own report, or else by that of the others."""
+    newest = together(pictures)
+    reports = {node.id: node for node in newest.nodes} if newest else {}
+    reports |= {node.id: node for one in pictures for node in one.nodes if node.id == one.node}
+    up = living(pictures)
+    return {
+        node.id: Endpoint(*read_address(node.address), read_address(node.http_address)[1])
+        for node in reports.values()
+        if node.id in up
+    }
 
 
 def voters(pictures: Sequence[ClusterPicture]) -> dict[int, tuple[str, ...]]:

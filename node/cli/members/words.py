@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.liveness import DOWN
 from allsource.cluster.membership.plan import Plan, difference
+from allsource.config.values import written_address
 from allsource.node.cli.control.picture import ClusterPicture, MovePicture
 from allsource.node.cli.figures import duration, ranges, size
-from allsource.node.cli.members.progress import Progress
+from allsource.node.cli.members.progress import Progress, listening
 
 PLAN_COLUMNS = ("node", "change", "zone", "copies", "leads")
+ADDRESS_COLUMNS = ("node", "address", "http")
 MEMBER_COLUMNS = ("node", "member", "state", "zone", "address", "http", "copies", "leads")
 MOVE_COLUMNS = ("partition", "now", "wanted", "missing entries")
 
@@ -50,6 +53,13 @@ class Planned(NamedTuple):
             for node, kept in self.plan.keeps.items()
         ]
 
+    def address_rows(self) -> list[list[str]]:
+        """A row for each member whose address changes."""
+        return [
+            [node, *map(_step, zip(_addresses(before), _addresses(after), strict=True))]
+            for node, before, after in self.plan.addresses
+        ]
+
     def summary(self) -> str:
         """What is copied, and how long it will take."""
         count, fewest = len(self.plan.moves), min(map(len, self.after.replicas[:-1]))
@@ -71,6 +81,10 @@ class Planned(NamedTuple):
             "joins": list(self.plan.joins),
             "leaves": list(self.plan.leaves),
             "moves": [move._asdict() for move in self.plan.moves],
+            "addresses": [
+                {"node": node, "before": before._asdict(), "after": after._asdict()}
+                for node, before, after in self.plan.addresses
+            ],
             "bytes": self.bytes,
             "seconds": round(self.seconds, 1),
         }
@@ -89,9 +103,25 @@ def sizes_in(pictures: Sequence[ClusterPicture]) -> dict[int, int]:
     return sizes
 
 
-def _step(numbers: tuple[int, int]) -> str:
-    before, after = numbers
+def _step(values: tuple[object, object]) -> str:
+    before, after = values
     return str(after) if before == after else f"{before} -> {after}"
+
+
+def _addresses(at: Endpoint) -> tuple[str, str]:
+    return written_address(at.host, at.port), written_address(at.host, at.http_port)
+
+
+def elsewhere(cluster: ClusterMap, pictures: Sequence[ClusterPicture]) -> list[str]:
+    """A line for each running member that does not listen where this map says."""
+    found = listening(pictures)
+    return [
+        f"{one.id} listens at {' and '.join(_addresses(found[one.id]))}, not at the map's"
+        f" {' and '.join(_addresses(Endpoint.of(one)))}: start it with a file that has its right address,"
+        " and apply the same file"
+        for one in cluster.members
+        if found.get(one.id, Endpoint.of(one)) != Endpoint.of(one)
+    ]
 
 
 def head(now: Progress) -> str:

@@ -11,7 +11,6 @@ import pytest
 import structlog
 from aiohttp.test_utils import TestClient, TestServer
 
-from allsource.cluster.membership.addresses import check_reachable
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.config.admin_key import SIGNATURE_HEADER, signature, signed_headers
@@ -34,13 +33,9 @@ class ToySteward:
         self.map = founding_map(settings_for(3, partitions=32))
         self.down: set[str] = set()
         self.needed: set[str] = set()
-        self.listening: dict[str, tuple[str, int]] = {}
 
     def living(self) -> set[str]:
         return {member.id for member in self.map.members} - self.down
-
-    def check_addresses(self, before: ClusterMap, after: ClusterMap) -> None:
-        check_reachable(before, after, self.listening, {})
 
     async def do_without(self, node: str) -> None:
         if node in self.needed:
@@ -124,14 +119,6 @@ async def test_members_become_those_of_a_file(http: Http, steward: ToySteward) -
     }
     status, body = await ask(http, "apply", wish)
     assert (status, body["error"], body["map_version"]) == (409, "map_changed", 1), "a replay is refused"
-
-
-async def test_addresses_that_cut_off_a_majority_are_refused(http: Http, steward: ToySteward) -> None:
-    steward.listening = {one.id: (one.host, one.port) for one in steward.map.members}
-    wish = {"map_version": 0, "members": [node(i) for i in (1, 2, 3)], "replication_factor": 3}
-    status, body = await ask(http, "apply", wish)
-    assert (status, body["reason"], body["nodes"]) == (400, "cuts_off_majority", ["n1", "n2", "n3"])
-    assert steward.map.version == 0
 
 
 async def test_members_are_replaced_and_leave(http: Http, steward: ToySteward) -> None:
