@@ -11,7 +11,9 @@
 * `exposure`: whether others can read the secrets.
 * `document`, `knobs`: YAML that remembers its lines; the schema as a list.
 * `describe`: the settings in force, as YAML.
-* `*.yaml`: clusters that start as they are, from one node to eight. README.md: the reference.
+* `*.yaml`: clusters that start as they are, from one node to eight.
+
+The reference is `docs/reference/configuration.md`.
 
 What may not be here: anything that a running node decides or learns. Settings are frozen, and a
 process reads them once. Storage and cluster import `schema` alone; who loads a file is the node.

@@ -1,6 +1,6 @@
 """The schema as a list: each knob's key in the YAML, its field, its kind and its default.
 
-Derived from `schema`'s dataclasses, so that the loader, `describe` and the test of README.md's table
+Derived from `schema`'s dataclasses, so that the loader, `describe` and the test of the reference
 cannot disagree with them, nor with each other.
 """
 

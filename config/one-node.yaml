@@ -5,7 +5,7 @@
 # An acknowledged event is on this machine's disk. It survives a crash of the process and a power cut,
 # and it is lost with the disk: for that, see three-nodes.yaml.
 #
-# Every key, its default and what is allowed: config/README.md.
+# Every key, its default and what is allowed: docs/reference/configuration.md.
 # `allsource config check FILE` shows what is in force.
 
 cluster_name: one-node

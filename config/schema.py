@@ -5,7 +5,7 @@ below; nothing in the product reads YAML or the environment for settings anywher
 rooms (storage, cluster) import this module and no other of this room.
 
 A field's type carries its kind (`values.Size`, `values.Duration`, ...), from which the loader, its
-fault messages, `describe` and the table in README.md are derived. The field's name is its key in
+fault messages, `describe` and the manual's table are derived. The field's name is its key in
 the YAML; of a duration the key goes without the `_ms`, since the value says its unit: `heartbeat_interval:
 100ms`.
 
@@ -185,8 +185,8 @@ class AuthSettings:
     """Who may do what."""
 
     users_file: Annotated[str, File()] = ""
-    """Names, tokens and grants of applications and people (`docs/security.md`). With it the HTTP door asks
-    for a token or a certificate too. Nodes take up a changed file by themselves."""
+    """Names, tokens and grants of applications and people (`docs/operating/users.md`). With it the HTTP
+    door asks for a token or a certificate too. Nodes take up a changed file by themselves."""
 
 
 @dataclass(frozen=True)

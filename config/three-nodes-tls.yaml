@@ -6,7 +6,7 @@
 #
 # The first command makes the certificates, at the places that `tls` names below. Nodes speak nothing but TLS
 # then, at both ports, and take nobody for a node who shows no node's certificate. Renewal, and certificates
-# for clients or from an authority of your own: docs/security.md.
+# for clients or from an authority of your own: docs/operating/tls.md.
 
 cluster_name: three-nodes-tls
 secret: change-me-three-nodes-tls                     # the nodes' key, which they need besides

@@ -4,7 +4,7 @@
 #   curl -s http://127.0.0.1:8101/v1/cluster
 #
 # Every event is on all three; it is acknowledged when two have it on their disks. Kill any node and
-# the other two own its partitions within a blink; start it again, and it catches up and takes its
+# the other two own its partitions within tens of milliseconds; start it again, and it catches up and takes its
 # own back.
 #
 # Here all three are on one machine, to try things out. On three machines, give each node its
@@ -33,8 +33,8 @@ limits:
 
 storage:
   backend: rocksdb            # in each node's data_dir; nothing else to install
-                              # (`memory`, for tests: gone when a process ends, which then cannot
-                              # come back; `postgres`: config/README.md)
+                              # (`memory`, for tests: lost when the process exits;
+                              # `postgres`: docs/operating/postgresql.md)
 
 log:
   format: console             # `json` for programs that collect logs

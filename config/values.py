@@ -2,7 +2,7 @@
 
 A knob's type in `schema` carries one of these kinds (`Annotated[int, Size(...)]`), and everything
 that must agree is derived from it: what the loader accepts, what its fault says is allowed, how
-`describe` prints the value, and the table in README.md.
+`describe` prints the value, and the manual's table.
 
 `parse` takes the text of a YAML scalar, of an environment variable or of a `--set` alike. It raises
 `ValueError`; its text is not shown. What people are told is `allowed`, always the same sentence.

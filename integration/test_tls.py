@@ -146,7 +146,7 @@ async def _more(answered: list[int], than: int) -> bool:
 
 @needs_curl
 async def test_the_example_takes_two_commands(tmp_path: Path, clusters: Clusters) -> None:
-    """As `docs/security.md` has it: certificates, launch, and a first request."""
+    """As `docs/operating/tls.md` has it: certificates, launch, and a first request."""
     (tmp_path / "config").mkdir()
     file = tmp_path / "config" / EXAMPLE.name
     shutil.copy(EXAMPLE, file)

@@ -112,7 +112,8 @@ def _advice(settings: Settings, node_id: str) -> str:
         return "no other node has a copy: keep this one as it is, and go back to a checkpoint or a backup"
     return (
         "start the node, it fetches what is damaged from its peers; if it does not start, move its data "
-        f"away, run `{to_type('cluster', 'replace', node_id)}` and start it again (docs/operations.md)"
+        f"away, run `{to_type('cluster', 'replace', node_id)}` and start it again "
+        "(docs/operating/troubleshooting.md)"
     )
 
 

@@ -12,8 +12,8 @@ formatting; everything that it asks the node for is at hand.
 `config/grafana-dashboard.json` draws them (import it in Grafana; a test compares its queries with what is
 exported here).
 
-`docs/operations.md` lists them with their meaning (a test compares it with what is exported here), and says
-what to alert on.
+`docs/reference/metrics.md` lists them (a test compares it with what is exported here), and
+`docs/operating/monitoring.md` says what to alert on.
 """
 
 from __future__ import annotations

@@ -55,7 +55,7 @@ EVENT_OVERHEAD_BYTES = 64
 """What an event takes in a chunk beside its type, data and metadata, at most."""
 EVENT_RAW_MAX = (256 << 20) + EVENT_OVERHEAD_BYTES + EVENT_TYPE_BYTES_MAX
 """Bytes of a chunk of one event as large as a configuration may allow."""
-_LEVEL = 1  # the figures of higher levels are in the README: a few per cent less for twice the time
+_LEVEL = 1  # higher levels save a few per cent and take twice the time
 
 PackedEvent = tuple[
     Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)],
