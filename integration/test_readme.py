@@ -1,62 +1,121 @@
-"""The README's quick start and clusters, run as they stand; its other examples: `tests/storage`."""
+"""The README, the tutorial and the backends of the guide to embedded use, run as they are written."""
 
 from __future__ import annotations
 
+import asyncio
 import json
-import re
 import shlex
+import signal
+import subprocess
 import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 import yaml
 
-from allsource.node.cli.app import cli
 from allsource.node.cli.control.cluster import ClusterProcess
 from allsource.node.cli.control.scratch import copy_config
 from allsource.node.cli.targets import DEFAULT_CONFIG
-from integration.harness import Clusters, ask, greeting, needs_curl, shell
+from integration.harness import PATIENCE_S, Clusters, ask, greeting, needs_curl, shell
 from integration.test_command_line import ALLSOURCE, launched
-from tests.examples import README, commands, fenced, replaced
+from tests.examples import README, commands, fenced, page, replaced
 from tests.storage.postgres_server import PostgresServer
 
 TEXT = README.read_text()
 ROOT = README.parent
+BACKENDS = fenced(page("guides/embedded"), "yaml")
 
 
-def block(language: str, holding: str) -> str:
-    """The one block of the README that holds these words."""
-    (found,) = (one for one in fenced(TEXT, language) if holding in one)
+def block(language: str, holding: str, text: str = TEXT) -> str:
+    """The one block of a page that holds these words."""
+    (found,) = (one for one in fenced(text, language) if holding in one)
     return found
+
+
+def on_ports_of(cluster: ClusterProcess, text: str) -> str:
+    """A page with the cluster's free ports in place of the example's."""
+    for number, node in enumerate(cluster.settings.nodes, 1):
+        text = text.replace(f"localhost:810{number}", f"127.0.0.1:{node.http_port}")
+        text = replaced(text, {f"127.0.0.1:710{number}": f"127.0.0.1:{node.port}"})
+    return text
+
+
+async def responses(curls: str, directory: Path) -> list[Any]:
+    return [json.loads(await shell(line, directory)) for line in commands(curls)]
 
 
 @needs_curl
 async def test_the_quick_start(clusters: Clusters, tmp_path: Path) -> None:
-    assert block("sh", "scripts/launch") == f"scripts/launch {DEFAULT_CONFIG}\n"
+    assert shlex.split(block("sh", "scripts/launch"), comments=True) == [
+        "scripts/launch",
+        str(DEFAULT_CONFIG),
+    ]
     config = copy_config(ROOT / DEFAULT_CONFIG, tmp_path)  # the same on free ports, elsewhere
-    cluster = await clusters.adopt(config)
-    nodes = cluster.settings.nodes
-    curls = block("sh", "curl -s")
-    program = block("python", "Client(")
-    for number, node in enumerate(nodes, 1):
-        curls = replaced(curls, {f"localhost:810{number}": f"127.0.0.1:{node.http_port}"})
-        program = replaced(program, {f"127.0.0.1:710{number}": f"127.0.0.1:{node.port}"})
-
+    text = on_ports_of(await clusters.adopt(config), TEXT)
     async with launched(config) as launch:
         await launch.until(lambda: bool(launch.told("ready")), "the cluster to be ready")
-        placed, read, conflict, view = [json.loads(await shell(line, tmp_path)) for line in commands(curls)]
+        placed, read = await responses(block("sh", "curl -s", text), tmp_path)
         assert (placed["stream"], placed["first_version"]) == ("order-1", 1)
         assert [event["data"] for event in read["events"]] == [{"total": 42}]
-        assert (conflict["error"], conflict["actual"]) == ("wrong_expected_version", 1)
-        assert [node["state"] for node in view["nodes"]] == ["up"] * 3
-        (tmp_path / "client.py").write_text(program)
+        (tmp_path / "client.py").write_text(block("python", "Client(", text))
         said = await shell(f"{sys.executable} client.py", tmp_path)
         assert said == "1 OrderPlaced {'total': 42}\n2 OrderPaid {'by': 'card'}\n"
 
 
+async def projected(command: str, directory: Path, count: int) -> list[str]:
+    """The lines of the tutorial's projection, which gets Ctrl-C once it has printed `count` of them."""
+    program, *arguments = command.split()
+    assert program == "python"
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, *arguments, cwd=directory, stdout=subprocess.PIPE
+    )
+    assert process.stdout is not None
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            printed = b"".join([await process.stdout.readline() for _ in range(count)])
+            process.send_signal(signal.SIGINT)
+            printed += await process.stdout.read()
+            assert await process.wait() == 0
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    return printed.decode().splitlines()
+
+
+@needs_curl
+async def test_the_tutorial(clusters: Clusters, tmp_path: Path) -> None:
+    (tmp_path / "config").mkdir()
+    config = copy_config(ROOT / DEFAULT_CONFIG, tmp_path / "config").rename(tmp_path / DEFAULT_CONFIG)
+    cluster = await clusters.adopt(config)
+    text = on_ports_of(cluster, page("tutorial"))
+    launch, curls, again, bank, balances, after_the_kill = fenced(text, "sh")
+    raced, shown = fenced(text, "text")
+    for program in fenced(text, "python"):
+        (tmp_path / program.partition("\n")[0].removeprefix("# ")).write_text(program)
+    assert launch == f"scripts/launch {DEFAULT_CONFIG}\n"
+    await cluster.start_all()
+
+    opened, read, conflict = await responses(curls + again, tmp_path)
+    assert (opened["stream"], opened["first_version"]) == ("cart-1", 1)
+    assert [event["data"] for event in read["events"]] == [{"user": "ada"}]
+    assert (conflict["error"], conflict["actual"]) == ("wrong_expected_version", 1)
+    assert await shell(bank, tmp_path) == raced
+    assert sorted(await projected(balances, tmp_path, 3)) == sorted(shown.splitlines())
+
+    cluster.kill("n2")
+    _, events, view = [await shell(line, tmp_path) for line in commands(after_the_kill)]
+    assert len(events.splitlines()) == 2
+    assert [node["id"] for node in json.loads(view)["nodes"] if node["state"] == "up"] == ["n1", "n3"]
+    assert await projected(balances, tmp_path, 1) == ["account-bob 55"]
+
+
 async def test_the_drill_of_the_quick_start(tmp_path: Path) -> None:
+    drill, tests = commands(block("sh", "drill"))
+    assert shlex.split(tests, comments=True) == ["scripts/test"]
     line = replaced(
-        block("sh", "drill"),
+        drill,
         {".venv/bin/allsource": shlex.join(ALLSOURCE), "--rounds 5": "--rounds 1"},
     )
     (tmp_path / "config").symlink_to(ROOT / "config")
@@ -64,7 +123,7 @@ async def test_the_drill_of_the_quick_start(tmp_path: Path) -> None:
     assert said.splitlines()[-1].startswith("PASSED: 1 round of kill-node on 3 nodes with rocksdb")
 
 
-@pytest.mark.parametrize("storage", fenced(TEXT, "yaml"))
+@pytest.mark.parametrize("storage", BACKENDS)
 async def test_the_nodes_of_a_cluster_keep_their_shares_in_each_backend(
     clusters: Clusters, storage: str, request: pytest.FixtureRequest
 ) -> None:
@@ -87,29 +146,16 @@ async def _serves(cluster: ClusterProcess) -> None:
 
 
 def test_there_is_an_example_for_each_backend() -> None:
-    backends = [yaml.safe_load(one)["storage"]["backend"] for one in fenced(TEXT, "yaml")]
+    backends = [yaml.safe_load(one)["storage"]["backend"] for one in BACKENDS]
     assert sorted(backends) == ["memory", "postgres", "rocksdb"]
 
 
 def test_each_block_is_run_by_a_test() -> None:
-    """A block that nobody runs is a promise that nobody keeps: name its test here."""
-    first_lines = [one.splitlines()[0] for kind in ("sh", "python", "sql") for one in fenced(TEXT, kind)]
-    assert [line.split("  ")[0] for line in first_lines] == [
+    """A new block of the README needs a test, and its first line here."""
+    blocks = [one for kind in ("sh", "python", "sql", "yaml") for one in fenced(TEXT, kind)]
+    assert [line.split("  ")[0].splitlines()[0] for one in blocks for line in commands(one)[:1]] == [
         "scripts/launch config/three-nodes.yaml",
-        "curl -s localhost:8101/v1/streams/order-1/events -H content-type:application/json"
-        ' -d \'{"expected_version": "no_stream",',
+        "curl -s localhost:8101/v1/streams/order-1/events -H content-type:application/json \\",
         ".venv/bin/allsource drill kill-node --rounds 5",
-        "python orders.py memory://",
-        "scripts/test",
         "import asyncio",
-        '@client.consumer("billing", types=["OrderPaid"], concurrency=16)',
-        "import asyncio",
-        "SELECT stream_id, version, event_type, payload ->> 'total' AS total FROM allsource.events;",
     ]
-
-
-def test_the_table_names_commands_that_exist() -> None:
-    table = TEXT[TEXT.index("## Commands") : TEXT.index("## Figures")]
-    named = {words.split()[0] for words in re.findall(r"^\| `allsource ([^`]+)`", table, re.MULTILINE)}
-    assert named <= set(cli.list_commands(None))  # type: ignore[arg-type]
-    assert len(named) >= 7

@@ -1,4 +1,4 @@
-"""The examples of the README and of this room's pages, one for each backend, run as they stand."""
+"""The examples of the guide to embedded use and of the package docstrings run on each backend."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import pytest
 
 import allsource.storage
 import allsource.storage.postgres
-from tests.examples import README, fenced, literal, replaced
+from tests.examples import fenced, literal, page, replaced
 from tests.storage.postgres_server import PostgresServer
 
 POSTGRES = "postgresql://user:password@localhost/shop"
@@ -34,8 +34,8 @@ async def shop(postgres_server: PostgresServer) -> str:
     return urlunsplit(urlsplit(postgres_server.dsn)._replace(path="/shop"))
 
 
-async def test_the_readmes_program_runs_with_each_backend(tmp_path: Path, shop: str) -> None:
-    text = README.read_text()
+async def test_the_guides_program_runs_with_each_backend(tmp_path: Path, shop: str) -> None:
+    text = page("guides/embedded")
     (program,) = (block for block in fenced(text, "python") if "open_repository" in block)
     (calls,) = (block for block in fenced(text, "sh") if "orders.py" in block)
     (tmp_path / "orders.py").write_text(program)
@@ -65,8 +65,8 @@ async def test_the_readmes_program_runs_with_each_backend(tmp_path: Path, shop: 
         await connection.close()
 
 
-def example_of(page: ModuleType) -> str:
-    (example,) = literal(inspect.getdoc(page) or "")
+def example_of(module: ModuleType) -> str:
+    (example,) = literal(inspect.getdoc(module) or "")
     return example
 
 

@@ -38,7 +38,6 @@ from allsource.storage.following.subscription import HELD_BYTES_MAX, Subscriptio
 from allsource.storage.model.groups import PARKED, REPLAYED, parked_stream
 from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode
-from tests.examples import README, fenced
 from tests.node.test_daemon import Nodes, settings_in
 from tests.waiting import until
 
@@ -719,19 +718,6 @@ async def test_effects_in_sqlite_are_there_exactly_once(client: Client, tmp_path
         range(70)
     )
     database.close()
-
-
-async def test_the_consumer_of_the_readme(client: Client) -> None:
-    (block,) = [one for one in fenced(README.read_text(), "python") if "@client.consumer" in one]
-    known: dict[str, Any] = {"client": client, "Event": Event, "Context": Context}
-    exec(block, known)
-    bill = known["bill"]
-    await client.append("order-1", NewEvent.json("OrderPaid", {"total": 42}))
-    async with Running() as running:
-        running.start(bill)
-        async with asyncio.timeout(60):
-            while (await client.group("billing").state()).lag:  # noqa: ASYNC110 (it is asked for)
-                await asyncio.sleep(0.01)
 
 
 async def test_who_has_lost_a_partition_sets_nothing_aside(client: Client) -> None:

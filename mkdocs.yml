@@ -1,0 +1,69 @@
+# The manual as a site: `mkdocs serve` or `mkdocs build`, with MkDocs 1.6.
+site_name: allsource
+site_description: A partitioned, Raft-replicated event store in Python
+site_dir: build/site
+use_directory_urls: false
+strict: true
+theme: readthedocs
+hooks:
+  - scripts/mkdocs_hooks.py
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+
+nav:
+  - Overview: README.md
+  - Start here:
+      - Install: install.md
+      - Tutorial: tutorial.md
+      - Concepts: concepts.md
+      - Guarantees: guarantees.md
+      - Limits: limits.md
+      - Performance: performance.md
+  - Guides:
+      - Append events: guides/appending.md
+      - Read events: guides/reading.md
+      - Tags and marks: guides/tags-and-marks.md
+      - Subscriptions: guides/subscriptions.md
+      - Consumer groups: guides/consumer-groups.md
+      - Embedded use: guides/embedded.md
+      - Typed events: guides/typed-events.md
+      - Test your application: guides/testing.md
+      - Tracing: guides/tracing.md
+      - The eventsourcing library: guides/eventsourcing-library.md
+      - CloudEvents: guides/cloudevents.md
+  - Operating:
+      - Deploy: operating/deploy.md
+      - Sizing: operating/sizing.md
+      - Tuning: operating/tuning.md
+      - Monitoring: operating/monitoring.md
+      - Membership: operating/membership.md
+      - Backup and restore: operating/backup-and-restore.md
+      - Export and import: operating/export-import.md
+      - Upgrade: operating/upgrades.md
+      - Troubleshooting: operating/troubleshooting.md
+      - PostgreSQL: operating/postgresql.md
+      - Security: operating/security.md
+      - Users: operating/users.md
+      - TLS: operating/tls.md
+      - Audit log: operating/audit.md
+  - Reference:
+      - Python API: reference/python.md
+      - HTTP API: reference/http.md
+      - Command line: reference/cli.md
+      - Configuration: reference/configuration.md
+      - Errors: reference/errors.md
+      - Metrics: reference/metrics.md
+      - Native protocol: source/cluster/protocol/PROTOCOL.md
+  - Internals:
+      - Architecture: source/ARCHITECTURE.md
+      - Write and read paths: internals/write-and-read-path.md
+      - Replication: internals/replication.md
+      - Membership: internals/membership.md
+      - Storage: internals/storage.md
+      - Subscriptions: internals/subscriptions.md
+      - Admission: internals/admission.md
+      - Compiled nodes: internals/compiled.md
+      - Where the time goes: internals/performance.md
+      - Testing: internals/testing.md

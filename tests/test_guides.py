@@ -1,0 +1,115 @@
+"""The Python snippets of the guides run against a node."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import inspect
+import sqlite3
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import allsource.client
+from allsource.client import Client, NewEvent
+from allsource.testing.node import MemoryNode
+from tests.examples import fenced, page, replaced
+
+
+@pytest.fixture
+async def names() -> AsyncIterator[dict[str, Any]]:
+    """What a snippet may take for granted: the client's exports, a node and a connected `client`."""
+    with MemoryNode() as node:
+        async with node.client(timeout_s=60) as client:
+            exported = {name: getattr(allsource.client, name) for name in allsource.client.__all__}
+            yield {**exported, "node": node, "client": client, "secret": node.secret}
+
+
+def snippets(guide: str) -> list[str]:
+    return fenced(page(f"guides/{guide}"), "python")
+
+
+async def run(snippet: str, names: dict[str, Any]) -> None:
+    result = eval(compile(snippet, "snippet", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+    if inspect.iscoroutine(result):
+        await result
+
+
+async def types_of(client: Client, stream: str) -> list[str]:
+    return [event.type async for event in client.stream(stream)]
+
+
+async def test_appending(names: dict[str, Any]) -> None:
+    first, retry, several = snippets("appending")
+    client = names["client"]
+    await run(replaced(first, {"127.0.0.1:7101": names["node"].address}), dict(names))
+    names["event"] = NewEvent.json("OrderPaid")
+    for is_repeated in (False, True):
+        await run(retry, names)
+        assert names["result"].duplicate is is_repeated
+    assert await types_of(client, "order-1") == ["OrderPlaced", "OrderPaid"]
+    await client.append("{ada}-account", [NewEvent.json("Earlier") for _ in range(7)])
+    await run(several, {**names, "paid": NewEvent.json("Paid"), "noted": NewEvent.json("Noted")})
+    assert [event.type for event in (await client.read_tag("ada", from_number=8)).events] == [
+        "Paid",
+        "Noted",
+    ]
+
+
+async def test_reading(names: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> None:
+    whole, pages, token = snippets("reading")
+    await names["client"].append("order-1", [NewEvent.json("Counted", n) for n in range(250)])
+    await run(whole, names)
+    assert "250 Counted 249\n" in capsys.readouterr().out
+    await run(pages, names)
+    assert [event.version for event in names["page"].events] == list(range(201, 251))
+    names["event"] = NewEvent.json("OrderPaid")
+    await run(token, names)
+    assert names["page"].current_version == 251
+
+
+async def test_tags_and_marks(names: dict[str, Any]) -> None:
+    seat, mark = snippets("tags-and-marks")
+    client = names["client"]
+    for snippet in (seat, seat, mark, mark):
+        await run(snippet, names)
+    assert [event.json()["seat"] for event in (await client.read_tag("concert-7")).events] == [1, 2]
+    assert (await client.read_mark(3, "mailer")).position == 200
+
+
+async def test_subscribing(names: dict[str, Any]) -> None:
+    (snippet,) = snippets("subscriptions")
+    await names["client"].append("order-1", [NewEvent.json(name) for name in ("Paid", "Sent", "Paid")])
+    names["cursor"] = ""
+    for version in (1, 3):
+        await run(replaced(snippet, {"...": "cursor = events.cursor; break"}), names)
+        assert names["event"].version == version
+
+
+async def consume(consumer: Any, client: Client, group: str) -> None:
+    """Run a consumer until its group has no lag."""
+    running = asyncio.create_task(consumer.run())
+    async with asyncio.timeout(60):
+        while (await client.group(group).state()).lag and not running.done():  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    consumer.stop()
+    await running
+
+
+async def test_consumer_groups(names: dict[str, Any], tmp_path: Path) -> None:
+    billing, totals = snippets("consumer-groups")
+    client = names["client"]
+    await client.append("order-1", [NewEvent.json("OrderPaid", {"amount": 21}) for _ in range(2)])
+    await run(replaced(billing, {"await bill.run()": ""}), names)
+    await consume(names["bill"], client, "billing")
+    names["sqlite3"] = sqlite3
+    await run(replaced(totals, {"totals.db": str(tmp_path / "totals.db")}), names)
+    db = names["db"]
+    try:
+        db.execute("create table totals as select 0 as paid")
+        await consume(names["total"], client, "totals")
+        assert db.execute("select paid from totals").fetchall() == [(42,)]
+    finally:
+        db.close()

@@ -1,0 +1,140 @@
+"""All Markdown pages: links and source paths resolve, imports are public, and every page can be found."""
+
+from __future__ import annotations
+
+import ast
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import pytest
+import yaml
+
+from allsource.node.cli.app import cli
+from scripts import cli_reference
+from tests.examples import DOCS, README, fenced, page
+
+ROOT = README.parent
+MANUAL = sorted(DOCS.rglob("*.md"))
+
+
+def tracked(*patterns: str) -> list[Path]:
+    command = ["git", "ls-files", "--cached", "--others", "--exclude-standard", *patterns]
+    names = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    return [ROOT / name for name in names.splitlines() if (ROOT / name).is_file()]
+
+
+def prose(path: Path) -> str:
+    """A page without its code blocks."""
+    return re.sub(r"^```.*?^```$", "", path.read_text(), flags=re.MULTILINE | re.DOTALL)
+
+
+def links(path: Path) -> list[str]:
+    return [target for target in re.findall(r"\]\(([^)\s]+)\)", prose(path)) if "://" not in target]
+
+
+def anchors(path: Path) -> set[str]:
+    headings = re.findall(r"^#+ (.+)$", prose(path), re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+def broken_links(path: Path) -> Iterator[str]:
+    for link in links(path):
+        name, _, anchor = link.partition("#")
+        target = path.parent / name if name else path
+        if not target.exists() or (anchor and anchor not in anchors(target)):
+            yield link
+
+
+def test_a_missing_file_and_a_missing_anchor_are_found(tmp_path: Path) -> None:
+    (tmp_path / "other.md").write_text("# `GET /v1/x`\n\n```sh\n# comment\n```\n")
+    path = tmp_path / "page.md"
+    path.write_text(
+        "# My page\n[a](other.md#get-v1x) [b](#my-page) [c](gone.md) [d](other.md#comment) [e](#gone)\n"
+    )
+    assert list(broken_links(path)) == ["gone.md", "other.md#comment", "#gone"]
+
+
+def test_every_link_and_anchor_resolves() -> None:
+    pages = tracked("*.md")
+    assert set(MANUAL) < set(pages)
+    assert [f"{path.relative_to(ROOT)}: {link}" for path in pages for link in broken_links(path)] == []
+
+
+def test_the_index_and_the_site_list_every_page() -> None:
+    pages = {path.relative_to(DOCS).as_posix() for path in MANUAL} - {"README.md"}
+    assert {link for link in links(DOCS / "README.md") if not link.startswith("../")} == pages
+    _, *parts = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["nav"]
+    listed = {name for part in parts for items in part.values() for one in items for name in one.values()}
+    assert {name for name in listed if not name.startswith("source/")} == pages
+
+
+def test_the_source_paths_that_pages_name_exist() -> None:
+    folders = "|".join({path.relative_to(ROOT).parts[0] for path in tracked("*/*.py")})
+    named = {
+        name
+        for path in (*MANUAL, ROOT / "ARCHITECTURE.md", ROOT / "CONTRIBUTING.md")
+        for name in re.findall(rf"`((?:{folders})/[\w/]*(?:\.py|/))`", prose(path))
+    }
+    assert "storage/model/append.py" in named
+    assert [name for name in named if not (ROOT / name).exists()] == []
+
+
+def test_the_pages_that_source_files_name_exist() -> None:
+    missing = [
+        f"{path.relative_to(ROOT)}: {name}"
+        for path in tracked("*.py", "*.yaml", "*.md")
+        for name in re.findall(r"\bdocs/[\w/-]+\.md", path.read_text())
+        if not (ROOT / name).exists()
+    ]
+    assert missing == []
+
+
+def test_examples_import_only_the_documented_modules() -> None:
+    table = page("reference/python").partition("| import from |")[2].partition("\n\n")[0]
+    public = set(re.findall(r"`(allsource[\w.]*)`", table))
+    programs = [block for path in (README, *MANUAL) for block in fenced(path.read_text(), "python")]
+    programs += [path.read_text() for path in (ROOT / "examples").glob("*.py")]
+    imported = {
+        node.module
+        for program in programs
+        for node in ast.walk(ast.parse(program))
+        if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("allsource")
+    }
+    assert "allsource.client" in imported
+    assert imported <= public
+
+
+def test_the_commands_that_pages_name_exist() -> None:
+    named = {
+        name for path in (README, *MANUAL) for name in re.findall(r"`allsource ([a-z][a-z-]*)", prose(path))
+    }
+    assert named == set(cli.list_commands(click.Context(cli)))
+
+
+def test_the_command_line_reference_is_current() -> None:
+    is_current = cli_reference.PAGE.read_text() == cli_reference.reference()
+    assert is_current, "run: .venv/bin/python scripts/cli_reference.py"
+
+
+@pytest.mark.parametrize(
+    ("term", "name"),
+    [
+        ("idempotent", "guides/appending"),
+        ("optimistic concurrency", "guides/appending"),
+        ("backpressure", "guides/appending"),
+        ("pagination", "guides/reading"),
+        ("dead letter", "guides/consumer-groups"),
+        ("quorum", "concepts"),
+        ("leader", "concepts"),
+        ("rate limit", "operating/users"),
+        ("authentication", "operating/users"),
+        ("graceful shutdown", "operating/deploy"),
+    ],
+)
+def test_a_standard_term_leads_from_the_index_to_its_page(term: str, name: str) -> None:
+    (row,) = (line for line in page("README").splitlines() if f"({name}.md)" in line)
+    assert term in row.lower()
+    assert term in page(name).lower()
