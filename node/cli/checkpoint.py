@@ -9,6 +9,7 @@ import aiohttp
 import click
 
 from allsource.node.cli.control.picture import ClusterPicture
+from allsource.node.cli.cut import CutSearch, find_cut
 from allsource.node.cli.loop import run_loop
 from allsource.node.cli.output import echo_json, echo_table, note
 from allsource.node.cli.targets import Target, target_options
@@ -30,15 +31,19 @@ def checkpoint(
     NAME, list them; with --remove, remove it. A node that does not answer within --timeout is passed over.
     Exit status 1 unless every node that was asked has answered with success.
 
-    A node's copy holds at least what it had acknowledged before. It lies in `checkpoints/NAME` of the data
-    directory; `allsource verify --data-dir` checks it, and open_repository("rocksdb:///...") reads it. No
-    node can be started from it. Remove it when it is no longer needed: it keeps old files on the disk, and
-    a node keeps at most `limits.checkpoints_max`."""
+    The command first finds a consistent cut: the state of all partitions at one instant, with everything
+    that was acknowledged before. Appends wait briefly for that. Each checkpoint stores the cut, and
+    `allsource restore` returns to it. If no cut is found, the command warns and makes the checkpoints.
+
+    A checkpoint lies in `checkpoints/NAME` of the data directory; `allsource verify --data-dir` checks it,
+    and open_repository("rocksdb:///...") reads it. No node can be started from it. Remove it when it is no
+    longer needed: it keeps old files on the disk, and a node keeps at most `limits.checkpoints_max`."""
     if remove and name is None:
         raise click.UsageError("--remove needs the NAME of a checkpoint")
-    answers = run_loop(_ask(target, _Wish(name, remove), wanted))
+    answers, cut = run_loop(_ask(target, _Wish(name, remove), wanted))
     if as_json:
-        echo_json({"ok": all(one.ok for one in answers), "nodes": [one.as_json() for one in answers]})
+        result = {"ok": all(one.ok for one in answers), "nodes": [one.as_json() for one in answers]}
+        echo_json(result if cut is None else {**result, "cut": cut.indexes})
     else:
         echo_table(
             "", ("node", "checkpoint", "taken", "MiB", "path"), [r for a in answers for r in a.rows()]
@@ -46,6 +51,11 @@ def checkpoint(
         for one in answers:
             if not one.ok:
                 note(f"{one.node}: {one.body['message']} [{one.body['error']}]")
+    if cut is not None and cut.indexes is None and any(one.ok for one in answers):
+        note(
+            f"warning: these checkpoints have no consistent cut: {cut.failure}. They can be restored, but"
+            " their partitions end at different times"
+        )
     return int(not all(one.ok for one in answers))
 
 
@@ -78,6 +88,7 @@ class _Wish(NamedTuple):
 
     name: str | None
     remove: bool
+    cut: list[int] | None = None
 
     @property
     def makes(self) -> bool:
@@ -88,25 +99,34 @@ class _Wish(NamedTuple):
             return http.get(url)
         if self.remove:
             return http.delete(f"{url}/{quote(self.name, safe='')}")
-        return http.post(url, json={"name": self.name}, timeout=aiohttp.ClientTimeout(total=COPY_TIMEOUT_S))
+        body = {"name": self.name} if self.cut is None else {"name": self.name, "cut": self.cut}
+        return http.post(url, json=body, timeout=aiohttp.ClientTimeout(total=COPY_TIMEOUT_S))
 
 
 _LIST = _Wish(None, remove=False)
 
 
-async def _ask(target: Target, wish: _Wish, wanted: tuple[str, ...]) -> list[_Answer]:
+async def _ask(
+    target: Target, wish: _Wish, wanted: tuple[str, ...]
+) -> tuple[list[_Answer], CutSearch | None]:
     async with target.connect() as client:
-        nodes = ClusterPicture.read(await client.cluster()).nodes
+        picture = ClusterPicture.read(await client.cluster())
+    nodes = picture.nodes
     if strangers := sorted(set(wanted) - {node.id for node in nodes}):
         known = ", ".join(node.id for node in nodes)
         raise click.UsageError(f"the cluster has no node {strangers[0]!r}; it has {known}")
     async with target.web.session(aiohttp.ClientTimeout(total=target.timeout_s)) as http:
-        asked = [node for node in nodes if not wanted or node.id in wanted]
-        # One after another: each stands still for a moment at the end of its copying.
-        return [
-            await _ask_one(http, node.id, target.web.url(node.http_address, "/v1/checkpoints"), wish)
-            for node in asked
-        ]
+        cut = None
+        if wish.makes:
+            urls = {node.id: target.web.url(node.http_address, "/v1/cut") for node in nodes}
+            cut = await find_cut(http, urls, len(picture.partitions), target.timeout_s)
+        answers = []
+        for node in nodes:  # one after another: each stands still for a moment at the end of its copying
+            if not wanted or node.id in wanted:
+                own = wish if cut is None or node.id in cut.outdated else wish._replace(cut=cut.indexes)
+                url = target.web.url(node.http_address, "/v1/checkpoints")
+                answers.append(await _ask_one(http, node.id, url, own))
+        return answers, cut
 
 
 async def _ask_one(http: aiohttp.ClientSession, node: str, url: str, wish: _Wish) -> _Answer:

@@ -1,0 +1,285 @@
+"""Consistent cuts, with nodes in this process: the hold, the search, and the restore."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+from contextlib import asynccontextmanager
+from itertools import count
+from uuid import uuid5
+
+import aiohttp
+import pytest
+import structlog
+
+from allsource.client import NewEvent
+from allsource.config.load import load_settings
+from allsource.config.schema import Limits
+from allsource.node import cut
+from allsource.node.cli import cut as search
+from allsource.node.cli.control.cluster import write_config
+from allsource.storage.files.cut import CUT, read_cut
+from tests.node.test_daemon import Nodes, settings_in
+from tests.waiting import until
+
+PARTITIONS = 4
+
+
+@pytest.fixture(autouse=True)
+def _quiet():
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+
+
+@asynccontextmanager
+async def running(settings):
+    nodes = Nodes(settings)
+    try:
+        await nodes.start()
+        await nodes.ready()
+        yield nodes
+    finally:
+        await nodes.stop()
+
+
+# -- the hold
+
+
+@pytest.fixture
+async def one(tmp_path, monkeypatch):
+    """One node whose holds do not expire during a test."""
+    monkeypatch.setattr(cut, "HOLD_S", 600.0)
+    async with running(settings_in(tmp_path, 1, limits=Limits(queue_capacity=16))) as nodes:
+        yield nodes
+
+
+async def indexes(nodes, *, hold):
+    status, answer = await nodes.http("n1", "/v1/cut", {"hold": hold})
+    assert status == 200, answer
+    return answer["commit_indexes"]
+
+
+async def append(nodes, within="60s"):
+    body = {"events": [{"type": "T", "data": 1}]}
+    return (await nodes.http("n1", f"/v1/streams/s/events?timeout={within}", body))[0]
+
+
+def queued(nodes):
+    return nodes.running["n1"].parts.part.view.queue_length
+
+
+async def test_an_append_waits_for_the_release_and_reads_do_not(one):
+    assert await append(one) == 201
+    held = await indexes(one, hold=True)
+    waiting = asyncio.create_task(append(one))
+    await until(lambda: queued(one) == 1)
+    assert len((await one.http("n1", "/v1/streams/s/events"))[1]["events"]) == 1
+    assert await indexes(one, hold=False) == held
+    assert await waiting == 201
+    assert sum(await indexes(one, hold=False)) == sum(held) + 1
+
+
+async def test_a_hold_that_nobody_releases_expires(one, monkeypatch):
+    monkeypatch.setattr(cut, "HOLD_S", 0.2)
+    await indexes(one, hold=True)
+    async with one.client() as client, asyncio.timeout(60):
+        await client.append("s", NewEvent.json("T"), timeout_s=600)
+
+
+async def test_a_hold_ends_before_an_append_times_out(one):
+    await indexes(one, hold=True)
+    assert await append(one, within="2s") == 201
+
+
+async def test_a_hold_ends_before_the_queue_is_full(one):
+    await indexes(one, hold=True)
+    waiting = []
+    while not any(task.done() for task in waiting):
+        assert queued(one) < 16
+        waiting.append(asyncio.create_task(append(one)))
+        await until(lambda: queued(one) == len(waiting) or waiting[0].done())
+    assert set(await asyncio.gather(*waiting)) == {201}
+
+
+@pytest.mark.parametrize("given", [[], [1], "1", None, [-1] * 32, [1.5] * 32, [2**70] * 32])
+async def test_an_invalid_cut_makes_no_checkpoint(one, given):
+    status, answer = await one.http("n1", "/v1/checkpoints", {"name": "x", "cut": given})
+    assert (status, answer["error"]) == (400, "invalid")
+    assert (await one.http("n1", "/v1/checkpoints"))[1]["checkpoints"] == []
+
+
+# -- the search
+
+
+class Scripted:
+    """An HTTP session whose nodes answer with the next of their readings; a number is an HTTP status."""
+
+    def __init__(self, **readings):
+        self.readings = readings
+        self.holds = 0
+
+    @asynccontextmanager
+    async def post(self, url, json, timeout):  # noqa: ASYNC109
+        self.holds += json["hold"]
+        left = self.readings[url]
+        self.reading = left.pop(0) if len(left) > 1 else left[0]
+        if self.reading is None:
+            raise aiohttp.ClientConnectionError
+        self.status = self.reading if isinstance(self.reading, int) else 200
+        self.ok = self.status == 200
+        yield self
+
+    async def json(self):
+        return {"commit_indexes": self.reading}
+
+    async def find(self):
+        return await search.find_cut(self, {node: node for node in self.readings}, 2, 0)
+
+
+@pytest.fixture
+def _no_pause(monkeypatch):
+    monkeypatch.setattr(search, "_PAUSE_S", 0)
+
+
+@pytest.mark.usefixtures("_no_pause")
+async def test_a_commit_by_a_new_leader_between_the_rounds_costs_an_attempt():
+    http = Scripted(n1=[[3, None], [3, None], [None, None]], n2=[[None, 7], [None, 7], [5, 7]])
+    assert (await http.find()).indexes == [5, 7]
+
+
+@pytest.mark.usefixtures("_no_pause")
+async def test_a_leader_that_dies_between_the_rounds_costs_an_attempt():
+    http = Scripted(n1=[[3, None], [3, None], None], n2=[[None, 7]] * 4 + [[5, 7]])
+    assert (await http.find()).indexes == [5, 7]
+
+
+@pytest.mark.usefixtures("_no_pause")
+async def test_rounds_that_never_agree_give_no_cut():
+    found = await Scripted(n1=[[number, 1] for number in range(100)]).find()
+    assert found.indexes is None
+    assert found.failure
+
+
+@pytest.mark.usefixtures("_no_pause")
+@pytest.mark.parametrize("answer", [404, None])
+async def test_nothing_is_held_while_a_leader_cannot_answer(answer):
+    http = Scripted(n1=[[3, None]], n2=[answer])
+    found = await http.find()
+    assert (found.indexes, http.holds, found.outdated) == (None, 0, {"n2"} if answer else set())
+
+
+# -- checkpoint and restore
+
+
+def config(directory, name, nodes):
+    (directory / name).mkdir()
+    ids = [f"n{number}" for number in range(1, nodes + 1)]
+    return write_config(
+        directory / name,
+        ids,
+        cluster_name=name,
+        secret="long enough",
+        partitions=PARTITIONS,
+        suspicion_timeout="2s",
+        storage={"write_buffer_bytes": 1 << 20},
+    )
+
+
+async def command(*arguments):
+    line = [sys.executable, "-m", "allsource.node.cli", *map(str, arguments), "--json"]
+    done = await asyncio.to_thread(subprocess.run, line, capture_output=True, timeout=280, check=False)
+    assert done.stdout, done.stderr
+    return done.returncode, json.loads(done.stdout)
+
+
+def billing(client):
+    @client.consumer("billing", types=["Order"])
+    async def bill(event, _):
+        invoice = NewEvent.json("Invoice", event.json(), id=uuid5(event.uuid, "invoice"))
+        await client.append(f"invoice-{event.json()}", invoice)
+
+    return bill
+
+
+@asynccontextmanager
+async def trading(nodes):
+    """Orders, each after the one before, and their invoices. Gives the acknowledged orders."""
+    acknowledged, is_running = [], True
+
+    async def order():
+        for number in count():
+            if not is_running:
+                return
+            await client.append(f"order-{number}", NewEvent.json("Order", number))
+            acknowledged.append(number)
+
+    async with nodes.client() as client:
+        consumer = billing(client)
+        tasks = [asyncio.create_task(order()), asyncio.create_task(consumer.run())]
+        try:
+            await caught_up(client, lambda state: all(one.position for one in state.partitions))
+            yield acknowledged
+        finally:
+            is_running = False
+            consumer.stop()
+            await asyncio.gather(*tasks)  # no append has failed
+
+
+async def caught_up(client, condition=lambda state: state.lag == 0):
+    async with asyncio.timeout(60):
+        while not condition(await client.group("billing").state()):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+
+async def after_billing(file):
+    """The orders and the invoices of a restored cluster, once its consumer has handled everything."""
+    async with running(load_settings(file)) as nodes, nodes.client() as client:
+        consumer = billing(client)
+        task = asyncio.create_task(consumer.run())
+        await caught_up(client)
+        consumer.stop()
+        await task
+        found = {"Order": [], "Invoice": []}
+        async for event in client.scan(types=list(found)):
+            found[event.type].append(event.json())
+    return sorted(found["Order"]), sorted(found["Invoice"])
+
+
+async def test_a_restore_returns_to_one_instant_though_a_node_was_down(tmp_path):
+    old, new = config(tmp_path, "old", 4), config(tmp_path, "new", 1)
+    async with running(load_settings(old)) as nodes, trading(nodes) as acknowledged:
+        await nodes.stop("n2")
+        before = len(acknowledged)
+        status, made = await command("checkpoint", "monday", "--config", old, "--timeout", 30)
+    assert (status, [one["ok"] for one in made["nodes"]]) == (1, [True, False, True, True])
+    checkpoints = sorted(old.parent.glob("n?/checkpoints/monday"))
+    assert [list(read_cut(path).indexes) for path in checkpoints] == [made["cut"]] * 3
+    file = checkpoints[0] / CUT  # one corrupt copy of the cut does no harm
+    file.write_text(file.read_text().replace('"indexes":[', '"indexes":[1'))
+    assert read_cut(checkpoints[0]) is None
+
+    status, restored = await command("restore", *checkpoints, "--into", new)
+    assert (status, restored["consistent_cut"], restored["rewound_groups"]) == (0, True, [])
+    assert restored["omitted_events"] > 0
+    orders, invoices = await after_billing(new)
+    assert len(orders) >= before
+    assert orders == invoices == list(range(len(orders)))
+
+
+async def test_without_a_cut_no_order_is_left_unhandled(tmp_path):
+    """Each node has other partitions, and the group advances between their checkpoints."""
+    old, new = config(tmp_path, "old", 2), config(tmp_path, "new", 1)
+    old.write_text("replication_factor: 1\n" + old.read_text())
+    async with running(load_settings(old)) as nodes, trading(nodes), nodes.client() as client:
+        assert (await nodes.http("n1", "/v1/checkpoints", {"name": "monday"}))[0] == 201
+        ends = [one.newest + 20 for one in (await client.group("billing").state()).partitions]
+        await caught_up(
+            client, lambda now: all(one.position > ends[one.partition] for one in now.partitions)
+        )
+        assert (await nodes.http("n2", "/v1/checkpoints", {"name": "monday"}))[0] == 201
+    status, restored = await command("restore", *old.parent.glob("n?/checkpoints/*"), "--into", new)
+    orders, invoices = await after_billing(new)
+    assert set(orders) <= set(invoices)
+    assert len(invoices) == len(set(invoices))
+    assert (status, restored["consistent_cut"], restored["rewound_groups"]) == (0, False, ["billing"])
