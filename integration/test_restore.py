@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import json
+import re
+from pathlib import Path
 from typing import Any
 
 from allsource.node.cli.control.cluster import ClusterProcess
+from allsource.node.cli.control.ports import free_ports
 from allsource.node.cli.drill.readback import read_back
-from integration.harness import Clusters, ask, end, greeting, written_to
+from integration.harness import Clusters, ask, end, greeting, shell, written_to
 from integration.test_checkpoints import allsource, copy_of
+from integration.test_tls import EXAMPLE
+from tests.examples import fenced, page
 
 SEED = 20261218
 
@@ -51,3 +56,43 @@ async def test_checkpoints_become_a_cluster_with_every_event_in_its_place(cluste
     assert (await ask(new, "n3", "/v1/streams/late/events", greeting(expected_version="no_stream")))[
         0
     ] == 201
+
+
+async def test_a_cluster_with_tls_and_users_is_restored_as_documented(
+    clusters: Clusters, tmp_path: Path
+) -> None:
+    (tmp_path / "config").mkdir()
+    old, ports = f"config/{EXAMPLE.name}", free_ports(6)
+    text = re.sub(r"port: \d+", lambda _: f"port: {ports.pop()}", EXAMPLE.read_text())
+    (tmp_path / old).write_text(f"{text}partitions: 2\nauth:\n  users_file: users/three-nodes-tls.yaml\n")
+    await shell(
+        f"""set -e; umask 077
+        allsource certs init {old}
+        allsource users add {old} backup --role ops > backup.token
+        allsource users add {old} orders --role append > orders.token
+        allsource users add {old} billing --role read --certificate
+        allsource certs client {old} billing --out .""",
+        tmp_path,
+    )
+    cluster = await clusters.adopt(tmp_path / old)
+    await cluster.start_all()
+    as_orders = "--type Placed --secret-file orders.token"
+    await shell(f"allsource append order-1 1 {as_orders} --config {old}", tmp_path)
+    made = await shell(
+        f"allsource checkpoint monday --secret-file backup.token --config {old} --json", tmp_path
+    )
+    assert json.loads(made)["cut"]
+    cluster.kill()
+
+    (steps,) = [one for one in fenced(page("operating/backup-and-restore"), "console") if old in one]
+    *lines, launch = [line.removeprefix("$ ") for line in steps.splitlines()]
+    restored = json.loads(await shell(" && ".join(lines) + " --json", tmp_path))
+    assert (restored["consistent_cut"], restored["before_start"]) == (True, [])
+    new = launch.split()[-1]
+    await (await clusters.adopt(tmp_path / new)).start_all()
+    await shell(f"allsource append order-1 2 {as_orders} --config {new}", tmp_path)
+    as_billing = "--ca config/certs/three-nodes-tls/nodes-ca.pem --cert billing.pem --key billing.key"
+    assert (
+        len((await shell(f"allsource read order-1 {as_billing} --config {new}", tmp_path)).splitlines())
+        == 2
+    )
