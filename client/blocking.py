@@ -59,6 +59,7 @@ class BlockingClient:
         inflight_bytes_max: int = 64 << 20,
         compression: bool = True,
         tls: ssl.SSLContext | None = None,
+        founding_id: str = "",
     ) -> None:
         self._client = Client(
             addresses,
@@ -70,6 +71,7 @@ class BlockingClient:
             inflight_bytes_max=inflight_bytes_max,
             compression=compression,
             tls=tls,
+            founding_id=founding_id,
         )
         self._thread = LoopThread()
 
@@ -86,6 +88,7 @@ class BlockingClient:
         inflight_bytes_max: int = 64 << 20,
         compression: bool = True,
         tls: ssl.SSLContext | None = None,
+        founding_id: str = "",
     ) -> BlockingClient:
         """The same as `BlockingClient(...)`."""
         return cls(
@@ -98,6 +101,7 @@ class BlockingClient:
             inflight_bytes_max=inflight_bytes_max,
             compression=compression,
             tls=tls,
+            founding_id=founding_id,
         )
 
     def open(self) -> None:

@@ -74,7 +74,8 @@ class Client(ClientFacts):
     `inflight_bytes_max` bound the calls on their way; further ones wait, or raise `QueueFull` if their turn
     does not come in time. `compression`: pack events with zstd where that makes them smaller; it saves the
     network and the nodes' disks for some of this process's CPU. `tls`: speak TLS with the nodes
-    (`tls_context` makes it from files); None if they do not.
+    (`tls_context` makes it from files); None if they do not. `founding_id`: use only nodes with this
+    founding id; if it is empty, calls fail while nodes with two different ids answer.
 
     Every call checks its arguments before anything is sent; `InvalidRequest` names the wrong one.
     """
@@ -91,6 +92,7 @@ class Client(ClientFacts):
         inflight_bytes_max: int = 64 << 20,
         compression: bool = True,
         tls: ssl.SSLContext | None = None,
+        founding_id: str = "",
     ) -> None:
         super().__init__(
             addresses,
@@ -102,6 +104,7 @@ class Client(ClientFacts):
             inflight_bytes_max=inflight_bytes_max,
             compression=compression,
             tls=tls,
+            founding_id=founding_id,
         )
 
     @classmethod
@@ -117,6 +120,7 @@ class Client(ClientFacts):
         inflight_bytes_max: int = 64 << 20,
         compression: bool = True,
         tls: ssl.SSLContext | None = None,
+        founding_id: str = "",
     ) -> Client:
         """The same as `Client(...)`, to be read aloud: `async with Client.connect([...]) as client`."""
         return cls(
@@ -129,6 +133,7 @@ class Client(ClientFacts):
             inflight_bytes_max=inflight_bytes_max,
             compression=compression,
             tls=tls,
+            founding_id=founding_id,
         )
 
     # -- appending

@@ -17,7 +17,7 @@ from allsource.storage.model.errors import InvalidRequest
 SCHEME = "allsource"
 SECRET_VARIABLE = "ALLSOURCE_SECRET"
 """The environment variable that has the secret where the address has none."""
-_OPTIONS = ("secret", "cluster_id", "name", "timeout_s", "ca", "cert", "key")
+_OPTIONS = ("secret", "cluster_id", "name", "timeout_s", "ca", "cert", "key", "founding_id")
 _FORM = f"write {SCHEME}://host:port,host:port?secret=..."
 
 
@@ -36,6 +36,7 @@ class ClusterAddress:
     cert: str = ""
     """The client's own certificate, a file, and its private key in another; or none."""
     key: str = ""
+    founding_id: str = ""
 
 
 def read_cluster_address(text: str, environment: Mapping[str, str]) -> ClusterAddress:
@@ -71,6 +72,7 @@ def read_cluster_address(text: str, environment: Mapping[str, str]) -> ClusterAd
         options.get("ca", ""),
         options.get("cert", ""),
         options.get("key", ""),
+        options.get("founding_id", ""),
     )
 
 

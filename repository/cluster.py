@@ -52,11 +52,14 @@ class ClusterRepository(EventStreamRepository):
         name: str = "",
         timeout_s: float = 5.0,
         tls: ssl.SSLContext | None = None,
+        founding_id: str = "",
     ) -> None:
         """Arguments as for `Client`; raises `InvalidRequest`. Opening raises `ConnectionRefused` or
         `Unavailable`."""
         super().__init__()
         self._addresses = (addresses,) if isinstance(addresses, str) else tuple(addresses)
+        self._founding_id = founding_id
+        """Once known, it also holds for the next `async with`."""
 
         def connect() -> Link:
             return Link(
@@ -66,6 +69,7 @@ class ClusterRepository(EventStreamRepository):
                 name=name,
                 timeout_s=timeout_s,
                 tls=tls,
+                founding_id=self._founding_id,
             )
 
         self._connect: Callable[[], Link] = connect
@@ -97,6 +101,7 @@ class ClusterRepository(EventStreamRepository):
         link, self._opened = self._opened, None
         self._is_entered = False
         if link is not None:
+            self._founding_id = link.founding_id
             await link.close()
 
     @property
@@ -220,6 +225,7 @@ def open_cluster(address: str) -> ClusterRepository:
         found.hosts,
         secret=found.secret,
         cluster_id=found.cluster_id,
+        founding_id=found.founding_id,
         name=found.name,
         timeout_s=found.timeout_s,
         tls=tls_context(found.ca, found.cert, found.key) if found.ca else None,

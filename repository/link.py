@@ -24,6 +24,11 @@ class Link(Client):
         """The cluster's number of partitions; raises `Unavailable` before it is opened."""
         return self._open_dispatcher().map.partitions
 
+    @property
+    def founding_id(self) -> str:
+        """The founding id of the cluster; empty until a node has told it."""
+        return self._cluster.founding_id
+
     async def send(self, request: AppendRequest, partition: int) -> AppendResult:
         """An append that is checked already."""
         return await self._append(self._open_dispatcher(), request, partition, self._timeout_s)
