@@ -27,7 +27,7 @@ from allsource.cluster.protocol.acquaintance import LogEnd
 from allsource.cluster.protocol.certified import Certified
 from allsource.cluster.protocol.handshake import AcceptorConfig, DiallerConfig
 from allsource.cluster.protocol.handshake_frames import WireLimits
-from allsource.cluster.protocol.kinds import PEER
+from allsource.cluster.protocol.kinds import CLIENT, PEER
 from allsource.cluster.protocol.user_proof import KnownUsers, NoUsers
 from allsource.cluster.transport.certificates import CertificateFiles, NodeCertificates
 from allsource.cluster.transport.peers import PeerLinks
@@ -44,6 +44,7 @@ from allsource.node.formation.copies import Copies
 from allsource.node.formation.encounters import Encounters
 from allsource.node.formation.formation import Formation, Standing
 from allsource.node.formation.migrated import founding_map_for
+from allsource.node.formation.origins import Origins
 from allsource.node.http.app import make_app
 from allsource.node.http.bodies import MSGPACK_VALUES
 from allsource.node.http.callers import Callers
@@ -66,7 +67,7 @@ from allsource.node.requests.tickets import Ticket
 from allsource.node.view import shared
 from allsource.node.wire.door import WireDoor, end_revoked, refusal_of
 from allsource.storage.interface import Storage
-from allsource.storage.model.errors import AllsourceError, StorageFault
+from allsource.storage.model.errors import AllsourceError, ForeignDirectory, StorageFault
 from allsource.storage.model.identity import Identity
 from allsource.storage.open import open_storage
 
@@ -112,9 +113,13 @@ def build_node(
     *,
     left: Callable[[str], None],
     doors: Sequence[str] = (),
+    stop: Callable[[str], None] = lambda reason: None,
+    obsolete: str = "",
 ) -> Parts:
     """A node over the storage that was opened for it. `left` is told, with the reason, when the cluster has
     taken this node out. `doors`: HTTP addresses of the cluster to join, besides those of the settings.
+    `stop` is told, with the reason, when this node must stop because of another cluster or another founder.
+    `obsolete`: the founding id of a cluster whose claim on this node's name does not count.
 
     Raises `TakenOut` if the cluster had taken this data directory out before, `TooFewDescriptors` if
     this process may open too few files, `ConfigFault` if the file of users is faulty.
@@ -132,7 +137,10 @@ def build_node(
         founding_map_for(settings, storage),
         incarnation=identity.incarnation,
         joins=bool(doors),
+        waits=True,
     )
+    if obsolete:
+        formation.ignore(obsolete)
     _check_standing(formation)
     trail = AuditTrail(
         node_id,
@@ -153,6 +161,8 @@ def build_node(
         newest_map=lambda: formation.map,
         missing=formation.missing,
         log_ends=lambda: _log_ends(storage, settings.partitions + 1),
+        conflict=lambda: formation.conflict,
+        founding_id=lambda: formation.founding_id,
     )
     acquaintances = Acquaintances(
         formation,
@@ -173,7 +183,17 @@ def build_node(
         links.go_by(formation.addresses)
         encounters.joined()
 
-    charter = Charter(lambda: formation.map, remember=remember, left=left)
+    def join_at(addresses: Sequence[str]) -> None:
+        joining.add_addresses(addresses)
+        encounters.ask_to_join()
+
+    def close_clients() -> None:
+        for connection in server.connections:
+            if connection.hello is not None and connection.hello.role == CLIENT:
+                connection.close()
+
+    origins = Origins(formation, identity, log, join=join_at, stop=stop, close_clients=close_clients)
+    charter = Charter(lambda: formation.map, remember=remember, left=left, look=origins.look)
     joining = Joining(
         [
             *doors,
@@ -209,13 +229,16 @@ def build_node(
         ),
         log,
         asks_to_join=joining.ask,
+        stop=stop,
     )
-    links = _build_links(settings, identity, formation.addresses, acquaintances, encounters, certificates)
+    links = _build_links(
+        settings, identity, formation.addresses, acquaintances, origins, encounters, certificates
+    )
     caps = caps_for(resource.getrlimit(resource.RLIMIT_NOFILE)[0], max(PEERS_EXPECTED, len(settings.nodes)))
     me = settings.node(node_id)
     server = Server(
         WireDoor(part, users.named, accounts, measures.refused) if users is not None else WireDoor(part),
-        _acceptor(settings, identity, formation, acquaintances, users or NoUsers()),
+        _acceptor(settings, identity, formation, acquaintances, origins, users or NoUsers()),
         me.host,
         me.port,
         # A peer that dials us is there: do not wait out the pause between our own attempts.
@@ -306,6 +329,8 @@ def _check_standing(formation: Formation) -> None:
             "the cluster has taken this node out, and this data directory with it: nothing in it is needed "
             "any more. To join again, start the node with an empty one"
         )
+    if formation.conflict and formation.standing is not Standing.FORMING:
+        raise ForeignDirectory(formation.conflict)
 
 
 def _introduction(settings: Settings, node_id: str, identity: Identity) -> dict[str, Any]:
@@ -365,13 +390,19 @@ def _http_app(
         else Callers(users, client_secrets, secrets, audit, turnstile.accounts),
         audit=audit,
         turnstile=turnstile,
+        founding_id=part.view.founding_id,
     )
     app[MSGPACK_VALUES] = settings.http.msgpack_data == "values"
     return app
 
 
 def _acceptor(
-    settings: Settings, identity: Identity, formation: Formation, memory: Acquaintances, users: KnownUsers
+    settings: Settings,
+    identity: Identity,
+    formation: Formation,
+    memory: Acquaintances,
+    origins: Origins,
+    users: KnownUsers,
 ) -> AcceptorConfig:
     limits = settings.limits
     return AcceptorConfig(
@@ -391,6 +422,7 @@ def _acceptor(
         settings.previous_client_secret,
         users,
         formation.founders,
+        origins=origins,
         deprecated_client_keys=settings.deprecated_client_keys,
     )
 
@@ -400,13 +432,19 @@ def _build_links(
     identity: Identity,
     addresses: Addresses,
     memory: Acquaintances,
+    origins: Origins,
     encounters: Encounters,
     certificates: NodeCertificates | None,
 ) -> PeerLinks:
     return PeerLinks(
         addresses,
         DiallerConfig(
-            settings.secret, identity, PEER, memory=memory, previous_secret=settings.previous_secret
+            settings.secret,
+            identity,
+            PEER,
+            memory=memory,
+            origins=origins,
+            previous_secret=settings.previous_secret,
         ),
         encounters,
         jitter=random.random,

@@ -5,7 +5,8 @@ Exit statuses of `run_node`::
     0    stopped in order, by SIGTERM or SIGINT, or by SIGHUP if the settings name no users and certificates
     2    the settings do not allow it to start (no such node, faulty or missing users or certificates)
     73   the data directory cannot be used as it is (EX_CANTCREAT): at the start, or when a peer shows that
-         it is an older copy, or when its disk is full; the message says what to do
+         it is an older copy or belongs to a second cluster, or that the founders disagree, or when its disk
+         is full; the message says what to do
     69   an address cannot be listened on, this process may open too few files, or the PostgreSQL server
          does not answer, at the start or later (EX_UNAVAILABLE)
     70   the node found its own state wrong and ended at once (EX_SOFTWARE); not for a damaged record, which
@@ -45,6 +46,7 @@ from allsource.config.schema import Settings
 from allsource.config.upgraded import with_old_defaults
 from allsource.node.assembly import Parts, TakenOut, build_node, open_node_storage
 from allsource.node.compiled import loading
+from allsource.node.formation.origins import LISTEN_FIRST_S
 from allsource.node.member.damage import DamagedPartitions, Suspect
 from allsource.node.member.ending import EXIT_LEFT, EXIT_STORAGE, EXIT_UNAVAILABLE
 from allsource.node.observe.logging import node_log
@@ -75,11 +77,17 @@ class SettingsRefused(InvalidRequest):
 
 
 def run_node(
-    settings: Settings, node_id: str, *, warnings: Sequence[str] = (), join: Sequence[str] = ()
+    settings: Settings,
+    node_id: str,
+    *,
+    warnings: Sequence[str] = (),
+    join: Sequence[str] = (),
+    obsolete: str = "",
 ) -> int:
     """Run one node until SIGTERM or SIGINT, or until the cluster has taken it out; the exit status as
     above.
-    `warnings`: what to log first. `join`: HTTP addresses of the cluster to join."""
+    `warnings`: what to log first. `join`: HTTP addresses of the cluster to join. `obsolete`: the
+    founding id of a cluster whose claim on this node's name does not count."""
     with node_log(settings.log, node_id) as log:
         try:
             settings.node(node_id)
@@ -90,12 +98,14 @@ def run_node(
         for sentence in warnings:
             log.warning(sentence)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            return runner.run(_live(settings, node_id, log, join))
+            return runner.run(_live(settings, node_id, log, join, obsolete))
 
 
-async def _live(settings: Settings, node_id: str, log: FilteringBoundLogger, join: Sequence[str]) -> int:
+async def _live(
+    settings: Settings, node_id: str, log: FilteringBoundLogger, join: Sequence[str], obsolete: str
+) -> int:
     """The story: open, listen, join, serve, wait; and undo it."""
-    signals, why_left = _Signals(asyncio.get_running_loop()), ""
+    signals, why_left, why_refused = _Signals(asyncio.get_running_loop()), "", ""
 
     def left(reason: str) -> None:
         nonlocal why_left
@@ -104,10 +114,26 @@ async def _live(settings: Settings, node_id: str, log: FilteringBoundLogger, joi
             why_left = reason
             signals.stop.set()
 
+    def refused(reason: str) -> None:
+        nonlocal why_refused
+        if not signals.stop.is_set():
+            log.error("this node must not serve, and stops", reason=reason)
+            why_refused = reason
+            signals.stop.set()
+
     if settings.auth.users_file or settings.tls.is_on:
         signals.on_hangup(lambda: None)  # which goes to all nodes: this one reads the files anyway
     try:
-        node = await start_node(settings, node_id, log, left=left, join=join)
+        node = await start_node(
+            settings,
+            node_id,
+            log,
+            left=left,
+            join=join,
+            refused=refused,
+            obsolete=obsolete,
+            listen_first_s=LISTEN_FIRST_S,
+        )
     except TakenOut as error:
         return _refuse(node_id, error.message, EXIT_LEFT)
     except (StorageFault, DiskFull) as error:
@@ -131,6 +157,8 @@ async def _live(settings: Settings, node_id: str, log: FilteringBoundLogger, joi
     await asyncio.wait((leaving, hurried))
     await node.stop()
     log.info("stopped")
+    if why_refused:
+        return _refuse(node_id, why_refused, EXIT_STORAGE)
     if why_left:
         return _refuse(
             node_id, f"{why_left}. This node has stopped for good: take it out of the file too", EXIT_LEFT
@@ -172,9 +200,15 @@ async def start_node(
     *,
     left: Callable[[str], None] = lambda reason: None,
     join: Sequence[str] = (),
+    refused: Callable[[str], None] = lambda reason: None,
+    obsolete: str = "",
+    listen_first_s: float = 0.0,
 ) -> Node:
-    """Boot. `left` is told when the cluster has taken this node out; `join` as for `run_node`. Raises
-    `AllsourceError` with one clear sentence, and has then undone what it did."""
+    """Boot. `left` is told when the cluster has taken this node out, and `refused` when the node must stop
+    because of another cluster or another founder. `join` and `obsolete` as for `run_node`.
+    `listen_first_s`: how long a founder gives the members of an existing cluster to dial it.
+
+    Raises `AllsourceError` with one clear sentence, and has then undone what it did."""
     async with AsyncExitStack() as undo:
         # Open. The data directory comes first: it is locked, it says who we are, and a node that cannot
         # remember anything may promise nothing to anybody.
@@ -184,7 +218,9 @@ async def start_node(
         # Look for damage now, while nobody waits for us: it may take a while, and is seldom needed.
         _look_for_damage(storage, settings, log)
         _say_what_was_forced(storage, settings, log)
-        parts = build_node(settings, node_id, storage, log, left=left, doors=join)
+        parts = build_node(
+            settings, node_id, storage, log, left=left, doors=join, stop=refused, obsolete=obsolete
+        )
         undo.callback(lambda: parts.part.now.stop())  # a member that begins while we hang up, too
         parts.trail.start()
         undo.push_async_callback(parts.trail.stop)
@@ -193,8 +229,11 @@ async def start_node(
             undo.push_async_callback(parts.users.stop)
         # Listen before we take part, so that probes can say what we wait for; and before we dial, so that
         # the others can find us at their first attempt.
+        undo.push_async_callback(parts.joining.stop)  # a member that dials can make it ask at once
         await parts.server.start()
         undo.push_async_callback(parts.server.close)
+        # Before the HTTP port opens: a caller that finds a single node listening also finds it founded.
+        await parts.encounters.listen_first(listen_first_s)
         await parts.http.start()
         undo.push_async_callback(parts.http.stop)
         _say_what_storage_promises(settings, node_id, log)

@@ -120,14 +120,17 @@ class Part:
         newest_map: Callable[[], ClusterMap],
         missing: Callable[[], Sequence[str]],
         log_ends: Callable[[], Sequence[LogEnd]],
+        conflict: Callable[[], str] = str,
+        founding_id: Callable[[], str] = str,
     ) -> None:
         """`newest_map`: the cluster map that this node goes by. `missing`: the members that this node
         waits for before it may take part. `log_ends`: how far its
-        logs go."""
+        logs go. `conflict` and `founding_id`: those of `Formation`."""
         self._missing = missing
+        self._conflict = conflict
         self.complaints: dict[str, str] = {}
         """Peer -> why it and this node do not agree."""
-        self.view = View(settings, node_id, storage, queue, lambda: self.member, newest_map)
+        self.view = View(settings, node_id, storage, queue, lambda: self.member, newest_map, founding_id)
         self.now: Outsider | Member = Outsider(self.view, self._why_outside, log_ends)
         """Ask it each time: it is another object once the node takes part."""
 
@@ -157,6 +160,8 @@ class Part:
         return self._why_outside() or self.view.waits_for()
 
     def _why_outside(self) -> list[str]:
+        if conflict := self._conflict():
+            return [conflict, *(_why(peer, self.complaints) for peer in self.complaints)]
         return [_why(peer, self.complaints) for peer in self._missing()]
 
 

@@ -22,7 +22,15 @@ from allsource.node.cli.elsewhere import refuse_to_begin_empty
     multiple=True,
     help="HTTP address of a node of the cluster to join, where FILE does not name one.",
 )
-def node(file: Path, node_id: str, join: tuple[str, ...]) -> int:
+@click.option(
+    "--ignore-cluster",
+    "obsolete",
+    metavar="FOUNDING_ID",
+    default="",
+    help="Serve although a node of this obsolete cluster has claimed this node's name; the refusal names "
+    "the id. Needed once.",
+)
+def node(file: Path, node_id: str, join: tuple[str, ...], obsolete: str) -> int:
     """Run one node of FILE in the foreground. SIGTERM or Ctrl-C stops it in order.
 
     A node that the cluster does not know asks to join it.
@@ -38,4 +46,6 @@ def node(file: Path, node_id: str, join: tuple[str, ...]) -> int:
     from allsource.node.daemon import run_node  # the whole node: only who runs one pays for it
 
     # `launch` starts many nodes of one file and tells once, itself, what is wrong with it.
-    return run_node(settings, node_id, warnings=() if is_child else exposures(file), join=join)
+    return run_node(
+        settings, node_id, warnings=() if is_child else exposures(file), join=join, obsolete=obsolete
+    )

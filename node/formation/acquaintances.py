@@ -86,6 +86,14 @@ class Acquaintances:
             end_for_failed_sync(self._log, error)
             raise
 
+    def found_if_agreed(self) -> None:
+        """Found the cluster, if this node has met all other founders or is the only one."""
+        try:
+            self._formation.found_if_agreed()
+        except Exception as error:
+            end_for_failed_sync(self._log, error)
+            raise
+
     def joins(self) -> None:
         """This node is about to ask a cluster to take it in."""
         try:

@@ -5,17 +5,20 @@ The peer that is met last makes this node a member; what is told before that is 
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 
 from structlog.typing import FilteringBoundLogger
 
-from allsource.cluster.protocol.acquaintance import NOT_A_MEMBER, REGRESSED, REMOVED
+from allsource.cluster.protocol.acquaintance import FOUNDERS_DIFFER, NOT_A_MEMBER, REGRESSED, REMOVED
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Welcome
 from allsource.node.formation.acquaintances import Acquaintances
 from allsource.node.formation.formation import Formation, Standing
 from allsource.node.member.member import Member
 from allsource.node.part import Part
+
+_LOOK_S = 0.1
 
 
 class Encounters:
@@ -30,20 +33,33 @@ class Encounters:
         log: FilteringBoundLogger,
         *,
         asks_to_join: Callable[[], None],
+        stop: Callable[[str], None] = lambda reason: None,
     ) -> None:
         """`make_member` is called once, when this node begins to take part. `asks_to_join` is called when
-        the others belong to a cluster that this node is no member of yet; perhaps many times."""
+        the others belong to a cluster that this node is no member of yet; perhaps many times. `stop`
+        stops the node, with a reason."""
         self._formation = formation
         self._acquaintances = acquaintances
         self._part = part
         self._make_member = make_member
         self._log = log
         self._asks_to_join = asks_to_join
+        self._stop = stop
         self._incarnations: dict[str, int] = {}
         """Of the peers that are connected now."""
 
+    async def listen_first(self, wait_s: float) -> None:
+        """Before this node founds a cluster, give the members of an existing one time to dial it."""
+        for _ in range(round(wait_s / _LOOK_S)):
+            if not self._formation.may_found:
+                return
+            await asyncio.sleep(_LOOK_S)
+
     def join(self) -> None:
         """Take part now, if this node may; else say what it waits for."""
+        if self._part.member is not None:  # a cluster has added it while it listened
+            return
+        self._acquaintances.found_if_agreed()
         match self._formation.standing:
             case Standing.ADMITTED:
                 self._take_part()
@@ -56,13 +72,27 @@ class Encounters:
                     doubts=dict(doubts),
                 )
             case Standing.FORMING if self._formation.joins:
-                self._asks_to_join()
+                self.ask_to_join()
+            case Standing.FORMING if self._formation.conflict:
+                self._log.error("this node does not found a cluster", reason=self._formation.conflict)
             case Standing.FORMING:
                 self._log.info(
                     "first start of this node: meeting the others", missing=self._formation.missing()
                 )
             case Standing.REMOVED:
                 pass  # it is not started (`node.daemon`)
+
+    def ask_to_join(self) -> None:
+        """A cluster exists, and this node is not a member of it."""
+        if self._formation.is_restored:  # its logs would be taken for empty replicas
+            self._stop(
+                "this data directory was restored, so it can only found a new cluster with the nodes that "
+                "were restored with it, but its peers belong to another cluster or have another file. To "
+                "join their cluster, start this node with an empty directory"
+            )
+            return
+        self._acquaintances.joins()
+        self._asks_to_join()
 
     def _take_part(self) -> None:
         member = self._make_member()
@@ -116,10 +146,11 @@ class Encounters:
         if isinstance(error, ProtocolError):
             if error.code == NOT_A_MEMBER:  # of two maps, one is older
                 if error.by_peer and self._formation.standing is Standing.FORMING:
-                    self._acquaintances.joins()
-                    self._asks_to_join()
+                    self.ask_to_join()
             elif error.code != REMOVED:  # that one is told once, when the node stops for it
                 self._complain(peer, str(error))
+            if error.code == FOUNDERS_DIFFER and self._formation.standing is Standing.FORMING:
+                self._stop(error.message)
 
     def _complain(self, peer: str, reason: str) -> None:
         if self._part.complaints.get(peer) != reason:

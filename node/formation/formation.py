@@ -25,6 +25,7 @@ only the others can. So, durably:
 Why forming is enough against the empty directory: whatever a node promised, it promised to a leader or
 candidate that was formed, so in any majority that ever acted, every member remembers every other. If a
 minority of it is wiped, at least one that remembers is left; it refuses the newcomers; so they never form.
+If every founder is wiped, only later members remember (`origins`).
 The price is that all founders must be up, once, at the very first start of a cluster. A node that was
 wiped comes back when the others are told that its old directory is gone for good (`allsource cluster
 replace`): from then on its replicas are new ones, with names that nobody has counted yet.
@@ -46,11 +47,13 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from enum import Enum
 from typing import Protocol
 
 from allsource.cluster.membership.changes import acquainted, is_awaited
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
+from allsource.cluster.membership.founding import founding_id, founding_terms
 from allsource.cluster.protocol.acquaintance import (
     NOT_A_MEMBER,
     REMOVED,
@@ -60,6 +63,9 @@ from allsource.cluster.protocol.acquaintance import (
 )
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.node.formation.copies import founding_copies
+from allsource.storage.model.errors import DiskFull
+from allsource.storage.model.forced import RESTORED
+from allsource.storage.model.identity import FOUNDING_ID
 
 _FORMED = "formed"
 _MAP = "map"
@@ -69,6 +75,9 @@ _START = "start/"
 _DOUBT = "doubt/"
 _AGREED = "agreed/"
 _JOINS = "joins"
+_CONFLICT = "conflict"
+_CONFLICT_WITH = "conflict_with"
+_IGNORED = "ignored/"
 
 
 class Meta(Protocol):
@@ -104,11 +113,12 @@ class Formation:
         *,
         incarnation: int,
         joins: bool = False,
+        waits: bool = False,
     ) -> None:
         """`replica_id`: that of this data directory. `founding`: the map that the founders' file makes; of
         no account once another one is known. `incarnation`: the number of this start, which gets its
         nonce here. `joins`: this node was told to join a cluster, and founds none whatever its file
-        says."""
+        says. `waits`: found no cluster before `found_if_agreed` or `greeted` is called."""
         self._meta = meta
         self._node_id = node_id
         self._replica_id = replica_id
@@ -121,6 +131,18 @@ class Formation:
         self.founders = _addresses_in(self.map if began is None else ClusterMap.decode(began))
         """Where those were with whom the cluster began: one of them may not have met all others yet. A node
         that is no founder does not know, and has the members that it knew at its start here."""
+        self._restored = (meta.get_meta(RESTORED) or b"").decode()
+        self._terms = founding_terms(
+            founding if began is None else ClusterMap.decode(began), self._restored
+        )
+        self._is_founder = began is not None
+        self.founding_id = (meta.get_meta(FOUNDING_ID) or b"").decode()
+        """Empty until this node has founded the cluster, or has read its first map."""
+        self.conflict = (meta.get_meta(_CONFLICT) or b"").decode()
+        """Why this directory must not serve: another cluster has a member with its name. Usually empty."""
+        if began is not None and not self.founding_id:  # founded by 103af6a
+            with suppress(DiskFull):  # the node reads it from the first map later
+                self.learn_founding_id(founding_id(ClusterMap.decode(began)))
         self._known: dict[str, Start] = {}
         self._doubts: dict[str, str] = {}
         self._look_up_members()
@@ -134,7 +156,8 @@ class Formation:
             self._found()
         elif self._is_formed and self.map.version == 0:  # perhaps by one that named no directories in it
             self.map = self._acquainted()
-        self._form_if_agreed()
+        if not waits:
+            self.found_if_agreed()
 
     def _look_up_members(self) -> None:
         """Know of the map's members what was written down of them."""
@@ -165,6 +188,42 @@ class Formation:
 
     def _is_out(self) -> bool:
         return self._replica_id in self.map.removed or self._node_id not in self.addresses
+
+    @property
+    def may_found(self) -> bool:
+        """Whether this node has yet to found a cluster, and knows no reason against it."""
+        return not (self._is_formed or self.joins or self.conflict)
+
+    @property
+    def is_restored(self) -> bool:
+        """Whether `allsource restore` made this data directory."""
+        return bool(self._restored)
+
+    @property
+    def terms(self) -> Mapping[str, str]:
+        """The terms on which this node founded the cluster, or would; empty if it is not a founder."""
+        return self._terms if self._is_founder or self.may_found else {}
+
+    def learn_founding_id(self, found: str) -> None:
+        """Record the founding id of this node's cluster."""
+        self._meta.put_meta({FOUNDING_ID: found.encode()})
+        self.founding_id = found
+
+    def record_conflict(self, other: str, reason: str) -> None:
+        """The cluster with the founding id `other` has a member with this node's name. That lasts until
+        this node joins it, or an operator calls that cluster obsolete (`ignore`)."""
+        self._meta.put_meta({_CONFLICT: reason.encode(), _CONFLICT_WITH: other.encode()})
+        self.conflict = reason
+
+    def ignore(self, obsolete: str) -> None:
+        """The cluster with this founding id is obsolete: its nodes cause no conflict from now on."""
+        if self._is_formed and self._meta.get_meta(_CONFLICT_WITH) == obsolete.encode():
+            self._meta.put_meta({_IGNORED + obsolete: b"yes", _CONFLICT: b""})
+            self.conflict = ""
+
+    def ignores(self, other: str) -> bool:
+        """Whether an operator has called the cluster with this founding id obsolete."""
+        return self._meta.get_meta(_IGNORED + other) is not None
 
     def nonce_of(self, incarnation: int) -> bytes | None:
         """The nonce of one of our own starts; None if this directory knows no start of that number."""
@@ -203,7 +262,8 @@ class Formation:
     def taken_in(self, by_map: ClusterMap) -> None:
         """The cluster has made this node a member, as this map says: it may take part from now on."""
         assert not self._is_formed, "a node joins with an empty directory"
-        self._meta.put_meta({_FORMED: b"joined", _MAP: by_map.encode()})
+        self._meta.put_meta({_FORMED: b"joined", _MAP: by_map.encode(), _CONFLICT: b""})
+        self.conflict = ""
         self._is_formed = True
         self.map = by_map
         self._look_up_members()
@@ -248,16 +308,20 @@ class Formation:
             self._meta.put_meta({_DOUBT + peer: b""})
             del self._doubts[peer]
         if not self._is_formed and peer in self._peers:
-            self._meta.put_meta({_AGREED + peer: b"yes"})
-            self._form_if_agreed()
+            self._meta.put_meta({_AGREED + peer: self._agreement()})
+            self.found_if_agreed()
         return self.standing is Standing.ADMITTED and before is not Standing.ADMITTED
 
     def _unmet(self) -> list[str]:
-        return [peer for peer in self._peers if not self._meta.get_meta(_AGREED + peer)]
+        return [peer for peer in self._peers if self._meta.get_meta(_AGREED + peer) != self._agreement()]
 
-    def _form_if_agreed(self) -> None:
+    def _agreement(self) -> bytes:
+        """What is recorded of a founder that agrees. It does not count after this node's file changes."""
+        return json.dumps(self._terms).encode()
+
+    def found_if_agreed(self) -> None:
         """The cluster begins when its founders have met."""
-        if not self._is_formed and not self.joins and not self._unmet():
+        if self.may_found and not self._unmet():
             self._found()
 
     def _found(self) -> None:
@@ -268,11 +332,13 @@ class Formation:
             {
                 _FORMED: b"founded",
                 _FOUNDING: founding.encode(),
+                FOUNDING_ID: founding_id(founding).encode(),
                 _MAP: founding.encode(),
                 **founding_copies([*kept, founding.control]),
             }
         )
-        self._is_formed = True
+        self._is_formed = self._is_founder = True
+        self.founding_id = founding_id(founding)
         self.map = founding
 
     def _acquainted(self) -> ClusterMap:

@@ -18,7 +18,7 @@ from aiohttp import web
 from allsource.node.http.answers import respond
 from allsource.node.http.bodies import UnsupportedBody
 from allsource.node.http.callers import Unauthorized
-from allsource.node.http.guards import CrossSite, HostRefused, NotSigned
+from allsource.node.http.guards import CrossSite, HostRefused, NotSigned, WrongCluster
 from allsource.storage.files.checkpoint import CheckpointExists, TooManyCheckpoints
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -46,6 +46,7 @@ STATUS_OF = {
     HostRefused: 403,
     CrossSite: 403,
     NotSigned: 403,
+    WrongCluster: 412,
     TooManyCheckpoints: 409,
     HistoryChanged: 409,
     InvalidRequest: 400,

@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple
 
 from allsource.node.http.bodies import UnsupportedBody
 from allsource.node.http.callers import Unauthorized
-from allsource.node.http.guards import CrossSite, HostRefused
+from allsource.node.http.guards import CrossSite, HostRefused, WrongCluster
 from allsource.node.http.schemas import Schema
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -25,7 +25,15 @@ from allsource.storage.model.errors import (
 
 Errors = tuple[type[AllsourceError], ...]
 
-ALWAYS: Errors = (InvalidRequest, HostRefused, CrossSite, Unauthorized, AccessDenied, Overloaded)
+ALWAYS: Errors = (
+    InvalidRequest,
+    HostRefused,
+    CrossSite,
+    Unauthorized,
+    AccessDenied,
+    WrongCluster,
+    Overloaded,
+)
 """What any request may meet, with `internal`."""
 WITH_BODY: Errors = (TooLarge, UnsupportedBody)
 ASKS: Errors = (Unavailable, NoOwner, NoMajority, ShuttingDown)
