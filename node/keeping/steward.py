@@ -125,7 +125,8 @@ class Steward:
 
         `make` may be called several times. It gives back what it got if there is nothing to change.
         `expected`: the version that the change was planned for; if it is not the newest any more, raises
-        `MapChanged`. Raises whatever `make` does, and as an append.
+        `MapChanged`. Raises `InvalidRequest` if its addresses would cut off a majority, whatever `make`
+        raises, and as an append.
         """
         for _ in range(ATTEMPTS_MAX):
             newest = await self._newest()
@@ -139,6 +140,7 @@ class Steward:
             changed = make(base)
             if changed == base:
                 return newest
+            self._check_addresses(base, changed)
             with suppress(WrongExpectedVersion):
                 await self._append(changed, newest.version)
                 self._keeper.heard(changed)
@@ -150,7 +152,7 @@ class Steward:
         founding = replace(newest, version=0, copy_offset=self._began_with.copy_offset)
         return newest.version == expected or (expected == 0 and founding == self._began_with)
 
-    def check_addresses(self, before: ClusterMap, after: ClusterMap) -> None:
+    def _check_addresses(self, before: ClusterMap, after: ClusterMap) -> None:
         """Raise `InvalidRequest` if the addresses in `after` would cut off a majority."""
         living = self.living()
         listening = {one.id: self._locate(one).address for one in before.members if one.id in living}

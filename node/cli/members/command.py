@@ -9,15 +9,16 @@ from typing import Any, NamedTuple
 import click
 
 from allsource.cluster.membership import changes
+from allsource.cluster.membership.addresses import check_reachable
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.node.cli.control.picture import ClusterPicture
 from allsource.node.cli.loop import run_loop
 from allsource.node.cli.members.door import ClusterDoor
-from allsource.node.cli.members.progress import living, progress, voters
+from allsource.node.cli.members.progress import listening, living, progress, voters
 from allsource.node.cli.members.screen import show, watch
-from allsource.node.cli.members.words import PLAN_COLUMNS, Planned, status_json
+from allsource.node.cli.members.words import ADDRESS_COLUMNS, PLAN_COLUMNS, Planned, elsewhere, status_json
 from allsource.node.cli.output import echo_json, echo_table, note, require_person, say, to_type
 from allsource.node.cli.targets import config_option
 from allsource.storage.model.errors import InvalidRequest
@@ -52,9 +53,10 @@ def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def apply(file: Path, **how: bool) -> int:
     """Make the members those of FILE.
 
-    Shows who joins, who leaves and what is copied, asks, and ends with status 0 when everything is copied,
-    caught up and led as planned. Ctrl-C stops watching, not moving. Start new nodes before or after:
-    `allsource node FILE --id n4`.
+    Shows who joins, who leaves, which addresses change and what is copied, asks, and ends with status 0
+    when everything is copied, caught up and led as planned. Ctrl-C stops watching, not moving. Start new
+    nodes before or after: `allsource node FILE --id n4`. Addresses that would cut off a majority are
+    refused.
     """
     settings = load_settings(file, as_client=True)
 
@@ -123,13 +125,16 @@ async def _status(settings: Settings, *, keeps_on: bool, as_json: bool) -> int:
         newest = await door.map()
         if keeps_on:
             await watch(door, newest.version, until_done=False)
-        now = progress(await door.pictures())
+        pictures = await door.pictures()
+    now = progress(pictures)
     if now is None:
         raise click.ClickException("no node of the cluster answers any more")
     if as_json:
         echo_json(status_json(now))
     else:
         show(now)
+        for line in elsewhere(newest, pictures):
+            say(line)
     return 0
 
 
@@ -203,6 +208,14 @@ async def _plan(change: _Change) -> _Plan:
     else:
         say(f"cluster {change.settings.cluster_name!r}, version {before.version} of the map")
         _show(planned, is_news=plan.is_news)
+    try:  # after the plan, which shows the addresses
+        found = {node: at.address for node, at in listening(pictures).items()}
+        check_reachable(before, after, found, voters(pictures))
+    except InvalidRequest as refusal:
+        raise click.ClickException(refusal.message) from None
+    if planned.plan.addresses and not change.as_json:
+        for line in elsewhere(after, pictures):
+            say(f"after this change, {line}")
     return plan
 
 
@@ -219,6 +232,8 @@ def _show(planned: Planned, *, is_news: bool) -> None:
         say("that is what the cluster map says already")
         return
     echo_table("", PLAN_COLUMNS, planned.rows())
+    if planned.plan.addresses:
+        echo_table("address changes", ADDRESS_COLUMNS, planned.address_rows())
     say(planned.summary())
 
 

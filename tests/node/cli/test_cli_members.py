@@ -254,6 +254,28 @@ def test_a_signal_at_the_question_ends_the_command_and_changes_nothing(
     assert toy.map.version == 0
 
 
+def test_the_plan_shows_addresses_and_a_majority_is_not_cut_off(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    right, stale = file.read_text(), file.with_name("stale.yaml")
+    stale.write_text(right.replace(" port: 103", " port: 303"))
+    assert run(["cluster", "apply", str(stale), "--plan"]) == 0
+    assert re.search(r"^n3 +127.0.0.1:103 -> 127.0.0.1:303 +127.0.0.1:203$", capsys.readouterr().out, re.M)
+
+    stale.write_text(stale.read_text().replace(" port: 102", " port: 302"))
+    assert run(["cluster", "apply", str(stale), "--json", "--yes", "--no-wait"]) == 1
+    shown = capsys.readouterr()
+    assert [
+        (one["node"], one["before"]["port"], one["after"]["port"])
+        for one in json.loads(shown.out)["addresses"]
+    ] == [("n2", 102, 302), ("n3", 103, 303)]
+    assert "127.0.0.1:302" in shown.err
+    assert toy.map.version == 0
+
+    toy.down = {"n2", "n3"}
+    assert run(["cluster", "apply", str(stale), "--plan"]) == 0, "nodes that are down may have moved"
+
+
 def test_a_member_is_removed(toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["cluster", "remove", "n3", "--config", str(file), "--yes", "--no-wait"]) == 0
     shown = capsys.readouterr().out

@@ -199,6 +199,17 @@ async def test_a_first_change_upsets_a_plan_although_it_makes_no_copy(first: Cha
         await case.steward.change(joined, expected=0)
 
 
+async def test_addresses_that_cut_off_a_majority_are_not_appended() -> None:
+    case = Case()
+    moved = [replace(one, port=one.port + 100) for one in case.map.members]
+    with pytest.raises(InvalidRequest) as caught:
+        await case.steward.change(lambda now: changes.apply(now, [now.members[0], *moved[1:]], 3))
+    assert caught.value.details == {"reason": "cuts_off_majority", "nodes": ["n2", "n3"]}
+    assert case.versions == []
+    await case.steward.change(lambda now: changes.apply(now, [*now.members[:2], moved[2]], 3))
+    assert len(case.versions) == 1
+
+
 async def test_what_is_wrong_with_a_change_reaches_who_asked() -> None:
     case = Case()
     with pytest.raises(InvalidRequest, match="no member"):
