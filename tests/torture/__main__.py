@@ -6,6 +6,9 @@ writers on every partition all the while. In the end everything is made well: wi
 partition must be kept and led as the cluster map says, and take writes. Then every copy is read back and
 held against what the writers were told, by the drill's judge: nothing lost, doubled, reordered or stale.
 
+At even intervals the cluster is checkpointed under load, judged in the same way, and stopped. A new cluster
+of three to five nodes is restored from the checkpoints, and the same streams continue there (`restores`).
+
 What must never be done to a cluster is not done here either: a disk is wiped only while all other copies
 are in order.
 """
@@ -18,79 +21,149 @@ import random
 import shutil
 import sys
 import tempfile
-import time
 from collections import Counter
+from collections.abc import Iterable, Mapping
+from math import ceil
 from pathlib import Path
+from uuid import uuid4
 
-from allsource.node.cli.drill.checks import Fault, judge
+from allsource.node.cli.drill.checks import Fault, Log, judge
+from allsource.node.cli.drill.history import ACKNOWLEDGED, Attempt, History
 from allsource.node.cli.drill.readback import read_back
 from allsource.node.cli.drill.writers import Clock, Writers
 from allsource.node.cli.figures import percentile, ranges
 from allsource.node.cli.targets import connect
 from tests.network.cluster import LanCluster, write_lan_config
 from tests.network.lan import Lan, own_network
-from tests.torture.steps import Steps
+from tests.torture.restores import Backup, judge_restore, surviving
+from tests.torture.steps import MEMBERS_MIN, Steps
 
 NODES, FOUNDERS = 6, 4
 PATIENCE_S = 90.0
+MINUTES_PER_RESTORE = 3
 WRITERS_PAUSE_S = 0.4
 """Of each of the 128 writers. An hour makes a million events, through which `verify` and the judge look."""
 
 
-async def torture(config: Path, lan: Lan, minutes: float, seed: int) -> list[str]:
-    """All of it; the complaints."""
-    chance = random.Random(seed)
-    complaints: list[str] = []
-    done: Counter[str] = Counter()
-    async with LanCluster(config, lan) as cluster:
-        steps = Steps(cluster, lan, chance)
-        await steps.found(FOUNDERS)
+class Torture:
+    """One run: a cluster, and then each cluster that is restored from the one before."""
+
+    def __init__(self, directory: Path, lan: Lan, seed: int) -> None:
+        self.complaints: list[str] = []
+        self._directory = directory
+        self._lan = lan
+        self._chance = random.Random(seed)
+        self._clock = Clock()
+        self._done: Counter[str] = Counter()
+        self._waits: list[float] = []
+        self._compared = 0
+        self._settled_s = 0.0
+        self._checkpoints: list[Path] = []
+        self._backup: Backup | None = None
+
+    async def run(self, minutes: float, restores: int) -> None:
+        """The restores divide the time evenly. All of them take place, however slow the steps are."""
+        for number in range(restores + 1):
+            folder = self._directory / f"cluster-{number}"
+            folder.mkdir()
+            config = write_lan_config(
+                folder, self._lan, cluster_name="torture", cluster_id=str(uuid4()), secret="torture-secret"
+            )
+            async with LanCluster(config, self._lan) as cluster:
+                until = 60 * minutes * (number + 1) / (restores + 1)
+                await self._torture(cluster, until, is_last=number == restores)
+            if self.complaints:
+                break
+        steps = ", ".join(f"{name} {n}" for name, n in self._done.most_common())
+        print(
+            f"{self._done.total()} steps ({steps}); {self._done['restore']} restores; {len(self._waits)} "
+            f"acknowledged, p50 {1000 * percentile(self._waits, 50):.0f} p99 "
+            f"{1000 * percentile(self._waits, 99):.0f} ms; settled {self._settled_s:.1f} s after the last; "
+            f"{self._compared} copies compared"
+        )
+
+    async def _torture(self, cluster: LanCluster, until: float, *, is_last: bool) -> None:
+        """One cluster, from its founding to the verdict. Unless it `is_last`, it leaves a backup."""
+        steps = Steps(cluster, self._lan, self._chance)
+        inherited = await self._found(cluster, steps)
         async with connect(cluster.settings) as client:
             writers = Writers(
                 client,
                 partitions=cluster.settings.partitions,
                 run="torture",
-                seed=seed,
-                clock=Clock(),
+                seed=self._chance.randrange(1 << 30),
+                clock=self._clock,
                 pause_s=WRITERS_PAUSE_S,
             )
             writers.start()
             await writers.all_accept(-1.0, PATIENCE_S)
-            end = time.monotonic() + 60 * minutes
-            while time.monotonic() < end:
-                name = await steps.take_one()
-                done[name] += 1
-                print(f"{writers.now():7.1f} s  {name:<8} members {', '.join(steps.members)}", flush=True)
-            settled = await steps.make_well()
-            silent = await writers.all_accept(writers.now(), PATIENCE_S)
-            if silent:
-                complaints.append(f"made well, and no writes in partitions {ranges(silent)}")
+            if self._backup is not None:  # new replicas replay the old cluster's configurations
+                await steps.join()
+                self._note("join", steps)
+            while self._clock() < until:
+                self._note(await steps.take_one(), steps)
+            await steps.make_well()
+            began = self._clock()
+            if not is_last:
+                self._checkpoints = await steps.checkpoint()
+                self._note("checkpoint", steps)
+            self._settled_s = await steps.make_well()
+            if silent := await writers.all_accept(writers.now(), PATIENCE_S):
+                self.complaints.append(f"made well, and no writes in partitions {ranges(silent)}")
             await writers.stop()
+        attempts = writers.history.attempts
+        self._waits += [one.ended - one.started for one in attempts if one.outcome == ACKNOWLEDGED]
+        history, logs = History([*inherited, *attempts]), await self._read_back(cluster)
+        self._complain(judge(history, logs))
+        self._backup = Backup(began, history, logs)
+
+    async def _found(self, cluster: LanCluster, steps: Steps) -> list[Attempt]:
+        """Start the cluster, from the backup if there is one. Returns the history that it continues."""
+        if self._backup is None:
+            await steps.found(FOUNDERS)
+            return []
+        await steps.found(self._chance.randrange(MEMBERS_MIN, NODES), self._checkpoints)
+        self._note("restore", steps)
+        logs = await self._read_back(cluster)
+        self._complain(judge_restore(self._backup, logs))
+        return list(surviving(self._backup, logs))
+
+    async def _read_back(self, cluster: LanCluster) -> Mapping[int, Log]:
         for node_id in cluster.present:
             await cluster.caught_up(node_id)
         copies = await read_back(cluster)
-        faults: list[Fault] = [*copies.faults, *judge(writers.history, copies.logs)]
-    waits = [one.ended - one.started for one in writers.history.attempts if one.outcome == "acknowledged"]
-    print(
-        f"{sum(done.values())} steps ({', '.join(f'{name} {n}' for name, n in done.most_common())}); "
-        f"{len(waits)} acknowledged, p50 {1000 * percentile(waits, 50):.0f} p99 "
-        f"{1000 * percentile(waits, 99):.0f} ms; settled {settled:.1f} s after the last; "
-        f"{copies.compared} copies compared"
-    )
-    return [*complaints, *[f"{fault.kind}: {fault.detail}" for fault in faults]]
+        self._compared += copies.compared
+        self._complain(copies.faults)
+        return copies.logs
+
+    def _note(self, name: str, steps: Steps) -> None:
+        self._done[name] += 1
+        print(f"{self._clock():7.1f} s  {name:<10} members {', '.join(steps.members)}", flush=True)
+
+    def _complain(self, faults: Iterable[Fault]) -> None:
+        self.complaints += [f"{fault.kind}: {fault.detail}" for fault in faults]
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/torture", description=__doc__.split("\n\n")[0])
     parser.add_argument("--minutes", type=float, default=60.0, help="how long (default: 60)")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 30))
+    parser.add_argument(
+        "--restores",
+        type=int,
+        help=f"how many (default: one for every {MINUTES_PER_RESTORE} minutes begun)",
+    )
     options = parser.parse_args()
+    restores = ceil(options.minutes / MINUTES_PER_RESTORE) if options.restores is None else options.restores
+    if restores < 0:
+        parser.error("--restores must be 0 or more")
     print(f"seed {options.seed}", flush=True)
     own_network()
     directory = Path(tempfile.mkdtemp(prefix="allsource-torture-"))
     with Lan([f"n{number}" for number in range(1, NODES + 1)]) as lan:
-        config = write_lan_config(directory, lan, cluster_name="torture", secret="torture-secret")
-        complaints = asyncio.run(torture(config, lan, options.minutes, options.seed))
+        torture = Torture(directory, lan, options.seed)
+        asyncio.run(torture.run(options.minutes, restores))
+    complaints = torture.complaints
     if complaints:
         print(f"data and logs are kept in {directory}")
     else:

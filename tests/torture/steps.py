@@ -6,10 +6,12 @@ import asyncio
 import json
 import shutil
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from random import Random
+from typing import Any
 
 import yaml
 
@@ -29,11 +31,22 @@ MEMBERS_MIN = 3
 PATIENCE_S = 180.0
 NOTICED_S = 30.0
 """How soon damage is met by who reads all events. That of an index may wait until it is needed."""
+CHECKPOINT_TIMEOUT_S = 30
 CUTS = ("isolate", "mute", "deaf", "bridge", "one link one way", "flapping")
 
 
 def _is_in_order(node: NodePicture) -> bool:
     return node.membership == MemberState.MEMBER and node.state == "up" and not node.damaged
+
+
+async def _command(*arguments: object) -> dict[str, Any]:
+    """The JSON result of an `allsource` command, with its standard error under `stderr`."""
+    command = [sys.executable, "-m", "allsource.node.cli", *map(str, arguments), "--json"]
+    process = await asyncio.create_subprocess_exec(
+        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
+    )
+    output, errors = await process.communicate()
+    return {**json.loads(output or "{}"), "stderr": errors.decode()}
 
 
 class Steps:
@@ -45,8 +58,9 @@ class Steps:
         self._lan = lan
         self._chance = chance
 
-    async def found(self, founders: int) -> None:
-        """Begin with the first nodes of the file; the others have not been there yet."""
+    async def found(self, founders: int, checkpoints: Sequence[Path] = ()) -> None:
+        """Begin with the first nodes of the file; the others have not been there yet. With `checkpoints`,
+        the founders are restored from them."""
         cluster = self._cluster
         self.members, later = cluster.ids[:founders], cluster.ids[founders:]
         settings = yaml.safe_load(cluster.config.read_text())
@@ -54,6 +68,9 @@ class Steps:
         first = cluster.config.with_name("founders.yaml")
         first.touch(mode=0o600)
         first.write_text(yaml.safe_dump(settings))
+        if checkpoints:
+            restored = await _command("restore", *checkpoints, "--into", first)
+            assert restored.get("consistent_cut"), f"the restore is no consistent cut: {restored}"
         whole = dict(cluster.nodes)
         for node_id in self.members:
             inside = ["ip", "netns", "exec", self._lan.namespace(node_id)]
@@ -111,6 +128,22 @@ class Steps:
         await STORIES[self._chance.choice(CUTS)].cut(self._lan, self._chance)
         await asyncio.sleep(self._chance.uniform(0.3, 4))
         self._lan.heal()
+
+    async def checkpoint(self) -> list[Path]:
+        """A backup, often while a node is killed or paused, or joins. Fair only if all is well before: then
+        each partition keeps a quorum, so the command must find a cut. Returns the checkpoints."""
+        steps = [None, self.kill, self.pause]
+        if len(self.members) < len(self._cluster.ids):
+            steps.append(self.join)
+        step = self._chance.choice(steps)
+        options = "--config", self._cluster.config, "--timeout", CHECKPOINT_TIMEOUT_S
+        making = asyncio.create_task(_command("checkpoint", "backup", *options))
+        if step is not None:
+            await asyncio.sleep(self._chance.uniform(0, 2))
+            await step()
+        made = await making
+        assert made.get("cut"), f"the checkpoints have no cut: {made}"
+        return [Path(one["path"]) for one in made["nodes"] if one["ok"]]
 
     # -- who belongs to the cluster
 
@@ -193,18 +226,8 @@ class Steps:
 
     async def _verify(self, node_id: str) -> list[int]:
         """The partitions in which a stopped node would find damage, if it looked everywhere."""
-        command = [sys.executable, "-m", "allsource.node.cli", "verify", str(self._cluster.config)]
-        verify = await asyncio.create_subprocess_exec(
-            *command,
-            "--id",
-            node_id,
-            "--json",
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.DEVNULL,
-        )
-        said, _ = await verify.communicate()
-        found = json.loads(said)["partitions"] if said else []
-        return [one["partition"] for one in found if one["faults"]]
+        found = await _command("verify", self._cluster.config, "--id", node_id)
+        return [one["partition"] for one in found.get("partitions", ()) if one["faults"]]
 
     async def _map(self) -> ClusterMap:
         async with ClusterDoor(self._cluster.settings) as door:
