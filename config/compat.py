@@ -50,7 +50,7 @@ MODULES: dict[str, str] = {
     "storage.directory": "storage.files.directory storage.files.format storage.files.synced",
     "storage.entry": "storage.model.entry",
     "storage.errors": "storage.model.errors",
-    "storage.events": "storage.model.events",
+    "storage.events": "storage.model.events storage.model.blobs",
     "storage.expected": "storage.model.expected",
     "storage.group_sync": "storage.embedded.group_sync",
     "storage.keys": "storage.rocksdb.keys",

@@ -370,7 +370,8 @@ def _http_app(
     )
     # The names under which a browser may ask us.
     hosts = Hosts(
-        [*(node.host for node in settings.nodes), socket.gethostname(), *settings.http.allowed_hosts]
+        [*(node.host for node in settings.nodes), socket.gethostname(), *settings.http.allowed_hosts],
+        only_for_browsers=settings.http.programs_use_any_host,
     )
     secrets = (settings.secret, settings.previous_secret)
     client_secrets = (settings.client_secret, settings.previous_client_secret)

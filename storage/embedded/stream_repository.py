@@ -44,6 +44,7 @@ from allsource.storage.model.append import (
     check_append,
     partition_of_append,
 )
+from allsource.storage.model.arguments import is_deprecated_zero
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -245,6 +246,11 @@ class EventStreamRepository(ABC):
         Without `from_version` (1 or more) it begins at the stream's natural end. With `as_of`, events
         that came later are left out. Raises `NotFound` if there is no such stream.
         """
+        if is_deprecated_zero(from_version, "from_zero"):  # 0 lies before the first event
+            events = await self.read_stream(
+                entity_id, from_version=1, limit=limit, backward=backward, as_of=as_of
+            )
+            return [] if backward else events
         return await self._read_stream(
             StreamRead.of(entity_id, self.partition_count, from_version, limit, backward, as_of)
         )
@@ -269,11 +275,12 @@ class EventStreamRepository(ABC):
         not before `since` and not after `until`, where given. Read on from the last event's position plus
         1, or backward minus 1; position 1 is the first.
         """
-        return await self._read_partition(
-            PartitionRead.of(
-                partition, self.partition_count, from_position, limit, backward, types, since, until
-            )
+        is_zero = is_deprecated_zero(from_position, "from_zero")  # 0 lies before the first event
+        start = 1 if is_zero else from_position
+        wanted = PartitionRead.of(
+            partition, self.partition_count, start, limit, backward, types, since, until
         )
+        return [] if is_zero and backward else await self._read_partition(wanted)
 
     @abstractmethod
     async def _read_partition(self, wanted: PartitionRead) -> list[Event]: ...
