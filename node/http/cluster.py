@@ -33,7 +33,7 @@ from allsource.config.schema import NODES_MAX, NodeSettings
 from allsource.node.access.users import WITH_NODES_KEY
 from allsource.node.http.acts import written_down
 from allsource.node.http.answers import respond
-from allsource.node.http.bodies import Body, read_body
+from allsource.node.http.bodies import read_body
 from allsource.node.http.callers import caller_of
 from allsource.node.http.guards import NotSigned, check_signed
 from allsource.node.http.queries import Query
@@ -151,7 +151,7 @@ def cluster_routes(
                     audit.turned_away(user.name, request.remote or "", name, error.code)
                     raise
                 user = WITH_NODES_KEY
-            wish = _decoded(body, kind)
+            wish = body.decoded(kind)
             what = f"{name} {_whom(wish)}"
             done = act(present(), wish)
             found = await written_down(audit, request, what, done, user=user, repeats=name == "join")
@@ -219,14 +219,6 @@ def _member(one: ListedMember, replica_id: str = "") -> Member:
             except ValueError:
                 raise InvalidRequest(f"{key}: found {text[:100]!r}; allowed: {knob.kind.allowed}") from None
     return Member(one.id, one.host, one.port, one.http_port, one.zone, replica_id)
-
-
-def _decoded(body: Body, kind: type[_Wish]) -> _Wish:
-    decode = msgspec.msgpack.decode if body.is_msgpack else msgspec.json.decode
-    try:
-        return decode(body.data, type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise InvalidRequest(f"the body is not what this route takes: {str(error)[:200]}") from error
 
 
 def _answer(request: web.Request, found: ClusterMap) -> web.Response:
