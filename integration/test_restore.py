@@ -14,6 +14,7 @@ from integration.harness import Clusters, ask, end, greeting, shell, written_to
 from integration.test_checkpoints import allsource, copy_of
 from integration.test_tls import EXAMPLE
 from tests.examples import fenced, page
+from tests.releases.builds import FORMAT_2, build_of, upgrade
 
 SEED = 20261218
 
@@ -56,6 +57,25 @@ async def test_checkpoints_become_a_cluster_with_every_event_in_its_place(cluste
     assert (await ask(new, "n3", "/v1/streams/late/events", greeting(expected_version="no_stream")))[
         0
     ] == 201
+
+
+async def test_a_backup_during_a_rolling_upgrade_is_restored_without_a_cut(clusters: Clusters) -> None:
+    old = await clusters.adopt(clusters.config(2, "old", partitions=4))
+    build_of(FORMAT_2).put_into(old)
+    await old.start_all()
+    assert await end(old, "n1") == 0
+    upgrade(old, "n1")
+    old.start("n1")
+    await old.settled()
+    assert (await ask(old, "n1", "/v1/streams/kept/events", greeting()))[0] == 201
+    made = await allsource("checkpoint", "--config", old.config, "last", "--json")
+    assert (made.returncode, json.loads(made.stdout)["cut"]) == (0, None)
+    assert "n2" in made.stderr
+
+    copies = [copy_of(old, node_id, "last") for node_id in old.ids]
+    done = await allsource("restore", *copies, "--into", clusters.config(1, "new", partitions=4), "--json")
+    restored = json.loads(done.stdout)
+    assert (restored["events"], restored["consistent_cut"]) == (1, False)
 
 
 async def test_a_cluster_with_tls_and_users_is_restored_as_documented(

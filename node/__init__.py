@@ -8,6 +8,7 @@ What lives here
     assembly       builds a node and a member from their parts, whole
     part           how this node takes part: an outsider at first, then a member
     view           what a node says of itself · checkpoints   copies of what is stored
+    cut            this node's part in a consistent cut of all partitions, for checkpoints
     formation/     why the first start needs everybody, and what nodes remember of each other
     member/        turns of a replica on the event loop, and what is done with their outcomes; damage, watch
     requests/      from a door to an answer: service, queue, pump, reads

@@ -100,6 +100,7 @@ class Torture:
             if self._backup is not None:  # new replicas replay the old cluster's configurations
                 await steps.join()
                 self._note("join", steps)
+            self._note(await steps.take_one(), steps)  # at least one, however late it is
             while self._clock() < until:
                 self._note(await steps.take_one(), steps)
             await steps.make_well()
