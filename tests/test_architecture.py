@@ -292,3 +292,8 @@ def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
     builds = loading.place(), loading.place(tmp_path / "installed" / "allsource")
     here, there = [sorted(path.name for path in build.glob("*")) for build in builds]
     assert there == here, "what was compiled goes along, and is found where it is installed"
+
+    line = "import inspect; from allsource.storage.events import Event; print(inspect.getfile(Event))"
+    installed = ["env", f"PYTHONPATH={tmp_path / 'installed'}", sys.executable, "-c", line]
+    found = subprocess.run(installed, capture_output=True, text=True, check=True).stdout
+    assert found.startswith(str(tmp_path / "installed")), "an old module path works from the wheel"
