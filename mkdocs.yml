@@ -42,6 +42,7 @@ nav:
       - Backup and restore: operating/backup-and-restore.md
       - Export and import: operating/export-import.md
       - Upgrade: operating/upgrades.md
+      - The data directory: operating/data-directory.md
       - Troubleshooting: operating/troubleshooting.md
       - PostgreSQL: operating/postgresql.md
       - Security: operating/security.md

@@ -188,8 +188,8 @@ _HISTOGRAMS = {
 
 _STORAGE = {
     "disk_free_bytes": "Bytes that this process may still write on the disk of the data directory.",
-    "scrub_bytes": "Bytes of the log that were read and verified in the background.",
-    "scrub_last_pass_timestamp_seconds": "Unix time when all of the log had been read last; 0: never yet.",
+    "scrub_bytes": "Bytes of logs and indexes that were read and verified in the background.",
+    "scrub_last_pass_timestamp_seconds": "Unix time when the last complete scrub ended; 0: never yet.",
     "entries": "Log entries held in memory, all partitions.",
     "streams": "Streams held in memory, all partitions.",
     "unsynced_writes": "Writes since the last sync.",

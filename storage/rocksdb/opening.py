@@ -82,10 +82,11 @@ def open_database(directory: DataDirectory, options: RocksOptions, *, read_only:
         opened = opened._replace(identity=_stored_identity(directory, database))
         if not read_only:
             opened = opened.start_incarnation(opened.identity.replica_id, opened.identity.incarnation + 1)
-            # Now the MANIFEST names the oldest log file exactly, so `wal` detects any truncation of it.
-            database.meta.flush(wait=True)
         if directory.is_new:
             directory.made()
+        elif not read_only:
+            # After a flush, `wal` also detects a MANIFEST that lost the tables that recovery wrote.
+            database.meta.flush(wait=True)
     except BaseException:
         opened.close()
         raise
