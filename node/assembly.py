@@ -22,10 +22,12 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.budgets.descriptors import caps_for
 from allsource.cluster.budgets.shares import Shares
+from allsource.cluster.membership.addresses import AddressBook, Endpoint
+from allsource.cluster.membership.changes import members_of
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.protocol.acquaintance import LogEnd
 from allsource.cluster.protocol.certified import Certified
-from allsource.cluster.protocol.handshake import AcceptorConfig, DiallerConfig
+from allsource.cluster.protocol.handshake import AcceptorConfig, DiallerConfig, Hello
 from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.cluster.protocol.kinds import CLIENT, PEER
 from allsource.cluster.protocol.user_proof import KnownUsers, NoUsers
@@ -164,6 +166,10 @@ def build_node(
         conflict=lambda: formation.conflict,
         founding_id=lambda: formation.founding_id,
     )
+    book = AddressBook(
+        node_id, members_of(settings), lambda: formation.map, lambda peer: links.reached_at(peer)
+    )
+    part.view.locate = book.locate
     acquaintances = Acquaintances(
         formation,
         log,
@@ -187,13 +193,21 @@ def build_node(
         joining.add_addresses(addresses)
         encounters.ask_to_join()
 
+    def dialled_by(hello: Hello, again: bool) -> None:
+        """A peer that dials us is there: dial back where it listens, without the usual pause."""
+        if hello.listens_at is not None:
+            links.announced(hello.node_id, book.announce(hello.node_id, Endpoint(*hello.listens_at)))
+        links.nudge(hello.node_id, again=again)
+
     def close_clients() -> None:
         for connection in server.connections:
             if connection.hello is not None and connection.hello.role == CLIENT:
                 connection.close()
 
     origins = Origins(formation, identity, log, join=join_at, stop=stop, close_clients=close_clients)
-    charter = Charter(lambda: formation.map, remember=remember, left=left, look=origins.look)
+    charter = Charter(
+        lambda: formation.map, remember=remember, left=left, look=origins.look, locate=book.locate
+    )
     joining = Joining(
         [
             *doors,
@@ -232,17 +246,16 @@ def build_node(
         stop=stop,
     )
     links = _build_links(
-        settings, identity, formation.addresses, acquaintances, origins, encounters, certificates
+        settings, identity, formation.addresses, book, acquaintances, origins, encounters, certificates
     )
     caps = caps_for(resource.getrlimit(resource.RLIMIT_NOFILE)[0], max(PEERS_EXPECTED, len(settings.nodes)))
     me = settings.node(node_id)
     server = Server(
         WireDoor(part, users.named, accounts, measures.refused) if users is not None else WireDoor(part),
-        _acceptor(settings, identity, formation, acquaintances, origins, users or NoUsers()),
+        _acceptor(settings, identity, formation, book, acquaintances, origins, users or NoUsers()),
         me.host,
         me.port,
-        # A peer that dials us is there: do not wait out the pause between our own attempts.
-        on_peer=lambda hello, again: links.nudge(hello.node_id, again=again),
+        on_peer=dialled_by,
         outgoing_bytes_max=_outgoing_bytes_max(settings.limits),
         held_bytes_max=settings.limits.held_bytes_max,
         connections_max=caps.clients,
@@ -401,6 +414,7 @@ def _acceptor(
     settings: Settings,
     identity: Identity,
     formation: Formation,
+    book: AddressBook,
     memory: Acquaintances,
     origins: Origins,
     users: KnownUsers,
@@ -410,7 +424,7 @@ def _acceptor(
         settings.secret,
         settings.client_secret,
         identity,
-        formation.addresses,
+        book,
         settings.partitions,
         WireLimits(
             limits.frame_bytes_max,
@@ -432,11 +446,13 @@ def _build_links(
     settings: Settings,
     identity: Identity,
     addresses: Addresses,
+    book: AddressBook,
     memory: Acquaintances,
     origins: Origins,
     encounters: Encounters,
     certificates: NodeCertificates | None,
 ) -> PeerLinks:
+    me = settings.node(identity.node_id)
     return PeerLinks(
         addresses,
         DiallerConfig(
@@ -446,8 +462,10 @@ def _build_links(
             memory=memory,
             origins=origins,
             previous_secret=settings.previous_secret,
+            listens_at=(me.host, me.port, me.http_port),
         ),
         encounters,
+        alternatives=book.alternatives,
         jitter=random.random,
         # A fresh connection must be tried a few times in a suspicion time, not once.
         connect_timeout_s=min(max(0.25, 0.6 * settings.suspicion_timeout_ms / 1000), 2.0),

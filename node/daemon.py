@@ -252,8 +252,8 @@ async def start_node(
         known, here = parts.part.view.address_of(node_id), (me.host, me.port, me.http_port)
         if known not in (None, here):
             log.warning(
-                "the others do not find this node: the cluster map has another address than its file; run "
-                "`allsource cluster apply FILE`",
+                "this node listens at another address than the cluster map has for it; if its file is "
+                "right, run `allsource cluster apply FILE`",
                 in_map=known,
                 in_file=here,
             )
