@@ -115,7 +115,8 @@ async def _ask(
     if strangers := sorted(set(wanted) - {node.id for node in nodes}):
         known = ", ".join(node.id for node in nodes)
         raise click.UsageError(f"the cluster has no node {strangers[0]!r}; it has {known}")
-    async with target.web.session(aiohttp.ClientTimeout(total=target.timeout_s)) as http:
+    timeout = aiohttp.ClientTimeout(total=target.timeout_s)
+    async with target.web.session(timeout, picture.founding_id) as http:
         cut = None
         if wish.makes:
             urls = {node.id: target.web.url(node.http_address, "/v1/cut") for node in nodes}

@@ -40,11 +40,14 @@ class Web(NamedTuple):
         """Something behind the HTTP door at `host:port`."""
         return f"{'http' if self.tls is None else 'https'}://{address}{path}"
 
-    def session(self, timeout: aiohttp.ClientTimeout = PATIENT) -> aiohttp.ClientSession:
-        """A session, to be entered."""
+    def session(
+        self, timeout: aiohttp.ClientTimeout = PATIENT, founding_id: str = ""
+    ) -> aiohttp.ClientSession:
+        """A session, to be entered. Nodes with another `founding_id` than a given one refuse it."""
+        bearer = {"Authorization": f"Bearer {self.token}"} if self.token else {}
         return aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=True if self.tls is None else self.tls),
-            headers={"Authorization": f"Bearer {self.token}"} if self.token else None,
+            headers={**bearer, **only_for(founding_id)},
             middlewares=(self._seal,) if self.secret else (),
             timeout=timeout,
         )

@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
 from allsource.node.http.bodies import is_from_browser
-from allsource.storage.model.errors import InvalidRequest, Rejected
+from allsource.storage.model.errors import Rejected
 
 _NAME_MAX = 253
 """Characters of a host name (RFC 1035 §2.3.4)."""
@@ -48,7 +48,7 @@ class NotSigned(Rejected):
     code = "not_signed"
 
 
-class WrongCluster(InvalidRequest):
+class WrongCluster(Rejected):
     """The request names another founding id than that of this node's cluster."""
 
     code = "wrong_cluster"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -127,23 +127,25 @@ class Export:
         async with target.connect() as client:
             now = await Horizon.of(client, self._selection)
             view = await client.cluster()
-            sink, after = self._begin(path, file, view["cluster_id"])
+            header = self._header(view)
+            sink, after = self._begin(path, file, header)
             start: Start = "beginning" if after else self._start
             async with subscribed(client, self._selection, after=after, start=start) as events:
                 if not after:
-                    sink.write(other_bytes(self._header(view["cluster_id"], len(view["partitions"]))))
+                    sink.write(other_bytes(header))
                     sink.end_section(Mark(cursor=events.cursor, count=0))
                 async with telling_trouble(events):
                     await self._write(events, now, sink)
 
-    def _begin(self, path: Path, file: BinaryIO, cluster_id: str) -> tuple[Sink, str]:
+    def _begin(self, path: Path, file: BinaryIO, header: Header) -> tuple[Sink, str]:
         """Where to write, and the cursor behind what is there already; empty if nothing is."""
         if str(path) == "-":
             return PlainSink(file), ""
         found = what_is_in(path, file)
         if found is None:
             return sink_for(path, file), ""
-        if found.header.cluster_id != cluster_id:
+        foundings = {found.header.founding_id, header.founding_id} - {""}
+        if found.header.cluster_id != header.cluster_id or len(foundings) > 1:
             raise InvalidRequest(f"{path} has events of another cluster; name another file")
         if found.header.events != msgspec.to_builtins(self._what):
             raise InvalidRequest(
@@ -155,12 +157,13 @@ class Export:
         self._count = found.mark.count
         return sink_for(path, file), found.mark.cursor
 
-    def _header(self, cluster_id: str, partitions: int) -> Header:
+    def _header(self, view: Mapping[str, Any]) -> Header:
         whole = self._start == "beginning" and not (self._selection.types or self._selection.not_types)
         return Header(
             export=str(uuid4()),
-            cluster_id=cluster_id,
-            partitions=partitions,
+            cluster_id=view["cluster_id"],
+            founding_id=view.get("founding_id", ""),
+            partitions=len(view["partitions"]),
             events=self._what,
             whole_streams=whole,
         )

@@ -42,6 +42,7 @@ class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     export: str
     """Its UUID, by which a cluster remembers how much of it was imported."""
     cluster_id: str
+    founding_id: str = ""
     partitions: int
     events: dict[str, Any]
     """The options that chose them; none: all."""

@@ -220,3 +220,16 @@ async def test_lines_of_other_programs_are_taken_too(tmp_path: Path, target: Tar
     for said in ("1 events imported", "0 events imported, 1 were there already"):
         assert await imported(target, file) == said
     assert [event.id for event in await everything(target)] == [event.id]
+
+
+async def test_an_export_does_not_resume_in_a_cluster_that_was_founded_again(
+    tmp_path: Path, target: Target
+) -> None:
+    file = tmp_path / "all.jsonl"
+    await append(target, 0, 3)
+    await exported(target, file)
+    async with target.connect() as client:
+        founding_id = (await client.cluster())["founding_id"]
+    file.write_text(file.read_text().replace(founding_id, "0" * 32))
+    with pytest.raises(InvalidRequest, match="another cluster"):
+        await exported(target, file)
