@@ -22,7 +22,8 @@ ADVICE = (
     "this node takes no part in it and its peers serve it, until it has fetched a new copy from them,"
     " which it does when all of them are up and whole; keep the node running, and find out whether its"
     " disk is failing. Where there are only two copies, nobody serves it until you let the other one go on"
-    " alone: allsource unsafe-recover, for this partition, at its node"
+    " alone: allsource unsafe-recover, for this partition, at its node. The damaged copy stays on the disk"
+    " until an intact one is known to exist; if it is the only copy, restore a backup"
 )
 """What an operator should know; behind what was found."""
 
