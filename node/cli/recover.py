@@ -92,11 +92,12 @@ def unsafe_recover(
     settings = load_settings(file)
     storage = _open(settings, file, node_id)
     try:
+        # First: in a store that was just migrated, this also records which copies the node keeps.
+        newest = _newest_map(storage, settings, node_id)
         copies = Copies(storage, settings.partitions + 1).kept
         kept = [
             _kept(storage, partition, replica_name(node_id, copy)) for partition, copy in copies.items()
         ]
-        newest = _newest_map(storage, settings, node_id)
         if as_json:
             partitions = [one.as_json() for one in kept]
             echo_json({"node": node_id, "map_version": newest.version, "partitions": partitions})

@@ -28,7 +28,7 @@
         ├── DirectoryInUse        another process has it open
         ├── ForeignDirectory      it belongs to another cluster or node, or is not ours
         ├── FormatTooNew          a newer version of allsource wrote it
-        ├── FormatTooOld          an older version wrote it, in a format that is not read any more
+        ├── FormatTooOld          its format is too old to migrate (no released format is)
         ├── DiskRanFull           no room in the middle of a write: nothing more until it is opened anew
         └── Corrupt               a record fails its checksum, or records contradict each other
 
@@ -277,7 +277,7 @@ class FormatTooNew(StorageFault):
 
 
 class FormatTooOld(StorageFault):
-    """An older version of allsource wrote this directory, in a format that is not read any more."""
+    """The format is too old to migrate. No released format is, but programs may catch this class."""
 
     code = "format_too_old"
 

@@ -14,6 +14,7 @@ What lives here
     tidying     reclaims the space of dropped partitions, blob files included
     checkpoint  a copy of a database that is open
     adoption    a copy becomes a store of its own
+    migration   a directory of log format 1 is converted when it is opened
     figures     RocksDB's own figures, for the metrics
 
 What may not

@@ -172,10 +172,10 @@ async def test_nodes_keep_their_logs_and_votes(commit, name, tmp_path, request):
 
 
 @asynccontextmanager
-async def running(config) -> AsyncIterator[tuple[Nodes, Client]]:
+async def running(config, *node_ids) -> AsyncIterator[tuple[Nodes, Client]]:
     nodes = Nodes(load_settings(config))
     try:
-        await nodes.start()
+        await nodes.start(*node_ids)
         await nodes.ready()
         addresses = [f"{node.host}:{node.port}" for node in nodes.settings.nodes]
         async with Client(addresses, secret=nodes.settings.client_secret, timeout_s=60) as client:
@@ -229,6 +229,14 @@ async def test_a_killed_format_1_cluster_starts_on_this_version(size, tmp_path):
             await client.append(stream, NewEvent.json("Later"), len(events))
     async with running(config) as (_, client):
         assert (await client.read_stream("order-0", backward=True)).events[0].type == "Later"
+
+
+async def test_the_only_survivor_of_a_format_1_cluster_is_recovered(tmp_path):
+    directory = unpack(FORMAT_1, "cluster-2", tmp_path)
+    config = write_config(directory, CLUSTERS[2], **SETTINGS)
+    await command("unsafe-recover", config, "--id", "b", "--lost", "a", "--partitions", "all", "--yes")
+    async with running(config, "b") as (_, client):
+        await check_cluster(client, Recorded(FORMAT_1, "cluster-2", in_cluster=True))
 
 
 async def test_a_format_1_postgres_cluster_starts_on_this_version(load_dump, tmp_path):
