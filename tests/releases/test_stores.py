@@ -231,6 +231,12 @@ async def test_a_killed_format_1_cluster_starts_on_this_version(size, tmp_path):
         assert (await client.read_stream("order-0", backward=True)).events[0].type == "Later"
 
 
+async def test_a_killed_format_2_cluster_starts_on_this_version(tmp_path):
+    config = write_config(unpack(FORMAT_2, "cluster-3", tmp_path), CLUSTERS[3], **SETTINGS)
+    async with running(config) as (_, client):
+        await check_cluster(client, Recorded(FORMAT_2, "cluster-3"))
+
+
 async def test_the_only_survivor_of_a_format_1_cluster_is_recovered(tmp_path):
     directory = unpack(FORMAT_1, "cluster-2", tmp_path)
     config = write_config(directory, CLUSTERS[2], **SETTINGS)
