@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import shutil
+from typing import Any
+
+import yaml
 
 from allsource.node.cli.drill.readback import read_back
 from integration.harness import Clusters, ask, end, greeting, wait_for
@@ -60,3 +63,53 @@ async def test_one_node_goes_on_alone_and_lost_nothing_that_it_had(clusters: Clu
 
     await wait_for(cluster, keeps_everything, "the new disks to have everything")
     assert (await read_back(cluster)).faults == []
+
+
+async def test_the_map_is_recovered_on_a_node_that_missed_versions_which_a_survivor_uses(
+    clusters: Clusters,
+) -> None:
+    cluster = await clusters.start(3, partitions=2)
+
+    async def map_at(node_id: str) -> dict[str, Any]:
+        status, found = await ask(cluster, node_id, "/v1/cluster/map")
+        return found if status == 200 else {"version": -1}
+
+    async def reaches(node_id: str, version: int) -> None:
+        async def has() -> bool:
+            return (await map_at(node_id))["version"] >= version
+
+        await wait_for(cluster, has, f"{node_id} to use version {version}")
+
+    assert (await ask(cluster, "n1", "/v1/streams/kept/events", greeting()))[0] == 201
+    await reaches("n3", 1)
+    assert await end(cluster, "n3") == 0
+    document, changed = yaml.safe_load(cluster.config.read_text()), cluster.config.with_name("changed.yaml")
+    for zone in "abcd":  # versions that n3 misses
+        document["nodes"][0]["zone"] = zone
+        changed.write_text(yaml.safe_dump(document))
+        done = await allsource("cluster", "apply", changed, "--yes", "--no-wait")
+        assert done.returncode == 0, done.stdout + done.stderr
+    await reaches("n2", 5)
+    for node_id in ("n1", "n2"):
+        assert await end(cluster, node_id) == 0
+    shutil.rmtree(cluster.settings.node("n1").data_dir)
+
+    for node_id, partitions in (("n3", "2"), ("n2", "0,1")):
+        selection = ("--id", node_id, "--partitions", partitions, "--lost", "n1", "--yes")
+        done = await allsource("unsafe-recover", cluster.config, *selection)
+        assert done.returncode == 0, done.stdout + done.stderr
+    cluster.start(*cluster.ids)
+    for node_id in cluster.ids:
+        await cluster.ready(node_id)
+
+    async def is_whole() -> bool:
+        maps = [await map_at(node_id) for node_id in cluster.ids]
+        pictures = [(await ask(cluster, node_id, "/v1/cluster"))[1] for node_id in cluster.ids]
+        return (
+            maps[0] == maps[1] == maps[2]
+            and all(member["state"] == "member" for member in maps[0]["members"])
+            and all(len(one["replicas"]) == 3 for picture in pictures for one in picture["partitions"])
+        )
+
+    await wait_for(cluster, is_whole, "all nodes to use one map, with three voters everywhere")
+    assert (await ask(cluster, "n1", "/v1/streams/kept/events", greeting(expected_version=1)))[0] == 201

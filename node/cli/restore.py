@@ -13,6 +13,7 @@ from rich.console import Console
 from rich.progress import track
 
 from allsource.cluster.membership.changes import founding_map
+from allsource.cluster.membership.recovery import highest_copy, offset_above, restored
 from allsource.config.document import ConfigFault
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
@@ -20,6 +21,7 @@ from allsource.config.values import file_of
 from allsource.node.access.file import read_users
 from allsource.node.cli.output import echo_json, note, say, shown, to_type
 from allsource.storage.files.format import Format
+from allsource.storage.model.forced import COPY_OFFSET
 from allsource.storage.model.restore_point import RestorePoint
 from allsource.storage.model.times import rfc3339
 
@@ -72,9 +74,11 @@ def restore(
     places = [Place(node.id, node.data_dir) for node in settings.nodes if not wanted or node.id in wanted]
     with Restoring(checkpoints, all_events=all_events) as restoring:
         _check(settings, file, restoring.source)
+        founding, offset = founding_map(settings), offset_above(highest_copy(restoring.logs()))
+        voters, meta = restored(founding, offset).replicas, {COPY_OFFSET: b"%d" % offset}
         done = list(
             track(
-                restoring.run(places, settings.cluster_id, founding_map(settings).replicas),
+                restoring.run(places, settings.cluster_id, founding.replicas, voters=voters, meta=meta),
                 "restoring",
                 settings.partitions,
                 console=Console(stderr=True),

@@ -22,9 +22,10 @@ class Store(Protocol):
     def drop(self, *partitions: int, meta: Mapping[str, bytes] | None = None) -> None: ...
 
 
-def founding_copies(partitions: Iterable[int]) -> dict[str, bytes]:
-    """What a founder writes down of the partitions that it keeps, for `put_meta`."""
-    return {f"{_COPY}{partition}": b"0" for partition in partitions}
+def founding_copies(partitions: Iterable[int], number: int = 0) -> dict[str, bytes]:
+    """What a founder writes down of the partitions that it keeps, for `put_meta`. Their `number` is 0
+    unless they were restored."""
+    return {f"{_COPY}{partition}": b"%d" % number for partition in partitions}
 
 
 class Copies:

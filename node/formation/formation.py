@@ -54,6 +54,7 @@ from typing import Protocol
 from allsource.cluster.membership.changes import acquainted, is_awaited
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.founding import founding_id, founding_terms
+from allsource.cluster.membership.recovery import restored
 from allsource.cluster.protocol.acquaintance import (
     NOT_A_MEMBER,
     REMOVED,
@@ -64,7 +65,7 @@ from allsource.cluster.protocol.acquaintance import (
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.node.formation.copies import founding_copies
 from allsource.storage.model.errors import DiskFull
-from allsource.storage.model.forced import RESTORED
+from allsource.storage.model.forced import COPY_OFFSET, RESTORED
 from allsource.storage.model.identity import FOUNDING_ID
 
 _FORMED = "formed"
@@ -122,6 +123,8 @@ class Formation:
         self._meta = meta
         self._node_id = node_id
         self._replica_id = replica_id
+        if offset := meta.get_meta(COPY_OFFSET):
+            founding = restored(founding, int(offset))
         stored = meta.get_meta(_MAP)
         self.map = founding if stored is None else ClusterMap.decode(stored)
         """The newest that is known here."""
@@ -334,7 +337,8 @@ class Formation:
                 _FOUNDING: founding.encode(),
                 FOUNDING_ID: founding_id(founding).encode(),
                 _MAP: founding.encode(),
-                **founding_copies([*kept, founding.control]),
+                **founding_copies(kept, founding.copy_offset),
+                **founding_copies([founding.control]),
             }
         )
         self._is_formed = self._is_founder = True

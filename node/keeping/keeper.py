@@ -175,8 +175,8 @@ class Keeper:
 
     def unused(self) -> dict[int, tuple[str, ...]]:
         """The copies that serve nothing, by partition. The value of a released copy is the nodes that voted
-        when it was released; that of a damaged copy is empty. A copy with events that a forced recovery gave
-        up is not among them: only an operator discards it."""
+        when it was released; that of a damaged copy is empty. A copy with events that a forced recovery
+        gave up is not among them: only an operator discards it."""
         damaged = {
             partition: ()
             for partition, reason in self._damage.found.items()

@@ -9,7 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from allsource.cluster.membership.changes import founding_map
+from allsource.config.load import load_settings
 from allsource.node.cli.app import run
+from allsource.node.formation.copies import Copies
+from allsource.node.formation.formation import Formation
 from allsource.storage.files.cut import Cut, write_cut
 from allsource.storage.files.directory import RESTORING, claim_directory, claim_existing
 from allsource.storage.files.format import read_format
@@ -114,7 +118,8 @@ def test_of_each_partition_the_longest_committed_log_is_there(
             assert state.hard == HardState(5 + partition, "", end), (
                 "newer than any term that a checkpoint knows"
             )
-            voters, fork = tuple(sorted(rows[partition])), Fork(end - 1, RESTORING_HISTORY)
+            voters = tuple(sorted(f"{name}@1000000" for name in rows[partition]))
+            fork = Fork(end - 1, RESTORING_HISTORY)
             assert state.configurations[-1] == (end, Configuration(voters, fork=fork))
             said = storage.entries(partition, end, end, 0)[0].payload()
             assert b"restored from checkpoints of node 'n1' of cluster '%b'" % OLD.encode() in said
@@ -289,3 +294,24 @@ def test_all_events_go_past_the_cut(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert (cut["consistent_cut"], everything["consistent_cut"]) == (True, False)
     assert cut["events"] == log_of(0, 3).next_position + log_of(1, 6).next_position - 2
     assert cut["events"] + cut["omitted_events"] == everything["events"]
+
+
+def test_founders_of_a_restored_cluster_have_names_that_its_logs_never_had(tmp_path: Path) -> None:
+    source = checkpoint(tmp_path / "a", (11, 11))
+    for name in ("first", "second"):  # the second restores a checkpoint of the first
+        file = write_file(tmp_path / name)
+        assert restore(file, source) == 0
+        founding = founding_map(load_settings(file))
+        node = min(set(founding.nodes_of(0)) & set(founding.nodes_of(1)))
+        storage = opened(file, node)
+        formation = Formation(storage, node, storage.identity.replica_id, founding, incarnation=1)
+        for peer in formation.missing():
+            formation.greeted(peer)
+        for partition in range(PARTITIONS):
+            *before, now = (set(one.configuration.voters) for one in storage.load(partition).configurations)
+            assert now == set(formation.map.replicas[partition])
+            assert now.isdisjoint(set().union(*before))
+            assert f"{node}@{Copies(storage, PARTITIONS).kept[partition]}" in now
+        source = tmp_path / f"{name}-checkpoint"
+        storage.checkpoint(source)
+        storage.close()
