@@ -6,6 +6,8 @@ import asyncio
 import json
 import shutil
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 
 import aiohttp
@@ -237,6 +239,24 @@ async def test_a_member_that_outlives_a_recovery_skips_no_new_event(store):
         await write(client.append, "new", 3)
         released.set()
         await until(lambda: handled.count("new") >= 3)
+
+
+@pytest.mark.parametrize("store", ["recover"], indirect=True)
+async def test_an_export_does_not_continue_past_lost_events(store, tmp_path):
+    async def export():
+        command = ["export", str(tmp_path / "events.jsonl"), "--config", str(tmp_path / "first.yaml")]
+        command = [sys.executable, "-m", "allsource.node.cli", *command]
+        return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=120)
+
+    await store.save()
+    async with store.nodes.client() as client:
+        await write(client.append, "lost", 3)
+        assert (await export()).returncode == 0
+        await store.go_back()
+        await write(client.append, "new", 1)  # fewer than the export has passed
+    refused = await export()
+    assert refused.returncode != 0
+    assert "history_changed" in refused.stderr
 
 
 async def test_a_checkpoint_that_is_opened_as_a_repository_starts_a_history(tmp_path):

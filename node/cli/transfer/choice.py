@@ -12,7 +12,7 @@ import click
 from allsource.client import Client, Subscription
 from allsource.storage.following.subscription import Start
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.following import Cursor, Selection, Track, read_cursor
+from allsource.storage.model.following import Cursor, Selection, Track, read_cursor_and_lineages
 from allsource.storage.model.times import as_microseconds
 
 
@@ -38,7 +38,8 @@ class Horizon:
     def __init__(self, tracks: list[Track], cursor: str) -> None:
         self.cursor = cursor
         """Behind all that there was."""
-        self.ends: Cursor = read_cursor(cursor, tracks)
+        ends, self._lineages = read_cursor_and_lineages(cursor, tracks)
+        self.ends: Cursor = ends
         """For each track, the number that the next event would have had."""
         self._tracks = tracks
 
@@ -50,9 +51,13 @@ class Horizon:
             return cls(selection.tracks(partitions), events.cursor)
 
     def missing(self, cursor: str) -> int:
-        """How many numbers lie between the cursor and here; 0: whoever stands there has passed all."""
-        at = read_cursor(cursor, self._tracks)
-        return sum([max(0, end - at[track]) for track, end in self.ends.items()])
+        """How many numbers lie between the cursor and here; 0: whoever stands there has passed all. A
+        track in another history has not been passed, whatever its number."""
+        at, lineages = read_cursor_and_lineages(cursor, self._tracks)
+        return sum(
+            max(end - at[track], lineages.get(track) != self._lineages.get(track))
+            for track, end in self.ends.items()
+        )
 
 
 def type_options(command: Callable[..., Any]) -> Callable[..., Any]:

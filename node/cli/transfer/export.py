@@ -30,7 +30,7 @@ from allsource.node.cli.transfer.sections import (
     what_is_in,
 )
 from allsource.storage.following.subscription import Start
-from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.errors import HistoryChanged, InvalidRequest
 from allsource.storage.model.following import Selection, selection_of
 from allsource.storage.model.groups import is_group_event
 
@@ -78,6 +78,12 @@ def export(
     with _opened(file) as opened:
         try:
             run_loop(command.run(target, file, opened))
+        except HistoryChanged as error:
+            raise HistoryChanged(
+                f"{place} has events that a restore or a forced recovery has lost since, so it cannot be"
+                " continued. Keep it if you need those events, and export into a new file",
+                **error.details,
+            ) from error
         except KeyboardInterrupt:
             note(f"interrupted after {command.pace.events:,} events")
             if str(file) != "-":

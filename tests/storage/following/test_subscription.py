@@ -10,9 +10,10 @@ import pytest
 
 from allsource.storage.following import subscription as module
 from allsource.storage.following.subscription import Subscription
-from allsource.storage.model.errors import AllsourceError, Corrupt, NoOwner, NotFound
+from allsource.storage.model.errors import AllsourceError, Corrupt, HistoryChanged, NoOwner, NotFound
 from allsource.storage.model.events import Event
-from allsource.storage.model.following import Selection, Span, Track
+from allsource.storage.model.following import Selection, Span, Track, write_cursor
+from allsource.storage.model.history import Fork
 from tests.waiting import until
 
 
@@ -302,3 +303,23 @@ async def test_it_leaves_nothing_running() -> None:
     async with Subscription(log, Selection()):
         await until(lambda: len(log.asked) == 4)
     assert len(asyncio.all_tasks()) == before
+
+
+async def test_a_replica_that_has_not_reached_the_fork_is_no_reason_to_refuse_a_cursor():
+    class Recovered(Log):
+        lagging = 2
+
+        async def follow(self, track, first, selection, limit, *, waits, history):
+            if self.lagging:
+                self.lagging -= 1
+                raise HistoryChanged("this replica knows no such history")
+            return await super().follow(track, first, selection, limit, waits=waits, history=history)
+
+        async def lineage(self, track, known=()):
+            return (Fork(1, 7),)
+
+    log, track = Recovered(), Track("partition", 0)
+    log.append(0, 4)
+    cursor = write_cursor({track: 4}, {track: await log.lineage(track)})
+    async with Subscription(log, Selection(), after=cursor) as events:
+        assert await take(events, 1) == [(0, 4)]
