@@ -119,6 +119,7 @@ async def _live(
         if not signals.stop.is_set():
             log.error("this node must not serve, and stops", reason=reason)
             why_refused = reason
+            signals.hurry.set()  # it must not finish what it was serving
             signals.stop.set()
 
     if settings.auth.users_file or settings.tls.is_on:

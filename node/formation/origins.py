@@ -113,6 +113,8 @@ class Origins:
             if has_logs and formation.may_found and len(formation.map.members) == 1:
                 self._conflict(f"node {node_id}", _UNKNOWN)
             return
+        if origin.members and origin.expects == me.replica_id and not formation.may_found:
+            self._learn(origin.founding_id)  # its cluster has this very directory as a member
         if origin.members and formation.standing is Standing.FORMING:
             self._dialled_by_member(node_id, origin)
         elif origin.members and self._is_of_another_founding(origin):
@@ -198,15 +200,29 @@ class Origins:
 
     def look(self, pages: Pages, commit: int) -> None:
         """Called regularly while this node is a member; `commit` is that of the cluster map's partition.
-        A node that is not a founder learns the founding id here."""
+
+        A node that is not a founder usually learns the founding id from a peer. In a cluster from 103af6a
+        whose founders are all gone, no peer knows it, and each node computes it from the first map.
+        """
         formation = self._formation
         if not formation.founding_id:
-            with suppress(NotFound, Corrupt, DiskFull):  # the next call tries again
+            with suppress(NotFound, Corrupt):  # the next call tries again
                 first = map_in(pages.read_stream(_FIRST_MAP, formation.map.control, commit))
-                formation.learn_founding_id(founding_id(first))
+                if not first.copy_offset:  # a forced recovery may have written a later map in its place
+                    self._learn(founding_id(first))
         if formation.founding_id != self._told_clients:
             self._told_clients = formation.founding_id
             self._close_clients()
+
+    def _learn(self, found: str) -> None:
+        if found and not self._formation.founding_id:
+            try:
+                self._formation.learn_founding_id(found)
+            except DiskFull:
+                pass  # the next handshake or `look` tries again
+            except Exception as error:
+                end_for_failed_sync(self._log, error)
+                raise
 
 
 def _advice(node_id: str, who: str, theirs: str, *, has_founded: bool) -> str:

@@ -21,6 +21,7 @@ from allsource.storage.model.entry import Configuration
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory
 from allsource.storage.model.forced import RESTORED
 from allsource.storage.model.history import RESTORING_HISTORY, Fork
+from allsource.storage.model.identity import FOUNDING_ID
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.rocksdb import keys, restoring
 from allsource.storage.rocksdb.restoring import Place, Restoring
@@ -315,3 +316,17 @@ def test_founders_of_a_restored_cluster_have_names_that_its_logs_never_had(tmp_p
         source = tmp_path / f"{name}-checkpoint"
         storage.checkpoint(source)
         storage.close()
+
+
+def test_checkpoints_of_two_foundings_are_refused(tmp_path: Path, file: Path) -> None:
+    checkpoints = []
+    for name in ("first", "second"):
+        checkpoint(tmp_path / name, (11, 11))
+        storage = open_rocks(tmp_path / f"{name}-node", cluster_id=OLD, partition_count=PARTITIONS)
+        storage.put_meta({FOUNDING_ID: name.encode()})
+        checkpoints.append(tmp_path / f"{name}-founded")
+        storage.checkpoint(checkpoints[-1])
+        storage.close()
+    assert restore(file, *checkpoints) != 0
+    assert not (file.parent / "n1").exists()
+    assert restore(file, checkpoints[0], tmp_path / "first") == 0

@@ -14,14 +14,18 @@ import structlog
 from allsource.client import Client, ConnectionRefused, NewEvent
 from allsource.cluster.membership import changes
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
+from allsource.config.load import load_settings
 from allsource.node.assembly import open_node_storage
+from allsource.node.cli.control.cluster import write_config
 from allsource.node.cli.members.door import ClusterDoor
 from allsource.node.daemon import start_node
 from allsource.repository.cluster import ClusterRepository
 from allsource.storage.model.errors import ForeignDirectory, Unavailable
-from allsource.storage.model.forced import RESTORED
+from allsource.storage.model.forced import COPY_OFFSET, RESTORED
 from allsource.storage.model.identity import FOUNDING_ID
-from tests.node.test_daemon import DEADLINE_S, Nodes, settings_in
+from tests.node.test_daemon import DEADLINE_S, Nodes, _quiet, settings_in  # noqa: F401
+from tests.releases.builds import RELEASES
+from tests.releases.stores import CLUSTERS, SETTINGS, unpack
 
 APPEND = {"expected_version": "any", "events": [{"type": "T", "data": 1}]}
 
@@ -198,11 +202,31 @@ async def test_nodes_without_a_recorded_id_find_the_same_one(grown):
     """As after an upgrade: the founder has its founding map, the others have only the log."""
     original = grown.founding_id("n1")
     await grown.stop()
-    for node_id in ("n1", "n2"):
+    for node_id in ("n2", "n3"):
         grown.put_meta(node_id, {FOUNDING_ID: b""})
         await grown.boot(node_id)
-    await until(lambda: grown.founding_id("n2"))
-    assert grown.founding_id("n1") == grown.founding_id("n2") == original
+    await until(lambda: grown.founding_id("n2") and grown.founding_id("n3"))
+    grown.put_meta("n1", {FOUNDING_ID: b""})
+    await grown.boot("n1")
+    assert {grown.founding_id(node_id) for node_id in grown.running} == {original}
+
+
+async def test_a_node_that_joins_a_restored_cluster_learns_the_id_from_a_peer(site):
+    site.put_meta("n1", {RESTORED: b"one", COPY_OFFSET: b"1000000"})
+    await site.found("n1")
+    await site.grow("n2")
+    assert site.founding_id("n2") == site.founding_id("n1")
+
+
+@pytest.mark.parametrize("commit", RELEASES)
+async def test_the_nodes_of_a_released_cluster_agree_on_an_id(commit, tmp_path):
+    config = write_config(unpack(commit, "cluster-3", tmp_path), sorted(CLUSTERS[3]), **SETTINGS)
+    nodes = Nodes(load_settings(config))
+    await nodes.start()
+    found = {node.parts.part.view.founding_id() for node in nodes.running.values()}
+    await nodes.stop()
+    assert len(found) == 1
+    assert "" not in found
 
 
 # -- founders that disagree

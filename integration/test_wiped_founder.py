@@ -1,0 +1,52 @@
+"""The only founder of a cluster from 103af6a loses its disk in the middle of a rolling upgrade."""
+
+from __future__ import annotations
+
+import shutil
+
+from allsource.node.cli.control.processes import NodeProcess, node_command, until
+from integration.harness import PATIENCE_S, Clusters, ask, end, greeting, shell, wait_for
+from integration.test_members import file_of
+from tests.releases.builds import FORMAT_2, build_of, upgrade
+
+
+async def test_it_is_refused_by_old_peers_and_replaced_with_its_one_node_file(clusters: Clusters) -> None:
+    cluster = await clusters.adopt(clusters.config(3, partitions=2))
+    alone, directory = file_of(cluster, "n1"), cluster.config.parent
+    build_of(FORMAT_2).put_into(cluster)
+    cluster.nodes["n1"] = build_of(FORMAT_2).node(alone, "n1")
+    cluster.start("n1")
+    await cluster.ready("n1")
+    assert (await ask(cluster, "n1", "/v1/streams/s/events", greeting()))[0] == 201
+    cluster.start("n2", "n3")
+    await cluster.ready()
+    await shell("allsource cluster apply cluster.yaml --yes", directory)
+
+    cluster.kill("n1")
+    cluster.nodes["n1"] = NodeProcess("n1", node_command(alone, "n1"), output=directory / "n1.log")
+    for _ in range(5):
+        shutil.rmtree(cluster.settings.node("n1").data_dir)
+        before = len(cluster.log("n1"))
+        cluster.start("n1")
+        await until(lambda: "cluster replace n1" in cluster.log("n1")[before:], PATIENCE_S, "a refusal")  # noqa: B023
+        if "--ignore-cluster" not in cluster.log("n1")[before:]:
+            break
+        await cluster.ended("n1")  # the peers dialled late on a busy machine, and stopped it afterwards
+
+    await wait_for(cluster, lambda: cluster.picture("n1"), "n1 to answer")
+    assert (await ask(cluster, "n1", "/v1/streams/s/events", greeting()))[0] == 503
+
+    for node_id in ("n2", "n3"):
+        assert await end(cluster, node_id) == 0
+        upgrade(cluster, node_id)
+        cluster.start(node_id)
+    await cluster.ready("n2", "n3")
+    await shell("allsource cluster replace n1 --yes --config cluster.yaml", directory)
+    await cluster.ready()
+    assert len((await ask(cluster, "n1", "/v1/streams/s/events"))[1]["events"]) == 1
+
+    async def have_one_id() -> bool:
+        found = {(await cluster.picture(node_id)).founding_id for node_id in cluster.ids}
+        return len(found) == 1 and "" not in found
+
+    await wait_for(cluster, have_one_id, "all nodes to have the same founding id")
