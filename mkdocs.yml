@@ -55,6 +55,7 @@ nav:
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
       - Errors: reference/errors.md
+      - Compatibility: reference/compatibility.md
       - Metrics: reference/metrics.md
       - Native protocol: source/cluster/protocol/PROTOCOL.md
   - Internals:

@@ -43,7 +43,7 @@ sys.meta_path[:] = [
 """
 
 _WHERE = """import sys, allsource.client, allsource.node.cli
-assert not any("allsource" in getattr(f, "__module__", "") for f in sys.meta_path)
+assert not any("__editable___allsource" in getattr(f, "__module__", "") for f in sys.meta_path)
 print(allsource.client.__file__, allsource.node.cli.__file__, sep="\\n")
 """
 
