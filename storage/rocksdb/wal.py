@@ -70,7 +70,7 @@ def check_logs(database: Path, synced: int) -> Replay:
     else:
         has_oldest = manifest.newest_flush <= manifest.oldest_log
     if not has_oldest:
-        raise _lost(database, "the oldest write-ahead log file is missing, or the MANIFEST is truncated")
+        raise _lost(database, "the oldest write-ahead log file or the MANIFEST was damaged or removed")
     end: int | None = None
     unsynced: list[Path] = []
     for at, (number, path) in enumerate(logs):

@@ -70,6 +70,7 @@ KINDS = [
     *(f"db/{name}" for name in ("CURRENT", "MANIFEST-*", "OPTIONS-*", "IDENTITY", "LOCK", "LOG")),
     *(f"db/*.{suffix}" for suffix in ("log", "sst", "blob", "json")),
 ]
+REQUIRED = {"FORMAT", "SYNCED", "db/CURRENT", "db/MANIFEST-*", "db/*.sst"}
 HARMLESS = {"LOCK", "db/OPTIONS-*", "db/IDENTITY", "db/LOCK", "db/LOG", "db/*.json"}
 PAYLOADS = [Random(number).randbytes(6000 if number % 2 else 300) for number in range(ROUNDS)]
 """Some go into blob files, and some into tables."""
@@ -157,6 +158,7 @@ async def test_no_lost_or_truncated_file_loses_data_silently(written, tmp_path, 
             path = damaged_copy(source, tmp_path / "data", file, size)
             outcome = await repository_outcome(path) if ending == "repository" else node_outcome(path)
             assert outcome == "intact" or kind not in HARMLESS
+            assert outcome == "refused" or kind not in REQUIRED
 
 
 def record_ends(file: Path) -> list[int]:
