@@ -23,6 +23,7 @@ from structlog.testing import LogCapture
 from allsource.client import Client
 from allsource.client.addresses import members_in
 from allsource.cluster.budgets.turns import SHARED_US
+from allsource.cluster.membership.addresses import AddressBook
 from allsource.cluster.membership.changes import apply, founding_map, members_of
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings, Settings, StorageSettings
@@ -315,7 +316,9 @@ async def test_a_file_with_more_nodes_changes_no_cluster_that_exists(tmp_path: P
     await node.stop()
 
 
-async def test_a_founder_that_comes_late_begins_as_the_others_did(tmp_path: Path) -> None:
+async def test_a_founder_that_comes_late_begins_as_the_others_did(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """They had changed the members meanwhile. It was told to name those in its file: with them it would
     have begun each log with other voters than its peers had."""
     nodes = Nodes(settings := settings_in(tmp_path, 3))
@@ -323,6 +326,7 @@ async def test_a_founder_that_comes_late_begins_as_the_others_did(tmp_path: Path
     nobody, port, http_port = free_ports(3)
     n4 = NodeSettings("n4", "127.0.0.1", port, http_port, tmp_path / "n4")
     more = replace(settings, nodes=(n1, n2, n3, n4))
+    monkeypatch.setattr(AddressBook, "announce", lambda book, peer, at: book[peer])  # n3 must not find n2
     await nodes.start("n1", "n2")
     nodes.settings = replace(settings, nodes=(n1, replace(n2, port=nobody), n3))
     await nodes.start("n3")
