@@ -252,7 +252,7 @@ def test_a_partition_without_a_copy_is_offered_and_restarts_empty_only_when_it_i
     state, copy = storage.load(3), Copies(storage, CONTROL + 1).kept[3]
     assert (state.last_index, state.hard.commit, state.next_position) == (1, 1, 1)
     assert state.configurations[0].configuration.voters == (f"n2@{copy}",)
-    assert state.configurations[0].configuration.history
+    assert state.configurations[0].configuration.fork
     assert list(storage.verify(3)) == []
     storage.close()
 
