@@ -29,7 +29,7 @@ Each backend on its own, to be pasted into ``python -m asyncio``::
 What may not
     Sockets, other nodes, terms beyond storing them; asyncio only in `embedded`, in `postgres`, and where
     the sync thread tells its loop (`files.sync_thread`). This room imports nothing of ours but itself and
-    `config.schema`; the pure modules no clock and no I/O.
+    `config.schema` and `config.compat`; the pure modules no clock and no I/O.
 
 Trade-offs
     *The log is the event store.* There is no second copy of the events by stream: a stream is read

@@ -10,7 +10,6 @@ import os
 import stat
 import sys
 from codecs import BOM_UTF8
-from functools import cache
 from uuid import UUID
 
 import click
@@ -58,28 +57,18 @@ def events_of_lines(raw: bytes) -> list[NewEvent]:
     return [_event(line, number) for number, line in enumerate(lines, 1) if line.strip()]
 
 
-@cache
-def _note_missing_data() -> None:
-    """Once for all lines."""
-    deprecated("append_without_data")
-
-
 def _event(line: bytes, number: int) -> NewEvent:
     what = f"line {number}"
     match parse_json(line, what):
-        case {"type": str(type_), **others} if others.keys() <= _KEYS:
+        case {"type": str(type_), "data": _, **others} if others.keys() <= _KEYS:
             text = members(line.decode())
-            if "data" not in text:
-                _note_missing_data()
             metadata = b"" if others.get("metadata") is None else text["metadata"].encode()
             try:
-                return NewEvent(
-                    type_, text.get("data", "null").encode(), metadata, JSON, _id(others.get("id"))
-                )
+                return NewEvent(type_, text["data"].encode(), metadata, JSON, _id(others.get("id")))
             except InvalidRequest as error:
                 raise InvalidRequest(f"{what}: {error.message}") from None
         case dict(found):
-            wrong = sorted(found.keys() - _KEYS) or ["type"]
+            wrong = [key for key in ("type", "data") if key not in found] or sorted(found.keys() - _KEYS)
             shown = f" (look at {', '.join(map(repr, wrong))})" if wrong else ""
             raise InvalidRequest(
                 f'{what} is not {{"type": text, "data": value, "metadata"?: value, "id"?: UUID}}{shown}'

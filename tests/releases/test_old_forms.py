@@ -216,10 +216,9 @@ def test_the_command_takes_expected_and_events_without_data(node):
     assert append("--type", "Shipped", "--expected", "no_stream", stdin=subprocess.DEVNULL) == (0, 2)
     assert append("1", "--expected", "5") == (1, 1)
     assert append("--type", "Shipped", input="") == (2, 0), "the producer of an empty pipe may have failed"
-    assert append("-", "--lines", input='{"type": "A"}\n{"type": "B"}\n') == (0, 1)
     with BlockingClient(node.address, secret=node.secret) as client:
         stored = [(event.type, event.data) for event in client.stream("s")]
-    assert stored == [("Shipped", b"null"), ("A", b"null"), ("B", b"null")]
+    assert stored == [("Shipped", b"null")]
 
 
 def test_a_client_library_of_protocol_1_is_told_to_upgrade(node):
