@@ -2,7 +2,7 @@
 
 A copy stops serving in two ways: it is damaged (RULES.md rule 17), or its group has released it (rule 18).
 Neither shows that the events exist anywhere else, and neither does the cluster map, which names copies
-before they are made. `decide` is the one rule for every such copy, including that of the map's partition.
+before they are made. `decide` applies rule 42 to every such copy, including that of the map's partition.
 
 The proof is a linearizable read of all events of the partition, made while this copy serves nothing. It
 shows that the other copies have a quorum without this one, and that every event passes its checksum there.
