@@ -230,11 +230,15 @@ async def start_node(
             undo.push_async_callback(parts.users.stop)
         # Listen before we take part, so that probes can say what we wait for; and before we dial, so that
         # the others can find us at their first attempt.
-        undo.push_async_callback(parts.joining.stop)  # a member that dials can make it ask at once
         await parts.server.start()
         undo.push_async_callback(parts.server.close)
-        # Before the HTTP port opens: a caller that finds a single node listening also finds it founded.
-        await parts.encounters.listen_first(listen_first_s)
+        if parts.encounters.may_found:
+            # Meet the others, which may make this node join at once, but found nothing yet. The HTTP port
+            # opens afterwards: a caller that finds a single node listening also finds it founded.
+            parts.links.start()
+            undo.push_async_callback(parts.links.close)
+            undo.push_async_callback(parts.joining.stop)
+            await parts.encounters.listen_first(listen_first_s)
         await parts.http.start()
         undo.push_async_callback(parts.http.stop)
         _say_what_storage_promises(settings, node_id, log)

@@ -18,7 +18,7 @@ from allsource.node.formation.formation import Formation, Standing
 from allsource.node.member.member import Member
 from allsource.node.part import Part
 
-_LOOK_S = 0.1
+_LOOK_S = 0.05
 
 
 class Encounters:
@@ -48,10 +48,15 @@ class Encounters:
         self._incarnations: dict[str, int] = {}
         """Of the peers that are connected now."""
 
+    @property
+    def may_found(self) -> bool:
+        """Whether this node has yet to found a cluster, and knows no reason against it."""
+        return self._formation.may_found
+
     async def listen_first(self, wait_s: float) -> None:
         """Before this node founds a cluster, give the members of an existing one time to dial it."""
         for _ in range(round(wait_s / _LOOK_S)):
-            if not self._formation.may_found:
+            if not self.may_found:
                 return
             await asyncio.sleep(_LOOK_S)
 

@@ -119,7 +119,7 @@ class Formation:
         """`replica_id`: that of this data directory. `founding`: the map that the founders' file makes; of
         no account once another one is known. `incarnation`: the number of this start, which gets its
         nonce here. `joins`: this node was told to join a cluster, and founds none whatever its file
-        says. `waits`: found no cluster before `found_if_agreed` or `greeted` is called."""
+        says. `waits`: found no cluster before `found_if_agreed` is called."""
         self._meta = meta
         self._node_id = node_id
         self._replica_id = replica_id
@@ -159,6 +159,7 @@ class Formation:
             self._found()
         elif self._is_formed and self.map.version == 0:  # perhaps by one that named no directories in it
             self.map = self._acquainted()
+        self._waits = waits
         if not waits:
             self.found_if_agreed()
 
@@ -312,7 +313,8 @@ class Formation:
             del self._doubts[peer]
         if not self._is_formed and peer in self._peers:
             self._meta.put_meta({_AGREED + peer: self._agreement()})
-            self.found_if_agreed()
+            if not self._waits:
+                self.found_if_agreed()
         return self.standing is Standing.ADMITTED and before is not Standing.ADMITTED
 
     def _unmet(self) -> list[str]:
@@ -324,6 +326,7 @@ class Formation:
 
     def found_if_agreed(self) -> None:
         """The cluster begins when its founders have met."""
+        self._waits = False
         if self.may_found and not self._unmet():
             self._found()
 

@@ -37,7 +37,7 @@ from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
 from allsource.storage.model.identity import Identity
 
 LISTEN_FIRST_S = 0.8
-"""How long a founder listens at its first start before it dials or founds. Members dial a missing peer at
+"""How long a founder listens at its first start before it founds. Members dial a missing peer at
 least every `redial.LONGEST_S`; the rest is for their handshake."""
 
 _WIPED = "identity_changed"

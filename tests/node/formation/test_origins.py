@@ -145,6 +145,13 @@ async def test_a_wiped_single_founder_is_refused_until_it_is_replaced(grown):
     await grown.ready("n1")
 
 
+async def test_a_new_member_does_not_wait_out_the_listening_time(site):
+    await site.found("n1")
+    async with asyncio.timeout(DEADLINE_S):
+        await site.boot("n2", site.file("n1", "n2"), listen_first_s=10 * DEADLINE_S)
+    await site.settled("n1", "n2")
+
+
 async def test_all_founders_wiped_are_refused_by_a_later_member(site):
     await site.found("n1", "n2")
     await site.grow("n3")
