@@ -85,7 +85,10 @@ def test_every_document_and_file_that_is_mentioned_exists() -> None:
     names = {path.name for path in texts()}
     wrong = []
     for where, what in [*cited(_DOCUMENT), *cited(_FILE)]:
-        beside = (ROOT / where.partition(":")[0]).parent / what
+        source = ROOT / where.partition(":")[0]
+        if f" > {what}" in texts()[source]:  # a command on that page creates it
+            continue
+        beside = source.parent / what
         there = (ROOT / what).exists() or beside.exists() or ("/" not in what and what in names)
         if not there:
             wrong.append(f"{where}: {what}")

@@ -70,7 +70,7 @@ class Core:
 
     can_propose = is_leader
     propose = is_leader
-    entry_term = is_leader
+    entry_term = lineage = is_leader
     next_index = is_leader
 
 
