@@ -13,6 +13,8 @@ def draw_plan(seed: int, theme: str = "") -> Plan:
     """The plan that a seed stands for; `theme` instead of the one that it would draw."""
     random = Random(f"plan {seed}")
     drawn = random.choices(list(THEMES), [weight for weight, _ in THEMES.values()])[0]
+    if drawn == "members" and seed % 2:  # a weight of its own would change the plan of most other seeds
+        drawn = "disasters"
     _, shape = THEMES[theme or drawn]
     return shape(draw_mixed(random, seed), random)
 

@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.copies import replica_name
 from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.log import PartitionWrite
+from tests.simulation.disk import Replica
 
 if TYPE_CHECKING:
     from tests.simulation.node import SimNode
@@ -39,6 +41,13 @@ class Hosting:
         self.map = newest
         self._node.start()
         self.begin_copies()
+
+    def inherit(self, partition: int, copy: int, replica: Replica) -> None:
+        """The disk holds this copy from an earlier life of the cluster (`disasters`)."""
+        self.copies[partition] = copy
+        self._node.disk.begin(partition)
+        self._node.disk.write([PartitionWrite(partition, replica.hard, None, replica.entries)])
+        self._node.disk.harden(self._node.disk.unsynced())
 
     def learn(self, newest: ClusterMap) -> None:
         """A map was committed, and this process hears of it."""
@@ -76,13 +85,14 @@ class Hosting:
         for partition in self.damaged.difference(wanted):
             self._node.service.hosts_no_more(partition)
             self._drop(partition)
-        for partition, copy in wanted.items():
+        for partition, named in wanted.items():
             known = self.copies.get(partition)
-            if known is not None and (known == copy or partition not in self.damaged):
+            if known is not None and (known == named or partition not in self.damaged):
                 continue
             if known is not None:
                 self._node.service.hosts_no_more(partition)
                 self._drop(partition)
+            copy = self.map.copy_to_begin(named, known)
             self._begin(partition, copy)
             self._node.service.hosts(partition)
             state = self._node.disk.load(partition)
@@ -98,9 +108,9 @@ class Hosting:
             for partition in range(newest.partitions + 1)
             if (copy := newest.copy_at(partition, self._node.name)) is not None
         }
-        known = self.copies.get(newest.control, newest.version)
+        known = self.copies.get(newest.control, newest.copy_number if newest.version else 0)
         if newest.control in self.damaged:  # no map names who only follows it, so it renews itself
-            known = max(known + 1, newest.version)
+            known = max(known + 1, newest.copy_number)
         found.setdefault(newest.control, known)
         return found
 

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from allsource.cluster.consensus.messages import Append, AppendReply, Message, RequestVote, VoteReply
 from allsource.cluster.membership.copies import node_of
-from allsource.storage.model.entry import Configuration, Entry, Part
+from allsource.storage.model.entry import CONFIG, Configuration, Entry, Part
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import tag_of
 from tests.simulation.disk import Replica, SimDisk
@@ -68,6 +68,10 @@ class Invariants:
     def __init__(self, world: World, history: History, partitions: int) -> None:
         self.canon = [Canon() for _ in range(partitions)]
         self.processes: dict[str, Process] = {}
+        self.begun: set[tuple[str, int]] = set()
+        """The replicas that began in this life of the cluster, with their partitions."""
+        self.used_before: set[tuple[str, int]] = set()
+        """Those that began before a forced recovery (`disasters`)."""
         self._world = world
         self._history = history
         self._leaders: dict[tuple[int, int], tuple[str, int]] = {}
@@ -103,9 +107,28 @@ class Invariants:
     # -- copies that come and go
 
     def copy_begins(self, node: Process, partition: int) -> None:
-        """A node begins a copy, with nothing in it."""
+        """A node begins a copy, with nothing in it. It will fetch every configuration of the log."""
+        name = node.replica(partition)
+        if (name, partition) in self.used_before:
+            raise Violation(
+                "rule 41, names never repeat", f"{name} of {partition} existed before a recovery"
+            )
+        self.begun.add((name, partition))
+        for entry in self.canon[partition].entries:
+            if entry.kind == CONFIG and name in Configuration.decode(entry.payload()).members():
+                raise Violation(
+                    "rule 41, names never repeat",
+                    f"{name} of {partition} begins empty, and votes by entry {entry.index}",
+                )
         self._verified[node.name, partition] = 0
         self._sent.pop((node.name, partition), None)
+
+    def inherit(self, partition: int, entries: Sequence[Entry]) -> None:
+        """These entries were committed in an earlier life of the cluster (`disasters`)."""
+        canon = self.canon[partition]
+        for entry in entries:
+            self._extend(canon, entry)
+        canon.durable = len(entries)
 
     def copy_ends(self, node: Process, partition: int) -> None:
         """A copy is no more."""

@@ -43,6 +43,15 @@ class Operator:
             node.hosting.found(self.map)
         self._every_us = plan.consensus.suspicion_us
 
+    def begin_with(self, newest: ClusterMap) -> None:
+        """The cluster begins with this map instead (`disasters`). The awaited members come soon."""
+        self.map = newest
+        self._directories = 1000 * len(self._plan.disasters)
+        for member in filter(changes.is_awaited, newest.members):
+            self.map = changes.join(self.map, self._member(member.id))
+            late_us = self._world.random.randrange(2 * self._every_us)
+            self._world.after(late_us, self._admit, self._nodes[member.id])
+
     def _member(self, name: str) -> Member:
         self._directories += 1
         port = int(name[1:])

@@ -166,11 +166,17 @@ class Plan:
     founders: int = 0
     """How many of the nodes found the cluster; the others may join it (`operator`). 0: all do, for ever,
     and there is no cluster map."""
+    disasters: tuple[str, ...] = ()
+    """What ended the cluster's earlier lives, oldest first (`disasters`). Each had this plan's faults."""
+
+    def earlier(self) -> Plan:
+        """The plan of the life before this one."""
+        return replace(self, seed=self.seed + (1 << 32), disasters=self.disasters[:-1])
 
     def is_calm(self) -> bool:
         """Whether nothing happens that could excuse an election once everybody has settled."""
         harmless = all(fault.kind in HARMLESS for fault in self.faults) and self._one_at_a_time()
-        fit = self.replication_factor >= 3 and self.network.ordered
+        fit = self.replication_factor >= 3 and self.network.ordered and not self.disasters
         return harmless and fit and self.disk.is_fast(self.consensus.suspicion_us)
 
     def _one_at_a_time(self) -> bool:

@@ -21,6 +21,7 @@ from allsource.cluster.membership.placement import owners, replica_sets
 from tests.simulation.availability import Availability
 from tests.simulation.checkers import Evidence, judge
 from tests.simulation.clients import Client
+from tests.simulation.disasters import continue_after
 from tests.simulation.disk import Index
 from tests.simulation.faults import Faults
 from tests.simulation.history import OK, AppendOperation, History, ReadOperation
@@ -70,7 +71,7 @@ class Simulation:
         self.invariants = Invariants(self.world, self.history, plan.partitions + bool(plan.founders))
         self.members = tuple(f"n{number + 1}" for number in range(plan.nodes))
         self.replicas = replica_sets(self.members, plan.partitions, plan.replication_factor)
-        tools = tools or Tools()
+        tools = self._tools = tools or Tools()
         self.nodes = [
             SimNode(number, self.world, plan, self.members, self._hosted(name), tools, self.invariants)
             for number, name in enumerate(self.members)
@@ -79,8 +80,9 @@ class Simulation:
         self.network = Network(self.world, plan.network, self.nodes)
         for node in self.nodes:
             node.network = self.network
+        first_client = len(plan.disasters) * plan.load.clients  # event ids must differ between lives
         self.clients = [
-            Client(number, self.world, plan, self.nodes, self.history)
+            Client(first_client + number, self.world, plan, self.nodes, self.history)
             for number in range(plan.load.clients)
         ]
         follows = plan.real_node and tools.service is None
@@ -147,6 +149,11 @@ class Simulation:
         self._judge()
 
     def _suffer(self) -> None:
+        if self.plan.disasters:
+            earlier = Simulation(self.plan.earlier(), self._tools, self.world.trace)
+            earlier._suffer()
+            earlier.invariants.raise_remembered()
+            continue_after(self.plan.disasters[-1], earlier, self)
         for node in self.nodes:
             self.world.at(self.world.random.randrange(20_000), node.start)
         for client in self.clients:

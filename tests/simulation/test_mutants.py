@@ -14,10 +14,14 @@ from tests.simulation.run import describe_failure, first_failure, plan_of, run_m
 
 SEEDS_MAX = 200
 FIRST = {
+    "names-of-survivors": 15,
+    "names-recovered": 14,
+    "names-upgraded": 13,
     "node-conflicts-settle": 137,
     "node-marks-settle": 30,
     "node-never-in-doubt": 30,
     "node-rejects-at-once": 11,
+    "recovered-map-too-old": 56,
     "rule-1-sole-voter": 23,
     "rule-13-no-back-off": 58,
     "rule-14-before-noop": 37,

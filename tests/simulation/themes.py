@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 
+from tests.simulation.disasters import DISASTERS
 from tests.simulation.mixture import KINDS, draw_faults, draw_targets
 from tests.simulation.plan import (
     HARMLESS,
@@ -396,6 +397,22 @@ def _exchanges(plan: Plan, random: Random) -> Plan:
     )
 
 
+def _disasters(plan: Plan, random: Random) -> Plan:
+    """A cluster whose members come and go is restored from checkpoints, or loses most of its disks and is
+    recovered by force; some twice. One node is often down at the end of a life, and misses changes."""
+    plan = _members(plan, random)
+    suspicion_us = plan.consensus.suspicion_us
+    plan = plan.lasting(15 * suspicion_us)
+    moves = _scatter(plan, random, 5, ("join", "shuffle", "shuffle"), (1,))
+    away = Fault("crash", random.randrange(plan.duration_us // 2), plan.duration_us, (random.randrange(3),))
+    faults = (*plan.faults, *moves, *[away] * random.choice((0, 1, 1)))
+    return replace(
+        plan,
+        disasters=tuple(random.choices(list(DISASTERS), (2, 1, 4), k=random.choice((1, 1, 2)))),
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_us)),
+    )
+
+
 def _followed(plan: Plan, random: Random) -> Plan:
     """Many who follow events, at replicas that fall behind, fail, or are cut off for good, and at nodes so
     busy that something is committed between a read and its turn."""
@@ -498,5 +515,6 @@ THEMES: dict[str, tuple[float, Callable[[Plan, Random], Plan]]] = {
     "consumed": (0, _consumed),
     "members": (2, _members),
     "exchanges": (1, _exchanges),
+    "disasters": (0, _disasters),  # `draw` gives it every other seed of `members`
 }
 """By name: how often a seed draws it, and how it shapes the mixed plan."""
