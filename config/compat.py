@@ -14,57 +14,179 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from importlib.machinery import ModuleSpec
-from types import FrameType, ModuleType
+from importlib.util import find_spec
+from types import CodeType, FrameType, ModuleType
 from typing import Any, NamedTuple, TypeVar
 
+PACKAGES: dict[str, str] = {
+    "node.access": "node.admission",
+    "node.cli": "cli",
+    "node.formation": "node.bootstrap",
+    "node.groups": "node.consumer_groups",
+    "node.http.following": "node.http.subscriptions",
+    "node.keeping": "node.reconcile",
+    "node.member": "node.replica",
+    "node.wire": "node.native",
+    "storage.following": "storage.subscriptions",
+}
+"""A package that moved -> its new name. Its modules moved with it, unless `MODULES` says otherwise."""
+
 MODULES: dict[str, str] = {
+    "client.consuming.holding": "client.consuming.partition_worker",
+    "client.consuming.persistence": "client.consuming.retry",
+    "client.encryption": "client.tls",
+    "client.facts": "client.statistics",
+    "client.following": "client.feed",
+    "client.gate": "client.inflight",
+    "client.life": "client.lifecycle",
+    "client.watch": "client.monitor",
+    "cluster.budgets.deliveries": "cluster.budgets.peer_inbox",
+    "cluster.budgets.holdings": "cluster.budgets.memory",
+    "cluster.budgets.intake": "cluster.budgets.request_inbox",
+    "cluster.budgets.shares": "cluster.budgets.fair_share",
+    "cluster.budgets.strangers": "cluster.budgets.unauthenticated",
+    "cluster.budgets.turns": "cluster.budgets.time_slices",
     "cluster.codec": "cluster.protocol.codec cluster.protocol.payload cluster.protocol.kinds",
     "cluster.connection": "cluster.sockets.connection",
+    "cluster.consensus.lanes": "cluster.consensus.link_health",
+    "cluster.consensus.moves": "cluster.consensus.reassignment",
+    "cluster.consensus.sense": "cluster.consensus.validation",
     "cluster.frames": "cluster.protocol.frames",
     "cluster.handshake": "cluster.protocol.handshake cluster.protocol.handshake_frames",
     "cluster.liveness": "cluster.membership.liveness",
+    "cluster.membership.copies": "cluster.membership.replica_names",
+    "cluster.membership.hearsay": "cluster.membership.leader_hints",
     "cluster.message_codec": "cluster.protocol.message_codec",
     "cluster.peers": "cluster.transport.peers cluster.transport.link",
     "cluster.placement": "cluster.membership.placement",
+    "cluster.protocol.acquaintance": "cluster.protocol.incarnations",
+    "cluster.protocol.certified": "cluster.protocol.certificate_names",
+    "cluster.protocol.following": "cluster.protocol.subscriptions",
+    "cluster.protocol.quick": "cluster.protocol.fast_decode",
     "cluster.registry": "cluster.membership.registry",
     "cluster.replica": "cluster.shell.replica",
     "cluster.requests": "cluster.protocol.requests storage.model.answers storage.model.append",
     "cluster.router": "cluster.membership.router",
     "cluster.server": "cluster.transport.server cluster.transport.server_connection",
     "cluster.session": "cluster.protocol.session cluster.protocol.node_session",
+    "cluster.transport.entrance": "cluster.transport.accept_policy",
+    "cluster.transport.greeting": "cluster.transport.tls_probe",
+    "cluster.transport.ration": "cluster.transport.accept_budget",
+    "cluster.transport.sluice": "cluster.transport.tls_throttle",
+    "config.exposure": "config.file_permissions",
+    "config.knobs": "config.fields",
+    "config.openness": "config.network_exposure",
+    "config.promise": "config.durability",
+    "node.access.keeper": "node.admission.watcher",
+    "node.access.refusal": "node.admission.authorization",
+    "node.access.veil": "node.admission.redaction",
+    "node.audit.allowance": "node.audit.rate_limit",
+    "node.cli.ask": "cli.basic",
+    "node.cli.bench.facts": "cli.bench.environment",
+    "node.cli.certs.greeting": "cli.certs.handshake",
+    "node.cli.certs.judge": "cli.certs.inspection",
+    "node.cli.certs.said": "cli.certs.report",
+    "node.cli.control.picture": "cli.control.status",
+    "node.cli.driver": "cli.postgres_check",
+    "node.cli.elsewhere": "cli.legacy_data_dir",
+    "node.cli.figures": "cli.numbers",
+    "node.cli.given": "cli.append_input",
+    "node.cli.launch.sight": "cli.launch.sampling",
+    "node.cli.members.door": "cli.members.api",
+    "node.cli.members.words": "cli.members.report",
+    "node.cli.put": "cli.atomic_file",
+    "node.cli.standard": "cli.stdio",
+    "node.cli.transfer.choice": "cli.transfer.selection",
+    "node.cli.transfer.inflow": "cli.transfer.line_reader",
+    "node.cli.transfer.pace": "cli.transfer.progress",
+    "node.cli.users.given": "cli.users.grant_options",
+    "node.formation.acquaintances": "node.bootstrap.incarnations",
+    "node.formation.copies": "node.bootstrap.local_replicas",
+    "node.formation.encounters": "node.bootstrap.peer_events",
+    "node.formation.formation": "node.bootstrap.join_state",
+    "node.groups.desk": "node.consumer_groups.host",
     "node.histogram": "node.observe.histogram",
-    "node.ingest": "node.requests.ingest",
-    "node.measures": "node.observe.measures",
+    "node.http.acts": "node.http.auditing",
+    "node.http.answers": "node.http.responses",
+    "node.http.complaints": "node.http.error_log",
+    "node.http.door": "node.http.listener",
+    "node.http.following.outlets": "node.http.subscriptions.transports",
+    "node.http.gate": "node.http.admission",
+    "node.http.holder": "node.http.connection_context",
+    "node.http.openapi.refusals": "node.http.openapi.errors",
+    "node.http.patience": "node.http.timeouts",
+    "node.ingest": "node.requests.write.batcher",
+    "node.keeping.keeper": "node.reconcile.reconciler",
+    "node.keeping.steward": "node.reconcile.controller",
+    "node.measures": "node.observe.instruments",
+    "node.member.damage": "node.replica.quarantine",
+    "node.member.ending": "node.replica.exit",
+    "node.member.watch": "node.replica.monitors",
     "node.metrics": "node.observe.metrics",
+    "node.observe.measures": "node.observe.instruments",
+    "node.observe.reminder": "node.observe.log_backoff",
+    "node.part": "node.participation",
     "node.prometheus": "node.observe.prometheus",
     "node.queue": "node.requests.queue",
-    "node.reads": "node.requests.reads",
+    "node.reads": "node.requests.read.reads",
+    "node.requests.again": "node.requests.routing.retries",
+    "node.requests.answering": "node.requests.write.responder",
+    "node.requests.crowd": "node.requests.read.waiter_limit",
+    "node.requests.facts": "node.requests.read.committed",
+    "node.requests.filters": "node.requests.read.filters",
+    "node.requests.forwarding": "node.requests.routing.forwarding",
+    "node.requests.ingest": "node.requests.write.batcher",
+    "node.requests.lanes": "node.requests.write.pending",
+    "node.requests.listing": "node.requests.read.listing",
+    "node.requests.log_view": "node.requests.write.log_view",
+    "node.requests.own": "node.requests.internal",
+    "node.requests.pace": "node.requests.write.service_rate",
+    "node.requests.pages": "node.requests.read.pages",
+    "node.requests.parking": "node.requests.routing.parking",
+    "node.requests.reads": "node.requests.read.reads",
+    "node.requests.rereads": "node.requests.read.rereads",
+    "node.requests.runs": "node.requests.read.runs",
+    "node.requests.scans": "node.requests.read.scans",
+    "node.requests.stored": "node.requests.write.tag_quota",
+    "node.requests.tickets": "node.requests.context",
+    "node.requests.watchers": "node.requests.read.long_polls",
     "node.service": "node.requests.service",
-    "node.tickets": "node.requests.tickets",
+    "node.tickets": "node.requests.context",
+    "node.view": "node.status",
+    "node.wire.door": "node.native.handler",
     "storage.answers": "storage.model.answers storage.model.times",
-    "storage.audit": "storage.model.audit",
+    "storage.audit": "storage.model.verification",
     "storage.checkpoint": "storage.files.checkpoint storage.model.errors",
     "storage.directory": "storage.files.directory storage.files.format storage.files.synced",
+    "storage.embedded.questions": "storage.embedded.queries",
     "storage.entry": "storage.model.entry",
     "storage.errors": "storage.model.errors",
     "storage.events": "storage.model.events storage.model.blobs",
     "storage.expected": "storage.model.expected",
+    "storage.files.room": "storage.files.disk_full",
     "storage.group_sync": "storage.embedded.group_sync",
     "storage.keys": "storage.rocksdb.keys",
     "storage.log_repository": "storage.embedded.log_repository",
+    "storage.model.audit": "storage.model.verification",
+    "storage.model.following": "storage.model.subscriptions",
     "storage.partition": "storage.model.partition",
+    "storage.postgres.seen": "storage.postgres.key_filter",
+    "storage.rocksdb.figures": "storage.rocksdb.metrics",
+    "storage.rocksdb.mending": "storage.rocksdb.repair",
+    "storage.rocksdb.tidying": "storage.rocksdb.reclaim",
     "storage.rocksdb_adoption": "storage.rocksdb.adoption",
     "storage.rocksdb_batch": "storage.rocksdb.batch",
     "storage.rocksdb_checkpoint": "storage.rocksdb.checkpoint",
     "storage.rocksdb_database": "storage.rocksdb.database",
-    "storage.rocksdb_figures": "storage.rocksdb.figures",
+    "storage.rocksdb_figures": "storage.rocksdb.metrics",
     "storage.rocksdb_opening": "storage.rocksdb.opening",
     "storage.rocksdb_options": "storage.rocksdb.options",
     "storage.rocksdb_pressure": "storage.rocksdb.pressure",
-    "storage.stream_repository": "storage.embedded.stream_repository storage.embedded.questions",
+    "storage.stream_repository": "storage.embedded.stream_repository storage.embedded.queries",
     "storage.streams": "storage.model.streams",
     "storage.writes": "storage.model.writes",
 }
@@ -160,7 +282,7 @@ def install(module: str) -> None:
     """Make the old modules importable, and give `module` the old names that it has lost."""
     if _FINDER not in sys.meta_path:
         sys.meta_path.append(_FINDER)  # last, so that a real module always wins
-    vars(sys.modules[module])["__getattr__"] = partial(_old_attribute, module.removeprefix(_ROOT))
+    vars(sys.modules[module]).setdefault("__getattr__", partial(_old_attribute, module.removeprefix(_ROOT)))
 
 
 def keep_dataclass_functions(cls: type[Any]) -> None:
@@ -175,11 +297,11 @@ def keep_dataclass_functions(cls: type[Any]) -> None:
 
 def _old_attribute(module: str, name: str) -> Any:
     old = f"{module}.{name}"
-    if old in MODULES:
+    if _successors(old):
         return import_module(_ROOT + old)
     if old in NAMES:
         places = [NAMES[old]]
-    elif name == "__all__" and module in MODULES:
+    elif name == "__all__" and _successors(module):
         return _public_names(module)
     else:
         places = [] if name.startswith("__") else [f"{new}.{name}" for new in _successors(module)]
@@ -193,7 +315,14 @@ def _old_attribute(module: str, name: str) -> Any:
 
 
 def _successors(module: str) -> list[str]:
-    return MODULES.get(module, "").split()
+    if module in MODULES:
+        return MODULES[module].split()
+    for old, new in PACKAGES.items():
+        if f"{module}.".startswith(f"{old}."):
+            moved = new + module.removeprefix(old)
+            with suppress(ModuleNotFoundError):
+                return [moved] if find_spec(_ROOT + moved) else []
+    return []
 
 
 def _public_names(module: str) -> list[str]:
@@ -212,12 +341,19 @@ def _warn(message: str) -> None:
 
 
 class _OldModules:
-    """Imports each row of `MODULES` as an empty module that looks its names up on demand."""
+    """Imports each old module as an empty module that looks its names up on demand."""
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name.startswith(_ROOT) and name.removeprefix(_ROOT) in MODULES:
-            return ModuleSpec(name, self)  # type: ignore[arg-type]  # importlib.abc is slow to import
-        return None
+        successors = _successors(name.removeprefix(_ROOT)) if name.startswith(_ROOT) else []
+        if not successors:
+            return None
+        is_package = getattr(find_spec(_ROOT + successors[0]), "submodule_search_locations", None)
+        # Not derived from `importlib.abc.Loader`, which is slow to import.
+        return ModuleSpec(name, self, is_package=bool(is_package))  # type: ignore[arg-type]
+
+    def get_code(self, name: str) -> CodeType:
+        """What `python -m` runs for an old package."""
+        return compile(f"import {_ROOT}{_successors(name.removeprefix(_ROOT))[0]}", name, "exec")
 
     def create_module(self, spec: ModuleSpec) -> None:
         return None

@@ -10,8 +10,8 @@ from typing import Any
 
 import yaml
 
-from allsource.config.knobs import NODES, SECTIONS, knobs_of
-from allsource.config.promise import promise_of
+from allsource.config.durability import promise_of
+from allsource.config.fields import NODES, SECTIONS, knobs_of
 from allsource.config.schema import Settings
 from allsource.config.values import Count
 

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from allsource.config.client_secret import derived_client_secret
 from allsource.config.document import ConfigFault, Fault, Item, Items, Keys, Text, read_document
-from allsource.config.knobs import NODES, SECTIONS, Knob, all_knobs, keys_of, knobs_of
+from allsource.config.fields import NODES, SECTIONS, Knob, all_knobs, keys_of, knobs_of
 from allsource.config.rules import contradictions, with_room_for_frames
 from allsource.config.schema import (
     NodeSettings,

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
-from allsource.config.knobs import knobs_of
-from allsource.config.openness import openness_of, reachable_nodes
+from allsource.config.fields import knobs_of
+from allsource.config.network_exposure import openness_of, reachable_nodes
 from allsource.config.schema import NODES_MAX, Limits, NodeSettings, Settings, TlsSettings
 from allsource.config.values import EXAMPLE_SECRET, Secret, written_duration, written_size
 

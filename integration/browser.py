@@ -16,7 +16,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from allsource.node.cli.control.processes import until
+from allsource.cli.control.processes import until
 from integration.harness import PATIENCE_S
 
 PROGRAM = os.environ.get("CHROMIUM") or next(

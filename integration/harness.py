@@ -1,6 +1,6 @@
 """Real clusters for stories: real processes, sockets, signals and disks, on free loopback ports.
 
-The machinery is the drill's (`allsource.node.cli`): what is tried here is what users run. A story starts
+The machinery is the drill's (`allsource.cli`): what is tried here is what users run. A story starts
 a cluster with the `clusters` fixture, hurts it, and looks at it through HTTP and the client library.
 """
 
@@ -21,14 +21,14 @@ from typing import Any
 import aiohttp
 import pytest
 
+from allsource.cli.control.cluster import ClusterProcess, write_config
+from allsource.cli.control.processes import NodeProcess, stop_all, until
+from allsource.cli.drill.checks import Fault, judge
+from allsource.cli.drill.history import History
+from allsource.cli.drill.readback import read_back
+from allsource.cli.drill.writers import Clock, Writers
+from allsource.cli.trust import trust_of
 from allsource.client import Client
-from allsource.node.cli.control.cluster import ClusterProcess, write_config
-from allsource.node.cli.control.processes import NodeProcess, stop_all, until
-from allsource.node.cli.drill.checks import Fault, judge
-from allsource.node.cli.drill.history import History
-from allsource.node.cli.drill.readback import read_back
-from allsource.node.cli.drill.writers import Clock, Writers
-from allsource.node.cli.trust import trust_of
 
 SECRET = "integration-secret"
 CLIENT_SECRET = "integration-secret-of-clients"

@@ -10,9 +10,9 @@ import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.drill.history import ACKNOWLEDGED, History
-from allsource.node.member.ending import EXIT_STORAGE
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.drill.history import ACKNOWLEDGED, History
+from allsource.node.replica.exit import EXIT_STORAGE
 from allsource.storage.repository import open_repository
 from integration.harness import Clusters, ask, end, faults, greeting, wait_for, written_to
 
@@ -21,7 +21,7 @@ SEED = 20261123
 
 async def allsource(*arguments: object) -> subprocess.CompletedProcess[str]:
     """The command line, as a user calls it."""
-    command = [sys.executable, "-m", "allsource.node.cli", *map(str, arguments)]
+    command = [sys.executable, "-m", "allsource", *map(str, arguments)]
     return await asyncio.to_thread(
         subprocess.run, command, capture_output=True, text=True, timeout=280, check=False
     )

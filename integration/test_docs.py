@@ -10,9 +10,9 @@ from typing import Any
 
 import yaml
 
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.ports import free_ports
-from allsource.node.cli.targets import DEFAULT_CONFIG
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.ports import free_ports
+from allsource.cli.targets import DEFAULT_CONFIG
 from integration.harness import Clusters, needs_curl, shell
 from tests.examples import DOCS, README, commands, fenced, page, replaced
 

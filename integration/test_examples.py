@@ -13,8 +13,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.ports import free_ports
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.ports import free_ports
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters
 from tests.examples import README
 from tests.storage.postgres_server import PostgresServer

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
+from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client, NewEvent
-from allsource.node.cli.control.cluster import ClusterProcess
 from integration.harness import CLIENT_SECRET, DEADLINE_S, Clusters, wait_for
 from integration.test_examples import EXAMPLES
 

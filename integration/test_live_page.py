@@ -6,8 +6,8 @@ import asyncio
 import json
 from collections import defaultdict
 
+from allsource.cli.control.ports import free_ports
 from allsource.client import Client, NewEvent
-from allsource.node.cli.control.ports import free_ports
 from integration.browser import Page, needs_browser, opened
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters
 from integration.test_examples import serving

@@ -14,11 +14,11 @@ from pathlib import Path
 from random import Random
 from typing import IO
 
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.processes import NodeProcess, node_command
-from allsource.node.cli.drill.history import REJECTED, UNKNOWN
-from allsource.node.cli.drill.rounds import ACCEPT_TIMEOUT_S, KILL, PAUSE, run_round
-from allsource.node.cli.drill.writers import Writers
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.processes import NodeProcess, node_command
+from allsource.cli.drill.history import REJECTED, UNKNOWN
+from allsource.cli.drill.rounds import ACCEPT_TIMEOUT_S, KILL, PAUSE, run_round
+from allsource.cli.drill.writers import Writers
 from allsource.storage.model.partition import partition_of
 from integration.harness import (
     PATIENCE_S,

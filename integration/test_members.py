@@ -10,11 +10,11 @@ from pathlib import Path
 
 import yaml
 
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.processes import NodeProcess, node_command
-from allsource.node.cli.drill.history import ACKNOWLEDGED, CONFLICT, History
-from allsource.node.cli.members.door import ClusterDoor
-from allsource.node.member.ending import EXIT_LEFT
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.processes import NodeProcess, node_command
+from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, History
+from allsource.cli.members.api import ClusterDoor
+from allsource.node.replica.exit import EXIT_LEFT
 from integration.harness import PATIENCE_S, Clusters, end, faults, shell, written_to
 from integration.test_command_line import launched
 

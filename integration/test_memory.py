@@ -11,7 +11,7 @@ import json
 
 import pytest
 
-from allsource.node.cli.control.cluster import ClusterProcess
+from allsource.cli.control.cluster import ClusterProcess
 from integration.harness import PATIENCE_S, Clusters, ask, greeting, wait_for, written_to
 from integration.test_command_line import allsource
 

@@ -16,9 +16,9 @@ import aiohttp
 import asyncpg
 import pytest
 
+from allsource.cli.drill.rounds import KILL, run_round
 from allsource.client import Client, NewEvent
-from allsource.node.cli.drill.rounds import KILL, run_round
-from allsource.node.member.ending import EXIT_UNAVAILABLE
+from allsource.node.replica.exit import EXIT_UNAVAILABLE
 from integration.harness import PATIENCE_S, Clusters, ask, faults, greeting, written_to
 from integration.test_command_line import ALLSOURCE, allsource
 from tests.storage.postgres_server import PostgresServer

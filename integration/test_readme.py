@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 import yaml
 
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.scratch import copy_config
-from allsource.node.cli.targets import DEFAULT_CONFIG
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.scratch import copy_config
+from allsource.cli.targets import DEFAULT_CONFIG
 from integration.harness import PATIENCE_S, Clusters, ask, greeting, needs_curl, shell
 from integration.test_command_line import ALLSOURCE, launched
 from tests.examples import README, commands, fenced, page, replaced

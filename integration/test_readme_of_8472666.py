@@ -8,7 +8,7 @@ import re
 from contextlib import chdir
 from pathlib import Path
 
-from allsource.node.cli.control.ports import free_ports
+from allsource.cli.control.ports import free_ports
 from integration.harness import Clusters, needs_curl, shell
 from tests.releases.builds import FORMAT_1, build_of, upgrade
 

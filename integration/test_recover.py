@@ -7,7 +7,7 @@ from typing import Any
 
 import yaml
 
-from allsource.node.cli.drill.readback import read_back
+from allsource.cli.drill.readback import read_back
 from integration.harness import Clusters, ask, end, greeting, wait_for
 from integration.test_checkpoints import allsource
 

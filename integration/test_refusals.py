@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 import yaml
 
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.processes import until
 from allsource.client import Client
 from allsource.client.errors import ConnectionRefused
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.processes import until
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, ask, end, greeting, wait_for
 
 LISTEN, STORAGE = 69, 73

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 from random import Random
 
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.drill.readback import read_back
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.drill.readback import read_back
 from integration.harness import PATIENCE_S, Clusters, ask, end, wait_for
 from integration.test_checkpoints import allsource
 

@@ -7,9 +7,9 @@ import re
 from pathlib import Path
 from typing import Any
 
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.ports import free_ports
-from allsource.node.cli.drill.readback import read_back
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.ports import free_ports
+from allsource.cli.drill.readback import read_back
 from integration.harness import Clusters, ask, end, greeting, shell, written_to
 from integration.test_checkpoints import allsource, copy_of
 from integration.test_tls import EXAMPLE

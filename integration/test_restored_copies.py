@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.member.ending import EXIT_STORAGE
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.node.replica.exit import EXIT_STORAGE
 from integration.harness import Clusters, ask, end, greeting, wait_for
 
 STREAM = "/v1/streams/s/events"

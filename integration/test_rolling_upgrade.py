@@ -8,7 +8,7 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
-from allsource.node.cli.control.cluster import ClusterProcess
+from allsource.cli.control.cluster import ClusterProcess
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, end, faults, written_to
 from tests.releases.builds import FORMAT_2, ROOT, build_of, upgrade
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from allsource.cli.control.cluster import ClusterProcess
 from allsource.cluster.protocol.handshake_frames import VERSION_MAX
-from allsource.node.cli.control.cluster import ClusterProcess
 from integration.harness import CLIENT_SECRET, SECRET, Clusters, ask, end, faults, written_to
 
 ROOT = Path(__file__).parent.parent

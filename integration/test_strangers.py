@@ -18,9 +18,9 @@ from pathlib import Path
 import aiohttp
 import pytest
 
+from allsource.cli.trust import trust_of
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings
-from allsource.node.cli.trust import trust_of
 from integration.harness import PATIENCE_S, Clusters, certified, greeting
 
 DESCRIPTORS = 1024
@@ -82,7 +82,7 @@ async def http() -> AsyncIterator[aiohttp.ClientSession]:
 
 
 def _spawn(config: Path, log: Path) -> subprocess.Popen[bytes]:
-    command = [sys.executable, "-m", "allsource.node.cli", "node", str(config), "--id", "n1"]
+    command = [sys.executable, "-m", "allsource", "node", str(config), "--id", "n1"]
     few = (DESCRIPTORS // 2, DESCRIPTORS)
     with log.open("wb") as said:
         return subprocess.Popen(

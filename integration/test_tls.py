@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.drill.history import REJECTED, UNKNOWN
+from allsource.cli.trust import trust_of
 from allsource.client import Client, ConnectionRefused, NewEvent
 from allsource.config.load import load_settings
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.drill.history import REJECTED, UNKNOWN
-from allsource.node.cli.trust import trust_of
 from integration.harness import (
     DEADLINE_S,
     Clusters,

@@ -11,8 +11,8 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
+from allsource.cli.control.cluster import ClusterProcess
 from allsource.client import Client, Event, NewEvent
-from allsource.node.cli.control.cluster import ClusterProcess
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters
 from integration.test_command_line import ALLSOURCE, allsource
 

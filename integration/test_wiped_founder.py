@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 
-from allsource.node.cli.control.processes import NodeProcess, node_command, until
+from allsource.cli.control.processes import NodeProcess, node_command, until
 from integration.harness import PATIENCE_S, Clusters, ask, end, greeting, shell, wait_for
 from integration.test_members import file_of
 from tests.releases.builds import FORMAT_2, build_of, upgrade

@@ -21,14 +21,14 @@ from aiohttp import web
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.budgets.descriptors import caps_for
-from allsource.cluster.budgets.shares import Shares
+from allsource.cluster.budgets.fair_share import Shares
 from allsource.cluster.membership.addresses import AddressBook, Endpoint
 from allsource.cluster.membership.changes import members_of
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.cluster.protocol.acquaintance import LogEnd
-from allsource.cluster.protocol.certified import Certified
+from allsource.cluster.protocol.certificate_names import Certified
 from allsource.cluster.protocol.handshake import AcceptorConfig, DiallerConfig, Hello
 from allsource.cluster.protocol.handshake_frames import WireLimits
+from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.protocol.kinds import CLIENT, PEER
 from allsource.cluster.protocol.user_proof import KnownUsers, NoUsers
 from allsource.cluster.transport.certificates import CertificateFiles, NodeCertificates
@@ -36,38 +36,38 @@ from allsource.cluster.transport.peers import PeerLinks
 from allsource.cluster.transport.server import OUTGOING_BYTES_MAX, Server, worked_us
 from allsource.config.schema import Limits, Settings
 from allsource.config.values import file_of, written_address
-from allsource.node.access.accounts import Accounts
-from allsource.node.access.keeper import UsersKeeper
-from allsource.node.access.users import User
+from allsource.node.admission.accounts import Accounts
+from allsource.node.admission.users import User
+from allsource.node.admission.watcher import UsersKeeper
 from allsource.node.audit.trail import AuditTrail
+from allsource.node.bootstrap.incarnations import Acquaintances
+from allsource.node.bootstrap.join_state import Formation, Standing
+from allsource.node.bootstrap.local_replicas import Copies
+from allsource.node.bootstrap.migrated import founding_map_for
+from allsource.node.bootstrap.origins import Origins
+from allsource.node.bootstrap.peer_events import Encounters
 from allsource.node.checkpoints import Checkpoints
-from allsource.node.formation.acquaintances import Acquaintances
-from allsource.node.formation.copies import Copies
-from allsource.node.formation.encounters import Encounters
-from allsource.node.formation.formation import Formation, Standing
-from allsource.node.formation.migrated import founding_map_for
-from allsource.node.formation.origins import Origins
+from allsource.node.http.admission import Turnstile
 from allsource.node.http.app import make_app
 from allsource.node.http.bodies import MSGPACK_VALUES
 from allsource.node.http.callers import Callers
-from allsource.node.http.complaints import Complaints
-from allsource.node.http.door import DoorLimits
-from allsource.node.http.gate import Turnstile
+from allsource.node.http.error_log import Complaints
 from allsource.node.http.guards import Hosts
+from allsource.node.http.listener import DoorLimits
 from allsource.node.http.server import HttpServer
-from allsource.node.keeping.joining import Joining
-from allsource.node.member.assembly import Charter, Clocks, Ground, build_member, log_ends_of
-from allsource.node.member.damage import DamagedPartitions
+from allsource.node.native.handler import WireDoor, end_revoked, refusal_of
 from allsource.node.observe.audit import Audit
-from allsource.node.observe.measures import Measures
+from allsource.node.observe.instruments import Measures
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import render
-from allsource.node.part import Part
+from allsource.node.participation import Part
+from allsource.node.reconcile.joining import Joining
+from allsource.node.replica.assembly import Charter, Clocks, Ground, build_member, log_ends_of
+from allsource.node.replica.quarantine import DamagedPartitions
+from allsource.node.requests.context import Ticket
 from allsource.node.requests.faults import Faults, Nonsense
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.node.requests.tickets import Ticket
-from allsource.node.view import shared
-from allsource.node.wire.door import WireDoor, end_revoked, refusal_of
+from allsource.node.status import shared
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import AllsourceError, ForeignDirectory, StorageFault
 from allsource.storage.model.identity import Identity

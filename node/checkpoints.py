@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from allsource.node.cut import CutParticipant
-from allsource.node.member.member import Member
+from allsource.node.replica.member import Member
 from allsource.storage.files.checkpoint import (
     CheckpointInfo,
     check_room,

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from allsource.node.member.member import Member
+from allsource.node.replica.member import Member
 from allsource.storage.model.errors import InvalidRequest
 
 HOLD_S = 1.0

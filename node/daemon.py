@@ -39,17 +39,17 @@ from allsource.cluster.budgets.descriptors import wanted
 from allsource.cluster.transport.certificates import LOOK_S, BadCertificates
 from allsource.config import compat
 from allsource.config.document import ConfigFault
-from allsource.config.exposure import is_open_to_others
-from allsource.config.openness import openness_of
-from allsource.config.promise import promise_of
+from allsource.config.durability import promise_of
+from allsource.config.file_permissions import is_open_to_others
+from allsource.config.network_exposure import openness_of
 from allsource.config.schema import Settings
 from allsource.config.upgraded import with_old_defaults
 from allsource.node.assembly import Parts, TakenOut, build_node, open_node_storage
+from allsource.node.bootstrap.origins import LISTEN_FIRST_S
 from allsource.node.compiled import loading
-from allsource.node.formation.origins import LISTEN_FIRST_S
-from allsource.node.member.damage import DamagedPartitions, Suspect
-from allsource.node.member.ending import EXIT_LEFT, EXIT_STORAGE, EXIT_UNAVAILABLE
 from allsource.node.observe.logging import node_log
+from allsource.node.replica.exit import EXIT_LEFT, EXIT_STORAGE, EXIT_UNAVAILABLE
+from allsource.node.replica.quarantine import DamagedPartitions, Suspect
 from allsource.storage.interface import Storage
 from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import AllsourceError, DiskFull, InvalidRequest, StorageFault

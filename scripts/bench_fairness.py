@@ -47,15 +47,15 @@ from typing import Any, NamedTuple
 import aiohttp
 import yaml
 
+from allsource.cli.bench.events import Events, fill
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.scratch import Scratch
+from allsource.cli.loop import run_loop
+from allsource.cli.numbers import percentile, show_ms
+from allsource.cli.output import echo_table, note
+from allsource.cli.web import web_of
 from allsource.client import AllsourceError, Client
 from allsource.cluster.protocol.access_token import AccessToken
-from allsource.node.cli.bench.events import Events, fill
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.scratch import Scratch
-from allsource.node.cli.figures import percentile, show_ms
-from allsource.node.cli.loop import run_loop
-from allsource.node.cli.output import echo_table, note
-from allsource.node.cli.web import web_of
 from allsource.storage.model.events import NewEvent
 
 ONE_NODE = Path(__file__).resolve().parent.parent / "config" / "one-node.yaml"

@@ -22,14 +22,14 @@ from pathlib import Path
 
 from yarl import URL
 
+from allsource.cli.bench.events import Events
+from allsource.cli.bench.measure import Meter
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.scratch import Scratch
+from allsource.cli.loop import run_loop
+from allsource.cli.numbers import percentile, show_ms
+from allsource.cli.output import echo_table, note
 from allsource.client import Client, Context, Event
-from allsource.node.cli.bench.events import Events
-from allsource.node.cli.bench.measure import Meter
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.scratch import Scratch
-from allsource.node.cli.figures import percentile, show_ms
-from allsource.node.cli.loop import run_loop
-from allsource.node.cli.output import echo_table, note
 
 THREE_NODES = Path(__file__).resolve().parent.parent / "config" / "three-nodes.yaml"
 APPENDED_AT_ONCE = 500

@@ -26,13 +26,13 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
+from allsource.cli.bench.events import Events
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.scratch import Scratch
+from allsource.cli.loop import run_loop
+from allsource.cli.numbers import percentile, show_ms, show_rate
+from allsource.cli.output import echo_table
 from allsource.client import Client
-from allsource.node.cli.bench.events import Events
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.scratch import Scratch
-from allsource.node.cli.figures import percentile, show_ms, show_rate
-from allsource.node.cli.loop import run_loop
-from allsource.node.cli.output import echo_table
 from allsource.storage.repository import open_repository
 
 ONE_NODE = Path(__file__).resolve().parent.parent / "config" / "one-node.yaml"

@@ -23,16 +23,16 @@ from statistics import median
 
 import yaml
 
+from allsource.cli.bench.events import Events, fill
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.ports import LOOPBACK, free_ports
+from allsource.cli.control.processes import NodeProcess, node_command
+from allsource.cli.control.scratch import Scratch
+from allsource.cli.loop import run_loop
+from allsource.cli.members.screen import LOOK_EVERY_S
+from allsource.cli.numbers import percentile, show_ms
+from allsource.cli.output import echo_table, note
 from allsource.client import Client
-from allsource.node.cli.bench.events import Events, fill
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.ports import LOOPBACK, free_ports
-from allsource.node.cli.control.processes import NodeProcess, node_command
-from allsource.node.cli.control.scratch import Scratch
-from allsource.node.cli.figures import percentile, show_ms
-from allsource.node.cli.loop import run_loop
-from allsource.node.cli.members.screen import LOOK_EVERY_S
-from allsource.node.cli.output import echo_table, note
 
 THREE_NODES = Path(__file__).resolve().parent.parent / "config" / "three-nodes.yaml"
 NEWCOMERS = ("n4", "n5")
@@ -80,7 +80,7 @@ async def apply(file: Path) -> None:
     command = (
         sys.executable,
         "-m",
-        "allsource.node.cli",
+        "allsource.cli",
         "cluster",
         "apply",
         str(file),

@@ -28,13 +28,13 @@ from functools import partial
 from pathlib import Path
 from statistics import mean, median
 
-from allsource.node.cli.bench.measure import Measured
-from allsource.node.cli.bench.workloads import WORKLOADS, Bench
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.scratch import Scratch
-from allsource.node.cli.loop import run_loop
-from allsource.node.cli.output import echo_table, note
-from allsource.node.cli.targets import connect
+from allsource.cli.bench.measure import Measured
+from allsource.cli.bench.workloads import WORKLOADS, Bench
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.scratch import Scratch
+from allsource.cli.loop import run_loop
+from allsource.cli.output import echo_table, note
+from allsource.cli.targets import connect
 
 HERE = Path(__file__).resolve().parent.parent
 WARM_UP_S = 0.3
@@ -61,7 +61,7 @@ async def serve(config: Path, seconds: float, stored: int) -> None:
             bench = Bench(client, cluster, list(cluster.nodes.values()), seconds, WARM_UP_S)
             workloads = {name: partial(run, bench) for name, run in WORKLOADS.items()}
             if stored:
-                from allsource.node.cli.bench.growth import Growth  # which older checkouts lack
+                from allsource.cli.bench.growth import Growth  # which older checkouts lack
 
                 growth = Growth(bench)
                 await growth.fill(stored, math.inf)

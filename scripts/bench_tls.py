@@ -19,17 +19,17 @@ from statistics import median
 
 import yaml
 
+from allsource.cli.app import run
+from allsource.cli.bench.events import Events
+from allsource.cli.bench.measure import Measured, Operation, closed_loop
+from allsource.cli.certs.places import places_to_be
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.scratch import Scratch
+from allsource.cli.loop import run_loop
+from allsource.cli.output import echo_table, note
+from allsource.cli.trust import trust_of
 from allsource.client import Client
 from allsource.cluster.protocol.access_token import AccessToken
-from allsource.node.cli.app import run
-from allsource.node.cli.bench.events import Events
-from allsource.node.cli.bench.measure import Measured, Operation, closed_loop
-from allsource.node.cli.certs.places import places_to_be
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.scratch import Scratch
-from allsource.node.cli.loop import run_loop
-from allsource.node.cli.output import echo_table, note
-from allsource.node.cli.trust import trust_of
 
 THREE_NODES = Path(__file__).resolve().parent.parent / "config" / "three-nodes.yaml"
 AT_ONCE = 32

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from allsource.node.cli.app import cli
+from allsource.cli.app import cli
 
 PAGE = Path(__file__).resolve().parents[1] / "docs" / "reference" / "cli.md"
 WIDTH = 100

@@ -20,7 +20,6 @@ from typing import NamedTuple, TypeVar
 from uuid import uuid4
 
 from allsource.storage.interface import INDEX_MAX, Checked, Refusal, checked
-from allsource.storage.model.audit import audit
 from allsource.storage.model.entry import Entry, Part, Place
 from allsource.storage.model.errors import CheckpointsUnsupported, Corrupt, StorageFault
 from allsource.storage.model.identity import Identity
@@ -37,6 +36,7 @@ from allsource.storage.model.log import (
     TagSlice,
 )
 from allsource.storage.model.partition import PARTITION_COUNT, tag_of
+from allsource.storage.model.verification import audit
 from allsource.storage.model.writes import check_continues, combined
 
 

@@ -19,11 +19,12 @@ from pathlib import Path
 import pytest
 
 from allsource.node.compiled import loading
-from scripts.rooms import ROOMS, ROOT, imported_as, imports_of, loaded_by, modules, names, where_of
+from scripts.import_graph import ROOMS, ROOT, imported_as, imports_of, loaded_by, modules, names, where_of
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 MAY_IMPORT = {
+    "allsource": ("allsource",),
     "allsource.config": ("allsource.config",),
     "allsource.storage": ("allsource.storage", "allsource.config.schema", "allsource.config.compat"),
     "allsource.cluster": (
@@ -33,14 +34,14 @@ MAY_IMPORT = {
         "allsource.config.compat",
     ),
     "allsource.node": ("allsource.node", "allsource.cluster", "allsource.storage", "allsource.config"),
-    "allsource.node.cli": ("allsource",),
+    "allsource.cli": ("allsource",),
     "allsource.eventsourcing": ("allsource.eventsourcing", "allsource.client", "allsource.storage"),
     "allsource.client": (
         "allsource.client",
         "allsource.cluster.protocol",
         "allsource.cluster.sockets",
         "allsource.config.compat",
-        "allsource.storage.following",
+        "allsource.storage.subscriptions",
         "allsource.storage.model",
     ),
     "allsource.repository": (
@@ -70,25 +71,25 @@ PURE = (
     "allsource.config.backends",
     "allsource.config.compat",
     "allsource.config.schema",
-    "allsource.node.cli.certs.issue",
-    "allsource.node.cli.certs.judge",
-    "allsource.node.cli.users.edit",
-    "allsource.node.cli.users.given",
-    "allsource.node.access.accounts",
-    "allsource.node.access.grants",
-    "allsource.node.access.limits",
-    "allsource.node.access.refusal",
-    "allsource.node.access.users",
-    "allsource.node.access.veil",
-    "allsource.node.audit.allowance",
+    "allsource.cli.certs.issue",
+    "allsource.cli.certs.inspection",
+    "allsource.cli.users.edit",
+    "allsource.cli.users.grant_options",
+    "allsource.node.admission.accounts",
+    "allsource.node.admission.grants",
+    "allsource.node.admission.limits",
+    "allsource.node.admission.authorization",
+    "allsource.node.admission.users",
+    "allsource.node.admission.redaction",
+    "allsource.node.audit.rate_limit",
     "allsource.node.audit.record",
-    "allsource.node.groups",
-    "allsource.node.http.patience",
+    "allsource.node.consumer_groups",
+    "allsource.node.http.timeouts",
     "allsource.storage.files.descriptors",
     "allsource.storage.interface",
     "allsource.storage.model",
     "allsource.storage.postgres.overlay",
-    "allsource.storage.postgres.seen",
+    "allsource.storage.postgres.key_filter",
     "allsource.storage.rocksdb.keys",
     "allsource.typed.codecs",
     "allsource.typed.errors",
@@ -256,8 +257,12 @@ def test_no_folder_of_modules_lacks_its_page() -> None:
 @pytest.mark.parametrize("room", ROOMS)
 def test_types_are_shipped_and_checked(room: str) -> None:
     assert (ROOT / room / "py.typed").exists()
-    assert ROOT.joinpath(".typing", *imported_as(room).split(".")).resolve() == ROOT / room
-    assert imported_as(room) in PYPROJECT["tool"]["mypy"]["packages"]
+    for module in modules():
+        if module.path.is_relative_to(ROOT / room):
+            checked = ROOT.joinpath(
+                ".typing", *imported_as(room).split("."), module.path.relative_to(ROOT / room)
+            )
+            assert checked.resolve() == module.path
 
 
 def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:

@@ -6,12 +6,12 @@ import re
 import subprocess
 from collections.abc import Iterator
 
-from scripts.rooms import ROOMS, ROOT, folders, imported_as
+from scripts.import_graph import ROOMS, ROOT, folders, modules
 from tests.examples import fenced
 from tests.test_architecture import PURE
 
 MAP = fenced((ROOT / "ARCHITECTURE.md").read_text(), "")[0]
-_NAME = re.compile(r"(?<![\w/])([a-z]+)/")
+_NAME = re.compile(r"(?<![\w/])([a-z_]+)/")
 
 
 def drawn() -> Iterator[tuple[str, list[str]]]:
@@ -24,11 +24,11 @@ def drawn() -> Iterator[tuple[str, list[str]]]:
 
 def test_the_map_names_every_folder_and_no_other() -> None:
     told = {room: set(_NAME.findall("\n".join(lines))) for room, lines in drawn()}
-    there: dict[str, set[str]] = {imported_as(room): set() for room in ROOMS}
-    for name in folders():
-        if name not in there:
-            there[".".join(name.split(".")[:2])].add(name.rpartition(".")[2])
-    assert {imported_as(room): told[room] for room in ROOMS} == there
+    there: dict[str, set[str]] = {room: set() for room in ROOMS}
+    for module in modules():
+        room, *inner, _ = module.path.relative_to(ROOT).parts
+        there[room].update(inner)
+    assert {room: told[room] for room in ROOMS} == there
 
 
 def test_the_map_names_every_room_and_no_other() -> None:

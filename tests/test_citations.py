@@ -16,7 +16,7 @@ _RULE = re.compile(rf"(?<![\w-])[Rr]ules? {_NUMBERS}")
 _CHECKER = re.compile(rf"(?<![\w-])[Cc]heckers? {_NUMBERS}")
 _DOCUMENT = re.compile(r"(?<![\w./-])((?:[\w.-]+/)*[A-Z][A-Z_]+\.md)\b")
 _FILE = re.compile(
-    r"(?<![\w./{-])((?:client|cluster|config|docs|examples|integration|node|scripts|storage|tests)"
+    r"(?<![\w./{-])((?:cli|sdk|cluster|config|docs|examples|integration|node|scripts|storage|tests)"
     r"/[\w./-]*\w\.(?:py|md|yaml|json|sql|txt))\b"
 )
 

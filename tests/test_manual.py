@@ -12,7 +12,7 @@ import click
 import pytest
 import yaml
 
-from allsource.node.cli.app import cli
+from allsource.cli.app import cli
 from scripts import cli_reference
 from tests.examples import DOCS, README, fenced, page
 

@@ -145,7 +145,7 @@ def test_an_old_python_is_one_clear_line(checkout: Checkout) -> None:
 CHECKS = ["ruff format --check .", "ruff check --quiet .", "mypy --no-error-summary"]
 COMPILED = (
     "-n 2 -p tests.compiled tests/cluster tests/node tests/storage/model"
-    " tests/simulation/test_simulation.py --ignore tests/node/cli"
+    " tests/simulation/test_simulation.py"
 )
 MEASURED = "coverage run -m pytest -p no:cacheprovider"
 

@@ -28,8 +28,8 @@ from allsource.cluster.consensus.leadership import Leadership
 from allsource.cluster.consensus.messages import Beat
 from allsource.cluster.consensus.progress import REPLICATE
 from allsource.cluster.consensus.quorum import has_majority
-from allsource.cluster.membership.copies import node_of
 from allsource.cluster.membership.registry import NodeRegistry, Readiness
+from allsource.cluster.membership.replica_names import node_of
 
 STAY_BEATS = 2
 """Beats for which a leadership stays at least, and its new owner must have been up."""

@@ -30,7 +30,7 @@ from allsource.cluster.consensus.messages import (
     TimeoutNow,
     VoteReply,
 )
-from allsource.cluster.consensus.sense import (
+from allsource.cluster.consensus.validation import (
     SURPLUS,
     PeerNonsense,
     check_append,
@@ -41,7 +41,7 @@ from allsource.cluster.consensus.sense import (
     was_forced_since,
 )
 from allsource.cluster.consensus.voter import Voter
-from allsource.cluster.membership.copies import replica_name
+from allsource.cluster.membership.replica_names import replica_name
 from allsource.storage.model.entry import (
     CONFIG,
     EVENTS,

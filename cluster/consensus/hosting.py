@@ -12,12 +12,12 @@ from collections.abc import Collection, Sequence
 
 from allsource.cluster.consensus.balance import Balance
 from allsource.cluster.consensus.group import Group
-from allsource.cluster.consensus.lanes import Lanes
+from allsource.cluster.consensus.link_health import Lanes
 from allsource.cluster.consensus.messages import Damage, Message, Role, RoleChange, TimeoutNow, is_of
 from allsource.cluster.consensus.questions import Questions
 from allsource.cluster.consensus.syncs import Syncs
-from allsource.cluster.membership.copies import node_of, replica_name
 from allsource.cluster.membership.liveness import FailureDetector
+from allsource.cluster.membership.replica_names import node_of, replica_name
 from allsource.storage.model.entry import CONFIG, Configuration, make_entry
 from allsource.storage.model.log import PartitionState
 

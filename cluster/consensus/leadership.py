@@ -20,7 +20,7 @@ from allsource.cluster.consensus.log import RaftLog
 from allsource.cluster.consensus.messages import Append, CommitNotice, Message
 from allsource.cluster.consensus.progress import REPLICATE, Progress
 from allsource.cluster.consensus.quorum import has_majority, stored_by_majority
-from allsource.cluster.membership.copies import node_of
+from allsource.cluster.membership.replica_names import node_of
 
 STUCK_SUSPICIONS_MAX = 10
 """So many suspicion times without a commit end a leadership although followers move: with the defaults 5 s,

@@ -21,7 +21,7 @@ from allsource.cluster.consensus.environment import ConsensusConfig
 from allsource.cluster.consensus.flow import SendBudget
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.hosting import Hosting
-from allsource.cluster.consensus.lanes import Lanes, Traffic, time_for
+from allsource.cluster.consensus.link_health import Lanes, Traffic, time_for
 from allsource.cluster.consensus.log import LogReader
 from allsource.cluster.consensus.messages import (
     Append,
@@ -42,10 +42,10 @@ from allsource.cluster.consensus.messages import (
     VoteReply,
     size_of,
 )
-from allsource.cluster.consensus.moves import Moves
 from allsource.cluster.consensus.reads import INCARNATION_SHIFT, ReadRounds
-from allsource.cluster.consensus.sense import PeerNonsense, check_echo, check_term
+from allsource.cluster.consensus.reassignment import Moves
 from allsource.cluster.consensus.syncs import LogEnd, Syncs
+from allsource.cluster.consensus.validation import PeerNonsense, check_echo, check_term
 from allsource.cluster.consensus.voter import NEVER
 from allsource.cluster.membership.liveness import DOWN, UP, FailureDetector
 from allsource.cluster.membership.registry import NodeRegistry, Readiness

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from allsource.cluster.consensus.group import Group
-from allsource.cluster.consensus.moves import Move, Moves
+from allsource.cluster.consensus.reassignment import Move, Moves
 from allsource.cluster.consensus.syncs import LogEnd
 from allsource.cluster.membership.registry import NodeRegistry
 from allsource.storage.model.history import Lineage

@@ -21,7 +21,7 @@ from msgspec import field
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.messages import Message, ReadResult, ReadRound, ReadRoundReply
 from allsource.cluster.consensus.quorum import has_majority
-from allsource.cluster.membership.copies import replica_name
+from allsource.cluster.membership.replica_names import replica_name
 from allsource.storage.model.structs import NativeStruct
 
 ROUNDS_MAX = 2

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from allsource.cluster.consensus.quorum import has_majority
-from allsource.cluster.membership.copies import node_of
+from allsource.cluster.membership.replica_names import node_of
 from allsource.storage.model.entry import Configuration
 
 EXCHANGED_SINGLY_FROM = 3

@@ -25,8 +25,8 @@ from allsource.cluster.consensus.messages import (
     TimeoutNow,
     VoteReply,
 )
-from allsource.cluster.consensus.sense import PeerNonsense, check_vote
-from allsource.cluster.membership.copies import node_of, replica_name
+from allsource.cluster.consensus.validation import PeerNonsense, check_vote
+from allsource.cluster.membership.replica_names import node_of, replica_name
 from allsource.storage.model.log import PartitionState
 
 NEVER = 1 << 62

@@ -29,7 +29,7 @@ from dataclasses import replace as changed
 
 from allsource.cluster.membership.assignment import assign, found
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
-from allsource.cluster.membership.copies import node_of, replica_name
+from allsource.cluster.membership.replica_names import node_of, replica_name
 from allsource.config.schema import NODES_MAX, Settings
 from allsource.storage.model.errors import InvalidRequest
 

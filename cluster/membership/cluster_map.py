@@ -18,7 +18,7 @@ from enum import StrEnum
 
 import msgspec
 
-from allsource.cluster.membership.copies import copy_of, node_of, replica_name
+from allsource.cluster.membership.replica_names import copy_of, node_of, replica_name
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.partition import CONTROL_STREAM as CONTROL_STREAM  # the versions' stream
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from allsource.cluster.membership.addresses import AddressChange, address_changes
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
-from allsource.cluster.membership.copies import node_of
+from allsource.cluster.membership.replica_names import node_of
 
 
 class Move(NamedTuple):

@@ -13,7 +13,7 @@ from dataclasses import replace
 
 from allsource.cluster.membership.changes import is_awaited, lose
 from allsource.cluster.membership.cluster_map import NUMBERS_PER_OFFSET, ClusterMap
-from allsource.cluster.membership.copies import copy_of, node_of, replica_name
+from allsource.cluster.membership.replica_names import copy_of, node_of, replica_name
 from allsource.storage.model.log import PartitionState
 
 MISSED_VERSIONS_MAX = 1_000

@@ -32,7 +32,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from allsource.cluster.membership import placement
-from allsource.cluster.membership.hearsay import Hearsay
+from allsource.cluster.membership.leader_hints import Hearsay
 from allsource.config import compat
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import PARTITION_COUNT

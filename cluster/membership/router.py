@@ -9,7 +9,7 @@ A leader that looks down is not tried, so that its requests wait for the next on
 be answered, and not in a dead connection. One that lives and is not reached (its data connection does not
 carry) is asked through a peer that follows it, or named in a refusal (`NotOwner`), so that the caller may
 ask it. A node that leads a partition serves it, also when it sees no majority of its replicas: it can
-still give a retry its first answer, and refuses what is new, with a reason (`node.requests.ingest`).
+still give a retry its first answer, and refuses what is new, with a reason (`node.requests.write.batcher`).
 
 A request that came from a peer makes no further hop, so that no request can go in circles. There is one
 exception, which a peer has to ask for: it cannot reach the leader, and this node can (`passes_on`).
@@ -21,7 +21,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-from allsource.cluster.membership.hearsay import Followed
+from allsource.cluster.membership.leader_hints import Followed
 from allsource.cluster.membership.registry import Node, NodeRegistry
 from allsource.config import compat
 from allsource.storage.model.errors import NoMajority, NoOwner, NotOwner, Unavailable

@@ -38,17 +38,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from allsource.cluster.protocol.access_token import AccessToken, read_access_token
-from allsource.cluster.protocol.acquaintance import (
-    JUDGEMENTS,
-    Memory,
-    NoMemory,
-    Start,
-    check_history,
-    check_member,
-    check_other,
-    check_replica,
-)
-from allsource.cluster.protocol.certified import Shown
+from allsource.cluster.protocol.certificate_names import Shown
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake_frames import (
     NONCE_BYTES,
@@ -69,6 +59,16 @@ from allsource.cluster.protocol.handshake_frames import (
     read_opening,
     read_proof,
     read_welcome,
+)
+from allsource.cluster.protocol.incarnations import (
+    JUDGEMENTS,
+    Memory,
+    NoMemory,
+    Start,
+    check_history,
+    check_member,
+    check_other,
+    check_replica,
 )
 from allsource.cluster.protocol.kinds import CLIENT, DATA, PEER, Channel, Kind, Role
 from allsource.cluster.protocol.origin import NoOriginCheck, Origin, OriginCheck

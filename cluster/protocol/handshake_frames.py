@@ -18,8 +18,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, NamedTuple
 
-from allsource.cluster.protocol.acquaintance import START_NONCE_BYTES, LogEnd, Start
 from allsource.cluster.protocol.frames import ProtocolError
+from allsource.cluster.protocol.incarnations import START_NONCE_BYTES, LogEnd, Start
 from allsource.cluster.protocol.kinds import BEAT, CLIENT, DATA, PEER, Channel, Kind, Role
 from allsource.cluster.protocol.origin import Origin
 from allsource.cluster.protocol.payload import check_uints, malformed, pack, unpack

@@ -29,7 +29,7 @@ from allsource.cluster.consensus.messages import (
     TimeoutNow,
     VoteReply,
 )
-from allsource.cluster.consensus.sense import INDEX_MAX
+from allsource.cluster.consensus.validation import INDEX_MAX
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.kinds import Kind
 from allsource.cluster.protocol.payload import batch, malformed

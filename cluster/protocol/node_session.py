@@ -17,8 +17,9 @@ from collections.abc import Callable
 from typing import Any
 
 from allsource.cluster.consensus.messages import Beat, Message
-from allsource.cluster.protocol.certified import Shown
+from allsource.cluster.protocol.certificate_names import Shown
 from allsource.cluster.protocol.codec import RequestItem, decode_requests, encode_result
+from allsource.cluster.protocol.fast_decode import quick_requests
 from allsource.cluster.protocol.frames import encode_frame
 from allsource.cluster.protocol.handshake import AcceptorConfig, AcceptorHandshake, DiallerConfig, Hello
 from allsource.cluster.protocol.handshake_frames import check_not_refused
@@ -30,7 +31,6 @@ from allsource.cluster.protocol.message_codec import (
     encode_message,
 )
 from allsource.cluster.protocol.payload import unpack
-from allsource.cluster.protocol.quick import quick_requests
 from allsource.cluster.protocol.requests import Result
 from allsource.cluster.protocol.session import (
     BATCH_OVERHEAD_BYTES,

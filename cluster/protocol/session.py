@@ -21,6 +21,7 @@ from collections.abc import Iterator
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from allsource.cluster.protocol.codec import ResultItem, decode_results, encode_request
+from allsource.cluster.protocol.fast_decode import quick_results
 from allsource.cluster.protocol.frames import LENGTH, FrameParser, ProtocolError, encode_frame
 from allsource.cluster.protocol.handshake import DiallerConfig, DiallerHandshake, Hello, Welcome
 from allsource.cluster.protocol.handshake_frames import check_not_refused, encode_refused
@@ -32,7 +33,6 @@ from allsource.cluster.protocol.payload import (
     malformed,
     unpack,
 )
-from allsource.cluster.protocol.quick import quick_results
 from allsource.cluster.protocol.requests import Request
 from allsource.storage.model.errors import TooLarge
 

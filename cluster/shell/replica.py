@@ -4,7 +4,7 @@
 and decide nothing. What happens (messages, beats, connections, finished syncs) is fed to the core at once.
 `carry_out` then takes the core's next orders, carries them out in the order of `Ready`'s fields, and
 *returns* what came of them (`Outcome`): nobody is called. Whoever gives the replica its turns
-(`node.member.driver`) acts on that before asking for more. If anything raises on the way, half a decision
+(`node.replica.driver`) acts on that before asking for more. If anything raises on the way, half a decision
 was carried out, and the replica must not be asked again.
 
 Two promises about the disk are kept here:
@@ -29,7 +29,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
-from allsource.cluster.consensus.lanes import Traffic
+from allsource.cluster.consensus.link_health import Traffic
 from allsource.cluster.consensus.messages import (
     Beat,
     Damage,

@@ -21,9 +21,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from allsource.cluster.protocol.certified import Certified, Shown, shown_in
+from allsource.cluster.protocol.certificate_names import Certified, Shown, shown_in
 from allsource.cluster.sockets.tls import trusting, why_no_tls
-from allsource.cluster.transport.greeting import greet
+from allsource.cluster.transport.tls_probe import greet
 from allsource.storage.model.errors import AllsourceError
 
 _MORE = "; `allsource certs check FILE` says more"

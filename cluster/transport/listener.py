@@ -21,8 +21,8 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from allsource.cluster.sockets.tls import why_no_tls
-from allsource.cluster.transport.ration import Ration
-from allsource.cluster.transport.sluice import PIECES_PER_TURN, Turns, encrypt
+from allsource.cluster.transport.accept_budget import Ration
+from allsource.cluster.transport.tls_throttle import PIECES_PER_TURN, Turns, encrypt
 
 ACCEPTS_PER_TURN = 8
 HANDSHAKES_PER_TURN = 4

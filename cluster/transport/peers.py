@@ -17,7 +17,7 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
-from allsource.cluster.consensus.lanes import Traffic
+from allsource.cluster.consensus.link_health import Traffic
 from allsource.cluster.consensus.messages import Beat, Message
 from allsource.cluster.protocol.handshake import DiallerConfig, Welcome
 from allsource.cluster.protocol.kinds import BEAT, DATA

@@ -15,9 +15,9 @@ from collections import deque
 from collections.abc import Iterable
 from typing import NoReturn, Protocol
 
-from allsource.cluster.budgets.intake import Intake, Payload
-from allsource.cluster.budgets.shares import Share
-from allsource.cluster.budgets.turns import Turns
+from allsource.cluster.budgets.fair_share import Share
+from allsource.cluster.budgets.request_inbox import Intake, Payload
+from allsource.cluster.budgets.time_slices import Turns
 from allsource.cluster.protocol.codec import RequestItem
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import AppendRequest, OnBehalf, Result

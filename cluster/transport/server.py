@@ -24,17 +24,17 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from allsource.cluster.budgets.holdings import Holdings
-from allsource.cluster.budgets.shares import Shares
-from allsource.cluster.budgets.strangers import STRANGERS_MAX
-from allsource.cluster.budgets.turns import Turns
+from allsource.cluster.budgets.fair_share import Shares
+from allsource.cluster.budgets.memory import Holdings
+from allsource.cluster.budgets.time_slices import Turns
+from allsource.cluster.budgets.unauthenticated import STRANGERS_MAX
 from allsource.cluster.protocol.frames import ProtocolError, encode_frame
 from allsource.cluster.protocol.handshake import AcceptorConfig, Hello
 from allsource.cluster.protocol.handshake_frames import encode_refused
 from allsource.cluster.protocol.kinds import DATA, PEER, Channel
 from allsource.cluster.protocol.node_session import ServerSession
+from allsource.cluster.transport.accept_policy import Entrance
 from allsource.cluster.transport.certificates import NodeCertificates
-from allsource.cluster.transport.entrance import Entrance
 from allsource.cluster.transport.listener import Encryption, Listener
 from allsource.cluster.transport.server_connection import Handler, ServerConnection
 from allsource.storage.model.errors import AllsourceError

@@ -10,16 +10,15 @@ import asyncio
 from collections.abc import Callable
 from typing import Protocol
 
-from allsource.cluster.budgets.deliveries import Deliveries
-from allsource.cluster.budgets.holdings import Holdings
-from allsource.cluster.budgets.intake import Intake, Payload
-from allsource.cluster.budgets.shares import Shares
-from allsource.cluster.budgets.strangers import origin_of
-from allsource.cluster.budgets.turns import Turns
+from allsource.cluster.budgets.fair_share import Shares
+from allsource.cluster.budgets.memory import Holdings
+from allsource.cluster.budgets.peer_inbox import Deliveries
+from allsource.cluster.budgets.request_inbox import Intake, Payload
+from allsource.cluster.budgets.time_slices import Turns
+from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.consensus.messages import Beat, Message
-from allsource.cluster.consensus.sense import PeerNonsense
+from allsource.cluster.consensus.validation import PeerNonsense
 from allsource.cluster.protocol.codec import RequestItem
-from allsource.cluster.protocol.following import Page
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import AcceptorConfig, Hello
 from allsource.cluster.protocol.kinds import PEER
@@ -38,6 +37,7 @@ from allsource.cluster.protocol.requests import (
     Result,
 )
 from allsource.cluster.protocol.session import Established
+from allsource.cluster.protocol.subscriptions import Page
 from allsource.cluster.sockets.connection import WRITE_HIGH_WATER_BYTES, Connection, set_options
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.cluster.transport.principal import Caller, Principal

@@ -15,11 +15,11 @@ from contextlib import suppress
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, AppendResult
-from allsource.node.audit.allowance import Allowance
+from allsource.node.audit.rate_limit import Allowance
 from allsource.node.audit.record import Record, fitting
 from allsource.node.observe.audit import KINDS
-from allsource.node.observe.reminder import Reminder
-from allsource.node.requests.own import SubmitOwn, asked
+from allsource.node.observe.log_backoff import Reminder
+from allsource.node.requests.internal import SubmitOwn, asked
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import AllsourceError, NoOwner, OutcomeUnknown, Unavailable
 from allsource.storage.model.expected import ANY

@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[2]
 BUILDS = Path("node/compiled/built")
 
 _ROOMS = ("cluster", "config", "node", "storage")
-_NOT_READ = ("node/cli", "node/http", "storage/postgres")
+_NOT_READ = ("node/http", "storage/postgres")
 """No compiled module knows of these, so they may change under a build."""
 _LIBRARY_MODULE = f"{LIBRARY}__mypyc"
 

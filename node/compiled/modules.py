@@ -22,20 +22,23 @@ What mypyc cannot compile fails the build, and so does what `lowering` knows it 
 from __future__ import annotations
 
 _BY_FOLDER = {
-    "cluster.budgets": "deliveries fair_queue intake turns",
-    "cluster.consensus": "balance ballot candidacy environment flow group hosting lanes leadership log"
-    " messages moves multiraft progress questions quorum reads sense syncs voter",
-    "cluster.membership": "clocks copies hearsay liveness registry router",
-    "cluster.protocol": "codec frames message_codec node_session payload quick session",
+    "cluster.budgets": "fair_queue peer_inbox request_inbox time_slices",
+    "cluster.consensus": "balance ballot candidacy environment flow group hosting leadership"
+    " link_health log messages multiraft progress questions quorum reads"
+    " reassignment syncs validation voter",
+    "cluster.membership": "clocks leader_hints liveness registry replica_names router",
+    "cluster.protocol": "codec fast_decode frames message_codec node_session payload session",
     "cluster.shell": "replica",
     "cluster.sockets": "connection",
     "cluster.transport": "link peers server_connection",
     "node.compiled": "structs",
-    "node.member": "driver member",
-    "node.observe": "histogram measures metrics",
-    "node.requests": "again answering entries facts filters ingest lanes log_view pace pages parking"
-    " reads rereads runs scans service tickets watchers",
-    "node.wire": "door",
+    "node.native": "handler",
+    "node.observe": "histogram instruments metrics",
+    "node.replica": "driver member",
+    "node.requests": "context entries service",
+    "node.requests.read": "committed filters long_polls pages reads rereads runs scans",
+    "node.requests.routing": "parking retries",
+    "node.requests.write": "batcher log_view pending responder service_rate",
     "storage.model": "append chunks entry expected log packing partition recent writes",
     "storage.rocksdb": "batch keys pressure",
 }

@@ -14,23 +14,23 @@ from aiohttp.typedefs import Handler, Middleware
 
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
-from allsource.node.http.answers import JSON_TYPE, Answer, answer, respond
+from allsource.node.http.admission import Turnstile
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import Checkpoints, checkpoint_routes
 from allsource.node.http.cluster import Steward, cluster_routes
-from allsource.node.http.complaints import Complaints, default_complaints
+from allsource.node.http.connection_context import holder_of
+from allsource.node.http.error_log import Complaints, default_complaints
 from allsource.node.http.errors import RETRY_AFTER_S, error_response, http_error, internal_error
-from allsource.node.http.following.feed import Service
-from allsource.node.http.following.subscribe import Subscriptions
-from allsource.node.http.gate import Turnstile
 from allsource.node.http.guards import Hosts, check_founding, check_source
-from allsource.node.http.holder import holder_of
 from allsource.node.http.openapi import asyncapi
 from allsource.node.http.openapi.asyncapi import PATH as ASYNCAPI
 from allsource.node.http.openapi.document import PATH as OPENAPI
 from allsource.node.http.openapi.document import document
 from allsource.node.http.queries import Query
+from allsource.node.http.responses import JSON_TYPE, Answer, answer, respond
 from allsource.node.http.streams import Streams
+from allsource.node.http.subscriptions.feed import Service
+from allsource.node.http.subscriptions.subscribe import Subscriptions
 from allsource.node.observe.audit import Audit, default_audit
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import PARTITION_COUNT

@@ -13,7 +13,7 @@ import msgspec
 from aiohttp import web
 
 from allsource.config.schema import Limits
-from allsource.node.http.holder import holder_of
+from allsource.node.http.connection_context import holder_of
 from allsource.storage.model.errors import InvalidRequest, Overloaded, TooLarge
 
 MSGPACK = "application/msgpack"

@@ -18,17 +18,17 @@ from typing import NamedTuple, NoReturn
 
 from aiohttp import web
 
-from allsource.cluster.budgets.strangers import origin_of
+from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.protocol.access_token import digest_of, read_access_token
 from allsource.cluster.protocol.user_proof import CERTIFICATE
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
-from allsource.node.access.accounts import Accounts
-from allsource.node.access.grants import Grant, Role
-from allsource.node.access.keeper import UsersKeeper
-from allsource.node.access.refusal import Lack, denied
-from allsource.node.access.users import WITH_CLIENTS_KEY, WITH_NODES_KEY, User, Users
+from allsource.node.admission.accounts import Accounts
+from allsource.node.admission.authorization import Lack, denied
+from allsource.node.admission.grants import Grant, Role
+from allsource.node.admission.users import WITH_CLIENTS_KEY, WITH_NODES_KEY, User, Users
+from allsource.node.admission.watcher import UsersKeeper
 from allsource.node.http.bodies import read_ahead
-from allsource.node.http.holder import holder_of
+from allsource.node.http.connection_context import holder_of
 from allsource.node.observe.audit import Audit
 from allsource.storage.model.errors import Rejected
 

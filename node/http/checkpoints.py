@@ -27,11 +27,11 @@ import msgspec
 from aiohttp import web
 
 from allsource.node.http import schemas
-from allsource.node.http.acts import written_down
-from allsource.node.http.answers import respond
+from allsource.node.http.auditing import written_down
 from allsource.node.http.bodies import read_body
 from allsource.node.http.callers import caller_of
 from allsource.node.http.queries import Query
+from allsource.node.http.responses import respond
 from allsource.node.observe.audit import Audit
 from allsource.storage.model.entry import NUMBERS_END
 

@@ -28,15 +28,15 @@ from aiohttp import web
 
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
-from allsource.config.knobs import knobs_of
+from allsource.config.fields import knobs_of
 from allsource.config.schema import NODES_MAX, NodeSettings
-from allsource.node.access.users import WITH_NODES_KEY
-from allsource.node.http.acts import written_down
-from allsource.node.http.answers import respond
+from allsource.node.admission.users import WITH_NODES_KEY
+from allsource.node.http.auditing import written_down
 from allsource.node.http.bodies import read_body
 from allsource.node.http.callers import caller_of
 from allsource.node.http.guards import NotSigned, check_signed
 from allsource.node.http.queries import Query
+from allsource.node.http.responses import respond
 from allsource.node.observe.audit import Audit
 from allsource.storage.model.errors import InvalidRequest, NoOwner
 
@@ -47,7 +47,7 @@ Change = Callable[[ClusterMap], ClusterMap]
 
 
 class Steward(Protocol):
-    """What the door needs of the node; `node.keeping.steward` is it."""
+    """What the door needs of the node; `node.reconcile.controller` is it."""
 
     @property
     def map(self) -> ClusterMap:

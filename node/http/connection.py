@@ -23,11 +23,11 @@ from aiohttp import web
 from aiohttp.http_websocket import WebSocketReader
 
 from allsource.cluster.transport.certificates import NodeCertificates
-from allsource.node.http.answers import respond
-from allsource.node.http.door import PACKET_BYTES, PACKETS_PER_TURN, Door
+from allsource.node.http.connection_context import Holder
 from allsource.node.http.errors import http_error, internal_error
-from allsource.node.http.holder import Holder
-from allsource.node.http.patience import Phase, Watch
+from allsource.node.http.listener import PACKET_BYTES, PACKETS_PER_TURN, Door
+from allsource.node.http.responses import respond
+from allsource.node.http.timeouts import Phase, Watch
 
 _T = TypeVar("_T")
 

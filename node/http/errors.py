@@ -15,10 +15,10 @@ from typing import Any
 
 from aiohttp import web
 
-from allsource.node.http.answers import respond
 from allsource.node.http.bodies import UnsupportedBody
 from allsource.node.http.callers import Unauthorized
 from allsource.node.http.guards import CrossSite, HostRefused, NotSigned, WrongCluster
+from allsource.node.http.responses import respond
 from allsource.storage.files.checkpoint import CheckpointExists, TooManyCheckpoints
 from allsource.storage.model.errors import (
     AccessDenied,

@@ -9,9 +9,9 @@ from aiohttp import web
 
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.cluster.transport.listener import Encryption, Listener
-from allsource.node.http.complaints import Complaints, default_complaints
 from allsource.node.http.connection import HttpConnection
-from allsource.node.http.door import Door, DoorLimits
+from allsource.node.http.error_log import Complaints, default_complaints
+from allsource.node.http.listener import Door, DoorLimits
 from allsource.storage.model.errors import AllsourceError
 
 BACKLOG = 256

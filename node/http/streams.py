@@ -34,13 +34,14 @@ from allsource.cluster.protocol.requests import (
     until_of,
 )
 from allsource.config.schema import Limits
-from allsource.node.http import answers, json_bodies, msgpack_bodies
+from allsource.node.http import json_bodies, msgpack_bodies
+from allsource.node.http import responses as answers
+from allsource.node.http.admission import Gate, Turnstile
 from allsource.node.http.appends import AppendDraft, request_of
 from allsource.node.http.bodies import MSGPACK_VALUES, body_bytes_max, read_body, read_bytes
 from allsource.node.http.callers import Unauthorized, caller_of
 from allsource.node.http.cloudevents.incoming import EFFORT, append_in, mode_of
-from allsource.node.http.gate import Gate, Turnstile
-from allsource.node.http.holder import holder_of
+from allsource.node.http.connection_context import holder_of
 from allsource.node.http.queries import Query, mark_in, partition_in, stream_of, tag_in
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded
 from allsource.storage.model.partition import partition_of, partition_of_tag, partitions_of

@@ -38,7 +38,7 @@ from prometheus_client.registry import Collector
 
 from allsource.cluster.consensus.leadership import FollowerFigures
 from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
-from allsource.node.groups.coordinator import GroupFigures
+from allsource.node.consumer_groups.coordinator import GroupFigures
 from allsource.node.observe import metrics as names
 from allsource.node.observe.histogram import Histogram
 from allsource.node.observe.metrics import LockFreeMetrics, MetricsSnapshot

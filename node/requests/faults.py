@@ -14,7 +14,7 @@ from typing import NamedTuple
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.frames import ProtocolError
-from allsource.node.observe.measures import Measures
+from allsource.node.observe.instruments import Measures
 from allsource.storage.model.errors import AllsourceError
 
 OnFault = Callable[[Exception], AllsourceError]

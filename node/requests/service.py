@@ -19,7 +19,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from allsource.cluster.budgets.turns import AtOnce
+from allsource.cluster.budgets.time_slices import AtOnce
 from allsource.cluster.consensus.messages import ReadResult, RoleChange
 from allsource.cluster.membership.router import HERE, SEND_BACK, Forward, RequestRouter, Unroutable
 from allsource.cluster.protocol.requests import (
@@ -43,15 +43,15 @@ from allsource.cluster.protocol.requests import (
     Request,
     parse_token,
 )
-from allsource.node.groups.desk import GroupDesk
-from allsource.node.observe.measures import Measures
-from allsource.node.requests.again import Again
-from allsource.node.requests.forwarding import Forwarding
-from allsource.node.requests.ingest import Ingest
-from allsource.node.requests.parking import Parking, leaving
-from allsource.node.requests.reads import Barrier, Reads
-from allsource.node.requests.tickets import Deadlines, Reply, Source, Ticket
-from allsource.node.requests.watchers import Watchers
+from allsource.node.consumer_groups.host import GroupDesk
+from allsource.node.observe.instruments import Measures
+from allsource.node.requests.context import Deadlines, Reply, Source, Ticket
+from allsource.node.requests.read.long_polls import Watchers
+from allsource.node.requests.read.reads import Barrier, Reads
+from allsource.node.requests.routing.forwarding import Forwarding
+from allsource.node.requests.routing.parking import Parking, leaving
+from allsource.node.requests.routing.retries import Again
+from allsource.node.requests.write.batcher import Ingest
 from allsource.storage.model.append import partition_of_append
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded, QueueFull
 from allsource.storage.model.events import check_event_type

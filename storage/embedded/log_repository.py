@@ -17,7 +17,7 @@ from typing import NamedTuple, Self, TypeVar
 
 from allsource.config.schema import Limits
 from allsource.storage.embedded.group_sync import GroupSync
-from allsource.storage.embedded.questions import (
+from allsource.storage.embedded.queries import (
     NO_LIMIT,
     PartitionRead,
     StreamRead,

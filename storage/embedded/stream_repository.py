@@ -27,7 +27,7 @@ from types import TracebackType
 from typing import ClassVar, Self
 
 from allsource.config.schema import Limits
-from allsource.storage.embedded.questions import (
+from allsource.storage.embedded.queries import (
     PartitionRead,
     StreamRead,
     StreamsRead,
@@ -35,8 +35,6 @@ from allsource.storage.embedded.questions import (
     checked_partition,
     checked_types,
 )
-from allsource.storage.following.repository_feed import News, RepositoryFeed
-from allsource.storage.following.subscription import Start, Subscription
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamAppend, StreamInfo
 from allsource.storage.model.append import (
     AppendRequest,
@@ -56,11 +54,13 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event, Events, NewEvent, as_events
 from allsource.storage.model.expected import Expectation
-from allsource.storage.model.following import selection_of
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import EntityId, check_name, is_reserved, partition_of_tag
 from allsource.storage.model.streams import EventStream
+from allsource.storage.model.subscriptions import selection_of
+from allsource.storage.subscriptions.repository_feed import News, RepositoryFeed
+from allsource.storage.subscriptions.subscription import Start, Subscription
 
 _PAGE_OF_EACH = 100
 """Events that `read_all` asks each partition for at a time."""

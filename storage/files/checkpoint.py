@@ -25,9 +25,9 @@ from typing import NamedTuple
 from uuid import uuid4
 
 from allsource.storage.files.directory import CHECKPOINTS, UNFINISHED, take_lock
+from allsource.storage.files.disk_full import means_full
 from allsource.storage.files.durable import DIRECTORY_MODE, fsync, fsync_directory
 from allsource.storage.files.format import CheckpointMark, Format, now_rfc3339, read_format
-from allsource.storage.files.room import means_full
 from allsource.storage.model.errors import (
     AllsourceError,
     DirectoryInUse,

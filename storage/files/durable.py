@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from allsource.storage.files.room import disk_full, means_full
+from allsource.storage.files.disk_full import disk_full, means_full
 from allsource.storage.model.errors import StorageFault
 
 DIRECTORY_MODE, FILE_MODE = 0o700, 0o600

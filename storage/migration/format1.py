@@ -71,7 +71,7 @@ def convert_meta(values: Mapping[str, bytes]) -> dict[str, bytes]:
     """The format-2 values for a store's format-1 metadata.
 
     Format 1 remembers only a peer's replica id. It becomes start number 0 with an empty nonce, which is
-    what every node answers for a start that it has no record of (`cluster.protocol.acquaintance`).
+    what every node answers for a start that it has no record of (`cluster.protocol.incarnations`).
     """
     converted = {
         name: json.dumps([value.decode(), 0, ""]).encode() if name.startswith(_PEER) else value

@@ -15,7 +15,7 @@ The questions come in this order, and the order is the contract (RULES.md rule 2
    if they had been appended one after the other.
 
 `decide` puts 2 and 3 to a `Log`. The caller says what counts as being in it. A partition's owner counts
-entries that are not committed yet (`node.requests.log_view`), an embedded repository counts what is
+entries that are not committed yet (`node.requests.write.log_view`), an embedded repository counts what is
 written, and PostgreSQL counts what is there while a transaction holds the partition's lock. In the first
 two, what an answer rests on may still be lost. So the decision names it (`Known.place`, `Unmet.index`), and
 the caller answers when it is safe.

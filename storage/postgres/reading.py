@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from allsource.storage.interface import INDEX_MAX, Checked, checked
-from allsource.storage.model.audit import audit
 from allsource.storage.model.entry import Entry, Place, decode_entry
 from allsource.storage.model.errors import PEERS_GO_ON, AllsourceError, Corrupt, StorageFault
 from allsource.storage.model.index_rows import Index, Row
@@ -22,6 +21,7 @@ from allsource.storage.model.log import (
     TagSlice,
 )
 from allsource.storage.model.recent import Recent
+from allsource.storage.model.verification import audit
 from allsource.storage.postgres import log_indexes, log_tables
 from allsource.storage.postgres.driver import Target
 from allsource.storage.postgres.overlay import Layer, Overlay, page

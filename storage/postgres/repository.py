@@ -29,7 +29,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from allsource.config.schema import Limits
-from allsource.storage.embedded.questions import PartitionRead, StreamRead, StreamsRead, TagRead
+from allsource.storage.embedded.queries import PartitionRead, StreamRead, StreamsRead, TagRead
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
 from allsource.storage.model.append import AppendRequest

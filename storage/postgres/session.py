@@ -31,11 +31,11 @@ from allsource.storage.postgres.driver import (
     is_passing,
 )
 from allsource.storage.postgres.erasing import STRIDE, Erasing, named, partition_of, read_log_ids
+from allsource.storage.postgres.key_filter import BloomFilter, Seen, tag_key
 from allsource.storage.postgres.migrate import LOCK_PATIENCE_S as LOCK_PATIENCE_S
 from allsource.storage.postgres.migrate import Wanted, prepare, take_schema
 from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.projection import Projection
-from allsource.storage.postgres.seen import BloomFilter, Seen, tag_key
 
 T = TypeVar("T")
 

@@ -31,8 +31,8 @@ from allsource.storage.files.checkpoint import (
     sync_files,
 )
 from allsource.storage.files.directory import DataDirectory
+from allsource.storage.files.disk_full import means_full
 from allsource.storage.files.format import write_format
-from allsource.storage.files.room import means_full
 from allsource.storage.files.synced import SyncedMark
 from allsource.storage.model.errors import Corrupt, DiskFull, InvalidRequest
 from allsource.storage.rocksdb.database import Database, fault_of

@@ -30,8 +30,8 @@ from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeAlias,
 from rocksdict import AccessType, DbClosedError, Rdict, WriteBatch, WriteOptions
 
 from allsource.storage.files.checkpoint import NO_LINKS
+from allsource.storage.files.disk_full import disk_full, means_full
 from allsource.storage.files.durable import fsync_directory
-from allsource.storage.files.room import disk_full, means_full
 from allsource.storage.files.synced import SyncedMark
 from allsource.storage.model.errors import (
     BEGIN_ANEW,

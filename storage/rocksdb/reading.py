@@ -16,7 +16,6 @@ from typing import TypeVar
 from rocksdict import RdictIter, ReadOptions
 
 from allsource.storage.interface import Checked
-from allsource.storage.model.audit import audit
 from allsource.storage.model.entry import (
     Configuration,
     Entry,
@@ -39,6 +38,7 @@ from allsource.storage.model.log import (
     TermStart,
 )
 from allsource.storage.model.recent import Recent
+from allsource.storage.model.verification import audit
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import CACHED_HEADS, HeadCache, Tail
 from allsource.storage.rocksdb.contiguity import count_keys, find_holes

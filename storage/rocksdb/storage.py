@@ -19,7 +19,7 @@ from pathlib import Path
 from threading import Lock
 
 from allsource.storage.files.directory import DataDirectory, claim_directory
-from allsource.storage.files.room import disk_ran_full, means_full
+from allsource.storage.files.disk_full import disk_ran_full, means_full
 from allsource.storage.interface import Refusal
 from allsource.storage.model.errors import (
     Corrupt,
@@ -34,14 +34,14 @@ from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import BatchBuilder, Tail, dropping
 from allsource.storage.rocksdb.checkpoint import take_checkpoint
 from allsource.storage.rocksdb.database import Batch, fault_of, named_faults
-from allsource.storage.rocksdb.figures import figures
-from allsource.storage.rocksdb.mending import Damage
+from allsource.storage.rocksdb.metrics import figures
 from allsource.storage.rocksdb.migration import ConvertedCopy, migrated
 from allsource.storage.rocksdb.opening import open_database
 from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
 from allsource.storage.rocksdb.reading import RocksReads
-from allsource.storage.rocksdb.tidying import Tidying
+from allsource.storage.rocksdb.reclaim import Tidying
+from allsource.storage.rocksdb.repair import Damage
 
 FSYNC = "fsync"
 

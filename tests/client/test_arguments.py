@@ -20,8 +20,8 @@ from allsource.client import (
     Unavailable,
 )
 from allsource.cluster.protocol.requests import DescribeCluster, ReadStream
-from allsource.storage.model.following import Track, write_cursor
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.subscriptions import Track, write_cursor
 from tests.client.fake_node import SECRET, FakeCluster
 from tests.toy_service import ToyService
 from tests.waiting import until

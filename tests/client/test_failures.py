@@ -24,8 +24,8 @@ from allsource.client import (
     UnreadableAnswer,
     WrongExpectedVersion,
 )
+from allsource.client.monitor import SILENT_S
 from allsource.client.opening import connect_to_one
-from allsource.client.watch import SILENT_S
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import (
     AppendRequest,
@@ -521,7 +521,7 @@ async def test_local_reads_leave_a_stopped_replica(ready: Client, cluster: FakeC
 async def test_a_connection_that_stays_silent_is_dialled_again(
     ready: Client, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("allsource.client.watch.DEAD_S", 0.5)
+    monkeypatch.setattr("allsource.client.monitor.DEAD_S", 0.5)
     node = cluster["n2"]
     accepted = node.accepted
     node.freeze()
@@ -534,7 +534,7 @@ async def test_a_node_is_not_silent_while_it_is_still_being_asked(
     ready: Client, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A large append over a slow line was begun anew every three seconds, and never got there."""
-    monkeypatch.setattr("allsource.client.watch.Watch.tick", lambda watch, now: None)  # the test looks
+    monkeypatch.setattr("allsource.client.monitor.Watch.tick", lambda watch, now: None)  # the test looks
     node = cluster.owner_of(partition_of("s"))
     node.service.meet = swallow([])
     node.freeze()

@@ -9,7 +9,7 @@ import pytest
 
 from allsource.client.calls import Call, Next, error_at_deadline, judge
 from allsource.client.cluster_map import ClusterMap
-from allsource.client.gate import Gate
+from allsource.client.inflight import Gate
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, ReadStream, Request
 from allsource.storage.model import errors
 from allsource.storage.model.entry import Mark

@@ -40,8 +40,8 @@ ROUNDS = 30
 @pytest.fixture
 async def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Nodes]:
     """Nodes that nobody suspects, however busy the machine is: then there is a reason to ask twice."""
-    monkeypatch.setattr("allsource.client.watch.SILENT_S", 60.0)
-    monkeypatch.setattr("allsource.client.watch.DEAD_S", 60.0)
+    monkeypatch.setattr("allsource.client.monitor.SILENT_S", 60.0)
+    monkeypatch.setattr("allsource.client.monitor.DEAD_S", 60.0)
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     nodes = Nodes(settings_in(tmp_path, 3, suspicion_timeout_ms=30_000))
     await nodes.start()

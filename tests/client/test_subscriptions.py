@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 import structlog
 
-from allsource.client import Client, Event, NewEvent, following
-from allsource.storage.following.subscription import Subscription
+from allsource.client import Client, Event, NewEvent
+from allsource.client import feed as following
+from allsource.storage.subscriptions.subscription import Subscription
 from tests.node.test_daemon import Nodes, settings_in
 
 PATIENCE_S = 60.0

@@ -9,9 +9,9 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from allsource.cluster.protocol.certified import Certified
+from allsource.cli.certs.issue import LOOPBACK, Authority, Period, found_authority, issue
+from allsource.cluster.protocol.certificate_names import Certified
 from allsource.cluster.transport.certificates import CertificateFiles
-from allsource.node.cli.certs.issue import LOOPBACK, Authority, Period, found_authority, issue
 
 CLUSTER = "shop"
 _NOW = datetime.now(UTC)

@@ -6,7 +6,7 @@ import ast
 
 from allsource.config.backends import BACKENDS
 from allsource.storage.open import BACKENDS as OPENERS
-from scripts.rooms import modules, where_of
+from scripts.import_graph import modules, where_of
 
 
 def test_every_backend_that_can_be_opened_says_what_it_can_do() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from allsource.config.knobs import Knob, all_knobs, knobs_of
+from allsource.config.fields import Knob, all_knobs, knobs_of
 from allsource.config.schema import NodeSettings
 from allsource.config.values import Count, Duration, File, Name, Secret, Size, Uuid
 from tests.examples import page

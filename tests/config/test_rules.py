@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from allsource.config.openness import openness_of
+from allsource.config.network_exposure import openness_of
 from allsource.config.rules import ENTRY_ROOM_BYTES, EVENT_OVERHEAD_BYTES
-from allsource.node.requests.lanes import GROUP_APPENDS_MAX, GROUP_BYTES_MAX, size_in_record
+from allsource.node.requests.write.pending import GROUP_APPENDS_MAX, GROUP_BYTES_MAX, size_in_record
 from allsource.storage.model.append import MARKS_MAX, STREAMS_MAX
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import EVENTS, Entry, Mark, NewAppend, make_entry

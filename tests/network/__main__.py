@@ -18,12 +18,12 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from allsource.node.cli.drill.checks import Fault, judge
-from allsource.node.cli.drill.history import longest_silence
-from allsource.node.cli.drill.readback import read_back
-from allsource.node.cli.drill.writers import Clock, Writers
-from allsource.node.cli.figures import percentile, ranges
-from allsource.node.cli.targets import connect
+from allsource.cli.drill.checks import Fault, judge
+from allsource.cli.drill.history import longest_silence
+from allsource.cli.drill.readback import read_back
+from allsource.cli.drill.writers import Clock, Writers
+from allsource.cli.numbers import percentile, ranges
+from allsource.cli.targets import connect
 from tests.network.cluster import LanCluster, write_lan_config
 from tests.network.lan import Lan, own_network
 from tests.network.stories import STORIES, Story

@@ -10,7 +10,7 @@ from structlog.typing import EventDict
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.schema import Limits
 from allsource.node.http.app import make_app
-from allsource.node.http.door import DoorLimits
+from allsource.node.http.listener import DoorLimits
 from allsource.node.http.server import HttpServer
 from tests.toy_service import ToyService
 

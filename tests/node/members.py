@@ -16,7 +16,7 @@ from typing import Any
 
 import structlog
 
-from allsource.cluster.consensus.lanes import Traffic
+from allsource.cluster.consensus.link_health import Traffic
 from allsource.cluster.consensus.messages import Beat, Message
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.protocol.codec import decode_requests, encode_request
@@ -30,13 +30,13 @@ from allsource.cluster.protocol.message_codec import (
 from allsource.cluster.protocol.payload import batch_prefix, unpack
 from allsource.cluster.protocol.requests import Request, Result
 from allsource.config.schema import Limits, NodeSettings, Settings, StorageSettings
-from allsource.node.formation.copies import founding_copies
-from allsource.node.member.assembly import Charter, Clocks, Ground, build_member
-from allsource.node.member.member import Member
-from allsource.node.observe.measures import Measures
+from allsource.node.bootstrap.local_replicas import founding_copies
+from allsource.node.observe.instruments import Measures
 from allsource.node.observe.metrics import LockFreeMetrics
+from allsource.node.replica.assembly import Charter, Clocks, Ground, build_member
+from allsource.node.replica.member import Member
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.node.view import View
+from allsource.node.status import View
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, NoOwner, OutcomeUnknown
 from allsource.storage.model.partition import partition_of

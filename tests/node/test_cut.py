@@ -14,12 +14,12 @@ import aiohttp
 import pytest
 import structlog
 
+from allsource.cli import cut as search
+from allsource.cli.control.cluster import write_config
 from allsource.client import NewEvent
 from allsource.config.load import load_settings
 from allsource.config.schema import Limits
 from allsource.node import cut
-from allsource.node.cli import cut as search
-from allsource.node.cli.control.cluster import write_config
 from allsource.storage.files.cut import CUT, read_cut
 from tests.node.test_daemon import Nodes, settings_in
 from tests.waiting import until
@@ -187,7 +187,7 @@ def config(directory, name, nodes):
 
 
 async def command(*arguments):
-    line = [sys.executable, "-m", "allsource.node.cli", *map(str, arguments), "--json"]
+    line = [sys.executable, "-m", "allsource", *map(str, arguments), "--json"]
     done = await asyncio.to_thread(subprocess.run, line, capture_output=True, timeout=280, check=False)
     assert done.stdout, done.stderr
     return done.returncode, json.loads(done.stdout)

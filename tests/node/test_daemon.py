@@ -20,17 +20,18 @@ import pytest
 import structlog
 from structlog.testing import LogCapture
 
+from allsource.cli.app import USAGE
+from allsource.cli.control.ports import free_ports
+from allsource.cli.targets import connect
+from allsource.cli.web import web_of
 from allsource.client import Client
 from allsource.client.addresses import members_in
-from allsource.cluster.budgets.turns import SHARED_US
+from allsource.cluster.budgets.time_slices import SHARED_US
 from allsource.cluster.membership.addresses import AddressBook
 from allsource.cluster.membership.changes import apply, founding_map, members_of
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings, Settings, StorageSettings
-from allsource.node.cli.app import USAGE
-from allsource.node.cli.control.ports import free_ports
-from allsource.node.cli.targets import connect
-from allsource.node.cli.web import web_of
+from allsource.node.bootstrap.join_state import Formation
 from allsource.node.daemon import (
     EXIT_OK,
     EXIT_SETTINGS,
@@ -40,8 +41,7 @@ from allsource.node.daemon import (
     run_node,
     start_node,
 )
-from allsource.node.formation.formation import Formation
-from allsource.node.member.ending import EXIT_LEFT, EXIT_STORAGE, EXIT_UNAVAILABLE
+from allsource.node.replica.exit import EXIT_LEFT, EXIT_STORAGE, EXIT_UNAVAILABLE
 from allsource.storage.model.errors import AllsourceError, NoOwner, StorageFault
 from allsource.storage.model.events import NewEvent
 from tests.cluster.certificates import CLUSTER, Office
@@ -393,7 +393,7 @@ def test_a_foreign_directory_is_one_line(tmp_path: Path, capsys: pytest.CaptureF
 RUN_WITHOUT_ROOM = """
 import resource, sys
 resource.setrlimit(resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
-from allsource.node.cli import main
+from allsource.cli import main
 main()
 """
 
@@ -445,7 +445,7 @@ def test_a_signal_stops_a_node_in_order(tmp_path: Path, number: signal.Signals) 
     port, http_port = free_ports(2)
     config = tmp_path / "alone.yaml"
     config.write_text(CONFIG.format(port=port, http_port=http_port))
-    command = [sys.executable, "-m", "allsource.node.cli", "node", str(config), "--id", "n1"]
+    command = [sys.executable, "-m", "allsource", "node", str(config), "--id", "n1"]
     process = subprocess.Popen(command, stderr=subprocess.PIPE, text=True)
     begun = []
     config.chmod(0o644)
@@ -472,8 +472,8 @@ def test_a_signal_stops_a_node_in_order(tmp_path: Path, number: signal.Signals) 
 
 
 LOOKS_SELDOM = """
-from allsource.node.access import keeper
-from allsource.node.cli import main
+from allsource.node.admission import keeper
+from allsource.cli import main
 keeper.LOOK_S = 3600.0
 main()
 """
@@ -514,7 +514,7 @@ def test_a_hangup_lets_a_node_look_at_its_certificates(tmp_path: Path) -> None:
     office.files("n1")
     text = alone().replace("alone", CLUSTER)
     config.write_text(f"{text}tls: {{cert: n1.pem, key: n1.key, peer_ca: nodes-ca.pem}}\n")
-    command = [sys.executable, "-m", "allsource.node.cli", "node", str(config), "--id", "n1"]
+    command = [sys.executable, "-m", "allsource", "node", str(config), "--id", "n1"]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         try:
             assert process.stderr is not None
@@ -538,7 +538,7 @@ async def test_a_hangup_stops_no_node_that_nohup_has_started() -> None:
 HANGS_UP_EARLY = """
 import os, signal
 from allsource.node import daemon
-from allsource.node.cli import main
+from allsource.cli import main
 look = daemon._look_for_damage
 daemon._look_for_damage = lambda *found: (os.kill(os.getpid(), signal.SIGHUP), look(*found))
 main()

@@ -15,8 +15,8 @@ from allsource.cluster.membership import changes
 from allsource.cluster.membership.registry import Readiness
 from allsource.cluster.protocol.requests import AppendRequest, AppendResult, ReadStream, StreamPage
 from allsource.cluster.shell.replica import DISK_FULL_RETRY_US
-from allsource.node.member import watch
-from allsource.node.member.ending import EXIT_STORAGE
+from allsource.node.replica import monitors as watch
+from allsource.node.replica.exit import EXIT_STORAGE
 from allsource.storage.interface import Refusal
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import DiskFull, DiskRanFull, OutcomeUnknown, Overloaded

@@ -14,12 +14,12 @@ import aiohttp
 import pytest
 import structlog
 
+from allsource.cli.app import run
+from allsource.cli.control.ports import free_ports
 from allsource.client import HandlerFailed, HistoryChanged, NewEvent, SqliteTable
 from allsource.client.consuming import consumer as consumer_module
 from allsource.config.load import load_settings
-from allsource.node.cli.app import run
-from allsource.node.cli.control.ports import free_ports
-from allsource.node.groups import coordinator
+from allsource.node.consumer_groups import coordinator
 from allsource.storage.repository import RocksDBEventStreamRepository
 from tests.client.consuming.test_consumers import Running
 from tests.node.test_daemon import Nodes
@@ -245,7 +245,7 @@ async def test_a_member_that_outlives_a_recovery_skips_no_new_event(store):
 async def test_an_export_does_not_continue_past_lost_events(store, tmp_path):
     async def export():
         command = ["export", str(tmp_path / "events.jsonl"), "--config", str(tmp_path / "first.yaml")]
-        command = [sys.executable, "-m", "allsource.node.cli", *command]
+        command = [sys.executable, "-m", "allsource", *command]
         return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=120)
 
     await store.save()

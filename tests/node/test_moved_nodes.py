@@ -10,10 +10,10 @@ import click
 import pytest
 import structlog
 
+from allsource.cli.members.api import ClusterDoor
 from allsource.client import NewEvent
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.addresses import Endpoint
-from allsource.node.cli.members.door import ClusterDoor
 from tests.node.members import until
 from tests.node.test_daemon import Nodes, free_ports, settings_in
 

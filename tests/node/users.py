@@ -10,7 +10,7 @@ from typing import Any
 import yaml
 
 from allsource.cluster.protocol.access_token import AccessToken
-from allsource.node.access.grants import Grant, Role
+from allsource.node.admission.grants import Grant, Role
 
 
 def grant(*roles: Role, **names: str) -> Grant:

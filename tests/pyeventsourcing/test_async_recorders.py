@@ -38,7 +38,7 @@ from allsource.eventsourcing import (
 )
 from allsource.eventsourcing.library import IntegrityError, OperationalError
 from allsource.eventsourcing.sharing import Lease
-from allsource.storage.following.subscription import Subscription as Following
+from allsource.storage.subscriptions.subscription import Subscription as Following
 from tests.pyeventsourcing import places
 from tests.pyeventsourcing.events import stored, tracking
 from tests.pyeventsourcing.places import PATIENCE_S

@@ -14,7 +14,7 @@ import pytest
 from allsource.eventsourcing import AllsourceApplicationRecorder
 from allsource.eventsourcing.library import OperationalError
 from allsource.eventsourcing.sharing import Lease
-from allsource.storage.following.subscription import Subscription as Following
+from allsource.storage.subscriptions.subscription import Subscription as Following
 from tests.pyeventsourcing.events import stored
 from tests.pyeventsourcing.places import PATIENCE_S
 

@@ -21,8 +21,8 @@ from pathlib import Path
 
 import pytest
 
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.processes import NodeProcess
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.processes import NodeProcess
 
 FORMAT_1 = "8472666"
 """The release with log format 1 and protocol 1."""

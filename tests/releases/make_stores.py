@@ -23,7 +23,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
-from allsource.node.cli.control.cluster import ClusterProcess, write_config
+from allsource.cli.control.cluster import ClusterProcess, write_config
 from allsource.storage.model.partition import partition_of
 from tests.releases.builds import FORMAT_1, Build, build_of
 from tests.releases.stores import ARCHIVES, CLUSTERS, SETTINGS, UNACKNOWLEDGED

@@ -13,8 +13,8 @@ from itertools import count
 import pytest
 from rocksdict import Options, Rdict
 
-from allsource.node.cli.app import run
-from allsource.node.cli.control.cluster import write_config
+from allsource.cli.app import run
+from allsource.cli.control.cluster import write_config
 from allsource.storage.files.format import Layout, read_format
 from allsource.storage.migration import progress
 from allsource.storage.model.errors import Corrupt, DiskFull

@@ -62,6 +62,8 @@ def test_an_old_name_is_the_new_object(old, new):
         "from allsource.storage.events import NewEvent",
         "from allsource.storage.errors import *; NotFound",
         "from allsource.node import queue; queue.LockFreeEventQueue",
+        "from allsource.node.cli.control.ports import free_ports",
+        "from allsource.storage.following.subscription import Subscription",
         "import allsource.cluster.router as router; router.RequestRouter",
         "import allsource.client; allsource.storage.partition.EntityId",
     ],
@@ -206,7 +208,7 @@ def test_the_blocking_client_takes_expected(node):
 
 def test_the_command_takes_expected_and_events_without_data(node):
     def append(*arguments, **how):
-        command = [sys.executable, "-m", "allsource.node.cli", "append", "s", "--node", node.address]
+        command = [sys.executable, "-m", "allsource.cli", "append", "s", "--node", node.address]
         environment = {**os.environ, "ALLSOURCE_SECRET": node.secret}
         done = subprocess.run(
             [*command, *arguments], capture_output=True, text=True, env=environment, **how

@@ -15,10 +15,10 @@ import asyncpg
 import pytest
 import yaml
 
+from allsource.cli.app import run
+from allsource.cli.control.cluster import write_config
 from allsource.client import Client, NewEvent
 from allsource.config.load import load_settings
-from allsource.node.cli.app import run
-from allsource.node.cli.control.cluster import write_config
 from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import (
     Corrupt,
@@ -199,7 +199,7 @@ async def check_cluster(client, recorded):
 
 
 async def command(*arguments):
-    line = [sys.executable, "-m", "allsource.node.cli", *map(str, arguments)]
+    line = [sys.executable, "-m", "allsource.cli", *map(str, arguments)]
     done = await asyncio.to_thread(subprocess.run, line, capture_output=True, text=True, timeout=120)
     assert done.returncode == 0, done.stdout + done.stderr
 

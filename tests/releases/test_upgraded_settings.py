@@ -12,13 +12,13 @@ import structlog
 import yaml
 from structlog.testing import capture_logs
 
+from allsource.cli.control.ports import free_ports
+from allsource.cli.targets import find_target
 from allsource.client import Client, ConnectionRefused
 from allsource.config import compat
 from allsource.config.client_secret import derived_client_secret
 from allsource.config.load import ConfigFault, load_settings
 from allsource.config.rules import contradictions
-from allsource.node.cli.control.ports import free_ports
-from allsource.node.cli.targets import find_target
 from allsource.node.daemon import SettingsRefused, start_node
 from tests.releases.builds import FORMAT_1, FORMAT_2
 from tests.releases.stores import SETTINGS, unpack

@@ -18,7 +18,7 @@ import msgpack
 from allsource.client.calls import Call, Next, error_at_deadline, judge
 from allsource.client.cluster_map import ClusterMap
 from allsource.client.errors import ClientClosed
-from allsource.client.gate import Gate
+from allsource.client.inflight import Gate
 from allsource.cluster.protocol.requests import AppendRequest, Request, Result
 from allsource.storage.model.errors import AllsourceError
 from tests.simulation.history import AppendOperation, History, Intent

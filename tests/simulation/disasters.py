@@ -13,10 +13,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from allsource.cluster.consensus.quorum import has_majority
-from allsource.cluster.consensus.sense import MISSED_TERMS_MAX
+from allsource.cluster.consensus.validation import MISSED_TERMS_MAX
 from allsource.cluster.membership import recovery
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.cluster.membership.copies import copy_of, node_of
+from allsource.cluster.membership.replica_names import copy_of, node_of
 from allsource.storage.model.entry import Configuration, Entry
 from allsource.storage.model.forced import forced
 from allsource.storage.model.log import HardState

@@ -8,9 +8,9 @@ from unittest import mock
 
 from allsource.cluster.protocol.requests import PartitionPage, ReadMark, ReadRequest
 from allsource.cluster.shell.replica import Replica
-from allsource.node.requests.reads import Reads
-from allsource.node.requests.tickets import Ticket
-from allsource.node.requests.watchers import Watchers
+from allsource.node.requests.context import Ticket
+from allsource.node.requests.read.long_polls import Watchers
+from allsource.node.requests.read.reads import Reads
 
 _read = Reads._read
 _local = Reads.local

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.expected import ANY
-from allsource.storage.model.following import Selection, Track
+from allsource.storage.model.subscriptions import Selection, Track
 
 OPEN = -1
 """The operation had not returned when the run ended."""

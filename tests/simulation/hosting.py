@@ -1,6 +1,6 @@
 """Which copies of partitions a simulated node keeps, and the cluster map that it goes by.
 
-This is `node.keeping` in its smallest honest form. What it writes down is durable at once; the interesting
+This is `node.reconcile` in its smallest honest form. What it writes down is durable at once; the interesting
 moments lie between the steps, so a new copy sometimes begins only a while after its map was adopted, and a
 crash may come first.
 """
@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.cluster.membership.copies import replica_name
+from allsource.cluster.membership.replica_names import replica_name
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import PartitionWrite
 from tests.simulation.disk import Replica

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import Protocol
 
 from allsource.cluster.consensus.messages import Append, AppendReply, Message, RequestVote, VoteReply
-from allsource.cluster.membership.copies import node_of
+from allsource.cluster.membership.replica_names import node_of
 from allsource.storage.model.entry import CONFIG, Configuration, Entry, Part
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.model.partition import tag_of

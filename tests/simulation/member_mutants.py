@@ -9,14 +9,14 @@ from unittest import mock
 
 from msgspec.structs import replace
 
-from allsource.cluster.consensus import moves
+from allsource.cluster.consensus import reassignment as moves
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.leadership import Leadership
 from allsource.cluster.consensus.log import RaftLog
 from allsource.cluster.consensus.messages import AppendReply, RequestVote, VoteReply
-from allsource.cluster.consensus.moves import Moves
 from allsource.cluster.consensus.quorum import stored_by_majority
-from allsource.cluster.membership.copies import copy_of, node_of, replica_name
+from allsource.cluster.consensus.reassignment import Moves
+from allsource.cluster.membership.replica_names import copy_of, node_of, replica_name
 from allsource.storage.model.entry import Configuration
 
 

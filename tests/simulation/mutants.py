@@ -18,8 +18,8 @@ import msgspec
 from allsource.cluster.consensus.balance import Balance
 from allsource.cluster.consensus.candidacy import Candidacy
 from allsource.cluster.consensus.group import Group
-from allsource.cluster.consensus.lanes import Lanes
 from allsource.cluster.consensus.leadership import Leadership
+from allsource.cluster.consensus.link_health import Lanes
 from allsource.cluster.consensus.log import RaftLog
 from allsource.cluster.consensus.messages import (
     Append,

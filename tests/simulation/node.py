@@ -15,7 +15,7 @@ from typing import Any
 
 from allsource.cluster.consensus.messages import Append, Ready, Role, RoleChange
 from allsource.cluster.consensus.multiraft import MultiRaft
-from allsource.node.member.driver import Driver
+from allsource.node.replica.driver import Driver
 from tests.simulation.disk import SimDisk
 from tests.simulation.history import AppendOperation, ReadOperation
 from tests.simulation.hosting import Hosting

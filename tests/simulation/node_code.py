@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from itertools import count
 from typing import TYPE_CHECKING
 
-from allsource.cluster.budgets.turns import AtOnce, Turns
+from allsource.cluster.budgets.time_slices import AtOnce, Turns
 from allsource.cluster.consensus.messages import ReadResult, RoleChange
 from allsource.cluster.membership.router import RequestRouter
 from allsource.cluster.protocol.codec import (
@@ -41,18 +41,18 @@ from allsource.cluster.protocol.requests import (
     make_token,
 )
 from allsource.config.schema import Limits
-from allsource.node.groups.desk import GroupDesk
-from allsource.node.observe.measures import Measures
+from allsource.node.consumer_groups.host import GroupDesk
+from allsource.node.observe.instruments import Measures
 from allsource.node.observe.metrics import LockFreeMetrics
+from allsource.node.requests.context import Source
 from allsource.node.requests.entries import RecentEntries
-from allsource.node.requests.forwarding import Forwarding
-from allsource.node.requests.ingest import Ingest
-from allsource.node.requests.pages import Pages
-from allsource.node.requests.parking import Parking
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.node.requests.reads import Reads
+from allsource.node.requests.read.pages import Pages
+from allsource.node.requests.read.reads import Reads
+from allsource.node.requests.routing.forwarding import Forwarding
+from allsource.node.requests.routing.parking import Parking
 from allsource.node.requests.service import Service as NodeService
-from allsource.node.requests.tickets import Source
+from allsource.node.requests.write.batcher import Ingest
 from allsource.storage.model.errors import (
     AllsourceError,
     EventIdConflict,

@@ -8,14 +8,14 @@ from unittest import mock
 
 from allsource.cluster.consensus.messages import RoleChange
 from allsource.cluster.protocol.requests import ReadRequest
-from allsource.node.member.driver import Driver
-from allsource.node.requests import tickets
-from allsource.node.requests.answering import Answering
-from allsource.node.requests.ingest import Ingest, _Rejection
-from allsource.node.requests.lanes import Lane, Proposed
-from allsource.node.requests.log_view import LogView
-from allsource.node.requests.reads import Barrier, Reads, _Read
-from allsource.node.requests.tickets import Ticket
+from allsource.node.replica.driver import Driver
+from allsource.node.requests import context as tickets
+from allsource.node.requests.context import Ticket
+from allsource.node.requests.read.reads import Barrier, Reads, _Read
+from allsource.node.requests.write.batcher import Ingest, _Rejection
+from allsource.node.requests.write.log_view import LogView
+from allsource.node.requests.write.pending import Lane, Proposed
+from allsource.node.requests.write.responder import Answering
 from allsource.storage.model import append
 from allsource.storage.model.append import AppendRequest, answer_again, result_of
 from allsource.storage.model.entry import Place, StoredAppend

@@ -14,7 +14,7 @@ from dataclasses import replace
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.assignment import found
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
-from allsource.cluster.membership.copies import node_of
+from allsource.cluster.membership.replica_names import node_of
 from allsource.storage.model.entry import CONFIG, Configuration
 from allsource.storage.model.errors import InvalidRequest
 from tests.simulation.invariants import Invariants

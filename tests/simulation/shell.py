@@ -12,11 +12,11 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 from unittest import mock
 
-import allsource.node.member.driver as driver_module
-from allsource.cluster.consensus.lanes import Traffic
+import allsource.node.replica.driver as driver_module
+from allsource.cluster.consensus.link_health import Traffic
 from allsource.cluster.consensus.messages import Beat, Message, Role
 from allsource.cluster.shell.replica import Outcome
-from allsource.node.member.driver import Driver
+from allsource.node.replica.driver import Driver
 from allsource.storage.model.errors import DiskFull
 from allsource.storage.model.log import PartitionWrite
 from tests.simulation.invariants import Violation

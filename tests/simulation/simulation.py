@@ -15,7 +15,7 @@ from itertools import permutations
 from unittest import mock
 
 import allsource.cluster.consensus.log as log_module
-import allsource.node.requests.lanes as lanes_module
+import allsource.node.requests.write.pending as lanes_module
 from allsource.cluster.consensus.leadership import STUCK_SUSPICIONS_MAX
 from allsource.cluster.membership.placement import owners, replica_sets
 from tests.simulation.availability import Availability

@@ -14,12 +14,12 @@ from collections.abc import Sequence
 from random import Random
 from typing import TYPE_CHECKING
 
-from allsource.client.watch import QUIET_S, SILENT_S
-from allsource.cluster.protocol.following import read_of, span_of
+from allsource.client.monitor import QUIET_S, SILENT_S
 from allsource.cluster.protocol.requests import Result
-from allsource.node.requests.watchers import CUT_OFF_US, LOOK_US, PASSED_OVER_US
+from allsource.cluster.protocol.subscriptions import read_of, span_of
+from allsource.node.requests.read.long_polls import CUT_OFF_US, LOOK_US, PASSED_OVER_US
 from allsource.storage.model.errors import AllsourceError, Corrupt, NotOwner, Unavailable
-from allsource.storage.model.following import Selection, Track
+from allsource.storage.model.subscriptions import Selection, Track
 from tests.simulation.history import Followed, History
 from tests.simulation.invariants import Canon, Violation
 from tests.simulation.node_code import door_of

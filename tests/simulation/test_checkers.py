@@ -9,7 +9,7 @@ import pytest
 from msgspec import structs
 
 from allsource.storage.model.entry import EVENTS, NOOP, Append, Entry, Mark, NewAppend, make_entry
-from allsource.storage.model.following import Selection, Track
+from allsource.storage.model.subscriptions import Selection, Track
 from tests.simulation.checkers import judge
 from tests.simulation.disk import chunks_of
 from tests.simulation.evidence import Evidence

@@ -22,9 +22,9 @@ from unittest import mock
 import allsource.client.consuming.claim as claim_module
 import allsource.client.consuming.consumer as consumer_module
 import allsource.client.consuming.parking as parking_module
-import allsource.node.groups.coordinator as coordinator_module
-import allsource.storage.following.subscription as subscription_module
+import allsource.node.consumer_groups.coordinator as coordinator_module
 import allsource.storage.model.events as events_module
+import allsource.storage.subscriptions.subscription as subscription_module
 from allsource.client import Client
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.options import Backoff, Context

@@ -16,10 +16,10 @@ import sys
 import time
 from pathlib import Path
 
-from allsource.node.cli.control.cluster import ClusterProcess
-from allsource.node.cli.control.scratch import Scratch
-from allsource.node.cli.figures import percentile
-from allsource.node.cli.targets import connect
+from allsource.cli.control.cluster import ClusterProcess
+from allsource.cli.control.scratch import Scratch
+from allsource.cli.numbers import percentile
+from allsource.cli.targets import connect
 from tests.soak.judge import NodeFigures, judge_nodes, judge_terms, judge_writer
 from tests.soak.watch import Watch, figures, terms
 from tests.soak.writer import Writers, fill

@@ -22,12 +22,12 @@ from pathlib import Path
 
 import msgpack
 
+from allsource.cli.targets import connect
 from allsource.client.client import Client
 from allsource.cluster.protocol.frames import ProtocolError, encode_frame
 from allsource.cluster.protocol.session import ClientSession
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings, Settings
-from allsource.node.cli.targets import connect
 
 MIB = 1 << 20
 JSON = "application/json"

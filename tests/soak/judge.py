@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from allsource.node.cli.figures import percentile, ranges
+from allsource.cli.numbers import percentile, ranges
 
 MIB = 1 << 20
 

@@ -2,7 +2,7 @@
 
 `steps` draws appends that meet each branch of the decision, valid and invalid, and `truth` says what must
 come of one: what the pure decision says over a log of dictionaries. Every repository is held against that
-here, and a partition's owner in `tests/node/requests/test_ingest.py`.
+here, and a partition's owner in `tests/node/requests/test_batcher.py`.
 """
 
 from __future__ import annotations

@@ -7,12 +7,12 @@ from typing import Literal
 
 import pytest
 
-from allsource.storage.following import repository_feed
-from allsource.storage.following.subscription import Subscription
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.repository import EventStreamRepository
+from allsource.storage.subscriptions import repository_feed
+from allsource.storage.subscriptions.subscription import Subscription
 
 PATIENCE_S = 60.0
 

@@ -2,7 +2,7 @@
 
 The model is a compare-and-set register for each stream: each version has one winner, who expected the one
 before; a loser is told a version that the stream really had meanwhile. The judge is the drill's
-(`allsource.node.cli.drill.checks`), which has tests of its own.
+(`allsource.cli.drill.checks`), which has tests of its own.
 
 Run as a program, it is one of several processes: `python -m tests.storage.rivals URL NUMBER STREAM...`
 writes with 16 tasks and prints what became of each attempt (the clock is the machine's, so that attempts
@@ -18,8 +18,8 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 
-from allsource.node.cli.drill.checks import judge
-from allsource.node.cli.drill.history import ACKNOWLEDGED, CONFLICT, Attempt, History, Place, Written
+from allsource.cli.drill.checks import judge
+from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, Attempt, History, Place, Written
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.errors import WrongExpectedVersion
 from allsource.storage.model.events import NewEvent

@@ -10,7 +10,7 @@ import msgpack
 import pytest
 import zstandard
 
-from allsource.config.knobs import knobs_of
+from allsource.config.fields import knobs_of
 from allsource.config.schema import Limits
 from allsource.config.values import Count
 from allsource.storage.model.chunks import (

@@ -19,7 +19,6 @@ from allsource.config.schema import Limits
 from allsource.storage import repository
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.embedded.log_repository import LogRepository
-from allsource.storage.following import repository_feed
 from allsource.storage.interface import Refusal
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Entry
@@ -45,6 +44,7 @@ from allsource.storage.repository import (
 )
 from allsource.storage.rocksdb import checkpoint as rocksdb_checkpoint
 from allsource.storage.rocksdb.storage import RocksStorage
+from allsource.storage.subscriptions import repository_feed
 from tests.examples import literal, replaced
 from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract, new
 from tests.storage.rocksdb.test_rocksdb import copy_while_open, open_rocks

@@ -27,12 +27,12 @@ from math import ceil
 from pathlib import Path
 from uuid import uuid4
 
-from allsource.node.cli.drill.checks import Fault, Log, judge
-from allsource.node.cli.drill.history import ACKNOWLEDGED, Attempt, History
-from allsource.node.cli.drill.readback import read_back
-from allsource.node.cli.drill.writers import Clock, Writers
-from allsource.node.cli.figures import percentile, ranges
-from allsource.node.cli.targets import connect
+from allsource.cli.drill.checks import Fault, Log, judge
+from allsource.cli.drill.history import ACKNOWLEDGED, Attempt, History
+from allsource.cli.drill.readback import read_back
+from allsource.cli.drill.writers import Clock, Writers
+from allsource.cli.numbers import percentile, ranges
+from allsource.cli.targets import connect
 from tests.network.cluster import LanCluster, write_lan_config
 from tests.network.lan import Lan, own_network
 from tests.torture.restores import Backup, judge_restore, surviving

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import NamedTuple
 
-from allsource.node.cli.drill.checks import Fault, Log
-from allsource.node.cli.drill.history import ACKNOWLEDGED, CONFLICT, REJECTED, Attempt, History
+from allsource.cli.drill.checks import Fault, Log
+from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, REJECTED, Attempt, History
 
 
 class Backup(NamedTuple):

@@ -15,13 +15,13 @@ from typing import Any
 
 import yaml
 
+from allsource.cli.control.cluster import ClusterFault
+from allsource.cli.control.processes import NodeProcess, node_command
+from allsource.cli.control.status import NodePicture
+from allsource.cli.drill.readback import DirectReader
+from allsource.cli.members.api import ClusterDoor
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
-from allsource.node.cli.control.cluster import ClusterFault
-from allsource.node.cli.control.picture import NodePicture
-from allsource.node.cli.control.processes import NodeProcess, node_command
-from allsource.node.cli.drill.readback import DirectReader
-from allsource.node.cli.members.door import ClusterDoor
-from allsource.node.member.ending import EXIT_DAMAGED, EXIT_STORAGE
+from allsource.node.replica.exit import EXIT_DAMAGED, EXIT_STORAGE
 from allsource.storage.model.errors import AllsourceError
 from tests.network.cluster import LanCluster
 from tests.network.lan import Lan
@@ -41,7 +41,7 @@ def _is_in_order(node: NodePicture) -> bool:
 
 async def _command(*arguments: object) -> dict[str, Any]:
     """The JSON result of an `allsource` command, with its standard error under `stderr`."""
-    command = [sys.executable, "-m", "allsource.node.cli", *map(str, arguments), "--json"]
+    command = [sys.executable, "-m", "allsource", *map(str, arguments), "--json"]
     process = await asyncio.create_subprocess_exec(
         *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )

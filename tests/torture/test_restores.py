@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from allsource.node.cli.drill.checks import judge
-from allsource.node.cli.drill.history import ACKNOWLEDGED, Attempt, History, Place, Written
+from allsource.cli.drill.checks import judge
+from allsource.cli.drill.history import ACKNOWLEDGED, Attempt, History, Place, Written
 from allsource.storage.model.events import Event
 from tests.torture.restores import Backup, judge_restore, surviving
 

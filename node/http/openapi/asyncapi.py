@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from allsource.node.http.following.outlets import GRANT_MAX
 from allsource.node.http.openapi.parameters import SELECTION, START
 from allsource.node.http.shapes import Error, StoredEvent
+from allsource.node.http.subscriptions.transports import GRANT_MAX
 
 PATH = "/v1/asyncapi.json"
 

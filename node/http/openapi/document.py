@@ -17,10 +17,10 @@ from allsource.node.http.callers import PROBES, ROLE_OF
 from allsource.node.http.cloudevents.attributes import BATCH, STRUCTURED
 from allsource.node.http.cloudevents.attributes import SCHEMA as CLOUD_EVENT
 from allsource.node.http.openapi.administration import CHECKPOINTS, MEMBERS
+from allsource.node.http.openapi.errors import common_refusals, error_schemas, refusals
 from allsource.node.http.openapi.operation import Answer, Operation, Parameter
 from allsource.node.http.openapi.operations import NODE, STREAMS
 from allsource.node.http.openapi.parameters import OWN_STREAM
-from allsource.node.http.openapi.refusals import common_refusals, error_schemas, refusals
 from allsource.node.http.schemas import OWN_NAME, Schema, in_base64
 from allsource.node.http.shapes import Error
 from allsource.storage.model.append import MARKS_MAX

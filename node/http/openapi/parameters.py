@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from allsource.cluster.protocol.requests import TYPES_MAX
-from allsource.node.http.following.outlets import GRANT_MAX
 from allsource.node.http.openapi.operation import Parameter
 from allsource.node.http.schemas import (
     BEGINNING,
@@ -19,6 +18,7 @@ from allsource.node.http.schemas import (
     Schema,
 )
 from allsource.node.http.streams import DEFAULT_LIMIT, STREAMS_MAX
+from allsource.node.http.subscriptions.transports import GRANT_MAX
 from allsource.storage.model.partition import STREAM_ID_BYTES_MAX
 
 STREAM = Parameter("stream", "path", "The stream's id, percent-encoded.", NAME, "order-1")

@@ -31,12 +31,12 @@ from allsource.client import (
 from allsource.client.consuming import consumer as consumer_module
 from allsource.client.consuming.claim import claim
 from allsource.client.consuming.consumer import Consumer
-from allsource.client.consuming.holding import AHEAD, Holding
 from allsource.client.consuming.parking import Parking
-from allsource.node.groups import coordinator
-from allsource.storage.following.subscription import HELD_BYTES_MAX, Subscription
+from allsource.client.consuming.partition_worker import AHEAD, Holding
+from allsource.node.consumer_groups import coordinator
 from allsource.storage.model.groups import PARKED, REPLAYED, parked_stream
 from allsource.storage.model.partition import partition_of
+from allsource.storage.subscriptions.subscription import HELD_BYTES_MAX, Subscription
 from allsource.testing.node import MemoryNode
 from tests.node.test_daemon import Nodes, settings_in
 from tests.waiting import until

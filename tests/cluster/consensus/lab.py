@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from allsource.cluster.consensus.environment import ConsensusConfig
 from allsource.cluster.consensus.group import Group
-from allsource.cluster.consensus.lanes import Lanes
+from allsource.cluster.consensus.link_health import Lanes
 from allsource.cluster.consensus.messages import Append, AppendReply, Message, RequestVote, VoteReply
 from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.storage.model.entry import CONFIG, EVENTS, NOOP, Configuration, Entry, make_entry

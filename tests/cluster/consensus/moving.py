@@ -1,6 +1,6 @@
 """A few nodes whose partitions move: real cores, disks in memory, a network that loses nothing.
 
-What a node does with a new map is told here in its simplest form (`node.keeping` is the real one): the core
+What a node does with a new map is told here in its simplest form (`node.reconcile` is the real one): the core
 adopts it, copies that the map gives to the node begin when there is none of an older number, and what the
 core releases is dropped. `tests/simulation` does the same under faults.
 """

@@ -9,7 +9,7 @@ import pytest
 
 from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.consensus.reconfiguration import next_configuration
-from allsource.cluster.membership.copies import node_of
+from allsource.cluster.membership.replica_names import node_of
 from allsource.storage.model.entry import Configuration
 
 REPLICAS = ("a", "b", "c", "d", "b@7", "c@9")

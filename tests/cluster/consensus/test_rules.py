@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from allsource.cluster.consensus.environment import ConsensusConfig
-from allsource.cluster.consensus.lanes import Lanes
+from allsource.cluster.consensus.link_health import Lanes
 from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,

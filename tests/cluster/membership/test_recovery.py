@@ -10,7 +10,7 @@ import pytest
 from allsource.cluster.membership import changes, recovery
 from allsource.cluster.membership.assignment import found
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
-from allsource.cluster.membership.copies import copy_of
+from allsource.cluster.membership.replica_names import copy_of
 from allsource.storage.model.entry import Configuration
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.log import ConfigurationAt, PartitionState

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from allsource.cluster.protocol.access_token import AccessToken, read_access_token
-from allsource.cluster.protocol.certified import Shown
+from allsource.cluster.protocol.certificate_names import Shown
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import (
     AcceptorConfig,

@@ -11,7 +11,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from allsource.cluster.protocol import handshake, handshake_frames
-from allsource.cluster.protocol.acquaintance import LogEnd, Start
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import (
     AcceptorConfig,
@@ -28,6 +27,7 @@ from allsource.cluster.protocol.handshake_frames import (
     WireLimits,
     encode_refused,
 )
+from allsource.cluster.protocol.incarnations import LogEnd, Start
 from allsource.cluster.protocol.kinds import Kind
 from allsource.storage.model.identity import Identity
 from tests.cluster.protocol.wire_samples import (

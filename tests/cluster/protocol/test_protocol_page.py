@@ -10,9 +10,9 @@ from typing import get_args
 import pytest
 
 from allsource.client import unpacking
-from allsource.cluster.budgets import strangers
+from allsource.cluster.budgets import unauthenticated as strangers
 from allsource.cluster.consensus.messages import Message
-from allsource.cluster.consensus.sense import PeerNonsense
+from allsource.cluster.consensus.validation import PeerNonsense
 from allsource.cluster.protocol import (
     codec,
     frames,
@@ -22,7 +22,7 @@ from allsource.cluster.protocol import (
     payload,
     requests,
 )
-from allsource.cluster.protocol.acquaintance import JUDGEMENTS
+from allsource.cluster.protocol.incarnations import JUDGEMENTS
 from allsource.cluster.sockets import connection
 from allsource.cluster.transport import server, server_connection
 from allsource.storage.model import append, chunks, partition

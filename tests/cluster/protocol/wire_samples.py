@@ -19,9 +19,9 @@ from allsource.cluster.consensus.messages import (
     TimeoutNow,
     VoteReply,
 )
-from allsource.cluster.protocol.acquaintance import REMOVED, LogEnd, Start, lost_acknowledgement, outpaced
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import AcceptorConfig, DiallerConfig
+from allsource.cluster.protocol.incarnations import REMOVED, LogEnd, Start, lost_acknowledgement, outpaced
 from allsource.cluster.protocol.node_session import PeerSession, ServerEvent, ServerSession
 from allsource.cluster.protocol.requests import (
     AppendedStream,

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from allsource.cluster.consensus.lanes import Traffic
+from allsource.cluster.consensus.link_health import Traffic
 from allsource.cluster.consensus.messages import (
     Beat,
     CommitNotice,

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from allsource.cluster.protocol import redial
-from allsource.cluster.protocol.acquaintance import Start
 from allsource.cluster.protocol.handshake import AcceptorConfig, DiallerConfig
+from allsource.cluster.protocol.incarnations import Start
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Result
 from allsource.cluster.transport import link
 from allsource.cluster.transport.peers import PeerLinks

@@ -9,8 +9,8 @@ import sys
 import msgpack
 import pytest
 
-from allsource.cluster.budgets.shares import FIRST
-from allsource.cluster.consensus.sense import PeerNonsense
+from allsource.cluster.budgets.fair_share import FIRST
+from allsource.cluster.consensus.validation import PeerNonsense
 from allsource.cluster.protocol.codec import encode_request
 from allsource.cluster.protocol.frames import ProtocolError, encode_frame
 from allsource.cluster.protocol.handshake import DiallerConfig, WireLimits

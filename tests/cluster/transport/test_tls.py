@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import pytest
 
-from allsource.cluster.protocol.certified import Certified
+from allsource.cluster.protocol.certificate_names import Certified
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster
 from allsource.cluster.sockets.tls import trusting
 from allsource.cluster.transport import certificates as certificates_module

@@ -11,9 +11,9 @@ import urllib.request
 import pytest
 import structlog
 
-from allsource.node.audit.allowance import AT_ONCE, EVERY_S
+from allsource.cli.app import run
+from allsource.node.audit.rate_limit import AT_ONCE, EVERY_S
 from allsource.node.audit.trail import WAITING_MAX
-from allsource.node.cli.app import run
 from allsource.node.observe.audit import KINDS
 from allsource.testing.node import MemoryNode
 from tests.examples import fenced, page

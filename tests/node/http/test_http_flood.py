@@ -16,15 +16,16 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from allsource.cluster.protocol.certified import Certified
+from allsource.cluster.protocol.certificate_names import Certified
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest
 from allsource.cluster.sockets.tls import trusting
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.schema import Limits
-from allsource.node.http import answers, json_bodies
+from allsource.node.http import json_bodies
+from allsource.node.http import responses as answers
 from allsource.node.http.connection import AHEAD_MAX, HttpConnection
-from allsource.node.http.door import PACKETS_PER_TURN, DoorLimits
-from allsource.node.http.patience import Patience
+from allsource.node.http.listener import PACKETS_PER_TURN, DoorLimits
+from allsource.node.http.timeouts import Patience
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.events import BINARY, NewEvent
 from tests.cluster.certificates import CLUSTER, Office

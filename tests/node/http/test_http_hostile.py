@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from structlog.testing import LogCapture, capture_logs
 
-from allsource.node.http.complaints import QUIET_S, Complaints
+from allsource.node.http.error_log import QUIET_S, Complaints
 from tests.node.http_door import Door, post
 from tests.waiting import until
 

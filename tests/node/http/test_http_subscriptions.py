@@ -14,8 +14,9 @@ import pytest
 import structlog
 
 from allsource.node.http.connection import HttpConnection
-from allsource.node.http.following import feed, outlets
-from allsource.node.http.following import subscribe as module
+from allsource.node.http.subscriptions import feed
+from allsource.node.http.subscriptions import subscribe as module
+from allsource.node.http.subscriptions import transports as outlets
 from allsource.storage.model.partition import partition_of
 from tests.node.test_daemon import Nodes, settings_in
 from tests.waiting import until

@@ -11,7 +11,7 @@ import pytest
 
 from allsource.cluster.consensus.leadership import FollowerFigures
 from allsource.cluster.protocol.requests import AppendResult
-from allsource.node.groups.coordinator import GroupFigures
+from allsource.node.consumer_groups.coordinator import GroupFigures
 from allsource.node.observe import metrics as names
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import MembershipFigures, NodeView, PartitionFigures, render

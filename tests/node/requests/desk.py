@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from allsource.cluster.budgets.turns import AtOnce
+from allsource.cluster.budgets.time_slices import AtOnce
 from allsource.cluster.consensus.messages import Role, RoleChange
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
-from allsource.node.observe.measures import Measures
+from allsource.node.observe.instruments import Measures
 from allsource.node.observe.metrics import LockFreeMetrics
+from allsource.node.requests.context import Ticket
 from allsource.node.requests.entries import RecentEntries
-from allsource.node.requests.ingest import Ingest
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.node.requests.tickets import Ticket
+from allsource.node.requests.write.batcher import Ingest
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, make_entry

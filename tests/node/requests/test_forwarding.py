@@ -9,10 +9,10 @@ import pytest
 from allsource.cluster.membership.router import Decision, Forward
 from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, Request
 from allsource.node.observe import metrics as names
-from allsource.node.observe.measures import Measures
+from allsource.node.observe.instruments import Measures
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.requests.forwarding import Forwarding
-from allsource.node.requests.tickets import Ticket
+from allsource.node.requests.context import Ticket
+from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.storage.model.errors import NoOwner, Unavailable
 
 NO_NEWS = Unavailable("no news")

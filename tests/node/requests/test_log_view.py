@@ -6,7 +6,7 @@ import pytest
 
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
-from allsource.node.requests.log_view import HEADS_MAX, LogView
+from allsource.node.requests.write.log_view import HEADS_MAX, LogView
 from allsource.storage.model.append import Known, Unmet, check_append, decide
 from allsource.storage.model.entry import EVENTS, Entry, Mark, NewAppend, Place, make_entry
 from allsource.storage.model.errors import MarkRefused, WrongExpectedTag

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from allsource.cluster.budgets.turns import Turns
+from allsource.cluster.budgets.time_slices import Turns
 from allsource.cluster.protocol.requests import (
     PartitionPage,
     ReadMark,
@@ -19,9 +19,9 @@ from allsource.cluster.protocol.requests import (
     TagPage,
 )
 from allsource.config.schema import Limits
-from allsource.node.requests import reads as reads_module
-from allsource.node.requests import runs as runs_module
-from allsource.node.requests.tickets import Ticket
+from allsource.node.requests.context import Ticket
+from allsource.node.requests.read import reads as reads_module
+from allsource.node.requests.read import runs as runs_module
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import Entry, Mark
 from allsource.storage.model.errors import (

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from allsource.cluster.protocol.requests import ReadStream
 from allsource.config.schema import Limits
-from allsource.node.requests.pages import Pages
-from allsource.node.requests.rereads import Rereads
+from allsource.node.requests.read.pages import Pages
+from allsource.node.requests.read.rereads import Rereads
 from tests.node.requests.written import Log
 
 COUNTS = (1, 1, 3, 1, 300, 1, 2)

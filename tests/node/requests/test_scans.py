@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from allsource.cluster.protocol.requests import of_types
-from allsource.node.requests import runs as runs_module
 from allsource.node.requests.entries import RecentEntries
+from allsource.node.requests.read import runs as runs_module
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.events import Event
 from tests.node.requests.written import Log

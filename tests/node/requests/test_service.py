@@ -23,7 +23,7 @@ from allsource.cluster.protocol.requests import (
 )
 from allsource.config.schema import Limits
 from allsource.node.observe import metrics as names
-from allsource.node.requests import forwarding
+from allsource.node.requests.routing import forwarding
 from allsource.storage.interface import Refusal
 from allsource.storage.model.chunks import unpack_chunks
 from allsource.storage.model.entry import Mark

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from allsource.cluster.budgets.turns import AtOnce
+from allsource.cluster.budgets.time_slices import AtOnce
 from allsource.cluster.protocol.requests import (
     PartitionPage,
     ReadMark,
@@ -17,13 +17,13 @@ from allsource.cluster.protocol.requests import (
     parse_token,
 )
 from allsource.config.schema import Limits
-from allsource.node.groups.desk import GroupDesk
-from allsource.node.observe.measures import Measures
+from allsource.node.consumer_groups.host import GroupDesk
+from allsource.node.observe.instruments import Measures
 from allsource.node.observe.metrics import LockFreeMetrics
+from allsource.node.requests.context import Ticket
 from allsource.node.requests.entries import RecentEntries
-from allsource.node.requests.pages import Pages
-from allsource.node.requests.reads import Barrier, Reads
-from allsource.node.requests.tickets import Ticket
+from allsource.node.requests.read.pages import Pages
+from allsource.node.requests.read.reads import Barrier, Reads
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import EVENTS, NOOP, Mark, NewAppend, make_entry

@@ -13,7 +13,7 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from allsource.config.knobs import knobs_of
+from allsource.config.fields import knobs_of
 from allsource.config.schema import Limits
 from allsource.config.values import Size
 from allsource.storage.model.chunks import (

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from allsource.storage.memory import MemoryStorage
-from allsource.storage.model.following import Track, read_cursor_and_lineages, write_cursor
 from allsource.storage.model.forced import forced
 from allsource.storage.model.history import HISTORY_MAX, Fork, common_end, stamped, unstamped
 from allsource.storage.model.log import HardState, PartitionWrite, forks_in
+from allsource.storage.model.subscriptions import Track, read_cursor_and_lineages, write_cursor
 from tests.storage.logs import LogModel
 
 TRACK = Track("partition", 3)

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from allsource.cli.drill.history import ACKNOWLEDGED
 from allsource.config.schema import Limits
-from allsource.node.cli.drill.history import ACKNOWLEDGED
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.append import AppendRequest, append_part, check_append
 from allsource.storage.model.entry import Mark

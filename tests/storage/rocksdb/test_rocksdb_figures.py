@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from allsource.storage.open import open_storage
-from allsource.storage.rocksdb import figures as rocksdb_figures
+from allsource.storage.rocksdb import metrics as rocksdb_figures
 from allsource.storage.rocksdb.keys import COLUMN_FAMILIES
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.logs import LogModel

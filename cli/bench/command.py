@@ -1,0 +1,191 @@
+"""`allsource bench`: start a cluster (or take a running one), run the workloads, tell the figures."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import TextIO, TypeVar
+
+import click
+
+from allsource.cli.bench.environment import machine_facts
+from allsource.cli.bench.growth import COLUMNS as GROWTH
+from allsource.cli.bench.growth import Grown, grow, sizes
+from allsource.cli.bench.measure import Measured, median_round
+from allsource.cli.bench.report import (
+    COLUMNS,
+    RATIOS,
+    RATIOS_TITLE,
+    as_json,
+    earlier_figures,
+    markdown,
+    ratios,
+    row,
+)
+from allsource.cli.bench.workloads import WORKLOADS, Bench
+from allsource.cli.control.adopted import AdoptedNode
+from allsource.cli.control.cluster import ClusterProcess, Node
+from allsource.cli.control.scratch import Scratch
+from allsource.cli.loop import run_loop
+from allsource.cli.output import echo, echo_json, echo_table, note, say
+from allsource.cli.targets import Duration, config_option, connect
+from allsource.config.backends import BACKENDS
+from allsource.config.load import load_settings
+from allsource.storage.model.printable import printable_lines
+
+_T = TypeVar("_T")
+
+
+@click.command()
+@config_option
+@click.option(
+    "--workload",
+    "names",
+    type=click.Choice(list(WORKLOADS)),
+    multiple=True,
+    help="Repeatable; all of them by default.",
+)
+@click.option("--seconds", type=Duration(0.1, 600), default=5.0, show_default=True)
+@click.option(
+    "--rounds",
+    type=click.IntRange(1, 99),
+    default=1,
+    show_default=True,
+    help="Run all workloads so often, in turn; of each, the round with the median rate is shown.",
+)
+@click.option(
+    "--against",
+    type=click.File(encoding="utf-8", errors="replace"),
+    help="What `--json` printed of an earlier run on this machine: shows how today's figures compare.",
+)
+@click.option(
+    "--grow",
+    "grow_to",
+    callback=sizes,
+    help="Instead of the workloads: fill the cluster to sizes such as 100k,1M,10M events, and measure at"
+    " each what appends, reads, a failover and a restart cost.",
+)
+@click.option(
+    "--minutes",
+    type=Duration(0.01),
+    default=30.0,
+    show_default=True,
+    help="How long --grow may take to fill it.",
+)
+@click.option(
+    "--backend",
+    type=click.Choice(sorted(BACKENDS)),
+    help="Store the events here, instead of where the file says.",
+)
+@click.option(
+    "--running",
+    is_flag=True,
+    help="Use the cluster that runs from this file, instead of a new one on free ports.",
+)
+@click.option(
+    "--directory",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Where the data of a new cluster goes (and is deleted); by default the system's temporary one.",
+)
+@click.option("--json", "json_", is_flag=True, help="Facts and figures as JSON.")
+@click.option("--markdown", "markdown_", is_flag=True, help="Facts and figures as a table for a document.")
+def bench(
+    config: Path,
+    names: tuple[str, ...],
+    seconds: float,
+    rounds: int,
+    against: TextIO | None,
+    grow_to: list[int],
+    minutes: float,
+    backend: str | None,
+    running: bool,
+    directory: Path | None,
+    json_: bool,
+    markdown_: bool,
+) -> int:
+    """Measure throughput, latency and CPU time on a real cluster."""
+    if running and "kill-owner" in names:
+        raise click.UsageError(
+            "kill-owner kills only nodes that the benchmark started: leave out --running"
+        )
+    if running and (grow_to or backend):
+        raise click.UsageError("--grow and --backend are for a cluster that the benchmark starts")
+    if grow_to and (names or against):
+        raise click.UsageError("--grow measures things of its own: leave out --workload and --against")
+    before = None if against is None else earlier_figures(against.name, against.read())
+    chosen = [name for name in WORKLOADS if name in (names or WORKLOADS)]
+    if running:
+        chosen = [name for name in chosen if name != "kill-owner"]
+    with contextlib.ExitStack() as stack:
+        if running:
+            path, place = config, Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
+        else:
+            scratch = stack.enter_context(Scratch(config, "bench", backend=backend, within=directory))
+            path, place = scratch.config, scratch.directory
+        facts = machine_facts(load_settings(path), place, seconds)
+        if grow_to:
+            grown = run_loop(_with_cluster(path, seconds, lambda work: grow(work, grow_to, minutes)))
+            _tell_growth(facts, grown, json_=json_, markdown_=markdown_)
+            return 0
+        work = partial(_run, names=chosen, rounds=rounds)
+        results = run_loop(_with_cluster(path, seconds, work, running=running))
+    if json_:
+        echo_json({"facts": facts, "results": [as_json(measured) for measured in results]})
+    elif markdown_:
+        echo(printable_lines(markdown(facts, COLUMNS, [row(measured) for measured in results])))
+    else:
+        for name, value in facts.items():
+            say(f"{name}: {value}")
+        echo_table("", COLUMNS, [row(measured) for measured in results])
+    if before is not None and not json_:
+        echo_table(RATIOS_TITLE, RATIOS, [ratios(measured, before) for measured in results])
+    return 0
+
+
+def _tell_growth(facts: dict[str, str], grown: list[Grown], *, json_: bool, markdown_: bool) -> None:
+    rows = [one.row() for one in grown]
+    if json_:
+        echo_json({"facts": facts, "growth": [one.as_json() for one in grown]})
+    elif markdown_:
+        echo(printable_lines(markdown(facts, GROWTH, rows)))
+    else:
+        for name, value in facts.items():
+            say(f"{name}: {value}")
+        echo_table("", GROWTH, rows)
+
+
+async def _with_cluster(
+    config: Path, seconds: float, work: Callable[[Bench], Awaitable[_T]], *, running: bool = False
+) -> _T:
+    """What `work` finds on a new cluster of this file, or on the one that runs from it."""
+    adopted = _adopted(config) if running else None
+    async with ClusterProcess(config, nodes=adopted) as cluster:
+        if adopted is None:
+            await cluster.start_all()
+        async with connect(cluster.settings) as client:
+            found = await work(Bench(client, cluster, list(cluster.nodes.values()), seconds))
+        if adopted is None:
+            await cluster.stop()
+        return found
+
+
+async def _run(bench: Bench, *, names: list[str], rounds: int) -> list[Measured]:
+    found: dict[str, list[Measured]] = {name: [] for name in names}
+    for _ in range(rounds):
+        for name in names:
+            note(f"{name}: {(WORKLOADS[name].__doc__ or '').splitlines()[0]}")
+            found[name].append(await WORKLOADS[name](bench))
+    return [median_round(measured) for measured in found.values()]
+
+
+def _adopted(config: Path) -> dict[str, Node]:
+    """The nodes that run on this machine; none of them, unless all do (their CPU time is a sum)."""
+    found: dict[str, Node] = {}
+    with contextlib.suppress(LookupError):
+        for node in load_settings(config).nodes:
+            found[node.id] = AdoptedNode(node, config)
+        return found
+    return {}

@@ -1,0 +1,238 @@
+"""What a cluster costs as it fills: appends, reads, a restart, a failover and memory, at each size.
+
+Cost must not grow with what is stored. So the log is filled with many small streams, as applications have
+them (`_STREAM_EVENTS` events each, which come `_STREAMS_AT_ONCE` streams at a time). At each size, once
+the nodes have digested the filling, the same few things are measured: appends to new streams; reads of the
+thousand oldest streams, which stay in memory; reads of any stream, of which ever fewer do; the longest wait
+of writers whose owner is killed, and how long that node takes to be back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import click
+
+from allsource.cli.bench.measure import Measured, Meter
+from allsource.cli.bench.workloads import Bench, Killed, kill_owner
+from allsource.cli.numbers import show_ms, show_rate
+from allsource.cli.output import note
+
+_STREAM_EVENTS = 10
+_STREAMS_AT_ONCE = 10
+_APPEND_EVENTS = _STREAM_EVENTS * _STREAMS_AT_ONCE
+_WORKERS = 64
+_APPENDS_REREAD = 100
+_AT_REST_CORES = 0.1
+"""A node that takes less has no compactions left to do."""
+_REST_S_MAX = 60
+_UNITS = {"k": 1_000, "m": 1_000_000}
+
+COLUMNS = (
+    "events",
+    "appends/s",
+    "server CPU s per 1000",
+    "p99 ms",
+    "rereads/s",
+    "server CPU s per 1000",
+    "p99 ms",
+    "reads/s",
+    "server CPU s per 1000",
+    "p99 ms",
+    "failover ms",
+    "restart ms",
+    "memory MiB",
+    "disk MiB",
+)
+
+
+def sizes(context: click.Context, option: click.Parameter, value: str | None) -> list[int]:
+    """Numbers of events, ascending, as they are given to a command: `100k,1M,10M`."""
+    found = []
+    for word in (value or "").lower().split(",") if value is not None else ():
+        digits, unit = (word[:-1], _UNITS[word[-1]]) if word[-1:] in _UNITS else (word, 1)
+        found.append(int(digits) * unit if digits.isdecimal() else 0)
+    if 0 in found or found != sorted(set(found)):
+        raise click.BadParameter(f"{value!r} are not sizes that grow, such as 100k,1M,10M")
+    return found
+
+
+@dataclass(frozen=True, slots=True)
+class Grown:
+    """What was measured at one size. `memory_mib` is the largest node's, `disk_mib` that of all."""
+
+    events: int
+    appends: Measured
+    rereads: Measured
+    reads: Measured
+    memory_mib: int
+    disk_mib: int
+    killed: Killed
+
+    def row(self) -> list[str]:
+        """Its line of `COLUMNS`."""
+        return [
+            show_rate(self.events),
+            *_shown(self.appends),
+            *_shown(self.rereads),
+            *_shown(self.reads),
+            show_ms(self.killed.longest_wait_s),
+            show_ms(self.killed.restart_s),
+            str(self.memory_mib),
+            str(self.disk_mib),
+        ]
+
+    def as_json(self) -> dict[str, Any]:
+        """Its figures for programs."""
+        return {
+            "events": self.events,
+            **{f"append_{name}": value for name, value in _figures(self.appends).items()},
+            **{f"reread_{name}": value for name, value in _figures(self.rereads).items()},
+            **{f"read_{name}": value for name, value in _figures(self.reads).items()},
+            "failover_ms": round(self.killed.longest_wait_s * 1000, 1),
+            "restart_ms": round(self.killed.restart_s * 1000, 1),
+            "memory_mib": self.memory_mib,
+            "disk_mib": self.disk_mib,
+        }
+
+
+def _shown(measured: Measured) -> list[str]:
+    cpu = measured.cpu_per_1000(measured.server_cpu)
+    return [
+        show_rate(measured.per_second),
+        "-" if cpu is None else f"{cpu:.3f}",
+        show_ms(measured.latency(99)),
+    ]
+
+
+def _figures(measured: Measured) -> dict[str, float | None]:
+    cpu = measured.cpu_per_1000(measured.server_cpu)
+    return {
+        "per_second": round(measured.per_second, 1),
+        "server_cpu_s_per_1000": None if cpu is None else round(cpu, 5),
+        "p99_ms": round(measured.latency(99) * 1000, 3),
+    }
+
+
+async def grow(bench: Bench, wanted: Sequence[int], minutes: float) -> list[Grown]:
+    """Fill the cluster to each of these sizes and measure. When `minutes` are over, the size that was
+    reached is the last one."""
+    growth, end = Growth(bench), time.monotonic() + 60 * minutes
+    found = []
+    for size in wanted:
+        note(f"filling up to {show_rate(size)} events")
+        await growth.fill(size, end)
+        found.append(await growth.measure())
+        if found[-1].events < size:
+            note(f"time is up: {show_rate(found[-1].events)} of {show_rate(size)} events are stored")
+            break
+    return found
+
+
+async def _come_to_rest(bench: Bench) -> None:
+    """What is left to do of a filling at full speed is no cost of the appends that come next."""
+    for _ in range(_REST_S_MAX):
+        meter = Meter(bench.nodes)
+        await asyncio.sleep(1)
+        if (meter.read()[0] or 0) <= _AT_REST_CORES * len(bench.nodes):
+            return
+    note(f"the nodes are still busy after {_REST_S_MAX} s; measuring all the same")
+
+
+class Growth:
+    """A cluster that is being filled."""
+
+    def __init__(self, bench: Bench) -> None:
+        self._bench = bench
+        self._appends = 0
+        self._random = Random(1)
+
+    async def fill(self, size: int, end: float) -> None:
+        """Append until so many events are stored, or until `end`; then let the nodes digest them."""
+        await asyncio.gather(*[self._fill(size, end) for _ in range(_WORKERS)])
+        await _come_to_rest(self._bench)
+
+    async def _fill(self, size: int, end: float) -> None:
+        bench = self._bench
+        while self._appends * _APPEND_EVENTS < size and time.monotonic() < end:
+            streams = self._streams(self._appends)
+            self._appends += 1
+            await bench.client.append_many(
+                [(stream, bench.events.some(_STREAM_EVENTS), "no_stream") for stream in streams]
+            )
+
+    def _streams(self, append: int) -> list[str]:
+        """The streams that an append has begun, all in one partition."""
+        return [f"grow-{self._bench.run}-{{{append}}}-{number}" for number in range(_STREAMS_AT_ONCE)]
+
+    async def measure(self) -> Grown:
+        """What things cost now."""
+        bench = self._bench
+        return Grown(
+            self._appends * _APPEND_EVENTS,
+            await self.appends(),
+            await self.rereads(),
+            await self.reads(),
+            _memory_mib(bench),
+            _disk_mib(bench),
+            await kill_owner(bench, bench.cluster.ids[0]),
+        )
+
+    async def appends(self) -> Measured:
+        """One event each, to new streams."""
+        bench = self._bench
+
+        async def append(worker: int) -> int:
+            stream = f"grow-{bench.run}-new-{self._random.getrandbits(60)}"
+            await bench.client.append(stream, [bench.events.next()])
+            return 1
+
+        return await bench.loop("append", "append", _WORKERS, append)
+
+    async def rereads(self) -> Measured:
+        """Of the thousand oldest streams."""
+        return await self._reads("reread", min(_APPENDS_REREAD, self._appends))
+
+    async def reads(self) -> Measured:
+        """Of any stream."""
+        return await self._reads("read", self._appends)
+
+    async def _reads(self, name: str, appends: int) -> Measured:
+        bench, random = self._bench, self._random
+
+        async def read(worker: int) -> int:
+            stream = random.choice(self._streams(random.randrange(appends)))
+            page = await bench.client.read_stream(stream, limit=_STREAM_EVENTS)
+            assert len(page.events) == _STREAM_EVENTS
+            return 1
+
+        return await bench.loop(name, "read", _WORKERS, read)
+
+
+def _memory_mib(bench: Bench) -> int:
+    """Resident memory of the largest node (Linux)."""
+    sizes = [0]
+    for node in bench.nodes:
+        with suppress(OSError):
+            status = Path(f"/proc/{node.pid}/status").read_text()
+            sizes += [
+                int(line.split()[1]) >> 10 for line in status.splitlines() if line.startswith("VmRSS")
+            ]
+    return max(sizes)
+
+
+def _disk_mib(bench: Bench) -> int:
+    """Of the data directories of all nodes; files that go away meanwhile do not count."""
+    size = 0
+    for node in bench.cluster.settings.nodes:
+        for path in node.data_dir.rglob("*"):
+            with suppress(OSError):
+                size += path.stat().st_blocks * 512
+    return size >> 20

@@ -1,0 +1,157 @@
+"""Looks at all files that `tls` names, and finds what is wrong with them before a node or a client does."""
+
+from __future__ import annotations
+
+import ssl
+import stat
+from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+from cryptography import x509
+
+from allsource.cli.certs.files import BadFile, read_certificates, read_key
+from allsource.cli.certs.handshake import Speaker, introduce
+from allsource.cli.certs.inspection import trouble_with_dates, trouble_with_names
+from allsource.cli.certs.issue import is_wildcard
+from allsource.cli.certs.places import Places, Side
+from allsource.cli.output import shown, to_type
+from allsource.cluster.protocol.certificate_names import Certified
+from allsource.config.file_permissions import is_open_to_others
+from allsource.config.schema import NodeSettings
+
+Content = TypeVar("Content")
+
+_DATES = (9, 10)
+"""What OpenSSL says of what is not valid yet, or no more (`X509_V_ERR_...`)."""
+_UNKNOWN = (2, 18, 19, 20, 21)
+"""What it says when it finds no way from a certificate to an authority that is trusted."""
+_PURPOSE = 26
+"""What it says when a certificate is for something else."""
+
+
+class Seen(NamedTuple):
+    """A certificate that was looked at."""
+
+    of: str
+    """A node's id, or whose authorities are in the file."""
+    path: Path
+    until: datetime
+    signed_by: str
+
+
+class Fault(NamedTuple):
+    """What is wrong with a file."""
+
+    of: str
+    path: Path
+    trouble: str
+    """Goes on where the path ends."""
+    remedy: str
+    """What to do."""
+
+
+class Findings:
+    """All that was found about a node, or about the authorities of one side."""
+
+    def __init__(self, of: str, remedy: str) -> None:
+        """`remedy`: what helps against most."""
+        self.seen: list[Seen] = []
+        self.faults: list[Fault] = []
+        self._of = of
+        self._remedy = remedy
+
+    def saw(self, path: Path, certificate: x509.Certificate) -> None:
+        """Remember a certificate."""
+        issuer = certificate.issuer.rfc4514_string()
+        self.seen.append(Seen(self._of, path, certificate.not_valid_after_utc, issuer))
+
+    def blame(self, path: Path, trouble: str, remedy: str = "") -> None:
+        """Remember a fault."""
+        self.faults.append(Fault(self._of, path, trouble, remedy or self._remedy))
+
+    def read(self, reader: Callable[[Path], Content], path: Path) -> Content | None:
+        """What is in a file; None, and a fault, if it cannot be read."""
+        try:
+            return reader(path)
+        except FileNotFoundError:
+            self.blame(path, "is missing")
+        except OSError as error:
+            self.blame(
+                path, f"cannot be read: {error.strerror}", "the user that the node runs as has to read it"
+            )
+        except BadFile as error:
+            self.blame(path, error.trouble)
+        return None
+
+
+def check(places: Places, node_ids: Sequence[str], now: datetime) -> list[Findings]:
+    """Look at whom all trust, and at what these nodes (by default all) show."""
+    authorities = [_check_authorities(places, side, now) for side in places.sides]
+    usable = {one.path for one in authorities[0].seen}
+    return [
+        *authorities,
+        *(_check_node(places, node, usable, now) for node in places.nodes(node_ids)),
+    ]
+
+
+def _check_authorities(places: Places, side: Side, now: datetime) -> Findings:
+    findings = Findings(f"trusted for {side}", f"run: {to_type('certs', 'init', places.file)}")
+    for path in places.trusted(side):
+        known = findings.read(read_certificates, path) or []
+        troubles = [trouble_with_dates(one, now) for one in known]
+        # An old one that expires is taken out, if there is another that does not.
+        command = "drop-authority" if None in troubles else "new-authority"
+        for one, trouble in zip(known, troubles, strict=True):
+            findings.saw(path, one)
+            if trouble:
+                remedy = f"run: {to_type('certs', command, places.file, side)}"
+                findings.blame(path, f"has {one.subject.rfc4514_string()}, which {trouble}", remedy)
+    return findings
+
+
+def _check_node(places: Places, node: NodeSettings, authorities: set[Path], now: datetime) -> Findings:
+    """`authorities`: the files of nodes' authorities that can be read."""
+    findings = Findings(node.id, f"run: {to_type('certs', 'node', places.file, node.id)}")
+    cert, key = places.pair(node.id)
+    chain, private = findings.read(read_certificates, cert), findings.read(read_key, key)
+    if chain is not None:
+        findings.saw(cert, chain[0])
+        whom = Certified(places.settings.cluster_name, "node", node.id)
+        host = None if is_wildcard(node.host) else node.host
+        for trouble in (trouble_with_dates(chain[0], now), *trouble_with_names(chain[0], whom, host)):
+            if trouble:
+                findings.blame(cert, trouble)
+    if private is not None and is_open_to_others(key):
+        mode = stat.S_IMODE(key.stat().st_mode)
+        findings.blame(key, f"can be read by others (mode {mode:04o})", f"run: chmod 600 {shown(key)}")
+    if chain is not None and private is not None:
+        if private.public_key() != chain[0].public_key():
+            findings.blame(key, f"is not the key of {shown(cert)}")
+        else:
+            for code, trouble in _refusals(cert, key, authorities):
+                if code not in _DATES or trouble_with_dates(chain[0], now) is None:
+                    findings.blame(cert, trouble)
+    return findings
+
+
+def _refusals(cert: Path, key: Path, authorities: set[Path]) -> Iterator[tuple[int, str]]:
+    """Why those who trust these authorities would refuse the certificate, whomever it names; with OpenSSL's
+    number of the reason."""
+    for trusted in sorted(authorities):
+        speaker = Speaker(cert, key, trusted)
+        try:
+            introduce(speaker, speaker)
+        except ssl.SSLCertVerificationError as error:
+            yield error.verify_code, _in_words(error, trusted)
+        except ssl.SSLError as error:
+            yield 0, f"cannot be used: {(error.reason or str(error)).replace('_', ' ').lower()}"
+
+
+def _in_words(error: ssl.SSLCertVerificationError, trusted: Path) -> str:
+    if error.verify_code in _UNKNOWN:
+        return f"is signed by none of the authorities in {shown(trusted)}"
+    if error.verify_code == _PURPOSE:
+        return "is not for servers and clients both, as its extended key usage has to say"
+    return f"is refused: {error.verify_message}"

@@ -1,0 +1,69 @@
+"""What a certificate says, and what it lacks: for a node of this name, at this host, at this moment."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterator
+from datetime import datetime, timedelta
+
+from cryptography import x509
+
+from allsource.cluster.protocol.certificate_names import Certified
+
+SOON = timedelta(days=30)
+"""What expires within this time is to be replaced now."""
+
+
+def trouble_with_dates(certificate: x509.Certificate, now: datetime) -> str | None:
+    """Why the certificate is not valid now, or will not be for long; None if all is well."""
+    begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
+    if now < begin:
+        return f"is not valid before {begin:%Y-%m-%d %H:%M} UTC; is the clock of this machine right?"
+    if now > end:
+        return f"has expired on {end:%Y-%m-%d}"
+    if end - now <= SOON:
+        return f"expires on {end:%Y-%m-%d}, in {(end - now).days} days"
+    return None
+
+
+def trouble_with_names(certificate: x509.Certificate, whom: Certified, host: str | None) -> Iterator[str]:
+    """Which names the certificate lacks. `host`: where the node is reached; None if it cannot be told."""
+    if whom.uri not in (uris := uris_in(certificate)):
+        yield f"does not name {whom.name}: it needs the URI {whom.uri}, and has {_listed(uris)}"
+    hosts = hosts_in(certificate)
+    if host is not None and not any(_is_named(host, one) for one in hosts):
+        yield f"does not name the host {host}, so clients refuse it; it names {_listed(hosts)}"
+
+
+def uris_in(certificate: x509.Certificate) -> list[str]:
+    """The URIs among the subject's alternative names."""
+    return _alternatives(certificate).get_values_for_type(x509.UniformResourceIdentifier)
+
+
+def hosts_in(certificate: x509.Certificate) -> list[str]:
+    """The names and addresses of hosts among the subject's alternative names."""
+    names = _alternatives(certificate)
+    return [
+        *names.get_values_for_type(x509.DNSName),
+        *map(str, names.get_values_for_type(x509.IPAddress)),
+    ]
+
+
+def _alternatives(certificate: x509.Certificate) -> x509.SubjectAlternativeName:
+    try:
+        return certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return x509.SubjectAlternativeName([])
+
+
+def _is_named(host: str, name: str) -> bool:
+    """Whether a certificate for `name` is one for `host` (RFC 9525 §6.3: `*` stands for one label)."""
+    try:
+        return ipaddress.ip_address(host) == ipaddress.ip_address(name)
+    except ValueError:
+        host, name = host.lower().removesuffix("."), name.lower()
+        return host == name or (name.startswith("*.") and host.partition(".")[2] == name[2:])
+
+
+def _listed(names: list[str]) -> str:
+    return ", ".join(names) or "none"

@@ -1,0 +1,166 @@
+"""Certificates as RFC 5280 wants them, and as OpenSSL does at its strictest (Python's default since 3.13).
+
+No file and no clock; the only chance is in the signatures.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+from typing import NamedTuple
+
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from allsource.cluster.protocol.certificate_names import Certified
+from allsource.config.values import is_loopback
+
+LOOPBACK = ("localhost", "127.0.0.1", "::1")
+
+_PURPOSES = {
+    "node": [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH],
+    "user": [ExtendedKeyUsageOID.CLIENT_AUTH],
+}
+
+
+def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not signs_certificates,
+        key_cert_sign=signs_certificates,
+        crl_sign=signs_certificates,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+
+
+_AUTHORITY: list[tuple[x509.ExtensionType, bool]] = [
+    (x509.BasicConstraints(ca=True, path_length=None), True),
+    (_key_usage(signs_certificates=True), True),
+]
+_HOLDER: list[tuple[x509.ExtensionType, bool]] = [
+    (x509.BasicConstraints(ca=False, path_length=None), True),
+    (_key_usage(signs_certificates=False), True),
+]
+"""What certificates say of themselves. True: who does not understand it must refuse the certificate."""
+
+
+class Period(NamedTuple):
+    """How long a certificate is valid; both in UTC."""
+
+    begin: datetime
+    end: datetime
+
+
+class Authority(NamedTuple):
+    """Who signs certificates."""
+
+    key: ec.EllipticCurvePrivateKey
+    certificate: x509.Certificate
+    """Signed with its own key: what others trust."""
+    vouched: tuple[x509.Certificate, ...] = ()
+    """The way to it from the authorities before it: its own name and key, signed by the one before it,
+    and so on. It goes along with what is signed, for those who trust only an older one."""
+
+
+def found_authority(
+    key: ec.EllipticCurvePrivateKey,
+    cluster_name: str,
+    side: str,
+    period: Period,
+    elder: Authority | None = None,
+) -> Authority:
+    """A new authority for one `side` of a cluster. `elder`: the one before it, which vouches for it."""
+    number = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:8]
+    name = _name(cluster_name, f"authority of {side} {number}")  # no two have the same
+    certificate = _signed(key, name, name, key.public_key(), period, _AUTHORITY)
+    if elder is None:
+        return Authority(key, certificate)
+    shorter = Period(period.begin, min(period.end, elder.certificate.not_valid_after_utc))
+    before = elder.certificate.subject
+    vouched = _signed(elder.key, before, name, key.public_key(), shorter, _AUTHORITY)
+    return Authority(key, certificate, (vouched, *elder.vouched))
+
+
+def issue(
+    authority: Authority,
+    public_key: ec.EllipticCurvePublicKey,
+    whom: Certified,
+    hosts: Iterable[str],
+    period: Period,
+) -> list[x509.Certificate]:
+    """A certificate for a node or a user, and what is to be shown with it. `hosts`: names and addresses."""
+    names = [x509.UniformResourceIdentifier(whom.uri), *map(_host, hosts)]
+    extensions: list[tuple[x509.ExtensionType, bool]] = [
+        *_HOLDER,
+        (x509.ExtendedKeyUsage(_PURPOSES[whom.kind]), False),
+        (x509.SubjectAlternativeName(names), False),
+    ]
+    issuer, subject = authority.certificate.subject, _name(whom.cluster_name, whom.name)
+    certificate = _signed(authority.key, issuer, subject, public_key, period, extensions)
+    return [certificate, *(one for one in authority.vouched if one.not_valid_after_utc > period.begin)]
+
+
+def hosts_of(host: str, further: Sequence[str]) -> list[str]:
+    """The names under which a node that listens on `host` is reached, `further` ones included."""
+    own = [] if is_wildcard(host) else [host.removesuffix(".")]
+    local = LOOPBACK if is_wildcard(host) or is_loopback(host) else ()
+    return list(dict.fromkeys([*own, *local, *further]))
+
+
+def is_wildcard(host: str) -> bool:
+    """Whether this stands for all addresses of a machine, and so for no name."""
+    try:
+        return ipaddress.ip_address(host).is_unspecified
+    except ValueError:
+        return False
+
+
+def _signed(
+    signer: ec.EllipticCurvePrivateKey,
+    issuer: x509.Name,
+    subject: x509.Name,
+    public_key: ec.EllipticCurvePublicKey,
+    period: Period,
+    extensions: Iterable[tuple[x509.ExtensionType, bool]],
+) -> x509.Certificate:
+    """A certificate with these extensions. Its number is its key's: no two have the same key."""
+    key_id = x509.SubjectKeyIdentifier.from_public_key(public_key)
+    builder = (
+        x509.CertificateBuilder()
+        .serial_number(int.from_bytes(key_id.digest[:16]))
+        .issuer_name(issuer)
+        .subject_name(subject)
+        .public_key(public_key)
+        .not_valid_before(period.begin)
+        .not_valid_after(period.end)
+        .add_extension(key_id, critical=False)
+        .add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key()), critical=False
+        )
+    )
+    for extension, critical in extensions:
+        builder = builder.add_extension(extension, critical)
+    return builder.sign(signer, SHA256())
+
+
+def _name(cluster_name: str, who: str) -> x509.Name:
+    return x509.Name(
+        [
+            x509.NameAttribute(NameOID.ORGANIZATION_NAME, cluster_name),
+            x509.NameAttribute(NameOID.COMMON_NAME, who),
+        ]
+    )
+
+
+def _host(name: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(name))
+    except ValueError:
+        return x509.DNSName(name)

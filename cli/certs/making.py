@@ -1,0 +1,209 @@
+"""Makes certificates and puts them in place: for nodes that have none, instead of old ones, for clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from allsource.cli.atomic_file import NewFile, put
+from allsource.cli.certs.files import (
+    PUBLIC_MODE,
+    BadFile,
+    certificates_pem,
+    read_authority,
+    read_certificates,
+    write_authority,
+    write_pair,
+)
+from allsource.cli.certs.inspection import hosts_in, uris_in
+from allsource.cli.certs.issue import Authority, Period, found_authority, hosts_of, is_wildcard, issue
+from allsource.cli.certs.places import Pair, Places, Side
+from allsource.cli.output import shown, to_type
+from allsource.cluster.protocol.certificate_names import Certified
+from allsource.config.schema import NodeSettings
+
+AUTHORITY_DAYS = 3650
+_CLOCKS_DIFFER = timedelta(hours=1)
+"""A certificate is valid from a little before it was made, for machines whose clocks are late."""
+
+
+class Terms(NamedTuple):
+    """How certificates are to be made."""
+
+    now: datetime
+    """In UTC."""
+    days: int
+    """How long they are valid."""
+    further: tuple[str, ...] = ()
+    """Names of a node's host besides its own."""
+
+
+class Done(NamedTuple):
+    """A file, and what became of it."""
+
+    of: str
+    path: Path
+    until: datetime | None
+    """When what was made now expires; None: the file was there, and stays as it is."""
+
+
+def make_missing(places: Places, terms: Terms) -> list[Done]:
+    """Whatever is not there yet: authorities, and the certificates of nodes. Nothing is replaced."""
+    places.require_apart()
+    hosts = {
+        node.id: _hosts(node, terms.further)
+        for node in places.settings.nodes
+        if not _is_there(places.pair(node.id), to_type("certs", "node", places.file, node.id))
+    }
+    if hosts and any(path.exists() for path in places.trusted("nodes")):
+        signer_of(places, "nodes")  # it is too late to make one
+    done = [one for side in places.sides for one in _make_authority(places, side, terms)]
+    for node in places.settings.nodes:
+        if node.id in hosts:
+            done.append(_make_node(places, node.id, hosts[node.id], terms))
+        else:
+            done.append(Done(node.id, places.pair(node.id).cert, None))
+    return done
+
+
+def renew(places: Places, node_ids: Sequence[str], terms: Terms) -> list[Done]:
+    """New certificates and keys for these nodes, in place of those that they have."""
+    places.require_apart()
+    signer_of(places, "nodes")
+    hosts = {}
+    for node in places.nodes(node_ids):
+        before = _before(places.pair(node.id).cert)
+        hosts[node.id] = _hosts(node, terms.further or (hosts_in(before) if before else ()))
+    return [_make_node(places, node_id, names, terms) for node_id, names in hosts.items()]
+
+
+def make_client(places: Places, name: str, folder: Path, terms: Terms) -> Done:
+    """A client's certificate and key, in place of an earlier one of the same name alone."""
+    if "clients" not in places.sides:
+        raise click.UsageError(
+            f"{places.file} has no `tls.ca`, so its nodes ask clients for no certificate. Write there in"
+            " which file the clients' authorities are to be, and run:"
+            f" {to_type('certs', 'init', places.file)}"
+        )
+    whom = Certified(places.settings.cluster_name, "user", name)
+    pair = Pair(folder / f"{name}.pem", folder / f"{name}.key")
+    before = _before(pair.cert)
+    is_his = before is not None and whom.uri in uris_in(before)
+    if not is_his and any(path.exists() for path in pair):
+        raise click.ClickException(
+            f"{shown(pair.cert)} or its key is there already, and not of client {name}: --out names another"
+            " directory"
+        )
+    return _make_pair(places, "clients", pair, whom, (), terms)
+
+
+def signer_of(places: Places, side: Side) -> Authority:
+    """The authority that signs for this side now; raises `ClickException` if it is not here, or not
+    trusted."""
+    file = places.authority(side)
+    try:
+        authority = read_authority(file)
+    except FileNotFoundError:
+        raise click.ClickException(
+            f"{shown(file)} is missing, which signs for {side}: --authority names the directory where you"
+            f" keep it. If it is lost, `{to_type('certs', 'new-authority', places.file, side)}` begins with"
+            " another one"
+        ) from None
+    for path in places.trusted(side):
+        if not path.exists() or authority.certificate not in read_certificates(path):
+            raise click.ClickException(
+                f"what {shown(file)} signs would be refused, since {shown(path)} does not hold its"
+                " certificate; is it another cluster's?"
+            )
+    return authority
+
+
+def new_key() -> ec.EllipticCurvePrivateKey:
+    """A new private key."""
+    return ec.generate_private_key(ec.SECP256R1())
+
+
+def period(days: int, now: datetime) -> Period:
+    """So many days from now on."""
+    return Period(now - _CLOCKS_DIFFER, now + timedelta(days=days))
+
+
+def trust(side: Side, path: Path, authorities: bytes) -> Done:
+    """Write the file that says which authorities are trusted for one side."""
+    put(NewFile(path, authorities, PUBLIC_MODE))
+    until = max(one.not_valid_after_utc for one in read_certificates(path))
+    return Done(f"trusted for {side}", path, until)
+
+
+def _make_authority(places: Places, side: Side, terms: Terms) -> Iterator[Done]:
+    """The authority of one side, and the files that say that it is trusted."""
+    file, trusted = places.authority(side), places.trusted(side)
+    there = [path for path in trusted if path.exists()]
+    if file.exists():
+        yield Done(f"signs for {side}", file, None)
+    elif not there:  # else it is kept elsewhere, or is none of ours
+        lasts = period(AUTHORITY_DAYS, terms.now)
+        write_authority(file, found_authority(new_key(), places.settings.cluster_name, side, lasts))
+        yield Done(f"signs for {side}", file, lasts.end)
+    for path in trusted:
+        if path in there:
+            yield Done(f"trusted for {side}", path, None)
+        elif there:  # the same as the other nodes: there may be an older authority besides
+            yield trust(side, path, there[0].read_bytes())
+        else:
+            yield trust(side, path, certificates_pem([read_authority(file).certificate]))
+
+
+def _make_node(places: Places, node_id: str, hosts: Sequence[str], terms: Terms) -> Done:
+    whom = Certified(places.settings.cluster_name, "node", node_id)
+    return _make_pair(places, "nodes", places.pair(node_id), whom, hosts, terms)
+
+
+def _make_pair(
+    places: Places, side: Side, pair: Pair, whom: Certified, hosts: Sequence[str], terms: Terms
+) -> Done:
+    authority = signer_of(places, side)
+    wished, last = period(terms.days, terms.now), authority.certificate.not_valid_after_utc
+    if last <= terms.now:
+        raise click.ClickException(
+            f"the authority of {side} has expired on {last:%Y-%m-%d}; another one begins with:"
+            f" {to_type('certs', 'new-authority', places.file, side)}"
+        )
+    key = new_key()
+    chain = issue(authority, key.public_key(), whom, hosts, wished._replace(end=min(wished.end, last)))
+    write_pair(*pair, chain, key)
+    return Done(whom.name, pair.cert, chain[0].not_valid_after_utc)
+
+
+def _is_there(pair: Pair, remedy: str) -> bool:
+    """Whether there are a certificate and its key; raises `ClickException` if there is only one of them."""
+    there = [path for path in pair if path.exists()]
+    if len(there) == 1:
+        (missing,) = set(pair) - set(there)
+        raise click.ClickException(
+            f"{shown(missing)} is missing, but {shown(there[0])} is there; to make both anew: {remedy}"
+        )
+    return bool(there)
+
+
+def _hosts(node: NodeSettings, further: Sequence[str]) -> list[str]:
+    if is_wildcard(node.host) and not further:
+        raise click.UsageError(
+            f"{node.id} listens on all addresses ({node.host}), which is no name: --name says under which"
+            " name, or at which address, clients reach it"
+        )
+    return hosts_of(node.host, further)
+
+
+def _before(path: Path) -> x509.Certificate | None:
+    """The certificate that a new one takes the place of, if there is one that can be read."""
+    try:
+        return read_certificates(path)[0]
+    except (FileNotFoundError, BadFile):
+        return None

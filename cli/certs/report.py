@@ -1,0 +1,54 @@
+"""How `allsource certs` tells what it made, and what it found."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from allsource.cli.output import echo_table, say, shown
+
+if TYPE_CHECKING:
+    from allsource.cli.certs.checking import Findings
+    from allsource.cli.certs.making import Done
+
+
+def show_done(done: Sequence[Done]) -> None:
+    """What was made, and what was left."""
+    rows = [
+        [one.of, shown(one.path), f"new, until {one.until:%Y-%m-%d}" if one.until else "as it was"]
+        for one in done
+    ]
+    echo_table("", ("of", "file", ""), rows)
+
+
+def show_findings(found: Sequence[Findings]) -> None:
+    """Every fault with what to do; if there is none, who has a certificate, and until when."""
+    faults = [fault for one in found for fault in one.faults]
+    for fault in faults:
+        say(f"{fault.of}: {shown(fault.path)} {fault.trouble}; {fault.remedy}")
+    if not faults:
+        seen = [seen for one in found for seen in one.seen]
+        rows = [[one.of, f"{one.until:%Y-%m-%d}", one.signed_by, shown(one.path)] for one in seen]
+        echo_table("", ("of", "until", "signed by", "file"), rows)
+
+
+def findings_json(found: Sequence[Findings]) -> dict[str, Any]:
+    """The same for programs."""
+    faults = [fault for one in found for fault in one.faults]
+    return {
+        "ok": not faults,
+        "faults": [
+            {"of": one.of, "file": str(one.path), "message": one.trouble, "remedy": one.remedy}
+            for one in faults
+        ],
+        "certificates": [
+            {
+                "of": seen.of,
+                "file": str(seen.path),
+                "until": seen.until.isoformat(),
+                "signed_by": seen.signed_by,
+            }
+            for one in found
+            for seen in one.seen
+        ],
+    }

@@ -1,0 +1,152 @@
+"""`allsource checkpoint`: have running nodes copy what they have stored, each in its data directory."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+import aiohttp
+import click
+
+from allsource.cli.control.status import ClusterPicture
+from allsource.cli.cut import CutSearch, find_cut
+from allsource.cli.loop import run_loop
+from allsource.cli.output import echo_json, echo_table, note
+from allsource.cli.targets import Target, target_options
+
+COPY_TIMEOUT_S = 600.0
+"""A node flushes what it has in memory first; on a slow disk that is not done in a moment."""
+
+
+@click.command()
+@target_options
+@click.argument("name", required=False)
+@click.option("--remove", is_flag=True, help="Remove the checkpoint NAME instead of making it.")
+@click.option("--on", "wanted", multiple=True, metavar="ID", help="Only this node; repeatable.")
+@click.option("--json", "as_json", is_flag=True, help="The answers as JSON.")
+def checkpoint(
+    target: Target, name: str | None, remove: bool, wanted: tuple[str, ...], as_json: bool
+) -> int:
+    """Have every node make a checkpoint NAME: a copy of all that it has stored, while it serves. Without
+    NAME, list them; with --remove, remove it. A node that does not answer within --timeout is passed over.
+    Exit status 1 unless every node that was asked has answered with success.
+
+    The command first finds a consistent cut: the state of all partitions at one instant, with everything
+    that was acknowledged before. Appends wait briefly for that. Each checkpoint stores the cut, and
+    `allsource restore` returns to it. If no cut is found, the command warns and makes the checkpoints.
+
+    A checkpoint lies in `checkpoints/NAME` of the data directory; `allsource verify --data-dir` checks it,
+    and open_repository("rocksdb:///...") reads it. No node can be started from it. Remove it when it is no
+    longer needed: it keeps old files on the disk, and a node keeps at most `limits.checkpoints_max`."""
+    if remove and name is None:
+        raise click.UsageError("--remove needs the NAME of a checkpoint")
+    answers, cut = run_loop(_ask(target, _Wish(name, remove), wanted))
+    if as_json:
+        result = {"ok": all(one.ok for one in answers), "nodes": [one.as_json() for one in answers]}
+        echo_json(result if cut is None else {**result, "cut": cut.indexes})
+    else:
+        echo_table(
+            "", ("node", "checkpoint", "taken", "MiB", "path"), [r for a in answers for r in a.rows()]
+        )
+        for one in answers:
+            if not one.ok:
+                note(f"{one.node}: {one.body['message']} [{one.body['error']}]")
+    if cut is not None and cut.indexes is None and any(one.ok for one in answers):
+        note(
+            f"warning: these checkpoints have no consistent cut: {cut.failure}. They can be restored, but"
+            " their partitions end at different times"
+        )
+    return int(not all(one.ok for one in answers))
+
+
+class _Answer(NamedTuple):
+    """What a node said."""
+
+    node: str
+    ok: bool
+    body: dict[str, Any]
+
+    def as_json(self) -> dict[str, Any]:
+        return {**self.body, "node": self.node, "ok": self.ok}
+
+    def rows(self) -> list[list[str]]:
+        found = self.body.get("checkpoints", [self.body]) if self.ok else []
+        return [
+            [
+                self.node,
+                one["name"],
+                one["taken"] or "opened as a repository",
+                str(one["size_bytes"] >> 20),
+                one["path"],
+            ]
+            for one in found
+        ]
+
+
+class _Wish(NamedTuple):
+    """Make the checkpoint of this name, or remove it; without a name, list them."""
+
+    name: str | None
+    remove: bool
+    cut: list[int] | None = None
+
+    @property
+    def makes(self) -> bool:
+        return self.name is not None and not self.remove
+
+    def ask(self, http: aiohttp.ClientSession, url: str) -> Any:
+        if self.name is None:
+            return http.get(url)
+        if self.remove:
+            return http.delete(f"{url}/{quote(self.name, safe='')}")
+        body = {"name": self.name} if self.cut is None else {"name": self.name, "cut": self.cut}
+        return http.post(url, json=body, timeout=aiohttp.ClientTimeout(total=COPY_TIMEOUT_S))
+
+
+_LIST = _Wish(None, remove=False)
+
+
+async def _ask(
+    target: Target, wish: _Wish, wanted: tuple[str, ...]
+) -> tuple[list[_Answer], CutSearch | None]:
+    async with target.connect() as client:
+        picture = ClusterPicture.read(await client.cluster())
+    nodes = picture.nodes
+    if strangers := sorted(set(wanted) - {node.id for node in nodes}):
+        known = ", ".join(node.id for node in nodes)
+        raise click.UsageError(f"the cluster has no node {strangers[0]!r}; it has {known}")
+    timeout = aiohttp.ClientTimeout(total=target.timeout_s)
+    async with target.web.session(timeout, picture.founding_id) as http:
+        cut = None
+        if wish.makes:
+            urls = {node.id: target.web.url(node.http_address, "/v1/cut") for node in nodes}
+            cut = await find_cut(http, urls, len(picture.partitions), target.timeout_s)
+        answers = []
+        for node in nodes:  # one after another: each stands still for a moment at the end of its copying
+            if not wanted or node.id in wanted:
+                own = wish if cut is None or node.id in cut.outdated else wish._replace(cut=cut.indexes)
+                url = target.web.url(node.http_address, "/v1/checkpoints")
+                answers.append(await _ask_one(http, node.id, url, own))
+        return answers, cut
+
+
+async def _ask_one(http: aiohttp.ClientSession, node: str, url: str, wish: _Wish) -> _Answer:
+    if wish.makes:  # look first whether it answers at all: one that hangs must not hold up the others
+        looked = await _ask_one(http, node, url, _LIST)
+        if not looked.ok:
+            return looked
+    try:
+        async with wish.ask(http, url) as response:
+            return _Answer(node, response.ok, await response.json())
+    except aiohttp.ClientConnectorError as error:
+        message = f"cannot be reached at {url}: {error.os_error.strerror or error}; nothing was done there"
+        return _Answer(node, False, {"error": "unreachable", "message": message})
+    except (aiohttp.ClientError, TimeoutError, OSError) as error:
+        reason = str(error) or type(error).__name__
+        means = (
+            "nothing was done there"
+            if wish.name is None
+            else "it may have been done all the same: list them"
+        )
+        message = f"no answer from {url}: {reason}; {means}"
+        return _Answer(node, False, {"error": "no_answer", "message": message})

@@ -1,0 +1,130 @@
+"""`allsource config`: look at a configuration before a cluster does, and make a secret for one."""
+
+from __future__ import annotations
+
+import secrets
+from os import R_OK, access
+from pathlib import Path
+
+import click
+
+from allsource.cli.output import echo, echo_json, note
+from allsource.cli.postgres_check import require_driver, schema_fault
+from allsource.cluster.transport.certificates import BadCertificates, CertificateFiles, read_contexts
+from allsource.config import compat
+from allsource.config.describe import describe
+from allsource.config.durability import promise_of
+from allsource.config.file_permissions import exposures
+from allsource.config.load import ConfigFault, Fault, load_settings
+from allsource.config.network_exposure import openness_of
+from allsource.config.schema import Settings
+from allsource.config.values import file_of
+from allsource.node.admission.file import read_users
+from allsource.storage.model.printable import printable_lines
+
+_SECRET_BYTES = 32
+
+
+@click.group()
+def config() -> None:
+    """Check configuration files, and make secrets for them."""
+
+
+@config.command()
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.option("--json", "as_json", is_flag=True, help="Faults (or none) and warnings as JSON.")
+def check(file: Path, as_json: bool) -> int:
+    """Report every fault of FILE at once, or print the settings in force (the secret masked).
+
+    Users and certificates that FILE names are read too, as far as they are on this machine."""
+    try:
+        settings = _load(file)
+        if faults := _faults_beside(settings):
+            raise ConfigFault(file, faults)
+    except ConfigFault as fault:
+        if not as_json:
+            raise
+        echo_json(
+            {
+                "ok": False,
+                "faults": [{"line": f.line, "key": f.key, "message": f.message} for f in fault.faults],
+                "warnings": [],
+            }
+        )
+        return 2
+    warnings = _warnings(settings, file)
+    if as_json:
+        promise = promise_of(settings)
+        less = [f"{promise.durability}: {promise.meaning}"] if promise.is_less else []
+        echo_json({"ok": True, "faults": [], "warnings": [*less, *warnings]})
+        return 0
+    echo(printable_lines(describe(settings).rstrip()))  # its first line is the promise
+    for sentence in warnings:
+        note(f"allsource: warning: {sentence}")
+    return 0
+
+
+@config.command()
+def secret() -> None:
+    """Print a new secret (256 bits of chance): allsource config secret > FILE; chmod 600 FILE."""
+    echo(secrets.token_urlsafe(_SECRET_BYTES))
+
+
+def _load(file: Path) -> Settings:
+    settings = load_settings(file)
+    if (wrong := schema_fault(settings)) is not None:
+        raise ConfigFault(file, [Fault(0, "storage.dsn", wrong)])
+    return settings
+
+
+def _faults_beside(settings: Settings) -> list[Fault]:
+    """What is wrong with the files that the settings name, of those that are here."""
+    missing = _missing(settings).keys()
+    found: dict[Fault, None] = {}  # nodes may share a file
+    for node in settings.nodes:
+        users = file_of(settings.auth.users_file, node.id)
+        if settings.auth.users_file and users not in missing:
+            try:
+                read_users(users)
+            except ConfigFault as fault:
+                found[Fault(0, "auth.users_file", str(fault))] = None
+        files = CertificateFiles(*settings.tls.files(node.id))
+        if settings.tls.is_on and missing.isdisjoint(files):
+            try:
+                read_contexts(files)
+            except BadCertificates as error:
+                found[Fault(0, "tls", f"{node.id}: {error.message}")] = None
+    return list(found)
+
+
+def _missing(settings: Settings) -> dict[Path, str]:
+    """The files that the settings name and that cannot be read here, with the key that names each."""
+    tls = settings.tls
+    named = {"auth.users_file": settings.auth.users_file}
+    if tls.is_on:
+        named |= {"tls.cert": tls.cert, "tls.key": tls.key, "tls.peer_ca": tls.peer_ca, "tls.ca": tls.ca}
+    here = [(file_of(name, node.id), key) for key, name in named.items() if name for node in settings.nodes]
+    return {path: key for path, key in here if not access(path, R_OK)}
+
+
+def _warnings(settings: Settings, file: Path) -> list[str]:
+    """What is allowed and yet not what most people want, or will not work here."""
+    found = [*exposures(file), *dict.fromkeys(compat.notice(waiver.form) for waiver in settings.waived)]
+    if is_open := openness_of(settings):
+        found.append(f"INSECURE: {is_open}")
+    if absent := _missing(settings):  # no fault of the file either: they may be where its nodes are
+        listed = ", ".join(f"{key} ({path})" for path, key in absent.items())
+        found.append(f"cannot be read here, and was not checked: {listed}")
+    try:
+        require_driver(settings)
+    except click.ClickException as missing:  # no fault of the file, and its nodes may run elsewhere
+        found.append(f"here {missing.message}")
+    return found
+
+
+@config.command()
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+def client_secret(file: Path) -> int:
+    """Print the clients' key of FILE's cluster: the one to hand out, which makes nobody a node."""
+    echo(load_settings(file, as_client=True).client_secret)
+    return 0

@@ -1,0 +1,215 @@
+"""The cluster as one node draws it: `GET /v1/cluster`, read into values that commands can work with."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from allsource.cli.numbers import ranges
+from allsource.cluster.membership.liveness import DOWN
+
+
+@dataclass(frozen=True, slots=True)
+class NodePicture:
+    """A member as the asked node sees it. `state`: up, suspect or down; `yields`: its disk is nearly
+    full, so that others lead in its place; `damaged`: the partitions whose copy there is damaged;
+    `membership`: joining, member or leaving."""
+
+    id: str
+    state: str
+    yields: bool
+    damaged: tuple[int, ...]
+    incarnation: int
+    address: str
+    http_address: str
+    membership: str = "member"
+    zone: str = ""
+    silent_s: int = 0
+    """For how long the asked node has not heard of it."""
+
+
+@dataclass(frozen=True, slots=True)
+class MovePicture:
+    """A partition that the asked node leads, whose copies are not yet where the cluster map wants them."""
+
+    partition: int
+    voters: tuple[str, ...]
+    """The nodes whose copies count now."""
+    wanted: tuple[str, ...]
+    catching_up: Mapping[str, int | None]
+    """By node, how many entries its new copy still lacks; None: nothing has been heard of it."""
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionPicture:
+    """A partition as the asked node sees it; the indexes are of its own replica (0: it has none)."""
+
+    partition: int
+    owner: str | None
+    term: int
+    replicas: tuple[str, ...]
+    commit_index: int
+    last_position: int
+    wanted: tuple[str, ...] = ()
+    """Who is to keep it by the cluster map, the preferred owner first; `replicas` are those that do."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterPicture:
+    """All that `GET /v1/cluster` tells."""
+
+    node: str
+    pid: int
+    """The process that answered, on its own machine."""
+    cluster: str
+    storage: str
+    """The backend: rocksdb, postgres or memory."""
+    durability: str
+    """What an acknowledgement rests on: fsync, os or memory."""
+    durability_means: str
+    """The same as a sentence."""
+    nodes: tuple[NodePicture, ...]
+    partitions: tuple[PartitionPicture, ...]
+    map_version: int = 0
+    stored_bytes: int = 0
+    """On the asked node's disk; 0 where its storage does not know."""
+    moves: tuple[MovePicture, ...] = ()
+    open_to_others: str = ""
+    """What others on the network can do, as a sentence; empty if nothing."""
+    founding_id: str = ""
+    """Empty if the node is not a member yet, or runs a version without founding ids."""
+
+    @classmethod
+    def read(cls, value: Mapping[str, Any]) -> ClusterPicture:
+        """From the JSON of the answer. A node of a version before may not say all of it."""
+        return cls(
+            value["node"],
+            value["pid"],
+            value["cluster"],
+            value["storage"],
+            value["durability"],
+            value["durability_means"],
+            tuple(_node(one) for one in value["nodes"]),
+            tuple(_partition(one) for one in value["partitions"]),
+            value.get("map_version", 0),
+            value.get("stored_bytes", 0),
+            tuple(_move(one) for one in value.get("moves", ())),
+            value.get("open_to_others", ""),
+            value.get("founding_id", ""),
+        )
+
+    @property
+    def lacking(self) -> int:
+        """Entries that new copies do not have yet, as far as it is known."""
+        return sum(lacks or 0 for move in self.moves for lacks in move.catching_up.values())
+
+    def owners(self) -> tuple[str | None, ...]:
+        """Who owns each partition, by its number."""
+        return tuple(one.owner for one in self.partitions)
+
+    def ownerless(self) -> list[int]:
+        """The partitions that nobody leads, so that nothing can be appended to them."""
+        down = {node.id for node in self.nodes if node.state == DOWN}
+        return [one.partition for one in self.partitions if one.owner is None or one.owner in down]
+
+    def owned_by(self, node_id: str) -> list[int]:
+        """The partitions that a node owns."""
+        return [one.partition for one in self.partitions if one.owner == node_id]
+
+
+def _node(value: Mapping[str, Any]) -> NodePicture:
+    return NodePicture(
+        value["id"],
+        value["state"],
+        value["yields"],
+        tuple(value["damaged"]),
+        value["incarnation"],
+        value["address"],
+        value["http_address"],
+        value.get("membership", "member"),
+        value.get("zone", ""),
+        value.get("silent_s", 0),
+    )
+
+
+def _move(value: Mapping[str, Any]) -> MovePicture:
+    return MovePicture(
+        value["partition"],
+        tuple(value["voters"]),
+        tuple(value["wanted"]),
+        {one["node"]: one["missing_entries"] for one in value["catching_up"]},
+    )
+
+
+def _partition(value: Mapping[str, Any]) -> PartitionPicture:
+    return PartitionPicture(
+        value["partition"],
+        value["owner"],
+        value["term"],
+        tuple(value["replicas"]),
+        value["commit_index"],
+        value["last_position"],
+        tuple(value.get("wanted", ())),
+    )
+
+
+def together(pictures: Sequence[ClusterPicture]) -> ClusterPicture | None:
+    """What several nodes know together: the newest picture (a node that was cut off has an old one, and one
+    that is new to the cluster an empty one), with copies and moves as the owner of each partition tells."""
+    newest = max(
+        pictures, key=lambda one: (one.map_version, sum(p.term for p in one.partitions)), default=None
+    )
+    if newest is None:
+        return None
+    by_node = {one.node: one for one in pictures}
+
+    def as_its_owner_says(one: PartitionPicture) -> PartitionPicture:
+        owner = by_node.get(one.owner or "")
+        return replace(one, replicas=owner.partitions[one.partition].replicas) if owner else one
+
+    moves = {move.partition: move for one in pictures for move in one.moves}
+    return replace(
+        newest,
+        partitions=tuple(map(as_its_owner_says, newest.partitions)),
+        moves=tuple(moves[partition] for partition in sorted(moves)),
+    )
+
+
+def node_rows(picture: ClusterPicture) -> list[list[str]]:
+    """A row for each node: id, state, address, HTTP address, incarnation, owned count and which."""
+    return [
+        [
+            node.id,
+            _state(node),
+            node.address,
+            node.http_address,
+            str(node.incarnation),
+            str(len(picture.owned_by(node.id))),
+            ranges(picture.owned_by(node.id)),
+        ]
+        for node in picture.nodes
+    ]
+
+
+def _state(node: NodePicture) -> str:
+    words = [node.state]
+    if node.membership != "member":
+        words.append(node.membership)
+    if node.yields:
+        words.append("disk nearly full")
+    if node.damaged:
+        words.append(f"damaged: {ranges(node.damaged)}")
+    return ", ".join(words)
+
+
+NODE_COLUMNS = ("node", "state", "address", "http", "incarnation", "owns", "partitions")
+
+
+def owner_map(owners: Sequence[str | None], width: int) -> list[str]:
+    """The owners in short: ` 0 n1   1 n2   2 n3 ...`; `-` for none. As many partitions stand on a line as
+    `width` characters have room for, of 16, 8, 4, 2 and 1."""
+    longest = max((len(owner) for owner in owners if owner), default=1)
+    cells = [f"{number:>3} {owner or '-':<{longest}}" for number, owner in enumerate(owners)]
+    columns = next((n for n in (16, 8, 4, 2) if n * (longest + 6) - 2 <= width), 1)
+    return ["  ".join(cells[i : i + columns]).rstrip() for i in range(0, len(cells), columns)]

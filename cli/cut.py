@@ -1,0 +1,88 @@
+"""Finds a consistent cut of a running cluster for `allsource checkpoint`. See `node.cut` for the method."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from http import HTTPStatus
+from typing import NamedTuple
+
+import aiohttp
+
+from allsource.cli.numbers import ranges
+from allsource.node.cut import HOLD_S
+
+ATTEMPTS_MIN = 5
+_PAUSE_S = 0.2
+_REQUEST_TIMEOUT = aiohttp.ClientTimeout(total=3 * HOLD_S)
+"""A node may wait for the pause after its last hold, and then for a quorum."""
+
+
+class CutSearch(NamedTuple):
+    """The result of `find_cut`."""
+
+    indexes: list[int] | None
+    """The commit index of each partition at one instant; None if no cut was found."""
+    failure: str
+    """Why none was found."""
+    outdated: frozenset[str]
+    """The nodes whose release does not know cuts."""
+
+
+class _Round(NamedTuple):
+    """One reading of the commit indexes."""
+
+    indexes: dict[int, int]
+    """By partition, as far as a leader has confirmed them."""
+    answered: dict[str, str]
+    """The URL of each node that answered."""
+    outdated: frozenset[str]
+
+
+async def find_cut(
+    http: aiohttp.ClientSession, urls: Mapping[str, str], partitions: int, timeout_s: float
+) -> CutSearch:
+    """Try to find a cut: `ATTEMPTS_MIN` times, and for `timeout_s` if that is longer. `urls`: each node's
+    `/v1/cut`. The cut contains everything that was acknowledged before this call."""
+    loop = asyncio.get_running_loop()
+    end, attempts = loop.time() + timeout_s, 0
+    while True:
+        # Appends are held only if that can succeed, and never for a node that does not answer.
+        probe = await _read(http, urls, hold=False)
+        if missing := [p for p in range(partitions) if p not in probe.indexes]:
+            failure = f"no leader of partition {ranges(missing)} answered"
+            if probe.outdated:
+                failure += f" (upgrade {', '.join(sorted(probe.outdated))} first)"
+        else:
+            first = await _read(http, probe.answered, hold=True)
+            second = await _read(http, first.answered, hold=False)
+            if len(first.indexes) == partitions and first.indexes == second.indexes:
+                return CutSearch([first.indexes[p] for p in range(partitions)], "", probe.outdated)
+            failure = "leaders changed, or appends could not wait, in every attempt"
+        attempts += 1
+        is_hopeless = bool(missing) and (bool(probe.outdated) or not probe.answered)
+        if is_hopeless or (attempts >= ATTEMPTS_MIN and loop.time() >= end):
+            return CutSearch(None, failure, probe.outdated)
+        await asyncio.sleep(_PAUSE_S)
+
+
+async def _read(http: aiohttp.ClientSession, urls: Mapping[str, str], *, hold: bool) -> _Round:
+    indexes: dict[int, int] = {}
+    answered, outdated = {}, set()
+
+    async def ask(node: str, url: str) -> None:
+        try:
+            async with http.post(url, json={"hold": hold}, timeout=_REQUEST_TIMEOUT) as response:
+                body = await response.json()
+        except (aiohttp.ClientError, TimeoutError, OSError):
+            return  # its partitions have other leaders, or are reported as missing
+        if response.status == HTTPStatus.NOT_FOUND:
+            outdated.add(node)
+        elif response.ok:
+            answered[node] = url
+            for partition, index in enumerate(body["commit_indexes"]):
+                if index is not None:  # two nodes can be confirmed one after the other
+                    indexes[partition] = max(index, indexes.get(partition, 0))
+
+    await asyncio.gather(*[ask(node, url) for node, url in urls.items()])
+    return _Round(indexes, answered, frozenset(outdated))

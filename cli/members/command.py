@@ -1,0 +1,248 @@
+"""`allsource cluster apply`, `remove`, `replace` and `status`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import click
+
+from allsource.cli.control.status import ClusterPicture
+from allsource.cli.loop import run_loop
+from allsource.cli.members.api import ClusterDoor
+from allsource.cli.members.progress import listening, living, progress, voters
+from allsource.cli.members.report import ADDRESS_COLUMNS, PLAN_COLUMNS, Planned, elsewhere, status_json
+from allsource.cli.members.screen import show, watch
+from allsource.cli.output import echo_json, echo_table, note, require_person, say, to_type
+from allsource.cli.targets import config_option
+from allsource.cluster.membership import changes
+from allsource.cluster.membership.addresses import check_reachable
+from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.config.load import load_settings
+from allsource.config.schema import Settings
+from allsource.storage.model.errors import InvalidRequest
+
+_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+INTERRUPTED = 130
+
+
+@click.group()
+def cluster() -> None:
+    """Who belongs to the cluster: let nodes join, leave and be replaced."""
+
+
+def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """What every change can be told."""
+    for option in (
+        click.option(
+            "--json", "as_json", is_flag=True, help="The plan as JSON. Changes nothing without --yes."
+        ),
+        click.option("--no-wait", is_flag=True, help="End as soon as the change is agreed on."),
+        click.option("--yes", is_flag=True, help="Do not ask."),
+        click.option("--plan", "only_plan", is_flag=True, help="Only show what it would mean."),
+    ):
+        command = option(command)
+    return command
+
+
+@cluster.command()
+@click.argument("file", type=_FILE)
+@_change_options
+def apply(file: Path, **how: bool) -> int:
+    """Make the members those of FILE.
+
+    Shows who joins, who leaves, which addresses change and what is copied, asks, and ends with status 0
+    when everything is copied, caught up and led as planned. Ctrl-C stops watching, not moving. Start new
+    nodes before or after: `allsource node FILE --id n4`. Addresses that would cut off a majority are
+    refused.
+    """
+    settings = load_settings(file, as_client=True)
+
+    def make(now: ClusterMap, pictures: Sequence[ClusterPicture]) -> ClusterMap:
+        return changes.apply(now, changes.members_of(settings), settings.replication_factor)
+
+    nodes = [
+        {
+            "id": node.id,
+            "host": node.host,
+            "port": node.port,
+            "http_port": node.http_port,
+            "zone": node.zone,
+        }
+        for node in settings.nodes
+    ]
+    wish = {"members": nodes, "replication_factor": settings.replication_factor}
+    return _run(_Change(file, "apply", wish, make, **how))
+
+
+@cluster.command()
+@click.argument("node")
+@config_option
+@click.option("--dead", is_flag=True, help="It is gone for good: take it out without draining it.")
+@_change_options
+def remove(node: str, config: Path, dead: bool, **how: bool) -> int:
+    """Have member NODE leave the cluster. The others take over all that it keeps; then it is out, and its
+    process ends."""
+
+    def make(now: ClusterMap, pictures: Sequence[ClusterPicture]) -> ClusterMap:
+        return (
+            changes.take_out(now, node, living(pictures), voters(pictures))
+            if dead
+            else changes.leave(now, node)
+        )
+
+    return _run(_Change(config, "remove", {"node": node, "dead": dead}, make, **how))
+
+
+@cluster.command()
+@click.argument("node")
+@config_option
+@_change_options
+def replace(node: str, config: Path, **how: bool) -> int:
+    """The data directory of member NODE is gone for good: let a new one take its name.
+
+    Start the node with an empty directory, before or after: it gets everything from the others."""
+
+    def make(now: ClusterMap, pictures: Sequence[ClusterPicture]) -> ClusterMap:
+        return changes.replace(now, node, living(pictures), voters(pictures))
+
+    return _run(_Change(config, "replace", {"node": node}, make, **how))
+
+
+@cluster.command()
+@config_option
+@click.option("--watch", "keeps_on", is_flag=True, help="Keep it on the screen until Ctrl-C.")
+@click.option("--json", "as_json", is_flag=True, help="JSON instead of text.")
+def status(config: Path, keeps_on: bool, as_json: bool) -> int:
+    """The members, what is being copied, and what lacks a copy."""
+    return run_loop(_status(load_settings(config, as_client=True), keeps_on=keeps_on, as_json=as_json))
+
+
+async def _status(settings: Settings, *, keeps_on: bool, as_json: bool) -> int:
+    async with ClusterDoor(settings) as door:
+        newest = await door.map()
+        if keeps_on:
+            await watch(door, newest.version, until_done=False)
+        pictures = await door.pictures()
+    now = progress(pictures)
+    if now is None:
+        raise click.ClickException("no node of the cluster answers any more")
+    if as_json:
+        echo_json(status_json(now))
+    else:
+        show(now)
+        for line in elsewhere(newest, pictures):
+            say(line)
+    return 0
+
+
+class _Change:
+    """A change that an operator wants."""
+
+    def __init__(
+        self,
+        file: Path,
+        name: str,
+        wish: Mapping[str, Any],
+        make: Callable[[ClusterMap, Sequence[ClusterPicture]], ClusterMap],
+        *,
+        as_json: bool,
+        no_wait: bool,
+        yes: bool,
+        only_plan: bool,
+    ) -> None:
+        """`file` names the cluster. `make` is what it will do with the `wish`, given the map and what the
+        nodes report."""
+        self.file, self.settings = file, load_settings(file, as_client=True)
+        self.name, self.wish, self.make = name, wish, make
+        self.as_json, self.waits, self.asks = as_json, not no_wait, not yes
+        self.only_plan = only_plan or (as_json and not yes)  # a program cannot be asked
+        self.founding_id = ""
+        """That of the cluster which the plan was made for."""
+
+
+def _run(change: _Change) -> int:
+    plan = run_loop(_plan(change))
+    if change.only_plan:
+        return 0
+    version = plan.before.version
+    if plan.is_news:
+        if change.asks:
+            _ask()  # not inside a loop, where Ctrl-C would wait for the answer
+        version = run_loop(_make(change, plan.before))
+    if not change.waits:
+        return 0
+    try:
+        run_loop(_wait(change, version))
+    except KeyboardInterrupt:
+        again = to_type("cluster", "status", "--watch", "--config", change.file)
+        note(f"the cluster goes on by itself; to watch it again: {again}")
+        return INTERRUPTED
+    return 0
+
+
+class _Plan(NamedTuple):
+    before: ClusterMap
+    is_news: bool
+    """Whether the change would change anything."""
+
+
+async def _plan(change: _Change) -> _Plan:
+    """Show what the change would mean."""
+    async with ClusterDoor(change.settings) as door:
+        before, pictures = await door.map(), await door.pictures()
+        change.founding_id = door.founding_id
+    try:
+        after = change.make(before, pictures)
+    except InvalidRequest as refusal:
+        if "node" in change.wish and before.member(change.wish["node"]) is None:
+            raise
+        # Not what was typed is wrong, but the moment.
+        raise click.ClickException(refusal.message) from None
+    planned = Planned.of(before, after, pictures, change.settings.storage.catch_up_bytes_per_s)
+    plan = _Plan(before, after is not before)
+    if change.as_json:
+        echo_json({"cluster": change.settings.cluster_name, **planned.as_json()})
+    else:
+        say(f"cluster {change.settings.cluster_name!r}, version {before.version} of the map")
+        _show(planned, is_news=plan.is_news)
+    try:  # after the plan, which shows the addresses
+        found = {node: at.address for node, at in listening(pictures).items()}
+        check_reachable(before, after, found, voters(pictures))
+    except InvalidRequest as refusal:
+        raise click.ClickException(refusal.message) from None
+    if planned.plan.addresses and not change.as_json:
+        for line in elsewhere(after, pictures):
+            say(f"after this change, {line}")
+    return plan
+
+
+async def _make(change: _Change, before: ClusterMap) -> int:
+    """Have it done, if the map is still the one that was planned with: the version to wait for."""
+    async with ClusterDoor(change.settings, change.founding_id) as door:
+        await door.map()  # who is a member can be asked, too
+        made = await door.change(change.name, {"map_version": before.version, **change.wish})
+    return made.version
+
+
+def _show(planned: Planned, *, is_news: bool) -> None:
+    if not is_news:
+        say("that is what the cluster map says already")
+        return
+    echo_table("", PLAN_COLUMNS, planned.rows())
+    if planned.plan.addresses:
+        echo_table("address changes", ADDRESS_COLUMNS, planned.address_rows())
+    say(planned.summary())
+
+
+def _ask() -> None:
+    require_person("--yes does it, --plan only shows it")
+    click.confirm("Do it?", abort=True, err=True)
+
+
+async def _wait(change: _Change, version: int) -> None:
+    async with ClusterDoor(change.settings, change.founding_id) as door:
+        await door.map()
+        await watch(door, version, until_done=True)

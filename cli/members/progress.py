@@ -1,0 +1,130 @@
+"""How far a cluster is from what its map wants, worked out from what its nodes say. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from allsource.cli.control.status import ClusterPicture, NodePicture, PartitionPicture, together
+from allsource.client.addresses import read_address
+from allsource.cluster.membership.addresses import Endpoint
+from allsource.cluster.membership.liveness import DOWN
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """One look at the cluster."""
+
+    newest: ClusterPicture
+    """What all who answered know together."""
+    late: tuple[str, ...]
+    """Nodes that answered and do not know the newest map yet."""
+    silent: tuple[str, ...]
+    """Members that did not answer."""
+
+    @property
+    def awaited(self) -> list[str]:
+        """Members that join, and whose nodes have not come."""
+        return [
+            node.id for node in self.newest.nodes if node.membership == "joining" and node.id in self.silent
+        ]
+
+    @property
+    def under_way(self) -> list[NodePicture]:
+        """Members that join or leave."""
+        return [node for node in self.newest.nodes if node.membership != "member"]
+
+    @property
+    def without_copy(self) -> list[int]:
+        """Partitions that have no leader, and whose replicas all belong to members that are joining."""
+        joining = {node.id for node in self.newest.nodes if node.membership == "joining"}
+        ownerless = (self.newest.partitions[partition] for partition in self.newest.ownerless())
+        return [one.partition for one in ownerless if one.wanted and joining.issuperset(one.wanted)]
+
+    @property
+    def strayed(self) -> list[PartitionPicture]:
+        """Partitions that are led by another node than the map prefers, although that one could."""
+        able = {node.id for node in self.newest.nodes if node.state != DOWN and not node.yields}
+        ownerless = self.newest.ownerless()
+        return [
+            one
+            for one in self.newest.partitions
+            if one.wanted
+            and one.owner != one.wanted[0]
+            and one.wanted[0] in able
+            and one.partition not in ownerless
+        ]
+
+    @property
+    def is_done(self) -> bool:
+        """Whether everything is as the map wants it: copied, caught up, and led as planned."""
+        return not (
+            self.newest.moves or self.late or self.under_way or self.strayed or self.newest.ownerless()
+        )
+
+
+def progress(pictures: Sequence[ClusterPicture], version: int = 0) -> Progress | None:
+    """What the pictures say together; None while nobody knows this version of the map."""
+    newest = together(pictures)
+    if newest is None or newest.map_version < version:
+        return None
+    answered = {one.node: one for one in pictures}
+    members = [node.id for node in newest.nodes]
+    return Progress(
+        newest,
+        tuple(
+            node for node in members if node in answered and answered[node].map_version < newest.map_version
+        ),
+        tuple(node for node in members if node not in answered),
+    )
+
+
+def living(pictures: Sequence[ClusterPicture]) -> frozenset[str]:
+    """The members that are not down. A node with an empty directory answers us, and is no member: so the
+    others are believed."""
+    newest = together(pictures)
+    return frozenset(node.id for node in newest.nodes if node.state != DOWN) if newest else frozenset()
+
+
+def listening(pictures: Sequence[ClusterPicture]) -> dict[str, Endpoint]:
+    """Where each member that is not down listens: by its own report, or else by that of the others."""
+    newest = together(pictures)
+    reports = {node.id: node for node in newest.nodes} if newest else {}
+    reports |= {node.id: node for one in pictures for node in one.nodes if node.id == one.node}
+    up = living(pictures)
+    return {
+        node.id: Endpoint(*read_address(node.address), read_address(node.http_address)[1])
+        for node in reports.values()
+        if node.id in up
+    }
+
+
+def voters(pictures: Sequence[ClusterPicture]) -> dict[int, tuple[str, ...]]:
+    """The nodes that vote in each partition of events, as its leader reports them."""
+    newest = together(pictures)
+    return {one.partition: one.replicas for one in newest.partitions} if newest else {}
+
+
+class Pace:
+    """How long it will take, from how fast the missing entries have become fewer."""
+
+    def __init__(self, window_s: float = 10.0) -> None:
+        self._window_s = window_s
+        self._seen: list[tuple[float, int]] = []
+
+    def add(self, now_s: float, lacking: int) -> None:
+        """So many entries are missing now."""
+        if self._seen and lacking > self._seen[-1][1]:  # more copies have begun
+            self._seen.clear()
+        self._seen.append((now_s, lacking))
+        while len(self._seen) > 2 and self._seen[1][0] <= now_s - self._window_s:
+            self._seen.pop(0)
+
+    def left_s(self) -> float | None:
+        """Seconds until all are there; None if that cannot be told."""
+        if len(self._seen) < 2:
+            return None
+        (then_s, before), (now_s, lacking) = self._seen[0], self._seen[-1]
+        if before <= lacking:
+            return None
+        return lacking * (now_s - then_s) / (before - lacking)

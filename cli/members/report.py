@@ -1,0 +1,252 @@
+"""What `allsource cluster` says: a plan, the state of the members, and how far a change is. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from allsource.cli.control.status import ClusterPicture, MovePicture
+from allsource.cli.members.progress import Progress, listening
+from allsource.cli.numbers import duration, ranges, size
+from allsource.cluster.membership.addresses import Endpoint
+from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.liveness import DOWN
+from allsource.cluster.membership.plan import Plan, difference
+from allsource.config.values import written_address
+
+PLAN_COLUMNS = ("node", "change", "zone", "copies", "leads")
+ADDRESS_COLUMNS = ("node", "address", "http")
+MEMBER_COLUMNS = ("node", "member", "state", "zone", "address", "http", "copies", "leads")
+MOVE_COLUMNS = ("partition", "now", "wanted", "missing entries")
+
+
+class Planned(NamedTuple):
+    """A change before it is made."""
+
+    plan: Plan
+    after: ClusterMap
+    bytes: int
+    seconds: float
+    bytes_per_s: int
+    """At most so much is read for new copies at each node, beside its other work."""
+
+    @classmethod
+    def of(
+        cls, before: ClusterMap, after: ClusterMap, pictures: Sequence[ClusterPicture], bytes_per_s: int
+    ) -> Planned:
+        """What the change from `before` to `after` means for the data that the pictures show."""
+        plan, sizes = difference(before, after), sizes_in(pictures)
+        seconds = plan.bytes_of_one_sender(sizes) / bytes_per_s
+        return cls(plan, after, plan.bytes(sizes), seconds, bytes_per_s)
+
+    def rows(self) -> list[list[str]]:
+        """A row for each node, before and after."""
+        zones = {member.id: member.zone for member in self.after.members}
+        return [
+            [
+                node,
+                "joins" if node in self.plan.joins else "leaves" if node in self.plan.leaves else "",
+                zones.get(node) or "-",
+                _step(kept),
+                _step(self.plan.prefers[node]),
+            ]
+            for node, kept in self.plan.keeps.items()
+        ]
+
+    def address_rows(self) -> list[list[str]]:
+        """A row for each member whose address changes."""
+        return [
+            [node, *map(_step, zip(_addresses(before), _addresses(after), strict=True))]
+            for node, before, after in self.plan.addresses
+        ]
+
+    def summary(self) -> str:
+        """What is copied, and how long it will take."""
+        count, fewest = len(self.plan.moves), min(map(len, self.after.replicas[:-1]))
+        told = f"{count} {'copy' if count == 1 else 'copies'} of partitions to make" if count else ""
+        if count and self.bytes:
+            told += (
+                f", about {size(self.bytes)}: some {duration(max(1.0, self.seconds))} at up to"
+                f" {size(self.bytes_per_s)}/s from each node"
+            )
+        if fewest < self.after.replication_factor:
+            told += f"{'; ' if told else ''}then there are {fewest} copies of each partition, not"
+            told += f" {self.after.replication_factor}"
+        return told or "nothing has to be copied"
+
+    def as_json(self) -> dict[str, Any]:
+        """The same for programs."""
+        return {
+            "map_version": self.after.version,
+            "joins": list(self.plan.joins),
+            "leaves": list(self.plan.leaves),
+            "moves": [move._asdict() for move in self.plan.moves],
+            "addresses": [
+                {"node": node, "before": before._asdict(), "after": after._asdict()}
+                for node, before, after in self.plan.addresses
+            ],
+            "bytes": self.bytes,
+            "seconds": round(self.seconds, 1),
+        }
+
+
+def sizes_in(pictures: Sequence[ClusterPicture]) -> dict[int, int]:
+    """About how many bytes one copy of each partition has: its share of the events of a node, of the bytes
+    that the node has stored."""
+    sizes: dict[int, int] = {}
+    for picture in pictures:
+        events = sum(one.last_position for one in picture.partitions)
+        for one in picture.partitions:
+            if one.last_position:
+                share = picture.stored_bytes * one.last_position // events
+                sizes[one.partition] = max(sizes.get(one.partition, 0), share)
+    return sizes
+
+
+def _step(values: tuple[object, object]) -> str:
+    before, after = values
+    return str(after) if before == after else f"{before} -> {after}"
+
+
+def _addresses(at: Endpoint) -> tuple[str, str]:
+    return written_address(at.host, at.port), written_address(at.host, at.http_port)
+
+
+def elsewhere(cluster: ClusterMap, pictures: Sequence[ClusterPicture]) -> list[str]:
+    """A line for each running member that does not listen where this map says."""
+    found = listening(pictures)
+    return [
+        f"{one.id} listens at {' and '.join(_addresses(found[one.id]))}, not at the map's"
+        f" {' and '.join(_addresses(Endpoint.of(one)))}: start it with a file that has its right address,"
+        " and apply the same file"
+        for one in cluster.members
+        if found.get(one.id, Endpoint.of(one)) != Endpoint.of(one)
+    ]
+
+
+def head(now: Progress) -> str:
+    """The cluster in a line."""
+    one = now.newest
+    changes = "all is as it should be" if now.is_done else "changes are under way"
+    who = f"cluster {one.cluster!r}: {len(one.nodes)} members, version {one.map_version} of the map"
+    return f"{who}; {'; '.join(troubles(now)) or changes}"
+
+
+def troubles(now: Progress) -> list[str]:
+    """What somebody should look at, the worst first."""
+    nodes, ownerless = now.newest.nodes, now.newest.ownerless()
+    return [
+        *([f"no owner, so no writes: {partitions(ownerless)}"] if ownerless else []),
+        *(f"{node.id} is down" for node in nodes if node.state == DOWN and node.id not in now.awaited),
+        *(f"{node.id} is damaged: {partitions(node.damaged)}" for node in nodes if node.damaged),
+    ]
+
+
+def partitions(numbers: Sequence[int]) -> str:
+    """`3 partitions (0-1, 7)`."""
+    return f"{len(numbers)} partition{'s' if len(numbers) > 1 else ''} ({ranges(numbers)})"
+
+
+def member_rows(now: Progress) -> list[list[str]]:
+    """A row for each member."""
+    return [
+        [
+            node.id,
+            node.membership,
+            "not there yet" if node.id in now.awaited else node.state,
+            node.zone or "-",
+            node.address,
+            node.http_address,
+            str(sum(node.id in one.replicas for one in now.newest.partitions)),
+            str(len(now.newest.owned_by(node.id))),
+        ]
+        for node in now.newest.nodes
+    ]
+
+
+def move_rows(now: Progress) -> list[list[str]]:
+    """A row for each partition whose copies are not where they should be."""
+    return [
+        [str(move.partition), " ".join(move.voters), " ".join(move.wanted), _missing(move)]
+        for move in now.newest.moves
+    ]
+
+
+def _missing(move: MovePicture) -> str:
+    found = [
+        f"{node}: {'?' if lacks is None else f'{lacks:,}'}" for node, lacks in move.catching_up.items()
+    ]
+    return ", ".join(found) or "-"
+
+
+def short_of_copies(now: Progress) -> list[str]:
+    """Which partitions have fewer copies up than they should have, a line for each node that is missing."""
+    lines = []
+    for node in now.newest.nodes:
+        missed = [one.partition for one in now.newest.partitions if node.id in one.replicas]
+        if node.state == DOWN and missed:
+            since = f"{node.id} is down for {duration(node.silent_s)}"
+            lines.append(f"{since}: a copy less of {len(missed)} partitions ({ranges(missed)})")
+        awaiting = [move.partition for move in now.newest.moves if node.id in move.catching_up]
+        if node.state == DOWN and awaiting and node.id not in now.awaited:
+            lines.append(
+                f"{partitions(awaiting)} cannot add a replica on {node.id}. If its data is lost:"
+                f" allsource cluster replace {node.id}, or allsource cluster remove {node.id} --dead"
+            )
+    if now.without_copy:
+        lines.append(
+            f"all replicas of {partitions(now.without_copy)} are new and have no leader. If every earlier"
+            " replica is lost, allsource unsafe-recover restarts them empty"
+        )
+    return lines
+
+
+def going(now: Progress, left_s: float | None) -> str:
+    """How far a change is, in a line."""
+    if now.is_done:
+        return "all is moved, caught up and led as planned"
+    told = []
+    if ownerless := now.newest.ownerless():
+        told.append(f"{len(ownerless)} partitions have no owner")
+    if now.awaited:
+        told.append(f"waits for {', '.join(now.awaited)} to be started")
+    if now.newest.moves:
+        entries = f", {now.newest.lacking:,} entries missing" if now.newest.lacking else ""
+        told.append(f"{len(now.newest.moves)} partitions move{entries}")
+    if left_s is not None:
+        told.append(f"about {duration(left_s)} left")
+    if not now.newest.moves and now.strayed:
+        told.append(f"{len(now.strayed)} partitions go to their owners")
+    if now.late:
+        told.append(f"{', '.join(now.late)} learns of it")
+    leaving = [node.id for node in now.under_way if node.membership == "leaving"]
+    if not told and leaving:
+        told.append(f"{', '.join(leaving)} is about to be out")
+    return "; ".join(told) or "nearly done"
+
+
+def status_json(now: Progress) -> dict[str, Any]:
+    """The state of the members for programs."""
+    one = now.newest
+    return {
+        "cluster": one.cluster,
+        "map_version": one.map_version,
+        "settled": now.is_done and not troubles(now),
+        "without_owner": one.ownerless(),
+        "without_copy": now.without_copy,
+        "members": [_member_json(row) for row in member_rows(now)],
+        "moves": [
+            {
+                "partition": move.partition,
+                "now": list(move.voters),
+                "wanted": list(move.wanted),
+                "missing_entries": dict(move.catching_up),
+            }
+            for move in now.newest.moves
+        ],
+    }
+
+
+def _member_json(row: Sequence[str]) -> Mapping[str, Any]:
+    found: dict[str, Any] = dict(zip(MEMBER_COLUMNS, row, strict=True))
+    return {**found, "copies": int(found["copies"]), "leads": int(found["leads"])}

@@ -1,0 +1,51 @@
+"""`allsource node`: one node in this process, until SIGTERM."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import click
+
+from allsource.cli.control.processes import die_with_parent
+from allsource.cli.legacy_data_dir import refuse_to_begin_empty
+from allsource.config.file_permissions import exposures
+from allsource.config.load import load_settings
+
+
+@click.command()
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.option("--id", "node_id", required=True, help="Which node of the file this process is.")
+@click.option(
+    "--join",
+    metavar="HOST:PORT",
+    multiple=True,
+    help="HTTP address of a node of the cluster to join, where FILE does not name one.",
+)
+@click.option(
+    "--ignore-cluster",
+    "obsolete",
+    metavar="FOUNDING_ID",
+    default="",
+    help="Serve although a node of this obsolete cluster has claimed this node's name; the refusal names "
+    "the id. Needed once.",
+)
+def node(file: Path, node_id: str, join: tuple[str, ...], obsolete: str) -> int:
+    """Run one node of FILE in the foreground. SIGTERM or Ctrl-C stops it in order.
+
+    A node that the cluster does not know asks to join it.
+    """
+    is_child = die_with_parent()
+    settings = load_settings(file)
+    known = [one.id for one in settings.nodes]
+    if node_id not in known:
+        raise click.UsageError(f"{file} has no node {node_id!r}; it has {', '.join(known)}")
+    refuse_to_begin_empty(settings, file, [node_id])
+    # The files that this process makes hold events, so they are for its user alone. RocksDB takes no mode.
+    os.umask(0o077)
+    from allsource.node.daemon import run_node  # the whole node: only who runs one pays for it
+
+    # `launch` starts many nodes of one file and tells once, itself, what is wrong with it.
+    return run_node(
+        settings, node_id, warnings=() if is_child else exposures(file), join=join, obsolete=obsolete
+    )

@@ -1,0 +1,179 @@
+"""`allsource restore`: a new cluster with the events of an old one, from checkpoints."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from uuid import uuid4
+
+import click
+from rich.console import Console
+from rich.progress import track
+
+from allsource.cli.output import echo_json, note, say, shown, to_type
+from allsource.cluster.membership.changes import founding_map
+from allsource.cluster.membership.recovery import highest_copy, offset_above, restored
+from allsource.config.document import ConfigFault
+from allsource.config.load import load_settings
+from allsource.config.schema import Settings
+from allsource.config.values import file_of
+from allsource.node.admission.file import read_users
+from allsource.storage.files.format import Format
+from allsource.storage.model.forced import COPY_OFFSET
+from allsource.storage.model.restore_point import RestorePoint
+from allsource.storage.model.times import rfc3339
+
+
+@click.command()
+@click.argument(
+    "checkpoints", nargs=-1, required=True, type=click.Path(exists=True, file_okay=False, path_type=Path)
+)
+@click.option(
+    "--into",
+    "file",
+    required=True,
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="The YAML file of the new cluster.",
+)
+@click.option(
+    "--id",
+    "wanted",
+    multiple=True,
+    metavar="ID",
+    help="Only this node's data directory; repeatable. Where the nodes have machines of their own, run the "
+    "same line on each, with the same checkpoints.",
+)
+@click.option(
+    "--all-events",
+    is_flag=True,
+    help="Also restore the events after the consistent cut. The partitions then end at different times.",
+)
+@click.option("--json", "as_json", is_flag=True, help="The result as JSON.")
+def restore(
+    checkpoints: tuple[Path, ...], file: Path, wanted: tuple[str, ...], all_events: bool, as_json: bool
+) -> int:
+    """Make the data directories of a new cluster from CHECKPOINTs of an old one's nodes.
+
+    Name one checkpoint of every node. The result is the old cluster at one instant, with everything that
+    was acknowledged before `allsource checkpoint` began, at the same versions and positions. If the
+    checkpoints have no such consistent cut, each partition gets its longest log, and consumer groups are
+    rewound to before the oldest checkpoint. The command says which of the two it did.
+
+    The directories must be empty or missing. The new cluster has an id of its own and the nodes of FILE,
+    however many the old one had; the number of partitions stays. To keep using certificates, users and
+    tokens, keep `cluster_name` and set a new `cluster_id`. Then start it as any cluster.
+    """
+    from allsource.storage.rocksdb.restoring import Place, Restoring
+
+    settings = load_settings(file)
+    known = [node.id for node in settings.nodes]
+    if strangers := sorted(set(wanted) - set(known)):
+        raise click.UsageError(f"{file} has no node {strangers[0]!r}; it has {', '.join(known)}")
+    places = [Place(node.id, node.data_dir) for node in settings.nodes if not wanted or node.id in wanted]
+    with Restoring(checkpoints, all_events=all_events) as restoring:
+        _check(settings, file, restoring.source)
+        founding, offset = founding_map(settings), offset_above(highest_copy(restoring.logs()))
+        voters, meta = restored(founding, offset).replicas, {COPY_OFFSET: b"%d" % offset}
+        done = list(
+            track(
+                restoring.run(places, settings.cluster_id, founding.replicas, voters=voters, meta=meta),
+                "restoring",
+                settings.partitions,
+                console=Console(stderr=True),
+                disable=not sys.stderr.isatty(),
+                transient=True,
+            )
+        )
+    events, point = sum(one.events for one in done), restoring.point
+    omitted = sum(one.omitted for one in done)
+    rewound = sorted({group for one in done for group in one.rewound})
+    obstacles = list(_obstacles(settings, file, [place.node_id for place in places]))
+    if as_json:
+        echo_json(
+            {
+                "cluster_id": settings.cluster_id,
+                "events": events,
+                "consistent_cut": not point.no_cut,
+                "no_cut_because": point.no_cut or None,
+                "omitted_events": omitted,
+                "rewound_groups": rewound,
+                "before_start": obstacles,
+                "nodes": {place.node_id: str(place.path) for place in places},
+                "partitions": [one._asdict() for one in done],
+            }
+        )
+    else:
+        say(f"{len(done)} partitions, {events:,} events are in {_listed([str(p.path) for p in places])}")
+        for line in _guarantee(point, omitted, rewound):
+            say(line)
+        if obstacles:
+            note("\n  ".join(["warning: fix these files before you start the new cluster:", *obstacles]))
+        say(f"start the new cluster: {to_type('launch', file)}")
+    return 0
+
+
+def _guarantee(point: RestorePoint, omitted: int, rewound: Sequence[str]) -> Iterator[str]:
+    """What the user can rely on, line by line."""
+    if not point.no_cut:
+        yield "consistent cut: all partitions and consumer groups are restored to the same instant"
+        if omitted:
+            yield f"{omitted:,} events after the cut were left out (--all-events restores them too)"
+        return
+    yield f"no consistent cut: {point.no_cut}"
+    if point.horizon_us is None:
+        yield "the checkpoints show no writes while they were taken; consumer groups keep their positions"
+        return
+    yield "the partitions end at different times, so an event may be there without the event that caused it"
+    if rewound:
+        yield (
+            f"consumer groups rewound to {rfc3339(point.horizon_us)}, which handle some events again:"
+            f" {_listed(rewound)}"
+        )
+
+
+def _obstacles(settings: Settings, file: Path, node_ids: Sequence[str]) -> Iterator[str]:
+    """What is wrong with the files that these nodes need and that no checkpoint contains."""
+    if settings.tls.is_on:
+        from allsource.cli.certs.checking import check
+        from allsource.cli.certs.places import places_of
+
+        found = check(places_of(file), node_ids, datetime.now(UTC))
+        if faults := [fault for one in found for fault in one.faults]:
+            yield from (f"{shown(fault.path)} {fault.trouble}" for fault in faults)
+            yield (
+                "Certificates contain the `cluster_name`. Either copy the old cluster's certificates and"
+                " keep its name, or name new files in the section `tls`, run"
+                f" `{to_type('certs', 'init', file)}` and give the clients new files too."
+            )
+    if settings.auth.users_file:
+        for path in dict.fromkeys(file_of(settings.auth.users_file, node_id) for node_id in node_ids):
+            try:
+                read_users(path)
+            except ConfigFault as fault:
+                yield f"{fault}. Copy the old cluster's users file there; its tokens stay valid."
+
+
+def _check(settings: Settings, file: Path, source: Format) -> None:
+    """Raise `UsageError` if FILE is not for a cluster that can be made of these checkpoints."""
+    if not settings.storage.traits.in_data_dir:
+        raise click.UsageError(
+            f"{file} has the storage backend {settings.storage.backend}; checkpoints are restored into data"
+            " directories, which are rocksdb's"
+        )
+    if settings.partitions != source.partitions:
+        raise click.UsageError(
+            f"the checkpoints have {source.partitions} partitions and {file} has {settings.partitions};"
+            f" every event's place depends on it. Write `partitions: {source.partitions}` there"
+        )
+    if settings.cluster_id == source.cluster_id:
+        raise click.UsageError(
+            f"{file} is the old cluster's: its nodes would take the new ones for old ones. Give the new"
+            f" cluster an id of its own, such as `cluster_id: {uuid4()}`, in the file of every node."
+            " Another `cluster_name` works too, but TLS certificates are valid for one name only"
+        )
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names)

@@ -1,0 +1,209 @@
+"""`allsource export`: events out of a running cluster, as lines."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, BinaryIO
+from uuid import uuid4
+
+import click
+import msgspec
+
+from allsource.cli.loop import run_loop
+from allsource.cli.output import note
+from allsource.cli.targets import Target, target_options
+from allsource.cli.transfer.lines import Header, Mark, event_bytes, other_bytes
+from allsource.cli.transfer.progress import Pace, telling_trouble
+from allsource.cli.transfer.sections import (
+    COMPRESSED,
+    PlainSink,
+    Sink,
+    is_misnamed,
+    sink_for,
+    what_is_in,
+)
+from allsource.cli.transfer.selection import Horizon, start_of, subscribed, type_options
+from allsource.client import Event, Subscription
+from allsource.storage.model.errors import HistoryChanged, InvalidRequest
+from allsource.storage.model.groups import is_group_event
+from allsource.storage.model.subscriptions import Selection, selection_of
+from allsource.storage.subscriptions.subscription import Start
+
+SECTION_BYTES = 8 << 20
+"""Text after which a section ends, and is synced."""
+SECTION_S = 5.0
+"""... or time. So much is done again at most after a power cut."""
+
+
+@click.command()
+@target_options
+@click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
+@click.option("--prefix", help="Only events of the streams whose names begin so.")
+@click.option("--tag", help="Only events of the streams with this {tag}.")
+@type_options
+@click.option("--from", "from_", metavar="TIME", help="Only events since then.")
+def export(
+    target: Target,
+    file: Path,
+    prefix: str | None,
+    tag: str | None,
+    types: tuple[str, ...],
+    not_types: tuple[str, ...],
+    from_: str | None,
+) -> int:
+    """Write all events to FILE, one JSON object a line; `-` is standard output. A FILE.zst is compressed.
+
+    JSON data stands there byte for byte as it was written; ids, types, metadata, versions and times are
+    there too. Events of a partition, so of a stream or tag, are in their order. Events that were appended
+    to several streams at once come out one by one.
+
+    With a FILE that has an export already, it goes on where that one has ended or was interrupted: run it
+    again to add what is new. Give it the same options.
+    """
+    if is_misnamed(file):
+        raise click.UsageError(
+            f"{file} would not be compressed: only a name that ends in {COMPRESSED} does that. For another"
+            " compression: allsource export - | gzip > FILE.gz"
+        )
+    given = {"prefix": prefix, "tag": tag, "type": types, "not_type": not_types, "from": from_}
+    what = {name: value for name, value in given.items() if value}
+    selection = selection_of(None, tag, None, prefix, types, not_types)
+    command = Export(selection, start_of(from_), what)
+    place = "standard output" if str(file) == "-" else str(file)
+    with _opened(file) as opened:
+        try:
+            run_loop(command.run(target, file, opened))
+        except HistoryChanged as error:
+            raise HistoryChanged(
+                f"{place} has events that a restore or a forced recovery has lost since, so it cannot be"
+                " continued. Keep it if you need those events, and export into a new file",
+                **error.details,
+            ) from error
+        except KeyboardInterrupt:
+            note(f"interrupted after {command.pace.events:,} events")
+            if str(file) != "-":
+                note(f"{place} is whole up to there, and the same command goes on")
+            raise
+    note(f"{command.pace.events:,} events exported to {place}")
+    return 0
+
+
+@contextmanager
+def _opened(file: Path) -> Iterator[BinaryIO]:
+    if str(file) != "-":
+        file.touch()
+        with file.open("r+b") as opened:
+            _claim(file, opened)
+            yield opened
+        return
+    if sys.stdout.isatty():
+        raise click.UsageError("export - writes to a file or a pipe; `allsource tail` shows events")
+    yield sys.stdout.buffer
+
+
+def _claim(file: Path, opened: BinaryIO) -> None:
+    """Let no other export write into the same file meanwhile."""
+    if sys.platform == "win32":
+        return
+    import fcntl
+
+    try:
+        fcntl.flock(opened, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise click.ClickException(f"another export is writing into {file}") from None
+
+
+class Export:
+    """The command at work. `what`: the options that chose the events, as the header has them."""
+
+    def __init__(self, selection: Selection, start: Start, what: dict[str, Any]) -> None:
+        self.pace = Pace("exported")
+        self._selection = selection
+        self._start = start
+        self._what = what
+        self._count = 0
+        """Events in the file, those of earlier runs too."""
+
+    async def run(self, target: Target, path: Path, file: BinaryIO) -> None:
+        async with target.connect() as client:
+            now = await Horizon.of(client, self._selection)
+            view = await client.cluster()
+            header = self._header(view)
+            sink, after = self._begin(path, file, header)
+            start: Start = "beginning" if after else self._start
+            async with subscribed(client, self._selection, after=after, start=start) as events:
+                if not after:
+                    sink.write(other_bytes(header))
+                    sink.end_section(Mark(cursor=events.cursor, count=0))
+                async with telling_trouble(events):
+                    await self._write(events, now, sink)
+
+    def _begin(self, path: Path, file: BinaryIO, header: Header) -> tuple[Sink, str]:
+        """Where to write, and the cursor behind what is there already; empty if nothing is."""
+        if str(path) == "-":
+            return PlainSink(file), ""
+        found = what_is_in(path, file)
+        if found is None:
+            return sink_for(path, file), ""
+        foundings = {found.header.founding_id, header.founding_id} - {""}
+        if found.header.cluster_id != header.cluster_id or len(foundings) > 1:
+            raise InvalidRequest(f"{path} has events of another cluster; name another file")
+        if found.header.events != msgspec.to_builtins(self._what):
+            raise InvalidRequest(
+                f"{path} was begun with {_options(found.header.events)}, and now it is "
+                f"{_options(self._what)}: give the same, or another file"
+            )
+        file.truncate(found.size)
+        file.seek(found.size)
+        self._count = found.mark.count
+        return sink_for(path, file), found.mark.cursor
+
+    def _header(self, view: Mapping[str, Any]) -> Header:
+        whole = self._start == "beginning" and not (self._selection.types or self._selection.not_types)
+        return Header(
+            export=str(uuid4()),
+            cluster_id=view["cluster_id"],
+            founding_id=view.get("founding_id", ""),
+            partitions=len(view["partitions"]),
+            events=self._what,
+            whole_streams=whole,
+        )
+
+    async def _write(self, events: Subscription, now: Horizon, sink: Sink) -> None:
+        """Write what there is up to now. If it is cancelled, what was written counts all the same."""
+        missing = total = now.missing(events.cursor)
+        if not total:
+            return
+        cursor, size, ends = events.cursor, 0, time.monotonic() + SECTION_S
+        try:
+            async for batch in events.batches():
+                lines = _lines(batch.events)
+                sink.write(b"".join(lines))
+                cursor, missing = batch.cursor, now.missing(batch.cursor)
+                size += sum(map(len, lines))
+                self._count += len(lines)
+                self.pace.passed(len(lines), 1 - missing / total)
+                if size >= SECTION_BYTES or time.monotonic() >= ends or not missing:
+                    sink.end_section(Mark(cursor=cursor, count=self._count))
+                    size, ends = 0, time.monotonic() + SECTION_S
+                if not missing:
+                    return
+        except asyncio.CancelledError:
+            sink.end_section(Mark(cursor=cursor, count=self._count))
+            raise
+        finally:
+            self.pace.end()
+
+
+def _lines(events: Sequence[Event]) -> list[bytes]:
+    """The events' lines, without what the store notes for itself."""
+    return [event_bytes(event) for event in events if not is_group_event(event.stream, event.type)]
+
+
+def _options(what: dict[str, Any]) -> str:
+    return " ".join(f"--{name.replace('_', '-')} {value}" for name, value in what.items()) or "no options"

@@ -1,0 +1,219 @@
+"""`allsource import`: events out of lines into a running cluster.
+
+How much of an export is stored, the cluster remembers: a mark that has the export's id moves to the end of
+each section when everything before it is there. So an import goes on where it stopped, from any machine,
+and a cluster that was made anew knows that it has nothing.
+
+Two files may have the same id and other text: one was copied, or lost its end in a power cut, and both were
+exported into again. So the mark also tells by which cursor the section ended.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from hashlib import blake2b
+from io import BufferedReader
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+
+from allsource.cli.loop import run_loop
+from allsource.cli.output import say
+from allsource.cli.targets import Target, target_options
+from allsource.cli.transfer.line_reader import Inflow, unpacked
+from allsource.cli.transfer.lines import Header, Stored, event_in, header_in, mark_in
+from allsource.cli.transfer.progress import Pace
+from allsource.cli.transfer.storing import Storing
+from allsource.client import Client, InvalidRequest, Mark, MarkRefused
+from allsource.storage.model.partition import partition_of
+
+
+@click.command("import")
+@target_options
+@click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path))
+@click.option(
+    "--behind", is_flag=True, help="Where a stream has other events, store the file's behind them."
+)
+@click.option("--again", is_flag=True, help="Look at every event, not only at what is new.")
+def load(target: Target, file: Path, behind: bool, again: bool) -> int:
+    """Append the events of FILE, written by `allsource export`, to their streams; `-` is standard input.
+
+    Events keep their ids, types, data, metadata and order. They get their old versions where the cluster
+    had nothing in their stream, and new times. An event that is there already is not stored again: an
+    import that was interrupted, or whose file has grown, is simply repeated.
+
+    A stream that has other events than the file ends the import, unless --behind is given. An export of
+    some types only, or since some time, is always stored behind what is there.
+    """
+    command = Import(behind=behind, again=again)
+    with _opened(file) as opened:
+        try:
+            run_loop(command.run(target, opened))
+        except InvalidRequest as error:  # of what stands in the file or the cluster, not of what was typed
+            raise click.ClickException(error.message) from None
+        finally:
+            command.pace.end()
+    say(command.summary())
+    return 0
+
+
+@contextmanager
+def _opened(file: Path) -> Iterator[BufferedReader]:
+    if str(file) != "-":
+        with file.open("rb") as opened:
+            yield opened
+        return
+    if sys.stdin is None or sys.stdin.isatty():
+        raise click.UsageError("import what? Name a FILE, or pipe an export in")
+    # Not `sys.stdin`: a thread may still wait for it when the process ends.
+    yield open(0, "rb", closefd=False)  # noqa: SIM115
+
+
+class Import:
+    """The command at work."""
+
+    def __init__(self, *, behind: bool, again: bool) -> None:
+        self.pace = Pace("imported")
+        self._behind = behind
+        self._again = again
+        self._storing: Storing | None = None
+        self._place: _Place | None = None
+        self._line = 0
+        self._at = 0
+        """Bytes of text that were read."""
+        self._known: _Section | None = None
+        """Up to its end the cluster remembers everything; None: what is read now is new."""
+        self._ended: _Section | None = None
+        """The last one that was read."""
+        self._skipped = 0
+        """Events that the cluster remembers."""
+
+    def summary(self) -> str:
+        """What was done."""
+        stored = self._storing
+        new, known = (stored.new, stored.known) if stored else (0, 0)
+        words = [f"{new:,} events imported"]
+        if self._skipped + known:
+            words.append(f"{self._skipped + known:,} were there already")
+        return ", ".join(words)
+
+    async def run(self, target: Target, file: BufferedReader) -> None:
+        news, loop = asyncio.Event(), asyncio.get_running_loop()
+
+        def told() -> None:
+            with suppress(RuntimeError):  # the loop has ended before the file
+                loop.call_soon_threadsafe(news.set)
+
+        size = os.fstat(file.fileno()).st_size
+        async with target.connect() as client:
+            inflow = Inflow(unpacked(file), told)
+            while (lines := inflow.take()) is not None:
+                if lines:
+                    await self._take(client, lines)
+                    self._tell(file, size)
+                else:
+                    await news.wait()
+                    news.clear()
+            if self._known is not None:
+                raise _other_text()
+
+    async def _take(self, client: Client, lines: list[bytes]) -> None:
+        if self._storing is None:
+            await self._begin(client, header_in(lines[0]))
+        assert self._storing is not None
+        events: list[Stored] = []
+        before = self._ended
+        try:
+            self._read(lines, events)
+        finally:  # what stands before a line that cannot be read is stored all the same
+            await self._storing.store(events)
+            if self._place is not None and self._ended is not None and self._ended is not before:
+                await self._place.move(client, self._ended)
+
+    async def _begin(self, client: Client, header: Header | None) -> None:
+        partitions = len((await client.cluster())["partitions"])
+        whole = header is not None and header.whole_streams
+        self._storing = Storing(client, partitions, whole=whole, behind=self._behind)
+        if header is not None:
+            self._place = _Place(header.export, partitions)
+            self._known = await self._place.read(client, again=self._again)
+
+    def _read(self, lines: list[bytes], events: list[Stored]) -> None:
+        """Add the events of the lines that are not remembered."""
+        for line in lines:
+            self._line += 1
+            self._at += len(line) + 1
+            if self._known is not None:
+                self._pass_over(line, self._known)
+            elif mark_in(line):
+                self._ended = _Section.ending(self._at, line)
+            elif line.strip() and not (self._line == 1 and header_in(line)):
+                try:
+                    events.append(event_in(line))
+                except InvalidRequest as error:
+                    raise InvalidRequest(f"line {self._line}: {error.message}") from None
+
+    def _pass_over(self, line: bytes, known: _Section) -> None:
+        if self._at < known.size:
+            return
+        mark = mark_in(line)
+        if mark is None or _Section.ending(self._at, line) != known:
+            raise _other_text()
+        self._skipped = mark.count
+        self._known = None
+
+    def _tell(self, file: BufferedReader, size: int) -> None:
+        assert self._storing is not None
+        done = self._storing.new + self._storing.known - self.pace.events
+        self.pace.passed(done, os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size else None)
+
+
+class _Section(NamedTuple):
+    """The end of a section."""
+
+    size: int
+    """Bytes of text up to there."""
+    check: int
+    """Of the line that ends it."""
+
+    @classmethod
+    def ending(cls, size: int, line: bytes) -> _Section:
+        return cls(size, int.from_bytes(blake2b(line, digest_size=7).digest()))
+
+
+class _Place:
+    """How far the cluster has an export. A mark's generation only rises: it is the number of bytes, and in
+    front of that how often it was begun anew. The position, which may be any then, is the check."""
+
+    def __init__(self, export: str, partitions: int) -> None:
+        self._name = f"import:{export}"
+        self._partition = partition_of(self._name, partitions)
+        self._times = 0
+
+    async def read(self, client: Client, *, again: bool) -> _Section | None:
+        """The last section that the cluster has; None: it is to be looked at from the beginning."""
+        found = await client.read_mark(self._partition, self._name)
+        self._times, size = divmod(found.generation, _SIZES)
+        if again:
+            self._times += 1
+        return _Section(size, found.position) if size and not again else None
+
+    async def move(self, client: Client, section: _Section) -> None:
+        generation = self._times * _SIZES + section.size
+        with suppress(MarkRefused):  # another import is further
+            await client.move_marks(self._partition, [Mark(self._name, section.check, generation)])
+
+
+_SIZES = 1 << 44
+
+
+def _other_text() -> InvalidRequest:
+    return InvalidRequest(
+        "an import has stored more, or other text, of this export: the file is an older copy, or one that "
+        "has grown anew. Give --again, which looks at every event and stores what is missing"
+    )

@@ -1,0 +1,57 @@
+"""The last events that there are: the newest of each partition, merged by time."""
+
+from __future__ import annotations
+
+from allsource.cli.transfer.selection import Horizon
+from allsource.client import Client, Event, PartitionEvents, StreamEvents, TagEvents
+from allsource.storage.model.subscriptions import Selection, Track
+
+_LOOKED_AT = 1000
+"""Events of a stream that are read at a time where only some types are wanted: a node leaves none out."""
+
+
+async def newest_events(client: Client, selection: Selection, now: Horizon, count: int) -> list[Event]:
+    """The last `count` events before `now`, or as many as there are, the newest last."""
+    found: list[Event] = []
+    for track, end in now.ends.items():
+        more = await _newest_on(client, selection, track, end, count)
+        found = sorted([*found, *more], key=_when)[-count:]
+    return found
+
+
+def _when(event: Event) -> tuple[int, int, int]:
+    return event.timestamp_us, event.partition, event.position
+
+
+async def _newest_on(
+    client: Client, selection: Selection, track: Track, end: int, count: int
+) -> list[Event]:
+    """The last wanted events of a track before the number `end`, the newest first."""
+    found: list[Event] = []
+    at = end - 1
+    while at > 0 and len(found) < count:
+        page = await _page_before(client, selection, track, at, count - len(found))
+        found += filter(selection.matches, page.events)
+        at = page.next_from
+    return found[:count]
+
+
+async def _page_before(
+    client: Client, selection: Selection, track: Track, at: int, count: int
+) -> StreamEvents | TagEvents | PartitionEvents:
+    if track.kind == "stream":
+        limit = count if selection.takes_all else _LOOKED_AT
+        return await client.read_stream(track.name, from_version=at, limit=limit, backward=True)
+    if track.kind == "tag":
+        return await client.read_tag(
+            track.name, from_number=at, limit=count, backward=True, types=selection.types
+        )
+    return await client.read_partition(
+        track.partition,
+        from_position=at,
+        limit=count,
+        backward=True,
+        prefix=selection.prefix,
+        types=selection.types,
+        not_types=selection.not_types,
+    )

@@ -1,0 +1,88 @@
+"""Which events a command means: what to choose them by, where to begin, and where the end is now."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import datetime
+from functools import wraps
+from typing import Any
+
+import click
+
+from allsource.client import Client, Subscription
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.subscriptions import Cursor, Selection, Track, read_cursor_and_lineages
+from allsource.storage.model.times import as_microseconds
+from allsource.storage.subscriptions.subscription import Start
+
+
+def subscribed(
+    client: Client, selection: Selection, *, after: str = "", start: Start = "beginning"
+) -> Subscription:
+    """A subscription to the selected events."""
+    return client.subscribe(
+        stream=selection.stream or None,
+        tag=selection.tag or None,
+        partition=None if selection.partition < 0 else selection.partition,
+        prefix=selection.prefix or None,
+        types=selection.types,
+        not_types=selection.not_types,
+        after=after,
+        start=start,
+    )
+
+
+class Horizon:
+    """Where the selected events ended when it was asked. By it a command that is to end knows when."""
+
+    def __init__(self, tracks: list[Track], cursor: str) -> None:
+        self.cursor = cursor
+        """Behind all that there was."""
+        ends, self._lineages = read_cursor_and_lineages(cursor, tracks)
+        self.ends: Cursor = ends
+        """For each track, the number that the next event would have had."""
+        self._tracks = tracks
+
+    @classmethod
+    async def of(cls, client: Client, selection: Selection) -> Horizon:
+        """Where they end now, with every append seen that was acknowledged before."""
+        partitions = len((await client.cluster())["partitions"])
+        async with subscribed(client, selection, start="end") as events:
+            return cls(selection.tracks(partitions), events.cursor)
+
+    def missing(self, cursor: str) -> int:
+        """How many numbers lie between the cursor and here; 0: whoever stands there has passed all. A
+        track in another history has not been passed, whatever its number."""
+        at, lineages = read_cursor_and_lineages(cursor, self._tracks)
+        return sum(
+            max(end - at[track], lineages.get(track) != self._lineages.get(track))
+            for track, end in self.ends.items()
+        )
+
+
+def type_options(command: Callable[..., Any]) -> Callable[..., Any]:
+    """`--type` and `--not-type`, which arrive as `types` and `not_types`."""
+
+    @click.option("--type", "types", multiple=True, help="Only events of this type; may be repeated.")
+    @click.option("--not-type", "not_types", multiple=True, help="No events of this type; may be repeated.")
+    @wraps(command)
+    def with_types(**options: Any) -> Any:
+        return command(**options)
+
+    return with_types
+
+
+def start_of(text: str | None) -> Start:
+    """What `--from` says: `start`, `end`, or a time with its zone; raises `InvalidRequest`."""
+    if text in (None, "start"):
+        return "beginning"
+    if text == "end":
+        return "end"
+    try:
+        moment = datetime.fromisoformat(text)
+        as_microseconds(moment)
+    except (ValueError, InvalidRequest):
+        raise InvalidRequest(
+            f"--from is start, end, or a time with its zone like 2026-01-31T12:00:00Z, not {text!r}"
+        ) from None
+    return moment

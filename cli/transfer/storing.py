@@ -1,0 +1,285 @@
+"""Events into their streams: in the order in which they come, each once, and at the versions that they had.
+
+The events of a partition are appended in their order, one append after the other. Partitions do not wait
+for each other.
+
+Each append says which version it expects, so nothing is stored twice, however the events were cut into
+appends before. Where the version is another one, the stream is looked at: events that are there already are
+passed over. A stream may also hold others:
+
+- in an export of whole streams, an event's version is known, and another event at that place is `Occupied`,
+  unless the caller wants events behind it (`behind`);
+- else (`whole` is false: only some types, or only since some time) events come behind what is there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+from itertools import groupby
+from typing import NamedTuple, ParamSpec, TypeVar
+
+from allsource.cli.output import note
+from allsource.cli.transfer.lines import Stored
+from allsource.client import (
+    Client,
+    Event,
+    EventIdConflict,
+    InvalidRequest,
+    NewEvent,
+    NotFound,
+    OutcomeUnknown,
+    TooLarge,
+    Unavailable,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.partition import is_reserved, partition_of
+
+APPEND_EVENTS_MAX = 1000
+"""Each may be of another stream than the one before it, and an append names at most 1,024 of them."""
+APPEND_BYTES_MAX = 1 << 20
+PLACES_MAX = 100_000
+"""Streams of which it is remembered how far they are. Another one is read again."""
+CALL_S = 30.0
+"""How long the client tries by itself: for 32 large appends at a time, a slow disk takes some seconds."""
+_PAUSE_S = 0.5
+
+_Answer = TypeVar("_Answer")
+_Arguments = ParamSpec("_Arguments")
+
+
+class Occupied(InvalidRequest):
+    """A stream has other events than the file."""
+
+
+class _Look(NamedTuple):
+    """What a stream has of some events: the first `there` of them. The next one belongs behind `place`."""
+
+    there: int
+    place: int
+
+
+class Storing:
+    """Stores what it is given. `new` and `known` count events: stored now, and there before."""
+
+    def __init__(self, client: Client, partitions: int, *, whole: bool, behind: bool) -> None:
+        self.new = 0
+        self.known = 0
+        self._client = client
+        self._partitions = partitions
+        self._whole = whole
+        self._behind = behind
+        self._places: OrderedDict[str, int] = OrderedDict()
+        """Behind which version of a stream its next event belongs, where its own does not tell."""
+        self._reserved: dict[str, str] = {}
+        self._waits = False
+
+    async def store(self, events: Iterable[Stored]) -> None:
+        """Store them; durable when it returns. Raises `Occupied`, and `InvalidRequest` for what no cluster
+        takes."""
+        lanes: dict[int, list[Stored]] = {}
+        for one in events:
+            if is_reserved(one.stream):
+                one = one._replace(stream=await self._name_for_reserved(one.stream))
+            lanes.setdefault(partition_of(one.stream, self._partitions), []).append(one)
+        done = await asyncio.gather(*map(self._store_lane, lanes.values()), return_exceptions=True)
+        for result in done:
+            if result is not None:
+                raise result
+
+    async def _name_for_reserved(self, stream: str) -> str:
+        """Where a format-1 stream with a reserved name goes. No client can create such a stream,
+        so `_` replaces the `$` unless the cluster already has it."""
+        if stream not in self._reserved:
+            self._reserved[stream] = f"_{stream[1:]}"
+            with suppress(NotFound):
+                if (await self._patiently(self._client.stream_info, stream)).partition < self._partitions:
+                    self._reserved[stream] = stream
+            if self._reserved[stream] != stream:
+                note(f"stream {stream!r} has a reserved name and is imported as {self._reserved[stream]!r}")
+        return self._reserved[stream]
+
+    async def _store_lane(self, events: Sequence[Stored]) -> None:
+        for some in appends_of(events, whole=self._whole):
+            left = some
+            if any(is_reserved(one.stream) for one in some):  # it refuses an append that expects version 0
+                left = await self._not_there(some)
+                self.known += len(some) - len(left)
+            await self._append(left)
+
+    async def _append(self, events: Sequence[Stored]) -> None:
+        """Append what is not there yet, all at once if the cluster takes so much."""
+        while events:
+            try:
+                done = await self._patiently(
+                    self._client.append_many, self._parts(events), timeout_s=CALL_S
+                )
+            except TooLarge:
+                if len(events) == 1:
+                    raise
+                half = len(events) // 2
+                await self._append(events[:half])
+                events = events[half:]
+            except (WrongExpectedVersion, EventIdConflict) as error:
+                left = await self._not_there(events)
+                if len(left) == len(events) and isinstance(error, EventIdConflict):
+                    raise  # the ids are in another stream
+                self.known += len(events) - len(left)
+                events = left
+            else:
+                for stream in done.streams:
+                    self._remember(stream.stream, stream.last_version)
+                if done.duplicate:
+                    self.known += len(events)
+                else:
+                    self.new += len(events)
+                return
+
+    def _parts(self, events: Sequence[Stored]) -> list[tuple[str, list[NewEvent], int]]:
+        """The events as an append to several streams, which comes back to a stream as often as they do."""
+        parts: list[tuple[str, list[NewEvent], int]] = []
+        places: dict[str, int] = {}
+        for stream, run in groupby(events, key=_stream):
+            first, *others = run
+            before = places[stream] if stream in places else self._before(first)
+            parts.append((stream, [first.event, *[one.event for one in others]], before))
+            places[stream] = before + 1 + len(others)
+        return parts
+
+    # -- where a stream's events belong
+
+    def _before(self, first: Stored) -> int:
+        """The version that the stream should have before its next event is appended."""
+        place = self._places.get(first.stream)
+        if place is not None:
+            return place
+        return first.version - 1 if self._whole else 0
+
+    def _remember(self, stream: str, version: int) -> None:
+        if self._whole and not self._behind:
+            return  # each event says it
+        self._places[stream] = version
+        self._places.move_to_end(stream)
+        if len(self._places) > PLACES_MAX:
+            self._places.popitem(last=False)
+
+    async def _not_there(self, events: Sequence[Stored]) -> list[Stored]:
+        """The events that their streams do not have yet. Raises `Occupied`."""
+        streams: dict[str, list[Stored]] = {}
+        for one in events:
+            streams.setdefault(one.stream, []).append(one)
+        there: dict[str, int] = {}
+        for stream, own in streams.items():
+            there[stream], place = await self._look(own)
+            self._remember(stream, place)
+        left = []
+        for one in events:
+            if there[one.stream]:
+                there[one.stream] -= 1
+            else:
+                left.append(one)
+        return left
+
+    async def _look(self, events: Sequence[Stored]) -> _Look:
+        """What of these events of a stream it has already. Raises `Occupied`."""
+        if self._whole and events[0].stream not in self._places:
+            found = await self._at_their_versions(events)
+            if found is not None:
+                return found
+            if not self._behind:
+                raise Occupied(
+                    f"stream {events[0].stream!r} has other events in the cluster than in the file, at "
+                    f"version {events[0].version} or before; --behind stores the file's behind them"
+                )
+        return await self._anywhere(events)
+
+    async def _at_their_versions(self, events: Sequence[Stored]) -> _Look | None:
+        """The same if the stream has these events at the versions that they had, or ends just before
+        them; else None."""
+        first = events[0].version
+        found, head = await self._read(events[0].stream, first, len(events))
+        if head < first:
+            return _Look(0, head) if head == first - 1 else None
+        if any(one.event.id != event.id for one, event in zip(events, found, strict=False)):
+            return None
+        return _Look(len(found), found[-1].version)
+
+    async def _anywhere(self, events: Sequence[Stored]) -> _Look:
+        """The same wherever they are, behind the last one that was seen. Behind the last one that is there
+        may be later ones of the same file; behind all, if one is missing, are none."""
+        stream, there = events[0].stream, 0
+        seen = self._places.get(stream, 0)
+        while True:
+            found, _ = await self._read(stream, seen + 1, APPEND_EVENTS_MAX)
+            for event in found:
+                seen = event.version
+                if event.id == events[there].event.id:
+                    there += 1
+                    if there == len(events):
+                        return _Look(there, seen)
+            if not found:
+                return _Look(there, seen)
+
+    async def _read(self, stream: str, first: int, limit: int) -> tuple[list[Event], int]:
+        """Events of a stream from a version on, and its newest version."""
+        try:
+            page = await self._patiently(
+                self._client.read_stream, stream, from_version=first, limit=limit, timeout_s=CALL_S
+            )
+        except NotFound:
+            return [], 0
+        return page.events, page.current_version
+
+    # -- the cluster
+
+    async def _patiently(
+        self,
+        call: Callable[_Arguments, Awaitable[_Answer]],
+        *given: _Arguments.args,
+        **named: _Arguments.kwargs,
+    ) -> _Answer:
+        """Call until the cluster answers. An append that may have happened is sent again."""
+        while True:
+            try:
+                answer = await call(*given, **named)
+            except (Unavailable, OutcomeUnknown) as error:
+                if not self._waits:
+                    self._waits = True
+                    note(f"allsource: the cluster takes nothing just now, trying again: {error.message}")
+                await asyncio.sleep(_PAUSE_S)
+                continue
+            self._waits = False
+            return answer
+
+
+def _stream(one: Stored) -> str:
+    return one.stream
+
+
+def appends_of(events: Sequence[Stored], *, whole: bool) -> Iterator[list[Stored]]:
+    """The events of a partition as appends, in their order. An event that does not follow the one before it
+    in its stream, by its version, begins the next append."""
+    some: list[Stored] = []
+    versions: dict[str, int] = {}
+    size = 0
+    for one in events:
+        weight = len(one.event.data) + len(one.event.metadata)
+        before = versions.get(one.stream)
+        if some and (
+            len(some) >= APPEND_EVENTS_MAX
+            or size + weight > APPEND_BYTES_MAX
+            or (before is not None and not _follows(before, one.version, whole=whole))
+        ):
+            yield some
+            some, versions, size = [], {}, 0
+        some.append(one)
+        versions[one.stream] = one.version
+        size += weight
+    if some:
+        yield some
+
+
+def _follows(before: int, version: int, *, whole: bool) -> bool:
+    return version == before + 1 if whole else version > before or version == 0

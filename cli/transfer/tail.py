@@ -1,0 +1,186 @@
+"""`allsource tail`: the last events, and with `-f` those that come."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import stat
+import sys
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager
+from typing import NamedTuple
+
+import click
+
+from allsource.cli.loop import run_loop
+from allsource.cli.output import echo, note
+from allsource.cli.show import event_json, event_line, partition_line, stream_line, tag_line
+from allsource.cli.targets import Target, target_options
+from allsource.cli.transfer.newest import newest_events
+from allsource.cli.transfer.progress import telling_trouble
+from allsource.cli.transfer.selection import Horizon, start_of, subscribed, type_options
+from allsource.client import Client, Event
+from allsource.storage.model.subscriptions import Selection, selection_of
+from allsource.storage.subscriptions.subscription import Start
+
+LAST = 10
+"""Events that are shown if nobody says where to begin."""
+LAST_MAX = 10_000
+"""They are held in memory until they are in order."""
+
+_EXAMPLES = """
+\b
+Examples:
+  allsource tail order-1
+  allsource tail -f --prefix order- --type OrderPaid
+  allsource tail --from 2026-01-31T12:00:00Z --json
+"""
+
+
+@click.command(epilog=_EXAMPLES)
+@target_options
+@click.argument("stream", required=False)
+@click.option("--tag", help="Events of all streams with this {tag}.")
+@click.option("--partition", type=click.IntRange(0), help="Events of this partition.")
+@click.option("--prefix", help="Events of the streams whose names begin so.")
+@type_options
+@click.option(
+    "-n", "last", type=click.IntRange(0, LAST_MAX), help=f"Begin with the last N. [default: {LAST}]"
+)
+@click.option("--from", "from_", metavar="start|end|TIME", help="Begin there instead.")
+@click.option("--after", metavar="CURSOR", help="Begin where an earlier `tail` has ended.")
+@click.option("-f", "--follow", is_flag=True, help="Go on with new events until Ctrl-C.")
+@click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+def tail(
+    target: Target,
+    stream: str | None,
+    tag: str | None,
+    partition: int | None,
+    prefix: str | None,
+    types: tuple[str, ...],
+    not_types: tuple[str, ...],
+    last: int | None,
+    from_: str | None,
+    after: str | None,
+    follow: bool,
+    as_json: bool,
+) -> int:
+    """Print the last events of STREAM, or of a tag, a partition, the streams with a prefix, or all; with -f
+    also those that come.
+
+    Events of one partition, so of one stream or tag, come in their order; those of several mix. When a node
+    dies, it goes on at another one: no event is missing, none comes twice.
+
+    At its end it says on standard error the cursor with which `--after` goes on, if it was to follow, or
+    was told where to begin.
+    """
+    if [last, from_, after].count(None) < 2:
+        raise click.UsageError("begin where? Give one of -n, --from and --after")
+    if last is None and from_ is None and after is None:
+        last = LAST
+    begin = Begin(last, start_of(from_), after or "")
+    selection = selection_of(stream, tag, partition, prefix, types, not_types)
+    command = Tail(selection, shown_as(selection, as_json=as_json), follow=follow)
+    try:
+        run_loop(command.run(target, begin))
+    except KeyboardInterrupt:
+        if not (follow and command.cursor):
+            raise
+    if follow or begin.last is None:
+        note(f"go on with --after {command.cursor}")
+    return 0
+
+
+class Begin(NamedTuple):
+    """Where to begin: with the last so many events, or at `start`, or behind the cursor `after`."""
+
+    last: int | None
+    start: Start
+    after: str
+
+
+def shown_as(selection: Selection, *, as_json: bool) -> Callable[[Event], str]:
+    """How an event becomes a line: beginning with the number that counts where it comes from."""
+    if as_json:
+        return event_json
+    if selection.stream:
+        return event_line
+    if selection.tag:
+        return tag_line
+    return stream_line if selection.partition < 0 else partition_line
+
+
+class Tail:
+    """The command at work. `cursor`: behind what was printed last; empty before it has begun."""
+
+    def __init__(self, selection: Selection, show: Callable[[Event], str], *, follow: bool) -> None:
+        self.cursor = ""
+        self._selection = selection
+        self._show = show
+        self._follow = follow
+
+    async def run(self, target: Target, begin: Begin) -> None:
+        async with target.connect() as client, _while_read():
+            if self._selection.stream and not self._follow:
+                await client.stream_info(self._selection.stream)  # `NotFound` rather than nothing
+            now = await Horizon.of(client, self._selection)
+            if begin.last is not None:
+                self._print(await newest_events(client, self._selection, now, begin.last))
+                begin, self.cursor = begin._replace(after=now.cursor), now.cursor
+                if not self._follow:
+                    return
+            await self._go_on(client, begin, now)
+
+    async def _go_on(self, client: Client, begin: Begin, now: Horizon) -> None:
+        """Print what comes from there on: up to now, or without an end."""
+        async with subscribed(client, self._selection, after=begin.after, start=begin.start) as events:
+            self.cursor = events.cursor
+            if not self._follow and not now.missing(self.cursor):
+                return
+            async with telling_trouble(events):
+                async for batch in events.batches():
+                    self._print(batch.events)
+                    self.cursor = batch.cursor
+                    if not self._follow and not now.missing(self.cursor):
+                        return
+
+    def _print(self, events: Iterable[Event]) -> None:
+        if lines := "\n".join(map(self._show, events)):
+            echo(lines)
+
+
+@asynccontextmanager
+async def _while_read() -> AsyncIterator[None]:
+    """End with `BrokenPipeError` as soon as nobody reads our output any more, not at the next event."""
+    task, loop = asyncio.current_task(), asyncio.get_running_loop()
+    assert task is not None
+    pipe = _pipe_of_output()
+    gone = False
+
+    def end() -> None:
+        nonlocal gone
+        gone = True
+        loop.remove_reader(pipe)
+        task.cancel()
+
+    if pipe >= 0:
+        loop.add_reader(pipe, end)  # of its writing end, a pipe tells only that the other one is closed
+    try:
+        yield
+    except asyncio.CancelledError:
+        if not gone:
+            raise
+        task.uncancel()
+        raise BrokenPipeError from None
+    finally:
+        if pipe >= 0:
+            loop.remove_reader(pipe)
+
+
+def _pipe_of_output() -> int:
+    """The file descriptor of standard output if it is a pipe, else -1."""
+    try:
+        output = sys.stdout.fileno()
+        return output if stat.S_ISFIFO(os.fstat(output).st_mode) else -1
+    except (OSError, ValueError):  # closed, or of a program that has put something else there
+        return -1

@@ -1,0 +1,227 @@
+"""`allsource users`: what people type.
+
+Standard output has a new token and nothing else, so that it can be sent to where it is needed. What people
+are told besides goes to standard error.
+"""
+
+from __future__ import annotations
+
+import secrets
+from pathlib import Path
+from typing import Any
+
+import click
+
+from allsource.cli.output import echo, echo_json, echo_table, note, say, shown, to_type
+from allsource.cli.users.edit import Book, grant_in_file
+from allsource.cli.users.files import UsersFiles, users_files_of
+from allsource.cli.users.grant_options import grants_of, in_words
+from allsource.cluster.protocol.access_token import SECRET_BYTES, AccessToken
+from allsource.cluster.protocol.user_proof import TOKENS_MAX
+from allsource.config.document import ConfigFault, Fault
+from allsource.config.file_permissions import exposure
+from allsource.node.admission.file import users_in
+from allsource.node.admission.grants import ROLES, Role
+from allsource.node.admission.users import User
+
+_FILE = click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+_JSON = click.option("--json", "as_json", is_flag=True, help="JSON instead of text.")
+_PATTERN = "A name, or its beginning and '*'; repeatable."
+
+
+@click.group()
+def users() -> None:
+    """Who may do what: users, their tokens and grants.
+
+    They are in the file that `auth.users_file` of FILE names. Running nodes take up a change by themselves,
+    within a second or two; where they are on other machines, copy the file there.
+    """
+
+
+@users.command()
+@_FILE
+@click.argument("name")
+@click.option("--role", "roles", type=click.Choice(ROLES), multiple=True, help="What it may; repeatable.")
+@click.option("--stream", "streams", multiple=True, metavar="PATTERN", help=f"Only on these. {_PATTERN}")
+@click.option("--tag", "tags", multiple=True, metavar="PATTERN", help="The same for tags.")
+@click.option("--group", "groups", multiple=True, metavar="PATTERN", help="The same for consumer groups.")
+@click.option("--certificate", is_flag=True, help="Its client certificate speaks for it: makes no token.")
+def add(
+    file: Path,
+    name: str,
+    roles: tuple[Role, ...],
+    streams: tuple[str, ...],
+    tags: tuple[str, ...],
+    groups: tuple[str, ...],
+    certificate: bool,
+) -> int:
+    """Add a user, and print its token.
+
+    The token is shown this once: FILE's nodes keep no more than its digest. Without --stream, --tag and
+    --group, the roles are granted on everything. To change grants later, edit the file of users.
+    """
+    grants = grants_of(roles, {"streams": streams, "tags": tags, "groups": groups})
+    token = None if certificate else _new_token(name)
+    user = User(name, (token.digest,) if token else (), certificate, grants)
+    _check_allowed(user)
+    place = users_files_of(file)
+
+    def added(book: Book) -> Book:
+        if any(one.name == name for one in book.users):
+            raise click.UsageError(
+                f"{shown(place.paths[0])} has a user {name} already: `allsource users rotate` makes another"
+                " token for it, and its grants can be changed in the file"
+            )
+        return book.with_user(user)
+
+    place.change(added)
+    note(f"{name} may: {in_words(grants)}")
+    if token is None:
+        note(f"Its certificate: {to_type('certs', 'client', file, name)}")
+    _hand_out(token, place)
+    return 0
+
+
+@users.command()
+@_FILE
+@click.argument("name")
+@click.option("--drop-old", is_flag=True, help="Make none, but take the older of two tokens out.")
+def rotate(file: Path, name: str, drop_old: bool) -> int:
+    """Give a user another token, beside the one that it has.
+
+    Both work until the older one is taken out with --drop-old. Who has come with that is cut off then.
+    """
+    place = users_files_of(file)
+    token = None if drop_old else _new_token(name)
+
+    def rotated(book: Book) -> Book:
+        user = place.named(book, name)
+        if token is None:
+            if len(user.tokens) < TOKENS_MAX:
+                raise click.UsageError(f"{name} has no older token: without --drop-old it gets another one")
+            return book.with_tokens(user, user.tokens[1:])
+        if len(user.tokens) >= TOKENS_MAX:
+            raise click.UsageError(
+                f"{name} has {TOKENS_MAX} tokens; first take the older one out: --drop-old"
+            )
+        return book.with_tokens(user, (*user.tokens, token.digest))
+
+    place.change(rotated)
+    if token is None:
+        note(f"The older token of {name} counts no more.")
+    _hand_out(token, place)
+    return 0
+
+
+@users.command()
+@_FILE
+@click.argument("names", nargs=-1, required=True, metavar="NAME...")
+def remove(file: Path, names: tuple[str, ...]) -> int:
+    """Take users out. Who has come with their tokens or certificates is cut off."""
+    place = users_files_of(file)
+
+    def removed(book: Book) -> Book:
+        for name in names:
+            book = book.without(place.named(book, name))
+        return book
+
+    place.change(removed)
+    note(f"Removed: {', '.join(names)}")
+    return 0
+
+
+@users.command("list")
+@_FILE
+@_JSON
+def list_(file: Path, as_json: bool) -> int:
+    """Who there is, and what they may."""
+    found = _existing(file).read().users
+    if as_json:
+        echo_json([_as_json(user) for user in found])
+        return 0
+    rows = [
+        [user.name, str(len(user.tokens)), "yes" if user.certificate else "no", in_words(user.grants)]
+        for user in found
+    ]
+    echo_table("", ("user", "tokens", "certificate", "may"), rows)
+    return 0
+
+
+@users.command()
+@_FILE
+@_JSON
+def check(file: Path, as_json: bool) -> int:
+    """Say everything that is wrong with the file of users.
+
+    Exit status 1 if nodes would not take it. Warns where others may read it, and of users for whom nobody
+    can speak.
+    """
+    place = _existing(file)
+    where = shown(place.there[0])
+    faults: list[Fault] = []
+    found: tuple[User, ...] = ()
+    try:
+        found = place.read().users
+    except ConfigFault as fault:
+        faults = fault.faults
+    warnings = [one for path in place.there if (one := exposure(path, "who may do what"))]
+    warnings += [
+        f"{user.name} has no token and no certificate, so nobody can speak for it"
+        for user in found
+        if not user.credentials
+    ]
+    if as_json:
+        told = [fault._asdict() for fault in faults]
+        echo_json({"ok": not faults, "faults": told, "warnings": warnings})
+        return int(bool(faults))
+    for each in faults:
+        note(f"{where}: {each}")
+    for sentence in warnings:
+        note(f"warning: {sentence}")
+    if not faults:
+        say(f"{where} is as it should be; users: {len(found)}")
+    return int(bool(faults))
+
+
+def _new_token(name: str) -> AccessToken:
+    return AccessToken(name, secrets.token_bytes(SECRET_BYTES))
+
+
+def _check_allowed(user: User) -> None:
+    """Raise `UsageError` for a name or pattern that the file of users may not have."""
+    faults: list[Fault] = []
+    users_in(Book("", ()).with_user(user).text, faults)
+    if faults:
+        raise click.UsageError("; ".join(fault.message for fault in faults))
+
+
+def _hand_out(token: AccessToken | None, place: UsersFiles) -> None:
+    """Print the token, if there is a new one, and what is left to be done."""
+    if place.unwritten:
+        note(
+            f"Write these lines into {place.cluster} and restart its nodes, one after the other. Until then"
+            f" they know no users:\nauth:\n  users_file: {place.unwritten}"
+        )
+    if token is not None:
+        note("Its token, which is shown this once:")
+        echo(token.text)
+
+
+def _existing(file: Path) -> UsersFiles:
+    """The files of users; raises `UsageError` if there are none."""
+    place = users_files_of(file)
+    if not place.there:
+        raise click.UsageError(
+            f"there is no {shown(place.paths[0])}, so {file} has no users yet; `allsource users add`"
+            " makes it"
+        )
+    return place
+
+
+def _as_json(user: User) -> dict[str, Any]:
+    return {
+        "user": user.name,
+        "tokens": len(user.tokens),
+        "certificate": user.certificate,
+        "grants": [grant_in_file(one) for one in user.grants],
+    }

@@ -1,0 +1,140 @@
+"""The text of a file of users, changed where it has to be: everything else stays as people wrote it.
+
+Where each thing stands, PyYAML says. A user stands behind a dash of its own; a list in brackets is not
+changed as it should be, which `files` finds out before it writes.
+"""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import yaml
+
+from allsource.node.admission.grants import ROLES, Grant
+from allsource.node.admission.users import User
+
+
+class Book(NamedTuple):
+    """A file of users: its text, and whom it names."""
+
+    text: str
+    users: tuple[User, ...]
+
+    def with_user(self, user: User) -> Book:
+        """One more, behind all others."""
+        lines = self.text if self.text.endswith("\n") or not self.text else f"{self.text}\n"
+        entry = textwrap.indent(_in_yaml([_entry_of(user)]), " " * _margin(self.text))
+        return Book(f"{lines}{entry}\n", (*self.users, user))
+
+    def without(self, user: User) -> Book:
+        """All but this one. Comments above it stay."""
+        number = self.users.index(user)
+        left = self.users[:number] + self.users[number + 1 :]
+        if number >= len(spans := _spans(self.text)):
+            return Book(self.text, left)
+        start = self.text.rfind("\n", 0, spans[number].start) + 1
+        return Book(self.text[:start] + self.text[_end_of_line(self.text, spans[number].end) + 1 :], left)
+
+    def with_tokens(self, user: User, digests: tuple[str, ...]) -> Book:
+        """With these tokens for the user, in place of all that it had."""
+        number = self.users.index(user)
+        after = list(self.users)
+        after[number] = replace(user, tokens=digests)
+        value = _in_yaml(_listed(digests))
+        return Book(_with_value(self.text, _entry_at(self.text, number), "tokens", value), tuple(after))
+
+
+_ENDS = (yaml.BlockEndToken, yaml.DocumentEndToken, yaml.StreamEndToken)
+"""Where PyYAML finds the end of something: behind the comments that follow it."""
+
+
+class _Span(NamedTuple):
+    """Where a user stands in the text: from its dash to its last word."""
+
+    start: int
+    end: int
+
+
+def _spans(text: str) -> list[_Span]:
+    """Those of all users."""
+    found: list[_Span] = []
+    margin = _margin(text)
+    for token in yaml.scan(text, Loader=yaml.SafeLoader):
+        if isinstance(token, yaml.BlockEntryToken) and token.start_mark.column == margin:
+            found.append(_Span(token.start_mark.index, token.end_mark.index))
+        elif found and not isinstance(token, _ENDS):
+            found[-1] = found[-1]._replace(end=token.end_mark.index)
+    return found
+
+
+def _margin(text: str) -> int:
+    """How far to the right the users' dashes stand."""
+    for token in yaml.scan(text, Loader=yaml.SafeLoader):
+        if isinstance(token, yaml.BlockEntryToken):
+            return int(token.start_mark.column)
+    return 0
+
+
+def _entry_at(text: str, number: int) -> yaml.MappingNode:
+    top = yaml.compose(text, Loader=yaml.SafeLoader)
+    assert isinstance(top, yaml.SequenceNode), "it was read as a list before"
+    entry: yaml.MappingNode = top.value[number]
+    return entry
+
+
+def _with_value(text: str, entry: yaml.MappingNode, name: str, value: str) -> str:
+    """The text with another value for a key of the entry, or with the key behind the first one."""
+    for key, old in entry.value:
+        if key.value == name:
+            start, end = text.index(":", key.end_mark.index) + 1, old.end_mark.index
+            if isinstance(old, yaml.SequenceNode) and not old.flow_style:
+                # To PyYAML it ends where the next thing begins, behind comments that are not its own.
+                end = _end_of_line(text, old.value[-1].end_mark.index)
+            return f"{text[:start]} {value}{text[end:]}"
+    key, first = entry.value[0]
+    if entry.flow_style:
+        at, between = first.end_mark.index, ", "
+    else:
+        at, between = _end_of_line(text, first.end_mark.index), f"\n{' ' * key.start_mark.column}"
+    return f"{text[:at]}{between}{name}: {value}{text[at:]}"
+
+
+def _end_of_line(text: str, at: int) -> int:
+    found = text.find("\n", at)
+    return len(text) if found < 0 else found
+
+
+def _entry_of(user: User) -> dict[str, Any]:
+    """A user as the file has it."""
+    entry: dict[str, Any] = {"name": user.name}
+    if user.tokens:
+        entry["tokens"] = _listed(user.tokens)
+    if user.certificate:
+        entry["certificate"] = True
+    if user.grants:
+        entry["grants"] = [grant_in_file(one) for one in user.grants]
+    return entry
+
+
+def grant_in_file(grant: Grant) -> dict[str, list[str]]:
+    """A grant as the file has it."""
+    names = {"streams": grant.streams, "tags": grant.tags, "groups": grant.groups}
+    return {
+        "roles": [role for role in ROLES if role in grant.roles],
+        **{kind: list(some) for kind, some in names.items() if some},
+    }
+
+
+def _listed(digests: tuple[str, ...]) -> list[str]:
+    return [f"sha256:{digest}" for digest in digests]
+
+
+def _in_yaml(value: Any) -> str:
+    """On as few lines as it takes, without the last line's end."""
+    text: str = yaml.safe_dump(
+        value, sort_keys=False, default_flow_style=None, allow_unicode=True, width=math.inf
+    )
+    return text.rstrip("\n")

@@ -1,0 +1,117 @@
+"""Where the file of users is, and how it is replaced.
+
+One file for all nodes, or one for each where its path has `{node}` in it. Then all say the same: a command
+changes all of them, so they can be copied to where the nodes are.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+
+from allsource.cli.atomic_file import NewFile, put
+from allsource.cli.output import shown
+from allsource.cli.users.edit import Book
+from allsource.config.document import ConfigFault, Fault, read_text
+from allsource.config.load import load_unfinished
+from allsource.config.values import file_of
+from allsource.node.admission.file import users_in
+from allsource.node.admission.users import User
+from allsource.storage.files.durable import FILE_MODE
+
+_HEAD = "# Who may do what in the cluster {name}. Nodes take up a change by themselves.\n"
+
+
+class UsersFiles(NamedTuple):
+    """The files of users of one cluster."""
+
+    cluster: Path
+    """Its configuration."""
+    name: str
+    """The cluster's name."""
+    paths: tuple[Path, ...]
+    unwritten: str = ""
+    """What `auth.users_file` of the configuration has yet to say."""
+
+    @property
+    def there(self) -> list[Path]:
+        """Those that exist."""
+        return [path for path in self.paths if path.exists()]
+
+    def read(self) -> Book:
+        """What they say. Raises `ConfigFault` if they are faulty, and `ClickException` if they differ."""
+        faults: list[Fault] = []
+        texts = {path: read_text(path, faults) or "" for path in self.there}
+        if len(set(texts.values())) > 1:
+            raise click.ClickException(
+                f"{' and '.join(map(shown, texts))} differ; copy the one that counts over the others"
+            )
+        for path, text in texts.items():
+            users = tuple(users_in(text, faults))
+            if faults:
+                raise ConfigFault(path, faults)
+            return Book(text, users)
+        return Book(_HEAD.format(name=self.name), ())
+
+    def change(self, make: Callable[[Book], Book]) -> None:
+        """Replace them by what `make` makes of them, or make them. Who else changes them by a command
+        waits meanwhile."""
+        for folder in {path.parent for path in self.paths}:
+            folder.mkdir(parents=True, exist_ok=True)
+        with _alone_in(self.paths[0].parent):
+            after = make(self.read())
+            if not _says(after):
+                raise click.ClickException(
+                    f"{shown(self.paths[0])} is written in a way that this command cannot change. Let"
+                    " each user stand behind a dash of its own (`- name: ...`), or change it by hand"
+                )
+            put(*[NewFile(path.resolve(), after.text.encode(), _mode_of(path)) for path in self.paths])
+
+    def named(self, book: Book, name: str) -> User:
+        """The user of this name; raises `UsageError` if there is none."""
+        for user in book.users:
+            if user.name == name:
+                return user
+        known = ", ".join(user.name for user in book.users) or "nobody"
+        raise click.UsageError(f"{shown(self.paths[0])} has no user {name!r}; it has {known}")
+
+
+def users_files_of(file: Path) -> UsersFiles:
+    """The files that a cluster's file names, or (`unwritten`) should name."""
+    settings = load_unfinished(file)
+    path, unwritten = settings.auth.users_file, ""
+    if not path:
+        unwritten = f"users/{settings.cluster_name}.yaml"
+        path = str(Path(os.path.abspath(file)).parent / unwritten)
+    paths = dict.fromkeys(file_of(path, node.id) for node in settings.nodes)
+    return UsersFiles(file, settings.cluster_name, tuple(paths), unwritten)
+
+
+def _says(book: Book) -> bool:
+    """Whether its text names whom it should."""
+    faults: list[Fault] = []
+    return tuple(users_in(book.text, faults)) == book.users and not faults
+
+
+def _mode_of(path: Path) -> int:
+    """What a file had stays: perhaps the node reads it as a member of the file's group."""
+    return stat.S_IMODE(path.stat().st_mode) if path.exists() else FILE_MODE
+
+
+@contextmanager
+def _alone_in(folder: Path) -> Iterator[None]:
+    """Inside, no other command changes users whose file is in this folder."""
+    opened = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        with suppress(OSError):  # a file system without locks for folders, such as NFS
+            fcntl.flock(opened, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(opened)

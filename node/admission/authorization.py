@@ -1,0 +1,180 @@
+"""May this user ask this? The one place that decides, for both doors.
+
+Everything that a request touches must be covered by a grant of the role that it takes: an append touches
+its streams, their tags and its marks; a read its stream, its tag, or all streams that begin with its
+prefix. Nothing is looked up, so a refusal tells nothing of what there is.
+
+The store's own streams begin with `$`. Those of consumer groups are for who takes part in the group;
+`ops` reads them all, and sees how far each group is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from allsource.cluster.protocol.requests import (
+    AppendRequest,
+    DescribeCluster,
+    ListStreams,
+    MemberBeat,
+    OnBehalf,
+    PassOn,
+    Ping,
+    ReadMark,
+    ReadPartition,
+    ReadStats,
+    ReadStream,
+    ReadTag,
+    Request,
+)
+from allsource.node.admission.grants import Rights, Role
+from allsource.node.admission.users import User
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.errors import AccessDenied
+from allsource.storage.model.groups import group_behind, owner_of_mark
+from allsource.storage.model.partition import GROUPS, OWN, STREAM_ID_BYTES_MAX, tag_of
+
+
+class Lack(NamedTuple):
+    """A role that a user does not have, and on what."""
+
+    role: Role
+    what: str = ""
+    """Such as `stream`; empty: the role itself, for it is granted on nothing in particular."""
+    name: str = ""
+
+    def __str__(self) -> str:
+        name = f" {self.name[:STREAM_ID_BYTES_MAX]!r}" if self.name else ""
+        return f"the role {self.role}{f' on {self.what}' if self.what else ''}{name}"
+
+
+def refusal(user: User, request: Request) -> AccessDenied | None:
+    """Why the user may not ask this; None if it may."""
+    if user.has_key:
+        return None
+    lack = LACKS[type(request)](user.rights, request)
+    return None if lack is None else denied(user, lack)
+
+
+def denied(user: User, lack: Lack) -> AccessDenied:
+    """The refusal, with what an operator would have to grant."""
+    return AccessDenied(
+        f"user {user.name} may not do this: it takes {lack}, and no grant in the file of users gives that",
+        role=lack.role,
+    )
+
+
+def _append(rights: Rights, request: AppendRequest) -> Lack | None:
+    for part in request.parts:
+        stream = part.stream
+        if stream[:1] == OWN:
+            group = group_behind(stream)
+            if not group:
+                return Lack("append", "the store's own stream", stream)
+            if not rights.consume.covers(group):
+                return Lack("consume", "group", group)
+        elif not rights.append_streams.covers(stream):
+            return Lack("append", "stream", stream)
+        elif "{" in stream and (tag := tag_of(stream)) and not rights.append_tags.covers(tag):
+            return Lack("append", "tag", tag)
+    for mark in request.marks:
+        if not rights.consume.covers(owner := owner_of_mark(mark.name)):
+            return Lack("consume", "mark or group", owner)
+    return None
+
+
+def _read_stream(rights: Rights, request: ReadStream) -> Lack | None:
+    stream = request.stream
+    if stream[:1] == OWN:
+        return _read_own(rights, group_behind(stream))
+    return None if rights.read_streams.covers(stream) else Lack("read", "stream", stream)
+
+
+def _read_own(rights: Rights, group: str) -> Lack | None:
+    if "ops" in rights.roles or (group and rights.consume.covers(group)):
+        return None
+    return Lack("consume", "group", group) if group else Lack("ops")
+
+
+def _read_partition(rights: Rights, request: ReadPartition) -> Lack | None:
+    if request.forward and request.from_position == NUMBER_MAX and not _has_nothing(rights):
+        return None  # behind every event: it only tells how many there are, as each answer does
+    return _read_all(rights, request)
+
+
+def _has_nothing(rights: Rights) -> bool:
+    return rights.read_streams.is_empty and rights.consume.is_empty and "ops" not in rights.roles
+
+
+def _read_all(rights: Rights, request: ReadPartition | ListStreams) -> Lack | None:
+    """All streams that begin with the prefix."""
+    prefix = request.prefix
+    if prefix[:1] == OWN:
+        return _read_all_own(rights, prefix)
+    if rights.read_streams.covers_all(prefix):
+        return None
+    return Lack("read", "all streams that begin with", prefix) if prefix else Lack("read", "all streams")
+
+
+def _read_all_own(rights: Rights, prefix: str) -> Lack | None:
+    if "ops" in rights.roles:
+        return None
+    if not prefix.startswith(GROUPS):
+        return Lack("ops")
+    group, slash, _ = prefix[len(GROUPS) :].partition("/")
+    if rights.consume.covers(group) if slash else rights.consume.covers_all(group):
+        return None
+    return Lack("consume", "all groups that begin with", group) if group else Lack("consume", "all groups")
+
+
+def _read_stats(rights: Rights, request: ReadStats) -> Lack | None:
+    return (
+        None if rights.read_streams.covers_all() or "ops" in rights.roles else Lack("read", "all streams")
+    )
+
+
+def _read_tag(rights: Rights, request: ReadTag) -> Lack | None:
+    return None if rights.read_tags.covers(request.tag) else Lack("read", "tag", request.tag)
+
+
+def _read_mark(rights: Rights, request: ReadMark) -> Lack | None:
+    owner = owner_of_mark(request.name)
+    if "ops" in rights.roles or rights.consume.covers(owner):
+        return None
+    return Lack("consume", "mark or group", owner)
+
+
+def _beat(rights: Rights, request: MemberBeat) -> Lack | None:
+    is_look = not request.member
+    if (is_look and "ops" in rights.roles) or rights.consume.covers(request.group):
+        return None
+    return Lack("consume", "group", request.group)
+
+
+def _for_nodes(rights: Rights, request: PassOn | OnBehalf) -> Lack | None:
+    """Only nodes are served it; whoever asks for it is told so, if the request itself is allowed."""
+    return LACKS[type(request.request)](rights, request.request)
+
+
+def _anybody(rights: Rights, request: DescribeCluster | Ping) -> Lack | None:
+    """What a client needs to find its way. `veil` takes from it what is not for everybody."""
+    return None
+
+
+LACKS: Mapping[type[Request], Callable[[Rights, Any], Lack | None]] = {
+    AppendRequest: _append,
+    ReadStream: _read_stream,
+    ReadPartition: _read_partition,
+    ReadTag: _read_tag,
+    ReadMark: _read_mark,
+    MemberBeat: _beat,
+    ListStreams: _read_all,
+    ReadStats: _read_stats,
+    DescribeCluster: _anybody,
+    Ping: _anybody,
+    PassOn: _for_nodes,
+    OnBehalf: _for_nodes,
+}
+"""What a user lacks for each kind of request. One without a row is answered to nobody who is asked for a
+grant."""

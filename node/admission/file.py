@@ -1,0 +1,224 @@
+"""The file of users (`auth.users_file`), read: a list, with all its faults at once.
+
+::
+
+    - name: orders
+      tokens: ["sha256:3de58269..."]       # two while they are changed; `allsource users` writes them
+      certificate: true                    # a client certificate with this name speaks for it too
+      grants:
+        - roles: [read, append]
+          streams: ["order-*"]
+          tags: ["order-*"]
+        - roles: [consume]
+          groups: [billing]
+      limits: {connections: 50, inflight: 1024, bytes_per_s: 20MiB, events_per_s: 50000, tag_bytes: 10GiB}
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from difflib import get_close_matches
+from pathlib import Path
+
+from allsource.cluster.protocol.access_token import read_access_token, without_tokens
+from allsource.cluster.protocol.user_proof import TOKENS_MAX
+from allsource.config.document import ConfigFault, Fault, Item, Items, Keys, Text, read_item, read_text
+from allsource.config.values import Name
+from allsource.node.admission.grants import NAMES_OF, ROLES, Grant, Role
+from allsource.node.admission.limits import KINDS, Limits
+from allsource.node.admission.users import User, Users
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.partition import OWN, check_beginning
+
+BYTES_MAX = 1 << 20
+"""Some thousands of users. Parsing takes a second then, beside the loop."""
+
+_DIGEST = re.compile("sha256:([0-9a-f]{64})")
+_USER_KEYS = ("name", "tokens", "certificate", "grants", "limits")
+_GRANT_KEYS = ("roles", "streams", "tags", "groups")
+_TRUTHS = {"true": True, "false": False}
+
+
+def read_users(path: Path) -> Users:
+    """The users in the file; raises `ConfigFault` with all its faults."""
+    faults: list[Fault] = []
+    text = read_text(path, faults)
+    users = users_in(text, faults) if text is not None else Users()
+    if faults:
+        raise ConfigFault(path, faults)
+    return users
+
+
+def users_in(text: str, faults: list[Fault]) -> Users:
+    """The users that the text of a file names; what is wrong with it is added to `faults`: without
+    tokens, wherever in the file one stands, for faults end in logs."""
+    found: list[Fault] = []
+    users = _users_in(text, found)
+    faults += [Fault(line, without_tokens(key), without_tokens(message)) for line, key, message in found]
+    return users
+
+
+def _users_in(text: str, faults: list[Fault]) -> Users:
+    if len(text) > BYTES_MAX:
+        faults.append(Fault(0, "", f"has {len(text)} characters; allowed: {BYTES_MAX}"))
+        return Users()
+    reader = _Reader(faults)
+    top = read_item(text, faults, "users")
+    if isinstance(top, Text) and top.text is None:
+        return Users()
+    return Users([reader.user(item, f"users[{i}]") for i, item in enumerate(reader.items(top, "users"))])
+
+
+class _Reader:
+    """One reading of a file. After a fault it goes on, with nothing in the place of what is faulty."""
+
+    def __init__(self, faults: list[Fault]) -> None:
+        self._faults = faults
+        self._taken: dict[str, str] = {}
+        """Names and digests, and the key of the user that has each."""
+
+    def user(self, item: Item, key: str) -> User:
+        """One user of the list."""
+        keys = self._keys(item, key, _USER_KEYS)
+        if keys is None:
+            return User("")
+        certificate = keys.values.get("certificate")
+        return User(
+            self._name(keys, key),
+            tuple(self._tokens(keys.values.get("tokens"), f"{key}.tokens")),
+            certificate is not None and self._truth(certificate, f"{key}.certificate"),
+            tuple(
+                self._grant(one, f"{key}.grants[{i}]")
+                for i, one in enumerate(self.items(keys.values.get("grants"), f"{key}.grants"))
+            ),
+            self._limits(keys.values.get("limits"), f"{key}.limits"),
+        )
+
+    def items(self, item: Item | None, key: str) -> list[Item]:
+        """The elements of a list; none if there is no list."""
+        if isinstance(item, Items):
+            return item.items
+        if item is not None:
+            self._fault(item, key, "a list")
+        return []
+
+    def _keys(self, item: Item, key: str, allowed: tuple[str, ...]) -> Keys | None:
+        """The mapping that the item is; None, and one fault, if it is none."""
+        if not isinstance(item, Keys):
+            self._fault(item, key, f"a mapping of {', '.join(allowed)}")
+            return None
+        for name, line in item.lines.items():
+            if name not in allowed:
+                close = get_close_matches(name, allowed, n=1)
+                hint = f"did you mean {close[0]}?" if close else f"allowed: {', '.join(allowed)}"
+                self._faults.append(Fault(line, f"{key}.{name}", f"unknown key; {hint}"))
+        return item
+
+    def _name(self, keys: Keys, key: str) -> str:
+        found = keys.values.get("name", Text(keys.line, None))
+        try:
+            name: str = Name().parse(_text(found))
+        except ValueError:
+            self._fault(found, f"{key}.name", Name().allowed)
+            return ""
+        if without_tokens(name) != name:  # names are shown everywhere
+            self._fault(found, f"{key}.name", "a name, and no token")
+        self._take(name, found, f"{key}.name")
+        return name
+
+    def _take(self, what: str, item: Item, key: str) -> None:
+        """Two users have neither a name nor a token in common."""
+        if what in self._taken:
+            self._faults.append(Fault(item.line, key, f"is the same as {self._taken[what]}"))
+        self._taken.setdefault(what, key)
+
+    def _tokens(self, item: Item | None, key: str) -> Iterator[str]:
+        for i, one in enumerate(self.items(item, key)):
+            text = _text(one)
+            if found := _DIGEST.fullmatch(text):
+                self._take(found[1], one, f"{key}[{i}]")
+                yield found[1]
+            else:
+                what = "a token itself" if read_access_token(text) else "something else"
+                allowed = "sha256: and the 64 hexadecimal digits of a token's SHA-256"
+                message = f"found {what}; allowed: {allowed} (`allsource users` writes it)"
+                self._faults.append(Fault(one.line, f"{key}[{i}]", message))
+            if i == TOKENS_MAX:
+                message = f"has more than {TOKENS_MAX}; take out those that are not used any more"
+                self._faults.append(Fault(one.line, key, message))
+
+    def _truth(self, item: Item, key: str) -> bool:
+        if _text(item) not in _TRUTHS:
+            self._fault(item, key, "true or false")
+        return _TRUTHS.get(_text(item), False)
+
+    def _grant(self, item: Item, key: str) -> Grant:
+        keys = self._keys(item, key, _GRANT_KEYS)
+        if keys is None:
+            return Grant(frozenset())
+        grant = Grant(
+            self._roles(keys, f"{key}.roles"),
+            self._patterns(keys.values.get("streams"), f"{key}.streams"),
+            self._patterns(keys.values.get("tags"), f"{key}.tags"),
+            self._patterns(keys.values.get("groups"), f"{key}.groups"),
+        )
+        for role in () if grant.is_unscoped else sorted(grant.roles):
+            if not any(getattr(grant, names) for names in NAMES_OF[role]):
+                where = " or ".join(NAMES_OF[role]) or "nothing in particular"
+                message = f"{role} is granted on {where}: give it in a grant of its own"
+                self._faults.append(Fault(keys.line, f"{key}.roles", message))
+        return grant
+
+    def _roles(self, keys: Keys, key: str) -> frozenset[Role]:
+        listed = keys.values.get("roles", Text(keys.line, None))
+        found: set[Role] = set()
+        for i, one in enumerate(self.items(listed, key)):
+            role = next((role for role in ROLES if role == _text(one)), None)
+            if role is None:
+                self._fault(one, f"{key}[{i}]", ", ".join(ROLES))
+            else:
+                found.add(role)
+        return frozenset(found)
+
+    def _patterns(self, listed: Item | None, key: str) -> tuple[str, ...]:
+        found = []
+        for i, one in enumerate(self.items(listed, key)):
+            text = _text(one)
+            if _is_pattern(text):
+                found.append(text)
+            else:
+                self._fault(
+                    one, f"{key}[{i}]", f"a name, or its beginning and *; none that begins with {OWN}"
+                )
+        if isinstance(listed, Items) and not listed.items:  # it would cover everything, which nobody means
+            message = "is empty; allowed: at least one. Leave the key out to cover everything"
+            self._faults.append(Fault(listed.line, key, message))
+        return tuple(found)
+
+    def _limits(self, item: Item | None, key: str) -> Limits:
+        found: dict[str, int] = {}
+        keys = self._keys(item, key, tuple(KINDS)) if item is not None else None
+        for name, one in keys.values.items() if keys is not None else ():
+            if (kind := KINDS.get(name)) is not None:
+                try:
+                    found[name] = kind.parse(_text(one))
+                except ValueError:
+                    self._fault(one, f"{key}.{name}", kind.allowed)
+        return Limits(**found)
+
+    def _fault(self, item: Item, key: str, allowed: str) -> None:
+        self._faults.append(Fault(item.line, key, f"found {item}; allowed: {allowed}"))
+
+
+def _text(item: Item) -> str:
+    """What is written there; empty for a list, a mapping and nothing."""
+    return item.text or "" if isinstance(item, Text) else ""
+
+
+def _is_pattern(text: str) -> bool:
+    try:
+        check_beginning(text, "a pattern")
+    except InvalidRequest:
+        return False
+    return bool(text) and text[0] != OWN and "*" not in text[:-1]

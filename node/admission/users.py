@@ -1,0 +1,94 @@
+"""Who there is: users with their credentials and grants, and who has lost something by a change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from allsource.cluster.protocol.access_token import digest_of
+from allsource.cluster.protocol.user_proof import CERTIFICATE
+from allsource.node.admission.grants import Grant, Rights, Role
+from allsource.node.admission.limits import NO_LIMITS, Limits
+
+
+@dataclass(frozen=True)
+class User:
+    """An application or a person."""
+
+    name: str
+    tokens: tuple[str, ...] = field(default=(), repr=False)
+    """The digests of its tokens: two at most."""
+    certificate: bool = False
+    """Whether a client certificate with this name speaks for it."""
+    grants: tuple[Grant, ...] = ()
+    limits: Limits = NO_LIMITS
+    has_key: bool = False
+    """Nobody of the file, but who has shown a key of the cluster: may ask whatever a request can say."""
+
+    @cached_property
+    def rights(self) -> Rights:
+        """The grants, put together."""
+        return Rights.of(self.grants)
+
+    def has(self, role: Role) -> bool:
+        """Whether the user has the role on anything."""
+        return role in self.rights.roles
+
+    @property
+    def credentials(self) -> tuple[str, ...]:
+        """What proves that somebody speaks for it: digests, and `CERTIFICATE`."""
+        return (*self.tokens, CERTIFICATE) if self.certificate else self.tokens
+
+
+WITH_CLIENTS_KEY = User("(the clients' key)", has_key=True)
+WITH_NODES_KEY = User("(the nodes' key)", grants=(Grant(frozenset(("ops", "admin"))),), has_key=True)
+"""Who has signed a request with it (`config.admin_key`). The names are such as no user can have."""
+
+
+class Users:
+    """All users of a cluster, by name."""
+
+    def __init__(self, users: Sequence[User] = ()) -> None:
+        self._by_name = {user.name: user for user in users}
+        self._by_digest = {digest: user for user in users for digest in user.tokens}
+
+    def __iter__(self) -> Iterator[User]:
+        return iter(self._by_name.values())
+
+    def __len__(self) -> int:
+        return len(self._by_name)
+
+    def named(self, name: str) -> User | None:
+        """The user of this name."""
+        return self._by_name.get(name)
+
+    def with_token(self, text: str) -> User | None:
+        """The user whose token this is. What is compared are digests, so nobody learns a token by a
+        clock."""
+        return self._by_digest.get(digest_of(text))
+
+    def digests_of(self, user: str) -> Sequence[str]:
+        """Those of the user's tokens (`user_proof.KnownUsers`)."""
+        found = self._by_name.get(user)
+        return found.tokens if found is not None else ()
+
+    def is_certified(self, user: str) -> bool:
+        """Whether a certificate speaks for the user."""
+        found = self._by_name.get(user)
+        return found is not None and found.certificate
+
+    def keeps(self, before: User, credential: str) -> bool:
+        """Whether somebody who came with this credential still has all that the user had `before`."""
+        now = self._by_name.get(before.name)
+        if now is None or credential not in now.credentials:
+            return False
+        return now is before or now.rights.include(before.rights)
+
+
+def changes(before: Users, after: Users) -> str:
+    """What a new file of users changes, as words for the log; empty if nothing."""
+    names = {user.name for user in before}, {user.name for user in after}
+    changed = {name for name in names[0] & names[1] if before.named(name) != after.named(name)}
+    told = {"added": names[1] - names[0], "removed": names[0] - names[1], "changed": changed}
+    return "; ".join(f"{what} {', '.join(sorted(some))}" for what, some in told.items() if some)

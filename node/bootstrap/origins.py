@@ -1,0 +1,242 @@
+"""Keeps two clusters with one `cluster_id` apart, and keeps a wiped node from founding the second one.
+
+An empty data directory looks the same at a first start and after a lost disk. A founder that has to meet a
+surviving founder learns the difference from that founder. If no other founder survives, only the later
+members know, and the wiped node's file does not name them. They do keep dialling its address. So a dialler
+says which replica id it expects and whether it is a member, and a node that hears a member expect another
+directory has been wiped (rule 10).
+
+* A node that has not founded a cluster records that, and never founds one. It keeps running, and joins when
+  `allsource cluster replace` has been run.
+* A node that has already founded a second cluster records that, and stops. Its directory may hold
+  acknowledged events, so an operator decides which cluster counts.
+
+The founders also compare their terms here, before either side remembers the other. A founder that is
+refused for its terms can therefore return with a corrected file or a new directory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Protocol
+
+from structlog.typing import FilteringBoundLogger
+
+from allsource.cluster.membership.cluster_map import CONTROL_STREAM
+from allsource.cluster.membership.founding import disagreement, founding_id
+from allsource.cluster.protocol.frames import ProtocolError
+from allsource.cluster.protocol.incarnations import FOUNDERS_DIFFER, NOT_A_MEMBER, Start, check_replica
+from allsource.cluster.protocol.origin import WRONG_CLUSTER, Origin
+from allsource.cluster.protocol.requests import ReadStream, StreamPage
+from allsource.config.values import written_address
+from allsource.node.bootstrap.join_state import Formation, Standing
+from allsource.node.reconcile.reconciler import map_in
+from allsource.node.replica.exit import end_for_failed_sync
+from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
+from allsource.storage.model.identity import Identity
+
+LISTEN_FIRST_S = 0.8
+"""How long a founder listens at its first start before it founds. Members dial a missing peer at
+least every `redial.LONGEST_S`; the rest is for their handshake."""
+
+_WIPED = "identity_changed"
+_UNKNOWN = "unknown"
+"""Stands for the founding id of a peer that sends none."""
+_FIRST_MAP = ReadStream(CONTROL_STREAM, from_version=1, limit=1)
+
+
+class Pages(Protocol):
+    """The part of `Pages` that reads the first cluster map."""
+
+    def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage: ...
+
+
+class Origins:
+    """A node's `OriginCheck`: it compares founding ids and terms, and acts on a difference."""
+
+    def __init__(
+        self,
+        formation: Formation,
+        identity: Identity,
+        log: FilteringBoundLogger,
+        *,
+        join: Callable[[Sequence[str]], None],
+        stop: Callable[[str], None],
+        close_clients: Callable[[], None],
+    ) -> None:
+        """`join` asks to join the cluster, at these HTTP addresses too. `stop` stops the node, with a
+        reason. `close_clients` closes all client connections, so that clients repeat their handshake."""
+        self._formation = formation
+        self._me = identity
+        self._log = log
+        self._join = join
+        self._stop = stop
+        self._close_clients = close_clients
+        self._told_clients = formation.founding_id
+
+    # -- what this node says
+
+    def origin(self, dialled: str = "") -> Origin:
+        """See `OriginCheck.origin`."""
+        formation = self._formation
+        origin = Origin(formation.founding_id, formation.terms)
+        member = formation.map.member(dialled)
+        if member is None:
+            return origin
+        met = formation.remembered().get(dialled)
+        origin = origin._replace(expects=met.replica_id if met is not None else member.replica_id)
+        if formation.standing is Standing.FORMING:
+            return origin
+        others = [one for one in formation.map.members if one is not member]
+        return origin._replace(members=tuple(written_address(one.host, one.http_port) for one in others))
+
+    def welcome_client(self) -> str:
+        """See `OriginCheck.welcome_client`. A wiped node would show a client a cluster of its own."""
+        if self._formation.conflict:
+            raise ProtocolError(_WIPED, self._formation.conflict)
+        return self._formation.founding_id
+
+    # -- what peers say
+
+    def check_acceptor(self, node_id: str, origin: Origin | None) -> None:
+        """See `OriginCheck.check_acceptor`."""
+        if origin is not None:
+            self._check_same_founding(node_id, origin)
+        self.check_founder(node_id, origin)
+
+    def check_dialler(self, node_id: str, origin: Origin | None, *, has_logs: bool) -> None:
+        """See `OriginCheck.check_dialler`."""
+        formation, me = self._formation, self._me
+        if origin is None:
+            # A node of 103af6a has logs only as a member, and dials only the members of its cluster.
+            if has_logs and formation.may_found and len(formation.map.members) == 1:
+                self._conflict(f"node {node_id}", _UNKNOWN)
+            return
+        if origin.members and origin.expects == me.replica_id and not formation.may_found:
+            self._learn(origin.founding_id)  # its cluster has this very directory as a member
+        if origin.members and formation.standing is Standing.FORMING:
+            self._dialled_by_member(node_id, origin)
+        elif origin.members and self._is_of_another_founding(origin):
+            # If this cluster has its own directory for the dialler, the dialler is the one left over.
+            known = formation.map.member(node_id)
+            if known is None or not known.replica_id:
+                self._conflict(f"node {node_id}", origin.founding_id)
+        self._check_same_founding(node_id, origin)
+        if origin.expects:
+            check_replica(me.node_id, me.replica_id, Start(origin.expects, 0, b""))
+        if formation.conflict and not origin.members:  # other wiped founders must not count on this one
+            raise ProtocolError(WRONG_CLUSTER, formation.conflict)
+
+    def _dialled_by_member(self, node_id: str, origin: Origin) -> None:
+        """A member has dialled this node, which is not a member yet."""
+        if not origin.expects:
+            self._join(origin.members)
+            raise ProtocolError(NOT_A_MEMBER, f"node {self._me.node_id} has not joined the cluster yet")
+        if origin.expects != self._me.replica_id:
+            self._conflict(f"node {node_id}", origin.founding_id or _UNKNOWN)
+        elif self._formation.joins:  # the cluster has added this node, and the answer was lost
+            self._join(origin.members)
+
+    def check_founder(self, node_id: str, origin: Origin | None) -> None:
+        """See `OriginCheck.check_founder`."""
+        is_forming = self._formation.standing is Standing.FORMING
+        theirs, peer_id = ({}, "") if origin is None else (origin.terms, origin.founding_id)
+        if peer_id and not is_forming:  # the founding ids have been compared
+            return
+        if not theirs and (peer_id or not is_forming):  # the peer is not a founder
+            return
+        reason = disagreement(self._me.node_id, self._formation.terms, node_id, theirs)
+        if reason:
+            if is_forming:
+                self._stop(reason)
+            raise ProtocolError(FOUNDERS_DIFFER, reason)
+
+    def refused_by_dialler(self, code: str, message: str) -> None:
+        """See `OriginCheck.refused_by_dialler`. This is how a node of 103af6a reports a wiped node.
+
+        Such a node says the same about a replacement that it has not heard of yet. So the report counts
+        only against a node that could found a cluster, or has founded one and is its only member.
+        """
+        formation = self._formation
+        if code == _WIPED and message.startswith(f"node {self._me.node_id} was replica "):
+            is_alone = bool(formation.terms) and len(formation.map.members) == 1
+            if formation.may_found or is_alone:
+                self._conflict("a peer", _UNKNOWN)
+
+    def _is_of_another_founding(self, origin: Origin) -> bool:
+        ours = self._formation.founding_id
+        return bool(ours and origin.founding_id and ours != origin.founding_id)
+
+    def _check_same_founding(self, node_id: str, origin: Origin) -> None:
+        if self._is_of_another_founding(origin):
+            raise ProtocolError(
+                WRONG_CLUSTER,
+                f"nodes {self._me.node_id} and {node_id} belong to two clusters that were founded "
+                f"separately (founding ids {self._formation.founding_id} and {origin.founding_id}). Stop "
+                "the nodes of the obsolete cluster; each can return with an empty data directory after "
+                "`allsource cluster replace`",
+            )
+
+    def _conflict(self, who: str, theirs: str) -> None:
+        """Another cluster has a member with this node's name and address."""
+        formation = self._formation
+        if formation.conflict or formation.ignores(theirs):
+            return
+        has_founded = formation.standing is not Standing.FORMING
+        reason = _advice(self._me.node_id, who, theirs, has_founded=has_founded)
+        try:
+            formation.record_conflict(theirs, reason)
+        except Exception as error:
+            end_for_failed_sync(self._log, error)
+            raise
+        self._close_clients()
+        if has_founded:
+            self._stop(reason)
+        else:
+            self._log.error("this node does not found a cluster", reason=reason)
+
+    # -- the founding id
+
+    def look(self, pages: Pages, commit: int) -> None:
+        """Called regularly while this node is a member; `commit` is that of the cluster map's partition.
+
+        A node that is not a founder usually learns the founding id from a peer. In a cluster from 103af6a
+        whose founders are all gone, no peer knows it, and each node computes it from the first map.
+        """
+        formation = self._formation
+        if not formation.founding_id:
+            with suppress(NotFound, Corrupt):  # the next call tries again
+                first = map_in(pages.read_stream(_FIRST_MAP, formation.map.control, commit))
+                if not first.copy_offset:  # a forced recovery may have written a later map in its place
+                    self._learn(founding_id(first))
+        if formation.founding_id != self._told_clients:
+            self._told_clients = formation.founding_id
+            self._close_clients()
+
+    def _learn(self, found: str) -> None:
+        if found and not self._formation.founding_id:
+            try:
+                self._formation.learn_founding_id(found)
+            except DiskFull:
+                pass  # the next handshake or `look` tries again
+            except Exception as error:
+                end_for_failed_sync(self._log, error)
+                raise
+
+
+def _advice(node_id: str, who: str, theirs: str, *, has_founded: bool) -> str:
+    found = f"{who} belongs to an existing cluster that had another data directory for {node_id}"
+    replace = f"`allsource cluster replace {node_id}` with a file that names the other members"
+    if has_founded:
+        return (
+            f"{found}, and this directory belongs to a second cluster. If the existing cluster is the "
+            f"right one, move this directory away (it keeps what was appended here), run {replace}, and "
+            f"start this node again. If that cluster is obsolete, stop its nodes and start this one with "
+            f"`--ignore-cluster {theirs}`"
+        )
+    join = " Then start this node with `--join HOST:PORT`." if theirs == _UNKNOWN else ""
+    return (
+        f"{found}: this node was wiped. Put its directory back, or run {replace}.{join} To found a new "
+        "cluster instead, stop all nodes of the existing one and empty this directory"
+    )

@@ -1,0 +1,281 @@
+"""Results as bodies: JSON, or the same maps as msgpack for callers that send `Accept: application/msgpack`.
+
+Stored JSON is spliced into a JSON answer byte for byte, after a look whether it *is* JSON: the msgpack port
+does not parse what its clients call JSON, and a body must not be broken by what one of them stored. What is
+not JSON goes out as base64. In msgpack, data is bin, and `"encoding": "json"` says that it is JSON text.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+from uuid import UUID
+
+import msgpack
+from aiohttp import web
+from aiohttp.abc import AbstractStreamWriter
+
+from allsource.cluster.protocol.requests import (
+    AppendedStream,
+    AppendResult,
+    MarkState,
+    PageRead,
+    PartitionPage,
+    ReadPartition,
+    ReadStream,
+    ReadTag,
+    StreamPage,
+    TagPage,
+    make_token,
+    of_types,
+)
+from allsource.node.http.bodies import MSGPACK, MSGPACK_VALUES
+from allsource.node.http.cloudevents.attributes import BATCH as CLOUD_EVENTS
+from allsource.node.http.cloudevents.outgoing import batch
+from allsource.node.http.connection_context import holder_of
+from allsource.node.http.rawjson import is_json
+from allsource.node.http.shapes import (
+    Appended,
+    AppendedPart,
+    AppendedToStream,
+    MarkFacts,
+    StreamFacts,
+    StreamList,
+)
+from allsource.storage.model.answers import StreamInfo
+from allsource.storage.model.events import BINARY, Event
+from allsource.storage.model.partition import tag_of
+from allsource.storage.model.times import rfc3339
+
+JSON_TYPE = "application/json"
+_MSGPACK_OF_VALUES = f"{MSGPACK};values"
+"""A form of pages. Its media type is that of msgpack."""
+_quote = json.encoder.encode_basestring
+
+
+class Answer(web.Response):
+    """An answer that tells its connection when it begins and ends to be written."""
+
+    async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
+        self._holder = holder_of(request)
+        self._holder.answering(self.content_length or 0)
+        return await super().prepare(request)
+
+    async def write_eof(self, data: bytes = b"") -> None:
+        try:
+            await super().write_eof(data)
+            await self._holder.taken()
+        finally:
+            self._holder.answered(is_last=not self.keep_alive)
+
+
+def respond(
+    request: web.BaseRequest,
+    value: Mapping[str, Any],
+    status: int = 200,
+    headers: Mapping[str, str] | None = None,
+) -> web.Response:
+    """An answer in the form that the caller accepts."""
+    if wants_msgpack(request):
+        return answer(_pack(value, default=str), MSGPACK, status, headers)
+    text = json.dumps(value, separators=(",", ":"), ensure_ascii=False, default=str)
+    # Ends its line: a terminal prints its prompt behind what curl shows.
+    return answer(text.encode(errors="replace") + b"\n", JSON_TYPE, status, headers)
+
+
+def answer(
+    body: bytes, form: str, status: int = 200, headers: Mapping[str, str] | None = None
+) -> web.Response:
+    """An answer with a body that is made already. `form`: its media type."""
+    return Answer(body=body, status=status, headers=headers, content_type=form.partition(";")[0])
+
+
+def form_of(request: web.Request) -> str:
+    """The media type of pages of events: JSON unless msgpack or CloudEvents are asked for."""
+    if wants_msgpack(request):
+        return _MSGPACK_OF_VALUES if request.app.get(MSGPACK_VALUES) else MSGPACK
+    return CLOUD_EVENTS if CLOUD_EVENTS in request.headers.get("Accept", "") else JSON_TYPE
+
+
+def facts_beside(request: web.BaseRequest, form: str, next_from: int) -> dict[str, str]:
+    """Headers for what a list of CloudEvents has no place for: the address of the next page (RFC 8288)."""
+    if form != CLOUD_EVENTS or not next_from:
+        return {}
+    query = request.rel_url.update_query({"from": str(next_from)}).raw_query_string
+    return {"Link": f'<?{query}>; rel="next"'}
+
+
+def _page(form: str, facts: Mapping[str, Any], events: list[Event]) -> bytes:
+    if form == CLOUD_EVENTS:
+        return batch(events)
+    if form == MSGPACK:
+        return _pack({**facts, "events": list(map(_event_map, events))})
+    if form == _MSGPACK_OF_VALUES:
+        try:
+            return _pack({**facts, "events": [_with_values(_event_map(event)) for event in events]})
+        except (ValueError, OverflowError, RecursionError):  # msgpack has no integers beyond 64 bits
+            return _page(MSGPACK, facts, events)
+    head = json.dumps(facts, separators=(",", ":"), ensure_ascii=False).encode()
+    return b'%b,"events":[%b]}\n' % (head[:-1], b",".join(map(event_json, events)))
+
+
+def wants_msgpack(request: web.BaseRequest) -> bool:
+    """Whether the caller asked for msgpack; without a word it gets JSON."""
+    return MSGPACK in request.headers.get("Accept", "")
+
+
+def appended_to_stream(result: AppendResult) -> AppendedToStream:
+    """The body of a committed append to one stream; a retry gets the same."""
+    [part] = result.streams
+    return {
+        **_appended_part(part),
+        "partition": result.partition,
+        "first_position": result.first_position,
+        "last_position": result.last_position,
+        "token": result.token,
+    }
+
+
+def appended(result: AppendResult) -> Appended:
+    """The body of a committed append to several streams."""
+    return {
+        "streams": list(map(_appended_part, result.streams)),
+        "partition": result.partition,
+        "first_position": result.first_position,
+        "last_position": result.last_position,
+        "token": result.token,
+    }
+
+
+def _appended_part(part: AppendedStream) -> AppendedPart:
+    return {"stream": part.stream, "first_version": part.first_version, "last_version": part.last_version}
+
+
+def stream_facts(page: StreamPage | StreamInfo) -> StreamFacts:
+    """The body of `GET /v1/streams/{stream}`."""
+    return {
+        "stream": page.stream,
+        "partition": page.partition,
+        "current_version": page.current_version,
+        "created_at": rfc3339(page.created_us),
+        "updated_at": rfc3339(page.updated_us),
+    }
+
+
+def stream_list(streams: Sequence[StreamInfo], limit: int) -> StreamList:
+    """The body of `GET /v1/streams`; a list as long as asked for may go on behind its last stream."""
+    return {
+        "next_after": streams[-1].stream if len(streams) == limit else None,
+        "streams": list(map(stream_facts, streams)),
+    }
+
+
+def stream_page(form: str, page: StreamPage, asked: ReadStream) -> bytes:
+    """The body of the answer to a read of a stream; `next_from` is null when there is nothing further."""
+    facts = {
+        "stream": page.stream,
+        "partition": page.partition,
+        "current_version": page.current_version,
+        "next_from": page.next_from or None,
+    }
+    return _page(form, facts, _wanted(page, asked))
+
+
+def tag_page(form: str, page: TagPage, asked: ReadTag) -> bytes:
+    """The body of the answer to a read by tag."""
+    facts = {
+        "tag": page.tag,
+        "partition": page.partition,
+        "last_number": page.last_number,
+        "next_from": page.next_from or None,
+    }
+    return _page(form, facts, _wanted(page, asked))
+
+
+def _wanted(page: StreamPage | PartitionPage | TagPage, asked: PageRead) -> list[Event]:
+    return of_types(page.events(), asked.types, asked.not_types)
+
+
+def mark(state: MarkState) -> MarkFacts:
+    """The body of the answer to a read of a mark; `token` is null if it was never moved."""
+    return {
+        "partition": state.partition,
+        "name": state.name,
+        "position": state.position,
+        "generation": state.generation,
+        "token": make_token(state.partition, state.index) if state.index else None,
+    }
+
+
+def partition_page(form: str, page: PartitionPage, asked: ReadPartition) -> bytes:
+    """The body of the answer to a read of a partition."""
+    facts = {
+        "partition": page.partition,
+        "last_position": page.last_position,
+        "next_from": page.next_from or None,
+    }
+    return _page(form, facts, _wanted(page, asked))
+
+
+def event_json(event: Event) -> bytes:
+    """One event. Its data stands in it as it was written, if it is JSON."""
+    extra = b""
+    if event.encoding == BINARY or not is_json(event.data):
+        data, extra = _base64(event.data), b',"encoding":"base64"'
+    else:
+        data = event.data
+    metadata = b"null"
+    if event.metadata and is_json(event.metadata):
+        metadata = event.metadata
+    elif event.metadata:
+        metadata, extra = _base64(event.metadata), extra + b',"metadata_encoding":"base64"'
+    tag = ""
+    if event.tag_number:
+        tag = f'"tag":{_quote(tag_of(event.stream))},"tag_number":{event.tag_number},'
+    head = (
+        f'{{"id":"{UUID(bytes=event.id)}","stream":{_quote(event.stream)},"version":{event.version},'
+        f'"partition":{event.partition},"position":{event.position},{tag}"type":{_quote(event.type)},'
+        f'"timestamp":"{rfc3339(event.timestamp_us)}"'
+    )
+    return b'%b,"data":%b,"metadata":%b%b}' % (head.encode(), data, metadata, extra)
+
+
+def _base64(raw: bytes) -> bytes:
+    return b'"%b"' % base64.b64encode(raw)
+
+
+def _event_map(event: Event) -> dict[str, Any]:
+    """One event for msgpack: data and metadata are bin, and `encoding` says which of them are JSON text."""
+    found: dict[str, Any] = {
+        "id": str(event.uuid),
+        "stream": event.stream,
+        "version": event.version,
+        "partition": event.partition,
+        "position": event.position,
+        "type": event.type,
+        "timestamp": rfc3339(event.timestamp_us),
+        "data": event.data,
+        "metadata": event.metadata or None,
+    }
+    if event.tag_number:
+        found["tag"], found["tag_number"] = tag_of(event.stream), event.tag_number
+    if event.encoding != BINARY and is_json(event.data):
+        found["encoding"] = "json"
+    if event.metadata and is_json(event.metadata):
+        found["metadata_encoding"] = "json"
+    return found
+
+
+def _with_values(event: dict[str, Any]) -> dict[str, Any]:
+    """Replace the JSON text in an event's map with its value."""
+    for key, encoding_key in (("data", "encoding"), ("metadata", "metadata_encoding")):
+        if event.pop(encoding_key, None):
+            event[key] = json.loads(event[key])
+    return event
+
+
+def _pack(value: Mapping[str, Any], default: Callable[[Any], Any] | None = None) -> bytes:
+    packed: bytes = msgpack.packb(value, default=default)
+    return packed

@@ -1,0 +1,206 @@
+"""What a subscription over HTTP stands on: reads that this node, or a peer, answers when there is
+something.
+
+What was read and not sent yet counts as held by the door (`hold_ahead`). A page for which there is no room
+is thrown away at once, and read again when there is some.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Protocol
+
+from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag, Request, Result
+from allsource.cluster.protocol.subscriptions import (
+    Page,
+    history_token,
+    lineage_from,
+    newest_of,
+    read_of,
+    span_of,
+)
+from allsource.node.http.admission import Gate
+from allsource.node.http.connection_context import Holder
+from allsource.node.http.streams import size_of
+from allsource.node.requests.context import Source
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.errors import AllsourceError, NotFound, ShuttingDown
+from allsource.storage.model.history import Lineage
+from allsource.storage.model.subscriptions import Selection, Span, Track
+
+WAIT_MS = 30_000
+"""How long a replica may wait for news at a time."""
+FIND_MS = 5_000
+"""How long the search for the beginning may take for each read."""
+AHEAD_BYTES = 1 << 20
+"""A subscription that holds so much is read nothing more for."""
+LOOK_S = 0.1
+"""So often it looks whether others have made room."""
+
+_Place = tuple[Track, int]
+"""Where a page begins."""
+
+
+class Service(Protocol):
+    """What it asks of the node."""
+
+    def submit(
+        self,
+        request: Request,
+        *,
+        timeout_ms: int,
+        forwarded: bool,
+        reply: Callable[[Result | AllsourceError], None],
+        source: Source | None = None,
+        user: str = "",
+    ) -> None: ...
+
+    @property
+    def eased(self) -> Callable[[Source], None]: ...
+
+
+class ServiceFeed:
+    """The spans that this node, or a peer, has (`storage.subscriptions.Feed`). It is the source of its reads:
+    when the client is gone, they wait no longer."""
+
+    def __init__(
+        self, service: Service, partitions: int, holder: Holder, gate: Gate, prefix: str = ""
+    ) -> None:
+        """`gate`: of the user who is to be shown the spans. `prefix`: of the streams that are followed."""
+        self.partition_count = partitions
+        self.is_closed = False
+        self.closing = False
+        self._service = service
+        self._holder = holder
+        self._gate = gate
+        self._prefix = prefix
+        self._sizes: dict[_Place, int] = {}
+        """Of the pages that were read and not sent yet."""
+        self._held = 0
+        """All of them together."""
+        self._turn = asyncio.Lock()
+        self._sent = asyncio.Event()
+
+    def may_be_given_answers(self) -> bool:
+        """A subscription asks for no more than it has room for."""
+        return True
+
+    def rests(self, more: int) -> None:
+        self._gate.rests(more)
+
+    def close(self) -> None:
+        """Nobody listens any more."""
+        self.forget()
+        self.closing = True
+
+    async def follow(
+        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+    ) -> Span:
+        asked = read_of(track, first, selection, limit, waits=waits, token=history_token(track, history))
+        place = track, first
+        try:
+            page = await self._ask(asked, WAIT_MS, place)
+        except NotFound:
+            return Span(first, first, 0, [])
+        if page is None:
+            async with self._turn:  # many tracks may have something: one page at a time
+                while page is None:
+                    await self._room()
+                    page = await self._ask(asked, WAIT_MS, place)
+        assert isinstance(page, Page)
+        size = sum([run.chunk.raw_size for run in page.runs])
+        return span_of(page, await self._holder.work(size, page.events), first, selection)
+
+    def sent(self, track: Track, first: int) -> None:
+        """The span that begins there is not held any more."""
+        self._hold((track, first), 0)
+        self._sent.set()
+
+    def forget(self) -> None:
+        """Nothing is held any more, and no read waits for news."""
+        for track, first in list(self._sizes):
+            self.sent(track, first)
+        self.closing = True
+        self._service.eased(self)
+        self.closing = False
+
+    def _hold(self, place: _Place, size: int) -> None:
+        more = size - self._sizes.pop(place, 0)
+        if size:
+            self._sizes[place] = size
+        self._held += more
+        self._holder.hold_ahead(more)
+
+    def _has_room(self) -> bool:
+        return self._held < AHEAD_BYTES and self._holder.has_room_ahead()
+
+    async def _room(self) -> None:
+        """Return when there is room for another page."""
+        while not self._has_room():
+            self._sent.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOK_S):
+                    await self._sent.wait()
+
+    async def newest(self, track: Track) -> int:
+        try:
+            return newest_of(await self._look(track, NUMBER_MAX))
+        except NotFound:
+            return 0
+
+    async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
+        return await lineage_from(partial(self._look, track, NUMBER_MAX), track, known)
+
+    async def time_at(self, track: Track, number: int) -> int:
+        """Of a partition whose other streams the user may not see: when the first event from there on was
+        appended that has the prefix."""
+        while True:
+            page = await self._look(track, number)
+            if page.runs:
+                return page.runs[0].timestamp_us
+            if not number < page.next_from <= newest_of(page):
+                return NUMBER_MAX
+            number = page.next_from
+
+    async def _look(self, track: Track, number: int, token: str = "") -> Page:
+        """The event of this number, or the next one that the user may see."""
+        asked = read_of(track, number, Selection(), 1)
+        if not self._gate.allows(asked):
+            asked = read_of(track, number, Selection(prefix=self._prefix), 1)
+        page = await self._ask(asked._replace(local=False, token=token, waits=False), FIND_MS)
+        assert isinstance(page, Page)
+        return page
+
+    async def _ask(
+        self, asked: ReadStream | ReadTag | ReadPartition, timeout_ms: int, place: _Place | None = None
+    ) -> Result | None:
+        """The answer. With a `place` its page is held there; None if there is no room for its events."""
+        answer: asyncio.Future[Result | AllsourceError | None] = asyncio.get_running_loop().create_future()
+
+        def reply(outcome: Result | AllsourceError) -> None:
+            if answer.done():  # the client may be gone
+                return
+            if place is not None and isinstance(outcome, Page) and outcome.runs:
+                if not self._has_room():
+                    answer.set_result(None)
+                    return
+                self._hold(place, size_of(outcome))
+            answer.set_result(outcome)
+
+        entry = await self._gate.enter(asked, timeout_ms, reply)
+        self._service.submit(
+            asked,
+            timeout_ms=entry.timeout_ms,
+            forwarded=False,
+            reply=entry.reply,
+            source=self,
+            user=entry.user,
+        )
+        outcome = await answer
+        if isinstance(outcome, AllsourceError):
+            self.is_closed = isinstance(outcome, ShuttingDown)
+            raise outcome
+        return outcome

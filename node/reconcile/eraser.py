@@ -1,0 +1,153 @@
+"""Erases damaged and released copies, when `cluster.membership.erasure` allows it.
+
+This is the only caller of `Keeper.erase`. It collects the evidence, and performs the read and the change of
+the map that the rule asks for. It stores nothing: after a restart, the evidence is collected again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from typing import Protocol
+
+from structlog.typing import FilteringBoundLogger
+
+from allsource.cluster.membership import changes
+from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.erasure import Evidence, Verdict, decide
+from allsource.cluster.protocol.requests import (
+    PartitionPage,
+    ReadPartition,
+    ReadStream,
+    StreamPage,
+    read_from,
+)
+from allsource.node.reconcile.reconciler import Keeper
+from allsource.node.requests.internal import SubmitOwn, asked
+from allsource.storage.model.errors import AllsourceError, NotFound, Overloaded
+from allsource.storage.model.partition import AUDIT_STREAM, CONTROL_STREAM
+
+PAGE_EVENTS = 1000
+OVERLOADED_PAUSE_S = 0.5
+
+
+class Peers(Protocol):
+    """What the core knows about the other copies."""
+
+    damaged: dict[str, tuple[int, ...]]
+
+    def leader_of(self, partition: int) -> str | None: ...
+
+
+class Eraser:
+    """Disposes of the copies at one node that serve nothing."""
+
+    def __init__(
+        self,
+        node_id: str,
+        keeper: Keeper,
+        peers: Peers,
+        living: Callable[[], Collection[str]],
+        ask: SubmitOwn,
+        change: Callable[[Callable[[ClusterMap], ClusterMap]], Awaitable[ClusterMap]],
+        bytes_per_s: int,
+        log: FilteringBoundLogger,
+    ) -> None:
+        """`change` commits a change of the map. `bytes_per_s` limits the reads."""
+        self._node_id = node_id
+        self._keeper = keeper
+        self._peers = peers
+        self._living = living
+        self._ask = ask
+        self._change = change
+        self._bytes_per_s = bytes_per_s
+        self._log = log
+        self.reading: asyncio.Task[None] | None = None
+        """The task that reads partitions, one after another."""
+
+    def look(self) -> None:
+        """Erase what may be erased, in one write, and start the reads that are due."""
+        verdicts = {partition: self._verdict(partition) for partition in self._keeper.unused()}
+        self._keeper.erase([partition for partition in verdicts if verdicts[partition] is Verdict.ERASE])
+        unread = [partition for partition in verdicts if verdicts[partition] is Verdict.READ]
+        if unread and (self.reading is None or self.reading.done()):
+            self.reading = asyncio.create_task(self._verify_all(unread), name="verify other copies")
+
+    def stop(self) -> None:
+        """Read no further."""
+        if self.reading is not None:
+            self.reading.cancel()
+
+    def _verdict(self, partition: int, *, was_read: bool = False) -> Verdict:
+        keeper, me = self._keeper, self._node_id
+        successors = keeper.unused().get(partition)
+        if successors is None:
+            return Verdict.KEEP
+        healthy = {node for node in self._living() if partition not in self._peers.damaged.get(node, ())}
+        return decide(
+            Evidence(
+                leader=self._peers.leader_of(partition),
+                healthy=healthy - {me},
+                wanted=set(keeper.map.nodes_of(partition)) - {me},
+                successors=set(successors) - {me},
+                is_named=keeper.map.copy_at(partition, me) == keeper.copy_of(partition),
+                was_read=was_read,
+            )
+        )
+
+    async def _verify_all(self, partitions: list[int]) -> None:
+        for partition in partitions:
+            try:
+                await self._verify_and_erase(partition)
+            except AllsourceError as error:
+                self._log.warning(
+                    "keeps an unused copy until the other copies can be read",
+                    partition=partition,
+                    reason=error.message,
+                )
+
+    async def _verify_and_erase(self, partition: int) -> None:
+        copy = self._keeper.copy_of(partition)
+        if copy is None or self._verdict(partition) is not Verdict.READ:
+            return
+        await self._read_all(partition)
+
+        def verdict() -> Verdict:
+            """The read counts only for the copy that was unused when it began."""
+            return self._verdict(partition, was_read=self._keeper.copy_of(partition) == copy)
+
+        def renew(now: ClusterMap) -> ClusterMap:
+            return changes.renew(now, partition, self._node_id, copy) if verdict() is Verdict.RENEW else now
+
+        if verdict() is Verdict.RENEW:
+            await self._change(renew)
+        if verdict() is Verdict.ERASE:
+            self._keeper.erase([partition])
+
+    async def _read_all(self, partition: int) -> None:
+        """Read every event of the partition. The leader verifies each one that it returns."""
+        if partition != self._keeper.map.control:
+            await self._read_to_end(ReadPartition(partition, limit=PAGE_EVENTS))
+            return
+        for stream in (CONTROL_STREAM, AUDIT_STREAM):
+            with suppress(NotFound):  # a quorum has confirmed that the stream is empty
+                await self._read_to_end(ReadStream(stream, limit=PAGE_EVENTS))
+
+    async def _read_to_end(self, read: ReadPartition | ReadStream) -> None:
+        """Read up to the event that was the newest at the first page: writers may never stop."""
+        number, last = 1, None
+        while last is None or 0 < number <= last:
+            page: PartitionPage | StreamPage
+            try:
+                if isinstance(read, ReadPartition):
+                    page = await asked(self._ask, read_from(read, number), PartitionPage)
+                    newest = page.last_position
+                else:
+                    page = await asked(self._ask, read_from(read, number), StreamPage)
+                    newest = page.current_version
+            except Overloaded:
+                await asyncio.sleep(OVERLOADED_PAUSE_S)
+                continue
+            number, last = page.next_from, newest if last is None else last
+            await asyncio.sleep(sum(len(run.chunk.data) for run in page.runs) / self._bytes_per_s)

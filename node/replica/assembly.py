@@ -1,0 +1,325 @@
+"""Builds a member from its parts; it has to be started.
+
+One circle is closed here: a driver works for a member, and the member's paths ask the driver for turns. So
+the driver has the member made.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple, Protocol
+
+from structlog.typing import FilteringBoundLogger
+
+from allsource.cluster.budgets.time_slices import Turns
+from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
+from allsource.cluster.membership.addresses import Endpoint
+from allsource.cluster.membership.clocks import ClusterClock
+from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.membership.cluster_map import Member as MapMember
+from allsource.cluster.membership.founding import founding_id
+from allsource.cluster.membership.recovery import highest_copy
+from allsource.cluster.membership.router import RequestRouter
+from allsource.cluster.protocol.incarnations import LogEnd
+from allsource.cluster.shell.replica import Links
+from allsource.config.schema import Settings
+from allsource.node.bootstrap.local_replicas import Copies
+from allsource.node.consumer_groups.host import GroupDesk
+from allsource.node.observe.instruments import Measures
+from allsource.node.observe.leadership import LeadershipNews
+from allsource.node.reconcile.controller import Steward
+from allsource.node.reconcile.reconciler import Keeper
+from allsource.node.replica.driver import Driver
+from allsource.node.replica.member import Member
+from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Rounds
+from allsource.node.replica.quarantine import DamagedPartitions
+from allsource.node.replica.scrub import Scrub
+from allsource.node.requests.context import Ticket
+from allsource.node.requests.entries import RecentEntries
+from allsource.node.requests.faults import Faults
+from allsource.node.requests.queue import LockFreeEventQueue
+from allsource.node.requests.read.pages import Pages
+from allsource.node.requests.read.reads import Reads
+from allsource.node.requests.routing.forwarding import Forwarding, Peers
+from allsource.node.requests.routing.parking import Parking
+from allsource.node.requests.service import Service
+from allsource.node.requests.write.batcher import Ingest
+from allsource.storage.interface import Storage
+from allsource.storage.model.forced import RESTORED, start_history
+from allsource.storage.model.history import history_id
+from allsource.storage.model.log import PartitionState
+
+PARKED_MAX = 8192
+"""Requests that may wait for an owner at once. All of them are sent on in one loop turn when it is
+known, which must not take so long that the node looks dead."""
+UNDER_WAY_MAX = 65_536
+"""Requests without an answer, unless the queue may hold more: what an election, a lost link or a commit
+sets free at once must be no more than the loop can deal with between two beats."""
+MAP_TIMEOUT_MS = 2_000
+"""For the answer of a peer that goes by a newer cluster map."""
+READS_US = 10_000
+"""About how long the reads of one loop turn may take, storage and encoding (rule 37)."""
+ANSWERS_US = 20_000
+"""The same for answers to what was committed: 64 MiB of small appends may be committed at once."""
+AGAIN_US = 5_000
+"""The same for requests that are routed anew."""
+
+
+class PeerNetwork(Links, Peers, Protocol):
+    """The part of `PeerLinks` that a member sends on."""
+
+
+class Clocks(NamedTuple):
+    """What a member takes the time from."""
+
+    steady: Callable[[], int]
+    """Microseconds of CLOCK_BOOTTIME."""
+    wall: Callable[[], int]
+    """Microseconds since 1970."""
+
+
+class Charter(NamedTuple):
+    """What a node durably knows of the cluster that it belongs to, and whom to tell of changes."""
+
+    map: Callable[[], ClusterMap]
+    """The newest version that it has seen."""
+    remember: Callable[[ClusterMap], None]
+    """Write a newer map down, and have the links go by it."""
+    left: Callable[[str], None]
+    """This node is no member any more, for that reason."""
+    look: Callable[[Pages, int], None] = lambda pages, commit: None
+    """Called regularly, with the commit index of the cluster map's partition."""
+    locate: Callable[[MapMember], Endpoint] = Endpoint.of
+    """Where a member listens, which may differ from its address in the map."""
+
+
+class Ground(NamedTuple):
+    """What a member stands on."""
+
+    settings: Settings
+    node_id: str
+    storage: Storage
+    network: PeerNetwork
+    charter: Charter
+    queue: LockFreeEventQueue[Ticket]
+    describe: Callable[[], dict[str, Any]]
+    """What `GET /v1/cluster` shows."""
+    measures: Measures
+    log: FilteringBoundLogger
+    loop: asyncio.AbstractEventLoop
+    clocks: Clocks
+    seed: int
+    """For the core's randomised timeouts."""
+    are_shared: Callable[[], bool] = lambda: False
+    """Whether several users ask."""
+    tag_bytes_of: Callable[[str], int | None] = lambda user: None
+    """How many bytes a user may store under one tag."""
+
+    def turns(self, budget_us: int) -> Turns:
+        """A budget for each turn of the loop."""
+        return Turns(self.loop.call_soon, self.clocks.steady, budget_us, self.are_shared)
+
+
+def build_member(ground: Ground) -> Member:
+    """A member, which has to be started."""
+    settings, storage, clocks, log = ground.settings, ground.storage, ground.clocks, ground.log
+    charter = ground.charter
+    present = charter.map()
+    copies = Copies(storage, present.partitions + 1)
+    damage = DamagedPartitions(storage, sorted(copies.kept))
+    if present.version == 0 and storage.get_meta(RESTORED):
+        _start_history(storage, present, damage.states())
+    states = damage.states()
+    core = _build_core(ground, present, copies.kept, states)
+    cluster_clock = ClusterClock()
+
+    def work(driver: Driver[Member]) -> Member:
+        entries = RecentEntries(storage)
+        pages = Pages(storage, entries, settings.limits)
+        service, ingest = _build_requests(ground, driver, entries, pages, cluster_clock)
+        disk = DiskWatch(storage, core, driver.yield_leadership, clocks.steady, log)
+        clock = ClockWatch(cluster_clock, clocks.steady, clocks.wall, log)
+        keeper = Keeper(
+            ground.node_id,
+            present,
+            copies,
+            storage,
+            driver,
+            pages,
+            damage,
+            log,
+            ahead=core.peer_ahead,
+            ask=lambda peer, question, reply: ground.network.request(peer, question, MAP_TIMEOUT_MS, reply),
+            remember=charter.remember,
+            left=charter.left,
+        )
+        steward = Steward(
+            service.submit,
+            keeper,
+            core,
+            lambda: [node.id for node in core.registry.healthy_nodes()],
+            ground.node_id,
+            ground.loop,
+            log,
+            highest_copy(state for partition, state in states.items() if partition != present.control),
+            read_bytes_per_s=settings.storage.catch_up_bytes_per_s,
+            locate=charter.locate,
+        )
+        return Member(
+            driver,
+            service,
+            ingest,
+            pages,
+            damage,
+            keeper,
+            steward,
+            log_ends=log_ends_of(states),
+            promises_last=settings.durability == "fsync",
+            peers=PeerWatch(core, ground.network.renew, ground.measures, log),
+            rounds=Rounds(
+                (
+                    disk.look,
+                    clock.look,
+                    keeper.look,
+                    steward.look,
+                    lambda: charter.look(pages, driver.replica.commit_index(present.control)),
+                ),
+                settings.heartbeat_interval_ms / 1000,
+                ground.loop,
+            ),
+            scrub=Scrub(
+                storage,
+                settings.partitions + 1,
+                lambda partition: partition in core.groups,
+                driver.quarantine,
+                settings.storage.scrub_bytes_per_s,
+                call_later=ground.loop.call_later,
+                now_s=lambda: clocks.wall() / 1e6,
+                log=log,
+            ),
+            news=LeadershipNews(log.info, ground.loop.call_later),
+            cluster_clock=cluster_clock,
+            clock=clocks.steady,
+            measures=ground.measures,
+            log=log,
+        )
+
+    driver = Driver(
+        core,
+        storage,
+        ground.network,
+        states,
+        loop=ground.loop,
+        clock=clocks.steady,
+        suspicion_us=settings.suspicion_timeout_ms * 1000,
+        work=work,
+        sync_inline=storage.sync_is_short,
+        wall_us=clocks.wall,
+        are_shared=ground.are_shared,
+    )
+    return driver.work
+
+
+def _start_history(storage: Storage, founding: ClusterMap, states: Mapping[int, PartitionState]) -> None:
+    """Start a history in the logs of a restored founder. Its id comes from the founding id: all founders
+    write the same entries, and another restore of the same checkpoints gets another id."""
+    history = history_id(founding_id(founding).encode())
+    for partition, state in states.items():
+        storage.write(start_history(state, founding.replicas[partition], history))
+    storage.sync()
+
+
+def _build_core(
+    ground: Ground, present: ClusterMap, copies: Mapping[int, int], states: Mapping[int, PartitionState]
+) -> MultiRaft:
+    settings = ground.settings
+    return MultiRaft(
+        ground.node_id,
+        tuple(member.id for member in present.members),
+        states,
+        ground.storage,
+        config=ConsensusConfig(
+            heartbeat_us=settings.heartbeat_interval_ms * 1000,
+            suspicion_us=settings.suspicion_timeout_ms * 1000,
+            uncommitted_bytes_max=settings.limits.uncommitted_bytes_max,
+            catch_up_bytes_per_s=settings.storage.catch_up_bytes_per_s,
+            syncs_commits=settings.storage.traits.shows_at_sync,
+        ),
+        replication_factor=present.replication_factor,
+        partition_count=present.partitions,
+        replicas=present.replicas,
+        copies=copies,
+        map_version=present.version,
+        incarnation=ground.storage.identity.incarnation,
+        seed=ground.seed,
+        now=ground.clocks.steady(),
+    )
+
+
+def _build_requests(
+    ground: Ground,
+    driver: Driver[Member],
+    entries: RecentEntries,
+    pages: Pages,
+    cluster_clock: ClusterClock,
+) -> tuple[Service, Ingest]:
+    """The way of a request through this node: service, write path, reads."""
+    settings, measures, clocks = ground.settings, ground.measures, ground.clocks
+    faults = Faults(ground.log, measures, clocks.steady)
+    router = RequestRouter(
+        driver.replica.registry,
+        ground.node_id,
+        leads=driver.is_leader,
+        hosts=driver.hosts,
+        hands_over=driver.is_handing_over,
+    )
+    parking = Parking(driver.leader_of, measures, min(settings.limits.queue_capacity, PARKED_MAX))
+    forwarding = Forwarding(ground.network, router, measures, clocks.steady, parking.retry)
+    ingest = Ingest(
+        driver,
+        ground.storage,
+        entries,
+        ground.queue,
+        settings.limits,
+        measures,
+        retry=parking.retry,
+        now_us=clocks.steady,
+        wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
+        turns=ground.turns(ANSWERS_US),
+        on_fault=faults.met,
+        control=settings.partitions,
+        tag_bytes_of=ground.tag_bytes_of,
+    )
+    reads = Reads(
+        driver,
+        pages,
+        GroupDesk(pages, settings.partitions, driver.replica.term_of, clocks.steady),
+        measures,
+        retry=parking.retry,
+        now_us=clocks.steady,
+        turns=ground.turns(READS_US),
+        on_fault=faults.met,
+        waiting_bytes_max=settings.limits.held_bytes_max // 4,  # the rest is for those who do not wait
+    )
+    service = Service(
+        router,
+        ingest,
+        reads,
+        forwarding,
+        parking,
+        loop=ground.loop,
+        now_us=clocks.steady,
+        partition_count=settings.partitions,
+        describe=ground.describe,
+        measures=measures,
+        turns=ground.turns(AGAIN_US),
+        under_way_max=max(settings.limits.queue_capacity, UNDER_WAY_MAX),
+        held_bytes_max=settings.limits.held_bytes_max,
+    )
+    return service, ingest
+
+
+def log_ends_of(states: Mapping[int, PartitionState]) -> list[LogEnd]:
+    """How far logs went when they were opened."""
+    return [LogEnd(p, state.hard.term, state.last_index) for p, state in states.items()]

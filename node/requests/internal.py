@@ -1,0 +1,44 @@
+"""Requests of the node itself, awaited: for the store's own streams, to which nobody else appends."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Protocol, TypeVar
+
+from allsource.cluster.protocol.requests import AppendRequest, ReadRequest
+from allsource.node.requests.context import Reply
+from allsource.storage.model.errors import AllsourceError
+
+TIMEOUT_MS = 5_000
+
+_T = TypeVar("_T")
+
+
+class SubmitOwn(Protocol):
+    """`Service.submit`, for the store's own streams."""
+
+    def __call__(
+        self,
+        request: AppendRequest | ReadRequest,
+        *,
+        timeout_ms: int,
+        forwarded: bool,
+        reply: Reply,
+        own: bool,
+    ) -> None: ...
+
+
+async def asked(submit: SubmitOwn, request: AppendRequest | ReadRequest, kind: type[_T]) -> _T:
+    """The answer, which is of this kind; raises the error that came instead, after `TIMEOUT_MS` at last."""
+    answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+
+    def reply(result: object) -> None:
+        if not answer.done():
+            answer.set_result(result)
+
+    submit(request, timeout_ms=TIMEOUT_MS, forwarded=False, reply=reply, own=True)
+    result = await answer
+    if isinstance(result, AllsourceError):
+        raise result
+    assert isinstance(result, kind)
+    return result

@@ -1,0 +1,63 @@
+"""`Listing`: pages of a partition's streams, and of figures over them.
+
+To list a stream takes a look at its newest slice, some ten microseconds: so a page has a bound of its own.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from allsource.cluster.protocol.requests import ListStreams, ReadStats, StatsPage, StreamsPage
+from allsource.node.requests.read.committed import info_of
+from allsource.node.requests.read.runs import Slices
+from allsource.storage.model.answers import StreamInfo
+from allsource.storage.model.log import StreamHead
+
+STREAMS_MAX = 500
+"""Streams that are looked at for one page."""
+
+
+class Log(Slices, Protocol):
+    """The part of `Storage` that it needs."""
+
+    def streams(
+        self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
+    ) -> list[tuple[str, StreamHead]]: ...
+
+
+class Listing:
+    """See the module's page. Shows what is committed up to log index `bound`."""
+
+    def __init__(self, log: Log) -> None:
+        self._log = log
+
+    def streams(self, request: ListStreams, bound: int) -> StreamsPage:
+        """A page of streams in the order of their names."""
+        found, next_after = self._page(
+            request.partition, request.prefix, request.after, request.limit, bound
+        )
+        return StreamsPage(request.partition, tuple(found), next_after)
+
+    def stats(self, request: ReadStats, bound: int) -> StatsPage:
+        """Figures of a page of streams."""
+        found, next_after = self._page(request.partition, "", request.after, STREAMS_MAX, bound)
+        versions = [info.current_version for info in found]
+        updates = [info.updated_us for info in found]
+        return StatsPage(
+            request.partition,
+            len(found),
+            sum(versions),
+            max(versions, default=0),
+            min(updates, default=0),
+            max(updates, default=0),
+            next_after,
+        )
+
+    def _page(
+        self, partition: int, prefix: str, after: str, limit: int, bound: int
+    ) -> tuple[list[StreamInfo], str]:
+        limit = max(1, min(limit, STREAMS_MAX))
+        heads = self._log.streams(partition, prefix=prefix, after=after, limit=limit)
+        infos = [info_of(self._log, partition, stream, head, bound) for stream, head in heads]
+        next_after = heads[-1][0] if len(heads) == limit else ""
+        return [info for info in infos if info is not None], next_after

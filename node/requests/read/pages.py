@@ -1,0 +1,194 @@
+"""Pages of committed events, and marks: how they are found, without unpacking what is shown.
+
+Each answer is bounded by a log index up to which everything is known to be committed. Storage shows
+uncommitted entries too (`facts`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from allsource.cluster.protocol.requests import (
+    ListStreams,
+    LogRead,
+    MarkState,
+    PageRead,
+    PartitionPage,
+    ReadMark,
+    ReadPartition,
+    ReadStats,
+    ReadStream,
+    ReadTag,
+    StatsPage,
+    StreamPage,
+    StreamsPage,
+    TagPage,
+)
+from allsource.config.schema import Limits
+from allsource.node.requests.entries import RecentEntries
+from allsource.node.requests.read import listing, scans
+from allsource.node.requests.read.committed import info_of, is_until, last_of, newest_slice
+from allsource.node.requests.read.filters import EVERYTHING, Filter
+from allsource.node.requests.read.listing import Listing
+from allsource.node.requests.read.rereads import Rereads
+from allsource.node.requests.read.runs import Axis, RunsOfPage, StreamAxis, TagAxis
+from allsource.node.requests.read.scans import Scan
+from allsource.storage.model.answers import StreamInfo
+from allsource.storage.model.entry import Entry
+from allsource.storage.model.errors import NotFound
+from allsource.storage.model.log import MarkAt, StreamHead, TagHead
+
+Found = StreamPage | PartitionPage | TagPage | MarkState | StreamsPage | StatsPage
+
+
+class Log(scans.Log, listing.Log, Protocol):
+    """The part of `Storage` that reads need."""
+
+    def head(self, partition: int, stream: str) -> StreamHead | None: ...
+
+    def tag_head(self, partition: int, tag: str) -> TagHead | None: ...
+
+    def mark(self, partition: int, name: str, *, index_max: int) -> MarkAt | None: ...
+
+    def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]: ...
+
+
+class Pages:
+    """See the module's page. `limits` bound a page whatever its caller asks for; `entries` are those of
+    `log`."""
+
+    def __init__(self, log: Log, entries: RecentEntries, limits: Limits) -> None:
+        self._log = log
+        self._entries = entries
+        self._limits = limits
+        self._last_positions: dict[int, tuple[int, int]] = {}
+        self._listing = Listing(log)
+        self._rereads = Rereads()
+
+    def committed(self, partition: int, first: int, last: int) -> Sequence[Entry]:
+        """The entries `first` to `last` (log indexes, inclusive), which are committed; raises `Corrupt`."""
+        return self._entries.at(partition, range(first, last + 1))
+
+    def answer(self, request: LogRead, partition: int, bound: int) -> Found:
+        """What a read finds up to log index `bound`; raises `NotFound`, `Corrupt`."""
+        if isinstance(request, ReadStream):
+            return self.read_stream(request, partition, bound)
+        if isinstance(request, ReadPartition):
+            return self.read_partition(request, bound)
+        if isinstance(request, ReadTag):
+            return self.read_tag(request, partition, bound)
+        if isinstance(request, ListStreams):
+            return self._listing.streams(request, bound)
+        if isinstance(request, ReadStats):
+            return self._listing.stats(request, bound)
+        return self.read_mark(request, bound)
+
+    def newest(self, request: PageRead, partition: int, bound: int) -> int:
+        """The last version, tag number or position up to log index `bound` of what a read is about."""
+        if isinstance(request, ReadPartition):
+            return self.last_position(partition, bound)
+        if isinstance(request, ReadTag):
+            return self._last_number(partition, request.tag, bound)
+        info = self._info(partition, request.stream, bound)
+        return 0 if info is None else info.current_version
+
+    # -- a stream
+
+    def _info(self, partition: int, stream: str, bound: int) -> StreamInfo | None:
+        head = self._log.head(partition, stream)
+        return None if head is None else info_of(self._log, partition, stream, head, bound)
+
+    def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:
+        """The stream's facts and a page of its events; raises `NotFound`."""
+        stream = request.stream
+        info = self._info(partition, stream, bound)
+        if info is None:
+            raise NotFound(f"no stream {stream!r}: nothing was appended to it yet", stream=stream)
+        axis = StreamAxis(self._log, partition, stream)
+        last = info.current_version
+        if request.until_us and info.updated_us > request.until_us:
+            last = last_of(newest_slice(axis, last, lambda found: is_until(found, request.until_us)))
+        page = self._page(partition, request)
+        if request.forward and page.takes_all and not page.is_full:
+            next_from = self._rereads.forward(page, axis, max(request.from_version, 1), last)
+        else:
+            next_from = _collect(page, axis, request.forward, request.from_version, last)
+        return StreamPage(*info, next_from, request.forward, tuple(page.runs))
+
+    # -- a tag
+
+    def read_tag(self, request: ReadTag, partition: int, bound: int) -> TagPage:
+        """A page of a tag's events; an empty one if there are none."""
+        axis = TagAxis(self._log, partition, request.tag)
+        last = self._last_number(partition, request.tag, bound)
+        page = self._page(partition, request)
+        next_from = _collect(page, axis, request.forward, request.from_number, last)
+        return TagPage(request.tag, partition, last, next_from, request.forward, tuple(page.runs))
+
+    def _last_number(self, partition: int, tag: str, bound: int) -> int:
+        head = self._log.tag_head(partition, tag)
+        if head is None or head.index <= bound:
+            return 0 if head is None else head.number
+        axis = TagAxis(self._log, partition, tag)
+        return last_of(newest_slice(axis, head.number, lambda found: found.index <= bound))
+
+    # -- a mark
+
+    def read_mark(self, request: ReadMark, bound: int) -> MarkState:
+        """Where a mark is."""
+        partition, name = request.partition, request.name
+        found = self._log.mark(partition, name, index_max=bound)
+        if found is None:
+            return MarkState(partition, name, 0, 0, 0)
+        return MarkState(partition, name, found.position, found.generation, found.index)
+
+    # -- a partition
+
+    def read_partition(self, request: ReadPartition, bound: int) -> PartitionPage:
+        """Committed events from a position on or back."""
+        partition, wanted = request.partition, request.from_position
+        last = self.last_position(partition, bound)
+        page = self._page(partition, request, request.prefix)
+        scan = Scan(
+            self._log,
+            self._entries,
+            page,
+            partition=partition,
+            bound=bound,
+            since_us=request.since_us,
+            until_us=request.until_us,
+        )
+        if request.forward:
+            next_from = scan.forward(max(wanted, 1), last)
+        else:
+            next_from = scan.backward(min(wanted or last, last))
+        return PartitionPage(partition, last, next_from, request.forward, tuple(page.runs))
+
+    def _page(
+        self, partition: int, request: ReadStream | ReadPartition | ReadTag, prefix: str = ""
+    ) -> RunsOfPage:
+        wanted = EVERYTHING
+        if request.types or request.not_types or prefix:
+            wanted = Filter(request.types, request.not_types, prefix)
+        return RunsOfPage(self._entries, partition, self._limits, request.limit, wanted)
+
+    def last_position(self, partition: int, bound: int) -> int:
+        """Position of the newest event up to log index `bound`; 0 if there is none."""
+        if bound == 0:
+            return 0
+        known = self._last_positions.get(partition)
+        if known is not None and known[0] == bound:
+            return known[1]
+        position = self._entries.at(partition, [bound])[0].next_position - 1
+        self._last_positions[partition] = (bound, position)
+        return position
+
+
+def _collect(page: RunsOfPage, axis: Axis, forward: bool, wanted: int, last: int) -> int:
+    """Collect a page's events from number `wanted` on (0: the natural end); where to read on."""
+    if page.is_full:  # the facts alone are asked for
+        return 0
+    if forward:
+        return page.forward(axis, max(wanted, 1), last)
+    return page.backward(axis, min(wanted or last, last))

@@ -1,0 +1,149 @@
+"""`Scan`: a page of a partition by position, through the log itself, forward or backward.
+
+Times never go back in a partition's log (`consensus.group` gives them so, followers refuse others). So
+where a time begins is found by halving, with some twenty entries looked at, and the first entry that is
+past the wanted times ends the page for good.
+"""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from allsource.node.requests.entries import RecentEntries
+from allsource.node.requests.read.runs import RunsOfPage
+from allsource.storage.model.entry import Entry
+
+_BYTES_AT_FIRST = 128 << 10
+"""Of records that a page begins with: it may want ten events."""
+_ENTRIES_AT_ONCE = 256
+"""Fetched at a time when most of them may be unwanted."""
+
+
+class Log(Protocol):
+    """The part of `Storage` that scans need."""
+
+    def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]: ...
+
+    def index_of_position(self, partition: int, position: int) -> int | None: ...
+
+
+class Scan:
+    """See the module's page. Collects into `page` what is committed up to log index `bound`, and not before
+    `since_us` nor after `until_us` (0: any time)."""
+
+    def __init__(
+        self,
+        log: Log,
+        entries: RecentEntries,
+        page: RunsOfPage,
+        *,
+        partition: int,
+        bound: int,
+        since_us: int,
+        until_us: int,
+    ) -> None:
+        self._log = log
+        self._entries = entries
+        self._page = page
+        self._partition = partition
+        self._bound = bound
+        self._since_us = since_us
+        self._until_us = until_us
+
+    def forward(self, position: int, last: int) -> int:
+        """Collect events from `position` on, up to `last`; where to read on, `last + 1` if nothing
+        is left."""
+        page, bound, until_us = self._page, self._bound, self._until_us
+        index = self._index_of(position) if position <= last else None
+        if index is None:
+            return last + 1
+        if self._since_us and self._entry(index).timestamp_us < self._since_us:
+            index = self._first_at(self._since_us, index + 1, bound + 1)
+            if index > bound:
+                return last + 1
+            position = self._entry(index).first_position
+        bytes_max = _BYTES_AT_FIRST
+        while position <= last and index <= bound and not page.is_full:
+            behind = index + (page.events_left if page.takes_all else _ENTRIES_AT_ONCE)
+            entries = self._log.entries(
+                self._partition, index, min(bound, behind - 1), min(bytes_max, page.bytes_left)
+            )
+            bytes_max = page.bytes_left
+            for entry in entries:
+                if until_us and entry.timestamp_us > until_us:
+                    return last + 1
+                page.looked_at(entry)
+                position = _add_entry(page, entry, position)
+                if page.is_full:
+                    break  # type: ignore[unreachable, unused-ignore]
+            index = entries[-1].index + 1
+        return position
+
+    def backward(self, position: int) -> int:
+        """Collect events from `position` back, the newest first; where to read on, 0 if nothing is left."""
+        page, until_us = self._page, self._until_us
+        index = self._index_of(position) if position >= 1 else None
+        if index is None:
+            return 0
+        if until_us and self._entry(index).timestamp_us > until_us:
+            index = self._first_at(until_us + 1, 1, index) - 1
+            position = self._entry(index).next_position - 1 if index else 0
+        while position >= 1 and not page.is_full:
+            at_once = min(page.events_left, _ENTRIES_AT_ONCE) if page.takes_all else _ENTRIES_AT_ONCE
+            for entry in page.fetch(range(index, max(0, index - at_once), -1)):
+                if entry.timestamp_us < self._since_us:
+                    return 0
+                position = _add_entry_backward(page, entry, position)
+                index = entry.index - 1
+                if page.is_full:
+                    break  # type: ignore[unreachable, unused-ignore]
+        return position
+
+    def _index_of(self, position: int) -> int | None:
+        return self._log.index_of_position(self._partition, position)
+
+    def _entry(self, index: int) -> Entry:
+        return self._entries.at(self._partition, [index])[0]
+
+    def _first_at(self, time_us: int, low: int, high: int) -> int:
+        """The first index from `low` on whose entry is of this time or later; `high` if none
+        before it is."""
+        while low < high:
+            middle = (low + high) // 2
+            entry = self._entry(middle)
+            self._page.looked_at(entry)
+            if entry.timestamp_us < time_us:
+                low = middle + 1
+            else:
+                high = middle
+        return low
+
+
+def _add_entry(page: RunsOfPage, entry: Entry, position: int) -> int:
+    """Add what is wanted of an entry from `position` on to the page; the next position."""
+    for placed in entry.placed():
+        behind = placed.first_position + placed.part.count
+        if behind <= position:
+            continue
+        if not page.wants(placed.part):
+            position = behind
+            continue
+        position += page.add(entry, placed, position - placed.first_position, placed.part.count - 1)
+        if position < behind:
+            break
+    return position
+
+
+def _add_entry_backward(page: RunsOfPage, entry: Entry, position: int) -> int:
+    """Add what is wanted of an entry from `position` back to the page; the next position before it."""
+    for placed in reversed(entry.placed()):
+        first = placed.first_position
+        if first > position:
+            continue
+        if not page.wants(placed.part):
+            position = first - 1
+            continue
+        position -= page.add_backward(entry, placed, position - first)
+        if position >= first:
+            break
+    return position

@@ -1,0 +1,1 @@
+"""The write path at the leader: deciding appends, batching them into log entries, and responding."""

@@ -1,0 +1,393 @@
+"""What a node says of itself and the others: `GET /v1/cluster`, `/metrics`, `/health/ready`.
+
+Always *this node's* view. Owners and terms come from its own replicas, or from the beats of those who
+lead; commit indexes and positions are of its own replica, and 0 for a partition that it does not keep.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
+from typing import Any
+
+from allsource.cluster.consensus.group import Group
+from allsource.cluster.consensus.reassignment import Move
+from allsource.cluster.membership.addresses import Endpoint
+from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
+from allsource.cluster.membership.cluster_map import Member as MapMember
+from allsource.cluster.membership.liveness import SUSPECT, UP
+from allsource.cluster.membership.registry import Readiness
+from allsource.cluster.membership.replica_names import node_of
+from allsource.config.durability import promise_of
+from allsource.config.network_exposure import openness_of
+from allsource.config.schema import Settings
+from allsource.config.values import written_address
+from allsource.node.consumer_groups.coordinator import GroupFigures
+from allsource.node.consumer_groups.idle import IdleGroups
+from allsource.node.observe.prometheus import MembershipFigures, PartitionFigures
+from allsource.node.replica.member import Member
+from allsource.node.requests.context import Ticket
+from allsource.node.requests.queue import LockFreeEventQueue
+from allsource.storage.interface import Storage
+from allsource.storage.model.errors import Corrupt
+
+_STRANGER = SUSPECT
+"""What a peer looks like to a node that takes no part yet."""
+
+
+_STORED_BYTES = tuple(f"rocksdb_{name}_bytes" for name in ("live_sst", "blob", "memtable"))
+_STORED_BYTES_US = 1_000_000
+"""So long their sum is good: to ask storage for its figures is a third of a picture."""
+
+
+PICTURE_US = 10_000
+"""So long a picture of the cluster is good for everybody who asks, if nothing happens meanwhile."""
+BEHIND_MAX = 1_000
+"""Entries that a node may lack and be ready, over all partitions: a busy follower always lacks some."""
+
+
+def shared(
+    draw: Callable[[], dict[str, Any]],
+    stamp: Callable[[], object],
+    now_us: Callable[[], int],
+    good_for_us: int = PICTURE_US,
+) -> Callable[[], dict[str, Any]]:
+    """`draw`, for a crowd: to draw the cluster takes nearly a millisecond, and a hundred clients that have
+    come together look at it in the same moment.
+
+    Nobody is shown less than somebody was told before: `stamp` is another one after each such thing.
+    `now_us`: a monotonic clock, for what changes without a stamp, such as who is silent.
+    """
+    drawn: dict[str, Any] = {}
+    drawn_at: object = None
+    until_us = 0
+
+    def picture() -> dict[str, Any]:
+        nonlocal drawn, drawn_at, until_us
+        now, at = now_us(), stamp()
+        if now >= until_us or at != drawn_at:
+            drawn, drawn_at, until_us = draw(), at, now + good_for_us
+        return drawn
+
+    return picture
+
+
+class View:
+    """See the module's page."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        node_id: str,
+        storage: Storage,
+        queue: LockFreeEventQueue[Ticket],
+        member: Callable[[], Member | None],
+        newest_map: Callable[[], ClusterMap],
+        founding_id: Callable[[], str] = str,
+    ) -> None:
+        """`member` gives this node as a member, None while it takes no part. `newest_map`: the cluster map
+        that this node goes by."""
+        self._settings = settings
+        self._node_id = node_id
+        self._storage = storage
+        self._queue = queue
+        self._member = member
+        self._incarnations = {node_id: storage.identity.incarnation}
+        self._map = newest_map
+        self.founding_id = founding_id
+        """Gives the cluster's founding id; empty while this node does not know it."""
+        self.locate: Callable[[MapMember], Endpoint] = Endpoint.of
+        """Gives the endpoint at which a member listens, which may differ from the one in the map."""
+        self._idle_groups = IdleGroups(settings.partitions, time.monotonic)
+        self._recently_stored = shared(
+            self._stored, lambda: None, lambda: int(time.monotonic() * 1e6), _STORED_BYTES_US
+        )
+        self._has_caught_up = False
+        """Since this start. Afterwards a node may fall behind and be ready: it serves all the same."""
+
+    def met(self, peer: str, incarnation: int) -> None:
+        """A handshake told a peer's incarnation."""
+        self._incarnations[peer] = incarnation
+
+    def address_of(self, node_id: str) -> tuple[str, int, int] | None:
+        """A node's host, port and HTTP port by the cluster map, if that has it."""
+        known = self._map().member(node_id)
+        return None if known is None else (known.host, known.port, known.http_port)
+
+    @property
+    def damaged(self) -> Mapping[int, str]:
+        """The partitions whose copy here is damaged, and what was found."""
+        member = self._member()
+        return member.damage.found if member is not None else {}
+
+    # -- GET /v1/cluster
+
+    def stamp(self) -> tuple[int, int]:
+        """Another one after each commit, each change of who leads, and each new cluster map."""
+        member = self._member()
+        return self._map().version, member.replica.outcomes if member is not None else 0
+
+    def describe(self) -> dict[str, Any]:
+        """The cluster as JSON."""
+        promise, newest = promise_of(self._settings), self._map()
+        return {
+            "node": self._node_id,
+            "pid": os.getpid(),
+            "cluster": self._settings.cluster_name,
+            "cluster_id": self._settings.cluster_id,
+            "founding_id": self.founding_id(),
+            "storage": self._settings.storage.backend,
+            "durability": promise.durability,
+            "durability_means": promise.meaning,
+            "open_to_others": openness_of(self._settings),
+            "replication_factor": newest.replication_factor,
+            "map_version": newest.version,
+            **self._recently_stored(),
+            "nodes": [self._node(one) for one in newest.members],
+            "partitions": [self._partition(newest, p) for p in range(newest.partitions)],
+            "moves": [_move(one) for one in self._moves()],
+        }
+
+    def _node(self, one: MapMember) -> dict[str, Any]:
+        node_id, member, at = one.id, self._member(), self.locate(one)
+        return {
+            "id": node_id,
+            "state": self._state(node_id),
+            "silent_s": member.core.detector.silent_us(node_id) // 1_000_000 if member is not None else 0,
+            "membership": one.state.value,
+            "zone": one.zone,
+            "yields": member is not None and member.core.registry.readiness(node_id) is Readiness.YIELDS,
+            "damaged": list(member.core.damaged.get(node_id, ())) if member is not None else [],
+            "incarnation": self._incarnations.get(node_id, 0),
+            "address": written_address(at.host, at.port),
+            "http_address": written_address(at.host, at.http_port),
+        }
+
+    def _state(self, node_id: str) -> str:
+        if node_id == self._node_id:
+            return UP
+        member = self._member()
+        return _STRANGER if member is None else member.core.detector.state(node_id)
+
+    def _partition(self, newest: ClusterMap, partition: int) -> dict[str, Any]:
+        member = self._member()
+        commit = member.replica.commit_index(partition) if member is not None else 0
+        return {
+            "partition": partition,
+            "owner": member.replica.leader_of(partition) if member is not None else None,
+            "term": member.replica.term_of(partition) if member is not None else 0,
+            "replicas": self._voters(partition, newest.nodes_of(partition)),
+            "wanted": list(newest.nodes_of(partition)),
+            "commit_index": commit,
+            "last_position": _last_position(member, partition, commit) if member is not None else 0,
+            "damaged": self.damaged.get(partition),
+        }
+
+    def _voters(self, partition: int, wanted: tuple[str, ...]) -> list[str]:
+        """The nodes whose copies count now, by this node's own log; without one, those that are wanted."""
+        member = self._member()
+        group = member.core.groups.get(partition) if member is not None else None
+        if group is None:
+            return list(wanted)
+        voters, _, outgoing, _ = group.log.configuration
+        return list(_nodes_in_order((*voters, *outgoing), wanted))
+
+    def _moves(self) -> list[Move]:
+        """The partitions led here whose copies are not where the map wants them."""
+        member = self._member()
+        return member.core.moves() if member is not None else []
+
+    def _stored(self) -> dict[str, int]:
+        """About how much this node has on its disk; 0 where the storage does not know."""
+        figures = self._storage.properties().items()
+        return {"stored_bytes": sum(value for name, value in figures if name.startswith(_STORED_BYTES))}
+
+    # -- /health/ready
+
+    def waits_for(self) -> list[str]:
+        """What keeps this node from being ready, one sentence each; empty when it is."""
+        member = self._member()
+        if member is None:
+            return ["this node does not take part in the cluster yet"]
+        if member.service.is_leaving:
+            return ["this node is shutting down"]
+        replica = member.replica
+        faults = ["the disk is full: the log cannot be written"] if replica.stuck is not None else []
+        if leaderless := self._leaderless_faults(member):
+            faults += leaderless
+        elif not self._has_caught_up:
+            kept = [p for p in range(self._settings.partitions) if replica.hosts(p)]
+            behind = sum(_lag(member.core.groups[p], replica.commit_index(p)) for p in kept)
+            self._has_caught_up = behind <= BEHIND_MAX
+            if not self._has_caught_up:
+                faults.append(f"this node catches up after its start: it lacks {behind} entries")
+        faults += [
+            f"partition {partition} is damaged here, and "
+            f"{'served by its peers' if replica.leader_of(partition) else 'nobody serves it'}: {found}"
+            for partition, found in sorted(member.damage.found.items())
+        ]
+        return faults
+
+    def _unavailable(self, member: Member | None) -> list[int]:
+        """The partitions of events, kept here or not, for which this node knows no live leader."""
+        return [p for p in range(self._settings.partitions) if member is None or not _is_led(member, p)]
+
+    def _leaderless_faults(self, member: Member) -> list[str]:
+        """Why partitions without a leader make this node unready. An outage of other nodes' partitions
+        does not, unless it leaves nothing to serve or the map says that their data is gone."""
+        unavailable, newest = self._unavailable(member), self._map()
+        joining = {one.id for one in newest.members if one.state is MemberState.JOINING}
+        lost = [p for p in unavailable if joining.issuperset(newest.nodes_of(p))]
+        here = [p for p in unavailable if p in member.core.groups and p not in lost]
+        faults = []
+        if here:
+            faults.append(f"no owner is known of {len(here)} partition(s) kept here: {_listed(here)}")
+        if lost:
+            faults.append(
+                f"{len(lost)} partition(s) have no leader, and all their replicas are new: {_listed(lost)}."
+                " If every earlier replica is lost, see allsource unsafe-recover"
+            )
+        if not faults and len(unavailable) == self._settings.partitions:
+            faults.append("this node knows no leader of any partition, so it serves nothing")
+        return faults
+
+    # -- /metrics (`prometheus.NodeView`)
+
+    def info(self) -> Mapping[str, str]:
+        """What this node is, for the labels of one figure."""
+        return {
+            "cluster": self._settings.cluster_name,
+            "node": self._node_id,
+            "storage": self._settings.storage.backend,
+            "durability": promise_of(self._settings).durability,
+        }
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether `/health/ready` says so."""
+        return not self.waits_for()
+
+    @property
+    def queue_length(self) -> int:
+        """Appends in the ingest queue."""
+        return len(self._queue)
+
+    @property
+    def queue_capacity(self) -> int:
+        """Appends that the ingest queue can hold."""
+        return self._queue.capacity
+
+    def partition_figures(self) -> Iterable[PartitionFigures]:
+        """The partitions of events that this node keeps, without that of the cluster map."""
+        member = self._member()
+        if member is not None:
+            for group in member.core.groups.values():
+                if group.partition != self._map().control:
+                    yield _figures(group, member.replica.commit_index(group.partition))
+
+    @property
+    def waiting_reads(self) -> int:
+        """Reads of subscriptions that wait here for news."""
+        member = self._member()
+        return member.service.watchers.count if member is not None else 0
+
+    def group_figures(self) -> Mapping[str, GroupFigures]:
+        """The consumer groups that this node coordinates, by name; or would, if they had members."""
+        member = self._member()
+        if member is None:
+            return {}
+        busy = member.service.groups.figures()
+        led = [
+            partition for partition in range(self._settings.partitions) if member.core.is_leader(partition)
+        ]
+        idle = self._idle_groups.behind(member.service.submit, led, busy)
+        return {**busy, **{name: GroupFigures(0, behind) for name, behind in idle.items()}}
+
+    def membership_figures(self) -> MembershipFigures:
+        """The cluster map that this node goes by, and what is on its way there."""
+        newest, moves = self._map(), self._moves()
+        members = Counter(one.state.value for one in newest.members)
+        return MembershipFigures(
+            newest.version,
+            {state.value: members[state.value] for state in MemberState},
+            len(moves),
+            sum(one.lacks or 0 for move in moves for one in move.catching_up),
+            len(self._unavailable(self._member())),
+        )
+
+    def peer_states(self) -> Mapping[str, str]:
+        """The state of every other node."""
+        return {one.id: self._state(one.id) for one in self._map().members if one.id != self._node_id}
+
+    @property
+    def refuses_appends(self) -> bool:
+        """Whether the storage takes no appends now: disk nearly full, or it falls behind."""
+        member = self._member()
+        stuck = member is not None and member.replica.stuck is not None
+        return stuck or self._storage.pressure() is not None
+
+    def storage_properties(self) -> Mapping[str, int]:
+        """The storage backend's own figures."""
+        member = self._member()
+        return {**self._storage.properties(), **(member.scrub.figures() if member is not None else {})}
+
+
+def _is_led(member: Member, partition: int) -> bool:
+    """Whether the partition has a live leader: by this node's replica, or else by its peers' heartbeats."""
+    leader, registry = member.replica.leader_of(partition), member.core.registry
+    if partition in member.core.groups:
+        return leader is not None
+    return registry.is_healthy(leader or "") or any(registry.hearsay.of(partition))
+
+
+def _listed(partitions: Iterable[int]) -> str:
+    return ", ".join(map(str, partitions))
+
+
+def _move(one: Move) -> dict[str, Any]:
+    return {
+        "partition": one.partition,
+        "voters": list(dict.fromkeys(map(node_of, one.voters))),
+        "wanted": list(map(node_of, one.target)),
+        "catching_up": [
+            {"node": node_of(copy.replica), "missing_entries": copy.lacks} for copy in one.catching_up
+        ],
+    }
+
+
+@lru_cache(maxsize=1024)
+def _nodes_in_order(copies: tuple[str, ...], wanted: tuple[str, ...]) -> tuple[str, ...]:
+    """The nodes of these copies: the wanted ones in their order, then the others."""
+    nodes = dict.fromkeys(map(node_of, copies))
+    return tuple(sorted(nodes, key=lambda node: wanted.index(node) if node in wanted else len(wanted)))
+
+
+def _last_position(member: Member, partition: int, commit: int) -> int:
+    try:
+        return member.pages.last_position(partition, commit)
+    except Corrupt as error:
+        member.driver.quarantine(partition, error)
+        return 0
+
+
+def _figures(group: Group, commit: int) -> PartitionFigures:
+    leadership = group.leadership
+    return PartitionFigures(
+        partition=group.partition,
+        owner=group.leader,
+        leads=leadership is not None,
+        term=group.term,
+        commit_index=commit,
+        last_index=group.log.last_index,
+        commit_lag_entries=_lag(group, commit),
+        uncommitted_bytes=leadership.uncommitted_bytes if leadership is not None else 0,
+        followers=tuple(leadership.followers()) if leadership is not None else (),
+    )
+
+
+def _lag(group: Group, commit: int) -> int:
+    """Entries that are committed, as a leader told, and not yet here."""
+    return max(0, group.leader_commit - commit)

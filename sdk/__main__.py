@@ -1,0 +1,5 @@
+"""`python -m allsource` is the `allsource` command."""
+
+from allsource.cli import main
+
+main()

@@ -1,0 +1,469 @@
+"""The client for scripts and threads: the same calls, each waiting for its answer.
+
+One thread runs an event loop for all callers, so that calls of many threads still share connections
+and writes. A call that is interrupted (Ctrl-C) is given up; an append may still happen.
+
+Each call repeats the signature of `Client`'s, and a test compares the pairs. They could be made from one
+another (`ParamSpec`), but then an editor shows a wrapper where it shows a signature and a docstring now.
+"""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
+from datetime import datetime
+from types import TracebackType
+from typing import Any, TypeVar
+
+from allsource.client import arguments
+from allsource.client.arguments import Consistency
+from allsource.client.blocking_groups import BlockingConsumer, BlockingGroup, in_a_thread
+from allsource.client.blocking_subscription import BlockingSubscription
+from allsource.client.client import DEFAULT_BACKOFF, PAGE_EVENTS, Client
+from allsource.client.consuming.options import Backoff, Poison
+from allsource.client.consuming.tables import Table
+from allsource.client.loop_thread import LoopThread
+from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
+from allsource.cluster.protocol.requests import AppendResult, MarkState, PartitionPage
+from allsource.config import compat
+from allsource.storage.model.answers import PartitionStats, StreamInfo
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import Event, Events
+from allsource.storage.model.expected import Expectation
+from allsource.storage.subscriptions.subscription import Start
+
+_T = TypeVar("_T")
+_H = TypeVar("_H", bound=Callable[..., Any])
+
+_AT_ONCE = 1000
+
+
+class BlockingClient:
+    """`Client` without `await`; takes the same arguments, and may be used from many threads.
+
+    Use it as a context manager::
+
+        with BlockingClient("127.0.0.1:7101", secret=secret) as client:
+            client.append("account-1", NewEvent.json("Opened", {"owner": "Ada"}))
+    """
+
+    def __init__(
+        self,
+        addresses: str | Iterable[str],
+        *,
+        secret: str,
+        cluster_id: str = "",
+        name: str = "",
+        timeout_s: float = 5.0,
+        inflight_max: int = 4096,
+        inflight_bytes_max: int = 64 << 20,
+        compression: bool = True,
+        tls: ssl.SSLContext | None = None,
+        founding_id: str = "",
+    ) -> None:
+        self._client = Client(
+            addresses,
+            secret=secret,
+            cluster_id=cluster_id,
+            name=name,
+            timeout_s=timeout_s,
+            inflight_max=inflight_max,
+            inflight_bytes_max=inflight_bytes_max,
+            compression=compression,
+            tls=tls,
+            founding_id=founding_id,
+        )
+        self._thread = LoopThread()
+
+    @classmethod
+    def connect(
+        cls,
+        addresses: str | Iterable[str],
+        *,
+        secret: str,
+        cluster_id: str = "",
+        name: str = "",
+        timeout_s: float = 5.0,
+        inflight_max: int = 4096,
+        inflight_bytes_max: int = 64 << 20,
+        compression: bool = True,
+        tls: ssl.SSLContext | None = None,
+        founding_id: str = "",
+    ) -> BlockingClient:
+        """The same as `BlockingClient(...)`."""
+        return cls(
+            addresses,
+            secret=secret,
+            cluster_id=cluster_id,
+            name=name,
+            timeout_s=timeout_s,
+            inflight_max=inflight_max,
+            inflight_bytes_max=inflight_bytes_max,
+            compression=compression,
+            tls=tls,
+            founding_id=founding_id,
+        )
+
+    def open(self) -> None:
+        """Start the thread and connect; raises as `Client.open` does."""
+        self._thread.start()
+        try:
+            self._wait(self._client.open())
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Close every connection and end the thread. May be called twice, and while other threads wait for
+        answers: their calls end as `Client.close` says."""
+        self._thread.stop(self._client.close)
+
+    def __enter__(self) -> BlockingClient:
+        self.open()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    @compat.hides("expected")
+    def append(
+        self,
+        stream: str,
+        events: Events,
+        expected_version: Expectation = "any",
+        *,
+        expected_tag: int | None = None,
+        marks: Iterable[tuple[str, int, int]] = (),
+        timeout_s: float | None = None,
+        expected: Expectation = compat.UNSET,
+    ) -> AppendResult:
+        """See `Client.append`."""
+        if expected is not compat.UNSET:
+            expected_version = arguments.deprecated_expected(expected, expected_version)
+        return self._wait(
+            self._client.append(
+                stream,
+                events,
+                expected_version,
+                expected_tag=expected_tag,
+                marks=marks,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def append_many(
+        self,
+        parts: Iterable[tuple[str, Events, Expectation]],
+        *,
+        expected_tag: int | None = None,
+        marks: Iterable[tuple[str, int, int]] = (),
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """See `Client.append_many`."""
+        return self._wait(
+            self._client.append_many(parts, expected_tag=expected_tag, marks=marks, timeout_s=timeout_s)
+        )
+
+    def move_marks(
+        self,
+        partition: int,
+        marks: Iterable[tuple[str, int, int]],
+        *,
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """See `Client.move_marks`."""
+        return self._wait(self._client.move_marks(partition, marks, timeout_s=timeout_s))
+
+    def read_stream(
+        self,
+        stream: str,
+        *,
+        from_version: int | None = None,
+        limit: int = 100,
+        backward: bool = False,
+        types: Iterable[str] = (),
+        not_types: Iterable[str] = (),
+        as_of: datetime | None = None,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        timeout_s: float | None = None,
+    ) -> StreamEvents:
+        """See `Client.read_stream`."""
+        return self._wait(
+            self._client.read_stream(
+                stream,
+                from_version=from_version,
+                limit=limit,
+                backward=backward,
+                types=types,
+                not_types=not_types,
+                as_of=as_of,
+                consistency=consistency,
+                token=token,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def stream_info(
+        self,
+        stream: str,
+        *,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        timeout_s: float | None = None,
+    ) -> StreamInfo:
+        """See `Client.stream_info`."""
+        return self._wait(
+            self._client.stream_info(stream, consistency=consistency, token=token, timeout_s=timeout_s)
+        )
+
+    def stream(
+        self,
+        stream: str,
+        *,
+        from_version: int | None = None,
+        backward: bool = False,
+        types: Iterable[str] = (),
+        not_types: Iterable[str] = (),
+        as_of: datetime | None = None,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        page: int = PAGE_EVENTS,
+    ) -> Iterator[Event]:
+        """See `Client.stream`."""
+        return self._each(
+            self._client.stream(
+                stream,
+                from_version=from_version,
+                backward=backward,
+                types=types,
+                not_types=not_types,
+                as_of=as_of,
+                consistency=consistency,
+                token=token,
+                page=page,
+            )
+        )
+
+    def read_partition(
+        self,
+        partition: int,
+        *,
+        from_position: int | None = None,
+        limit: int = PAGE_EVENTS,
+        backward: bool = False,
+        prefix: str = "",
+        types: Iterable[str] = (),
+        not_types: Iterable[str] = (),
+        since: datetime | None = None,
+        until: datetime | None = None,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        timeout_s: float | None = None,
+    ) -> PartitionEvents:
+        """See `Client.read_partition`."""
+        return self._wait(
+            self._client.read_partition(
+                partition,
+                from_position=from_position,
+                limit=limit,
+                backward=backward,
+                prefix=prefix,
+                types=types,
+                not_types=not_types,
+                since=since,
+                until=until,
+                consistency=consistency,
+                token=token,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def read_tag(
+        self,
+        tag: str,
+        *,
+        from_number: int | None = None,
+        limit: int = 100,
+        backward: bool = False,
+        types: Iterable[str] = (),
+        not_types: Iterable[str] = (),
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        timeout_s: float | None = None,
+    ) -> TagEvents:
+        """See `Client.read_tag`."""
+        return self._wait(
+            self._client.read_tag(
+                tag,
+                from_number=from_number,
+                limit=limit,
+                backward=backward,
+                types=types,
+                not_types=not_types,
+                consistency=consistency,
+                token=token,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def read_mark(
+        self,
+        partition: int,
+        name: str,
+        *,
+        consistency: Consistency = "linearizable",
+        token: str = "",
+        timeout_s: float | None = None,
+    ) -> MarkState:
+        """See `Client.read_mark`."""
+        return self._wait(
+            self._client.read_mark(
+                partition, name, consistency=consistency, token=token, timeout_s=timeout_s
+            )
+        )
+
+    def scan(
+        self,
+        partitions: Iterable[int] | None = None,
+        *,
+        prefix: str = "",
+        types: Iterable[str] = (),
+        not_types: Iterable[str] = (),
+        since: datetime | None = None,
+        until: datetime | None = None,
+        consistency: Consistency = "linearizable",
+        page: int = PAGE_EVENTS,
+    ) -> Iterator[Event]:
+        """See `Client.scan`."""
+        return self._each(
+            self._client.scan(
+                partitions,
+                prefix=prefix,
+                types=types,
+                not_types=not_types,
+                since=since,
+                until=until,
+                consistency=consistency,
+                page=page,
+            )
+        )
+
+    def scan_pages(
+        self,
+        partitions: Iterable[int] | None = None,
+        *,
+        consistency: Consistency = "linearizable",
+        page: int = PAGE_EVENTS,
+    ) -> Iterator[PartitionPage]:
+        """See `Client.scan_pages`."""
+        return self._each(self._client.scan_pages(partitions, consistency=consistency, page=page), 1)
+
+    def list_streams(
+        self,
+        *,
+        partition: int | None = None,
+        prefix: str = "",
+        after: str = "",
+        limit: int | None = 1000,
+        consistency: Consistency = "linearizable",
+        timeout_s: float | None = None,
+    ) -> list[StreamInfo]:
+        """See `Client.list_streams`."""
+        return self._wait(
+            self._client.list_streams(
+                partition=partition,
+                prefix=prefix,
+                after=after,
+                limit=limit,
+                consistency=consistency,
+                timeout_s=timeout_s,
+            )
+        )
+
+    def partition_stats(
+        self,
+        partition: int,
+        *,
+        consistency: Consistency = "linearizable",
+        timeout_s: float | None = None,
+    ) -> PartitionStats:
+        """See `Client.partition_stats`."""
+        return self._wait(
+            self._client.partition_stats(partition, consistency=consistency, timeout_s=timeout_s)
+        )
+
+    def subscribe(
+        self,
+        *,
+        stream: str | None = None,
+        tag: str | None = None,
+        partition: int | None = None,
+        prefix: str | None = None,
+        types: Iterable[str] = (),
+        not_types: Iterable[str] = (),
+        after: str = "",
+        start: Start = "beginning",
+    ) -> BlockingSubscription:
+        """See `Client.subscribe`; used with `with` and `for`."""
+        return BlockingSubscription(
+            self._thread,
+            self._client.subscribe(
+                stream=stream,
+                tag=tag,
+                partition=partition,
+                prefix=prefix,
+                types=types,
+                not_types=not_types,
+                after=after,
+                start=start,
+            ),
+        )
+
+    def consumer(
+        self,
+        group: str,
+        *,
+        prefix: str | None = None,
+        types: Iterable[str] = (),
+        not_types: Iterable[str] = (),
+        start: Start = "beginning",
+        concurrency: int = 1,
+        batch: int = 0,
+        retry: Backoff = DEFAULT_BACKOFF,
+        poison: Poison = "stop",
+        table: Table | None = None,
+    ) -> Callable[[_H], BlockingConsumer[_H]]:
+        """See `Client.consumer`. The handler is a plain function, which is called in threads, of several
+        partitions at a time: a `table` needs the asynchronous client."""
+        if table is not None:
+            raise InvalidRequest("a table needs handlers that take turns: use `Client` for this consumer")
+        make = self._client.consumer(
+            group,
+            prefix=prefix,
+            types=types,
+            not_types=not_types,
+            start=start,
+            concurrency=concurrency,
+            batch=batch,
+            retry=retry,
+            poison=poison,
+            table=table,
+        )
+        return lambda handler: BlockingConsumer(self._thread, make(in_a_thread(handler)), handler)
+
+    def group(self, name: str) -> BlockingGroup:
+        """See `Client.group`."""
+        return BlockingGroup(self._thread, self._client.group(name))
+
+    def cluster(self, *, timeout_s: float | None = None) -> dict[str, Any]:
+        """See `Client.cluster`."""
+        return self._wait(self._client.cluster(timeout_s=timeout_s))
+
+    def _wait(self, call: Coroutine[Any, Any, _T]) -> _T:
+        return self._thread.wait(call)
+
+    def _each(self, found: AsyncGenerator[_T, None], at_once: int = _AT_ONCE) -> Iterator[_T]:
+        return self._thread.each(found, at_once)

@@ -1,0 +1,167 @@
+"""Consumer groups for threads: handlers that are plain functions, each called in a thread of its own."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextvars import copy_context
+from functools import partial, wraps
+from queue import Empty, SimpleQueue
+from threading import Semaphore, Thread
+from typing import Any, Generic, TypeVar
+
+from allsource.client.consuming.consumer import Consumer
+from allsource.client.consuming.group import ConsumerGroup, GroupState, ParkedEvent
+from allsource.client.loop_thread import LoopThread
+from allsource.storage.model.arguments import is_async, shown
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.subscriptions.subscription import Start
+
+IDLE_S = 10.0
+"""After so long without a handler a thread ends."""
+
+_NOT_HANDED_ON = (SystemExit, KeyboardInterrupt, StopIteration)
+"""Raised by a handler, these would end the event loop, or be lost on the way to it."""
+_H = TypeVar("_H", bound=Callable[..., Any])
+
+
+class _Threads:
+    """Threads for handlers, as many as run at a time. The loop's own are few, are needed to look up the
+    names of nodes, and take no work when the main thread has ended."""
+
+    def __init__(self) -> None:
+        self._calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
+        self._idle = Semaphore(0)
+
+    def run(self, call: Callable[[], object]) -> None:
+        if not self._idle.acquire(blocking=False):
+            Thread(target=self._work, name="consumer", daemon=True).start()
+        self._calls.put(call)
+
+    def _work(self) -> None:
+        while True:
+            try:
+                call = self._calls.get(timeout=IDLE_S)
+            except Empty:
+                if self._idle.acquire(blocking=False):
+                    return
+                continue  # a call is on its way to an idle thread
+            call()
+            del call
+            self._idle.release()
+
+
+def in_a_thread(handler: Callable[..., Any]) -> Callable[..., Any]:
+    """The handler as one that can be awaited; raises `InvalidRequest` if it is one already."""
+    if is_async(handler):
+        raise InvalidRequest(
+            f"{shown(handler)} is an `async def`, which a blocking client does not run: make the handler a "
+            "plain function, or use `Client`"
+        )
+
+    threads = _Threads()
+
+    @wraps(handler)
+    async def handle(*arguments: Any) -> None:
+        ended: Future[None] = Future()
+        ended.set_running_or_notify_cancel()
+
+        def call() -> None:
+            try:
+                handler(*arguments)
+            except _NOT_HANDED_ON as error:
+                ended.set_exception(RuntimeError(f"the handler raised {error!r}"))
+            except BaseException as error:
+                ended.set_exception(error)
+            else:
+                ended.set_result(None)
+
+        threads.run(partial(copy_context().run, call))
+        await asyncio.wrap_future(ended)
+
+    return handle
+
+
+class BlockingConsumer(Generic[_H]):
+    """`Consumer` without `await`. Handlers of several partitions run in several threads at a time."""
+
+    def __init__(self, thread: LoopThread, consumer: Consumer[Any], handler: _H) -> None:
+        self.handler = handler
+        self._thread = thread
+        self._consumer = consumer
+
+    def __call__(self, *arguments: Any) -> Any:
+        return self.handler(*arguments)
+
+    @property
+    def partitions(self) -> tuple[int, ...]:
+        """Those that this member holds now."""
+        return self._consumer.partitions
+
+    def run(self) -> None:
+        """Work until another thread calls `stop()`, or Ctrl-C. Either way what was begun is finished first;
+        a second Ctrl-C does not wait for it. Raises as `Consumer.run` does."""
+
+        async def start() -> asyncio.Task[None]:
+            return asyncio.create_task(self._consumer.run())
+
+        async def end() -> None:
+            await asyncio.shield(running)  # it works on while nobody waits
+
+        running = self._thread.wait(start())
+        try:
+            self._thread.wait(end())
+        except KeyboardInterrupt:
+            self.stop()
+            self._thread.wait(end())
+            raise
+
+    def stop(self) -> None:
+        """Finish what was begun, and let `run` return."""
+
+        async def stop() -> None:
+            self._consumer.stop()
+
+        self._thread.wait(stop())
+
+
+class BlockingGroup:
+    """`ConsumerGroup` without `await`."""
+
+    def __init__(self, thread: LoopThread, group: ConsumerGroup) -> None:
+        self.name = group.name
+        self._wait = thread.wait
+        self._group = group
+
+    def state(self) -> GroupState:
+        """See `ConsumerGroup.state`."""
+        return self._wait(self._group.state())
+
+    def pause(self) -> None:
+        """See `ConsumerGroup.pause`."""
+        self._wait(self._group.pause())
+
+    def resume(self) -> None:
+        """See `ConsumerGroup.resume`."""
+        self._wait(self._group.resume())
+
+    def reset(self, start: Start = "beginning", partition: int | None = None) -> None:
+        """See `ConsumerGroup.reset`."""
+        self._wait(self._group.reset(start, partition))
+
+    def skip(self, partition: int, position: int) -> None:
+        """See `ConsumerGroup.skip`."""
+        self._wait(self._group.skip(partition, position))
+
+    def parked(self) -> list[ParkedEvent]:
+        """See `ConsumerGroup.parked`."""
+        return self._wait(self._group.parked())
+
+    def replay(self, stream: str = "") -> int:
+        """See `ConsumerGroup.replay`."""
+        return self._wait(self._group.replay(stream))
+
+    def delete(self) -> None:
+        """See `ConsumerGroup.delete`."""
+        self._wait(self._group.delete())

@@ -1,0 +1,175 @@
+"""Events that a group has set aside: those that its handler cannot take, and what came behind them.
+
+Each stream keeps its order: while one of its events is set aside, the later ones are too. They stand as
+links in a stream of the group in the same partition, and stay there for people to look at. Replayed are
+they in order; when the last one of a stream is handled, its new events are handled as they come again.
+
+Links count from the newest `DELETED` on. Who claims a partition and finds many that say nothing any more,
+as their events are handled, writes down another one, and behind it the few that are left. So a claim costs
+what is set aside, and not what ever was.
+
+What is set aside is counted here at once, and written down then. So nothing can slip past in between, and a
+holder that dies before it is written has not moved the group's mark past it either.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from typing import Any
+
+from allsource.client.consuming.errors import PartitionLost
+from allsource.client.consuming.retry import persist
+from allsource.client.consuming.store import Store
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import MarkRefused, NotFound, TooLarge, WrongExpectedVersion
+from allsource.storage.model.events import Event, Events, NewEvent
+from allsource.storage.model.expected import Expectation
+from allsource.storage.model.groups import DELETED, PARKED, REPLAY_ASKED, REPLAY_BEGUN, REPLAYED
+
+ERROR_CHARACTERS_MAX = 1000
+STALE_LINKS_MAX = 1000
+"""With more links than this that say nothing any more, those that are left are written down anew."""
+ANEW_MAX = 1000
+"""Unless they are more than this: it is one append."""
+
+
+async def links_that_count(store: Store, links: str) -> AsyncGenerator[Event, None]:
+    """What a group's links say from the newest `DELETED` on. Another one may come meanwhile."""
+    first = 1
+    with suppress(NotFound):
+        async with aclosing(store.stream(links, backward=True, types=[DELETED], page=1)) as found:
+            async for deleted in found:
+                first = deleted.version
+                break
+        async with aclosing(store.stream(links, from_version=first)) as found:
+            async for link in found:
+                yield link
+
+
+class Parking:
+    """What is set aside in one partition. `links`: the group's stream for it. `mark`: the claim's
+    `parking`. What it writes raises `PartitionLost` if another member has claimed the partition since, and
+    `GivenUp` (`persist`)."""
+
+    def __init__(
+        self,
+        store: Store,
+        links: str,
+        mark: Mark,
+        given_up: asyncio.Event | None = None,
+    ) -> None:
+        self._store = store
+        self._given_up = given_up
+        self._mark = mark
+        self._writing = asyncio.Lock()
+        self.links = links
+        self.by_stream: dict[str, dict[int, None]] = {}
+        """Positions of events that wait for a replay, by their stream, in order."""
+        self.asked: list[str] = []
+        """Streams whose replay was asked for before the claim, and is not begun or has more to do."""
+
+    async def load(self) -> int:
+        """Read what was set aside before; the version of `links` that was read to."""
+        version = count = 0
+        parked: dict[str, set[int]] = {}
+        asked: set[str] = set()
+        async for link in links_that_count(self._store, self.links):
+            version, count = link.version, count + 1
+            said = link.json()
+            stream = said.get("stream", "")
+            if link.type == PARKED:
+                parked.setdefault(stream, set()).add(said["position"])
+            elif link.type == DELETED:
+                parked.clear()
+                asked.clear()
+            elif link.type == REPLAY_ASKED:
+                asked.update(parked.keys() & {stream} if stream else parked)
+            elif link.type == REPLAY_BEGUN:
+                asked.discard(stream)
+            elif link.type == REPLAYED and stream in parked:
+                parked[stream].discard(said["position"])
+                asked.add(stream)  # it goes on with the next one
+                if not parked[stream]:
+                    del parked[stream]
+                    asked.discard(stream)
+        self.by_stream = {stream: dict.fromkeys(sorted(parked[stream])) for stream in parked}
+        self.asked = [stream for stream in parked if stream in asked]
+        left = sum(map(len, parked.values()))
+        if count - left > STALE_LINKS_MAX and left <= ANEW_MAX:
+            return await self._begin_anew(version)
+        return version
+
+    async def _begin_anew(self, version: int) -> int:
+        """Have the links up to this version count no more, and write those down again that are left. The
+        version of the last one then."""
+        left: dict[int, NewEvent] = {}
+        async for link in links_that_count(self._store, self.links):
+            if link.type == PARKED:
+                position, stream = link.json()["position"], link.json()["stream"]
+                if position in self.by_stream.get(stream, ()):
+                    left[position] = NewEvent.json(PARKED, link.json())
+        asked = [NewEvent.json(REPLAY_ASKED, {"stream": stream}) for stream in self.asked]
+        links = [NewEvent.json(DELETED, {}), *left.values(), *asked]
+        with suppress(WrongExpectedVersion, TooLarge):  # or the next claim does it
+            await self._append(links, version)
+            version += len(links)
+        return version
+
+    def holds_up(self, event: Event) -> bool:
+        """Whether it, or an earlier event of its stream, is set aside."""
+        waiting = self.by_stream.get(event.stream)
+        return waiting is not None and next(iter(waiting)) <= event.position
+
+    async def park(self, event: Event, reason: str, attempts: int) -> None:
+        """Set an event aside."""
+        waiting = self.by_stream.setdefault(event.stream, {})
+        is_earlier = event.position not in waiting and event.position < next(reversed(waiting), 0)
+        waiting[event.position] = None
+        if is_earlier:  # than what was set aside before a reset
+            self.by_stream[event.stream] = dict.fromkeys(sorted(waiting))
+        await self._write(
+            PARKED,
+            event.position,
+            {
+                "stream": event.stream,
+                "version": event.version,
+                "type": event.type,
+                "attempts": attempts,
+                "error": reason[:ERROR_CHARACTERS_MAX],
+            },
+        )
+
+    async def next_of(self, stream: str) -> int:
+        """The position of the event that is to be replayed first; 0 if none of the stream is left."""
+        async with self._writing:  # what is being set aside just now is written down first
+            return next(iter(self.by_stream.get(stream, ())), 0)
+
+    async def replay_begins(self, event: Event) -> None:
+        """An event that was set aside goes to the handler, which may end this process."""
+        await self._write(REPLAY_BEGUN, event.position, {"stream": event.stream})
+
+    async def replayed(self, stream: str, position: int) -> None:
+        """An event that was set aside is handled."""
+        await self._write(REPLAYED, position, {"stream": stream})
+        waiting = self.by_stream[stream]
+        del waiting[position]
+        if not waiting:
+            del self.by_stream[stream]
+
+    async def _write(self, kind: str, position: int, facts: dict[str, Any]) -> None:
+        """Append a link: one, however often it is tried."""
+        link = NewEvent.json(kind, {"position": position, **facts})
+        async with self._writing:
+            await self._append(link)
+
+    async def _append(self, links: Events, expected_version: Expectation = "any") -> None:
+        self._mark = mark = self._mark._replace(position=self._mark.position + 1)
+        try:
+            await persist(
+                lambda: self._store.append(self.links, links, expected_version, marks=[mark]),
+                self._given_up,
+            )
+        except MarkRefused as refused:
+            raise PartitionLost("another member has the partition by now") from refused

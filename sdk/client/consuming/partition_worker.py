@@ -1,0 +1,348 @@
+"""`Holding`: one partition that this member has, from its claim to its release.
+
+Events go to the handler in order: one after another, or with `concurrency` in lanes, one for each stream.
+The partition's mark follows behind whatever is handled without a gap, a few times a second and at the end.
+
+It ends in one of three ways. *Given up*: nothing more is begun, what was begun is finished, the mark is
+moved, then the next member may have it. *Lost*: the mark refuses, for another member has claimed it; what
+is under way is cancelled. *Failed*: the handler gave up on an event, and the group does not set events
+aside: given up too, and then the failure is raised.
+
+A forced recovery of the partition also ends the claim as lost: what this member has handled may no longer
+exist, so it must not move the mark there. The next claim starts from the mark that the recovery has kept.
+
+If the cluster is away when it is given up, what could not be written down is the next member's to do again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Coroutine
+from contextlib import suppress
+from typing import Any
+
+from allsource.client.consuming.attempts import Attempts
+from allsource.client.consuming.claim import Claim, attempt_at, attempt_ended, claim
+from allsource.client.consuming.errors import PartitionLost
+from allsource.client.consuming.options import Handle, Options
+from allsource.client.consuming.parking import Parking
+from allsource.client.consuming.progress import Progress
+from allsource.client.consuming.retry import GivenUp, persist
+from allsource.client.consuming.store import Access
+from allsource.client.consuming.tables import PatientTable, ahead_of_store
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import HistoryChanged, MarkRefused
+from allsource.storage.model.events import Event
+from allsource.storage.model.groups import REPLAY_ASKED, is_group_event, mark_of_group, parked_stream
+from allsource.storage.model.history import Lineage, current_history
+from allsource.storage.model.partition import partition_of
+from allsource.storage.model.subscriptions import Span, Track, write_cursor
+from allsource.storage.subscriptions.subscription import Subscription, first_of
+
+MARK_EVERY_S = 0.25
+LAST_MARK_S = 2.0
+"""How long the last word on what is handled may take."""
+AHEAD = 8
+"""So many events for each place of `concurrency` are taken up at a time, behind one that takes long too."""
+
+_log = logging.getLogger("allsource.consumer")
+
+
+class Holding:
+    """See the module's page."""
+
+    def __init__(
+        self,
+        access: Access,
+        options: Options,
+        handle: Handle,
+        partition: int,
+    ) -> None:
+        self._store, self._feed = access.store, access.feed
+        self._options = options
+        self._track = Track("partition", partition)
+        self._links = parked_stream(options.group, partition, access.feed.partition_count)
+        self._given_up = asyncio.Event()
+        self._is_doubtful = False
+        self._progress = Progress(0)
+        self._newest = 0
+        self._lineage: Lineage = ()
+        """Of the partition, from before the claim."""
+        self._attempt: Mark | None = None
+        """What was written down last of an attempt."""
+        self._room = asyncio.Semaphore(options.concurrency * AHEAD)
+        self._lanes: dict[str, deque[Event]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._handle = handle
+
+    @property
+    def behind(self) -> int:
+        """How many positions are in front of it."""
+        return max(0, self._newest - self._progress.position)
+
+    def give_up(self) -> None:
+        """Finish what was begun, and let the next member have the partition."""
+        self._given_up.set()
+
+    def look_at_claim(self) -> None:
+        """Somebody may have set the group's mark: see whether it is still this member's."""
+        self._is_doubtful = True
+
+    async def run(self) -> None:
+        """Hold it until it is given up or lost. Raises `HandlerFailed`, and what calls raise for good."""
+        try:
+            await self._hold()
+        except PartitionLost as lost:
+            _log.info("group %s: %s", self._options.group, lost.message)
+        except GivenUp:
+            pass
+        except BaseExceptionGroup as group:
+            first = _first_of(group)
+            if not isinstance(first, PartitionLost | HistoryChanged):
+                raise first from first.__cause__
+            _log.info("group %s: %s", self._options.group, first.message)
+
+    async def _hold(self) -> None:
+        self._claim = await self._claimed()
+        self._parking = Parking(self._store, self._links, self._claim.parking, self._given_up)
+        links_read = await persist(self._parking.load, self._given_up)
+        self._attempts = Attempts(self._options, self._handle, self._claim, self._parking, self._given_up)
+        self._progress = Progress(self._claim.position)
+        self._marked = self._claim.position
+        try:
+            async with asyncio.TaskGroup() as work:
+                beside = [
+                    work.create_task(self._keep_marking()),
+                    work.create_task(self._replay_when_asked(links_read, work)),
+                ]
+                with suppress(GivenUp):  # what was begun is finished all the same
+                    await self._follow(work)
+                while self._tasks:
+                    await asyncio.wait(self._tasks)
+                for task in beside:
+                    task.cancel()
+            if self._attempts.failure is not None:
+                raise self._attempts.failure
+        finally:  # also when it fails, or is cancelled
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LAST_MARK_S):
+                    await self._say_last()
+
+    async def _claimed(self) -> Claim:
+        options, partition = self._options, self._track.partition
+        self._lineage = await persist(lambda: self._feed.lineage(self._track), self._given_up)
+        table = options.table
+        if table is not None:
+            table = PatientTable(table, options.retry, self._given_up, self._lineage)
+
+        async def begin() -> int:
+            return await first_of(self._feed, self._track, options.start) - 1
+
+        try:
+            claimed = await persist(
+                lambda: claim(self._store, options.group, partition, table, begin), self._given_up
+            )
+        except MarkRefused as refused:
+            raise PartitionLost(f"another member was quicker to claim partition {partition}") from refused
+        if table is not None:
+            newest = await persist(lambda: self._feed.newest(self._track), self._given_up)
+            if claimed.position > newest:
+                raise ahead_of_store(options.group, partition, claimed.position, newest)
+        return claimed
+
+    # -- events
+
+    async def _follow(self, work: asyncio.TaskGroup) -> None:
+        selection, track = self._options.selection, self._track
+        events = self._store.subscribe(
+            partition=track.partition,
+            prefix=selection.prefix,
+            types=selection.types,
+            not_types=selection.not_types,
+            after=write_cursor({track: self._progress.position + 1}, {track: self._lineage}),
+        )
+        events.held_bytes_max //= self._feed.partition_count  # this member may have them all
+        async with events:
+            while (span := await self._next(events)) is not None:
+                self._check_history(events.history_of(track))
+                self._newest = span.newest
+                wanted = [event for event in span.events if not is_group_event(event.stream, event.type)]
+                take = self._side_by_side if self._options.concurrency > 1 else self._one_after_another
+                if not await take(wanted, work):
+                    return
+                self._progress.reach(span.next - 1)
+
+    def _check_history(self, history: int) -> None:
+        """Raise `PartitionLost` unless the partition was claimed in this history."""
+        if history != current_history(self._lineage):
+            raise PartitionLost(f"{self._track} was recovered by force since it was claimed")
+
+    async def _next(self, events: Subscription) -> Span | None:
+        """The next span; None when the partition is given up."""
+        coming = asyncio.ensure_future(events.next_span())
+        enough = asyncio.ensure_future(self._given_up.wait())
+        try:
+            await asyncio.wait((coming, enough), return_when=asyncio.FIRST_COMPLETED)
+            return None if self._given_up.is_set() else coming.result()[1]
+        finally:
+            coming.cancel()
+            enough.cancel()
+
+    async def _one_after_another(self, events: list[Event], work: asyncio.TaskGroup) -> bool:
+        """Have events handled in order; False if the rest is for the next member."""
+        at = 0
+        while at < len(events):
+            size = 1 if self._attempts.is_careful else max(self._options.batch, 1)
+            some = events[at : at + size]
+            at += size
+            for event in some:
+                self._progress.begin(event.position)
+            await self._write_attempt()
+            if self._given_up.is_set() or not await self._attempts.handle(some):
+                return False
+            for event in some:
+                self._progress.done(event.position)
+        return True
+
+    async def _side_by_side(self, events: list[Event], work: asyncio.TaskGroup) -> bool:
+        """Have events handled, those of one stream in order; False if the rest is for the next member."""
+        for event in events:
+            if self._attempts.is_careful:
+                if not await self._one_after_another([event], work):
+                    return False
+                continue
+            await self._room.acquire()
+            if self._given_up.is_set():
+                return False
+            self._progress.begin(event.position)
+            await self._write_attempt()
+            lane = self._lanes.get(event.stream)
+            if lane is not None:
+                lane.append(event)
+                continue
+            self._lanes[event.stream] = deque([event])
+            self._begin(self._drain(event.stream), work)
+        return True
+
+    def _begin(self, handling: Coroutine[Any, Any, None], work: asyncio.TaskGroup) -> asyncio.Task[None]:
+        """Have something handled beside the rest. It is finished though the partition is given up."""
+        task = work.create_task(handling)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def _drain(self, stream: str) -> None:
+        """Have the events of one stream handled, as long as there are any."""
+        lane = self._lanes[stream]
+        while lane:
+            event = lane.popleft()
+            try:
+                is_done = await self._attempts.handle([event])
+            except GivenUp:
+                is_done = False
+            if not is_done:
+                self._room.release()  # for `_side_by_side`, which may wait for room, to see that it is over
+                return  # the lane stays: what comes behind this event is not begun either
+            self._progress.done(event.position)
+            self._room.release()
+        del self._lanes[stream]
+
+    # -- marks
+
+    async def _keep_marking(self) -> None:
+        while True:
+            await asyncio.sleep(MARK_EVERY_S)
+            if self._is_doubtful:
+                self._is_doubtful = False
+                await self._check_claim()
+            await self._move_mark()
+
+    async def _say_last(self) -> None:
+        """What is handled need not be handled again; and what was begun has not ended this process."""
+        attempt = self._attempt
+        await self._move_mark(*([attempt_ended(attempt)] if attempt is not None else []))
+
+    async def _move_mark(self, *others: Mark, given_up: asyncio.Event | None = None) -> None:
+        """Move the group's mark up to where everything is handled; raises `PartitionLost`, and as `persist`
+        does."""
+        position = self._progress.position
+        marks = list(others)
+        if position > self._marked:
+            marks.append(Mark(mark_of_group(self._options.group), position, self._claim.generation))
+        if not marks:
+            return
+
+        async def move() -> None:
+            self._check_history(current_history(await self._feed.lineage(self._track, self._lineage)))
+            await self._store.move_marks(self._track.partition, marks)
+
+        try:
+            await persist(move, given_up)
+        except MarkRefused as refused:
+            if refused.details.get("generation") != self._claim.generation:
+                raise PartitionLost(f"another member has {self._track} by now") from refused
+            if others and len(marks) > len(others):  # the group's is there already: move these alone
+                await persist(lambda: self._store.move_marks(self._track.partition, others), given_up)
+        self._marked = max(self._marked, position)
+
+    async def _check_claim(self) -> None:
+        name = mark_of_group(self._options.group)
+        found = await persist(lambda: self._store.read_mark(self._track.partition, name))
+        if found.generation != self._claim.generation:
+            raise PartitionLost(f"somebody has set the mark of {self._track}")
+
+    async def _write_attempt(self) -> None:
+        """Before the first event, and before each one that may end this process: write down that it is
+        begun."""
+        number = self._attempts.to_be_written()
+        if number:
+            position = self._progress.position
+            self._attempt = attempt_at(self._claim, self._options.group, position, number)
+            await self._move_mark(self._attempt, given_up=self._given_up)
+
+    # -- what was set aside
+
+    async def _replay_when_asked(self, links_read: int, work: asyncio.TaskGroup) -> None:
+        """Handle what was set aside, whenever somebody asks for it in the stream of links, or did while
+        nobody had the partition."""
+        track = Track("stream", partition_of(self._links), self._links)
+        links = self._store.subscribe(stream=self._links, after=write_cursor({track: links_read + 1}))
+        links.trusts_cursor = True  # read under this claim
+        async with links:
+            for stream in self._parking.asked:
+                await self._begin(self._replay(stream), work)
+            async for link in links:
+                if link.type == REPLAY_ASKED:
+                    wanted = link.json().get("stream")
+                    for stream in [wanted] if wanted else list(self._parking.by_stream):
+                        await self._begin(self._replay(stream), work)
+
+    async def _replay(self, stream: str) -> None:
+        """Handle what was set aside of a stream, in order, until one fails again."""
+        with suppress(GivenUp):
+            while position := await self._parking.next_of(stream):
+                page = await persist(
+                    lambda: self._store.read_partition(
+                        self._track.partition,
+                        from_position=position,
+                        limit=1,
+                        prefix=stream,
+                    ),
+                    self._given_up,
+                )
+                if [event.position for event in page.events] != [position]:
+                    _log.warning("group %s: no event %d in %s", self._options.group, position, self._track)
+                    return
+                if not await self._attempts.replay(page.events[0]):
+                    return
+                await self._parking.replayed(stream, position)
+
+
+def _first_of(group: BaseExceptionGroup[BaseException]) -> BaseException:
+    """What ended the work; that the partition is lost counts more than what came of it."""
+    found: list[BaseException] = []
+    for error in group.exceptions:
+        found.append(_first_of(error) if isinstance(error, BaseExceptionGroup) else error)
+    return next((error for error in found if isinstance(error, PartitionLost)), found[0])

@@ -1,0 +1,80 @@
+"""What a consumer needs of its client."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterable
+from typing import NamedTuple, Protocol
+
+from allsource.client.pages import PartitionEvents, StreamEvents
+from allsource.cluster.protocol.requests import AppendResult, MarkState, MemberShare
+from allsource.storage.model.events import Event, Events
+from allsource.storage.model.expected import Expectation
+from allsource.storage.subscriptions.subscription import Feed, Subscription
+
+
+class Store(Protocol):
+    """The part of a `Client` that it uses."""
+
+    async def read_mark(self, partition: int, name: str) -> MarkState: ...
+
+    async def move_marks(self, partition: int, marks: Iterable[tuple[str, int, int]]) -> AppendResult: ...
+
+    async def append(
+        self,
+        stream: str,
+        events: Events,
+        expected_version: Expectation = "any",
+        *,
+        marks: Iterable[tuple[str, int, int]] = (),
+    ) -> AppendResult: ...
+
+    async def read_partition(
+        self, partition: int, *, from_position: int = 1, limit: int = 1000, prefix: str = ""
+    ) -> PartitionEvents: ...
+
+    async def read_stream(
+        self, stream: str, *, limit: int = 100, backward: bool = False
+    ) -> StreamEvents: ...
+
+    def stream(
+        self,
+        stream: str,
+        *,
+        from_version: int | None = None,
+        backward: bool = False,
+        types: Iterable[str] = (),
+        page: int = 1000,
+    ) -> AsyncGenerator[Event, None]: ...
+
+    def subscribe(
+        self,
+        *,
+        stream: str | None = None,
+        partition: int | None = None,
+        prefix: str | None = None,
+        types: Iterable[str] = (),
+        not_types: Iterable[str] = (),
+        after: str = "",
+    ) -> Subscription: ...
+
+
+class Beat(Protocol):
+    """Tells a group's coordinator that a member lives, and what it holds; without a name, only asks."""
+
+    async def __call__(
+        self,
+        group: str,
+        member: str = "",
+        holds: Iterable[int] = (),
+        *,
+        behind: int = 0,
+        leaves: bool = False,
+    ) -> MemberShare: ...
+
+
+class Access(NamedTuple):
+    """The ways of a consumer to its cluster."""
+
+    store: Store
+    feed: Feed
+    beat: Beat

@@ -1,0 +1,332 @@
+"""Exactly once into a database of one's own: how far a group is stands beside the effects of its events.
+
+A handler changes its tables and calls `advance` in one transaction. Either both are there or none, and a
+member that has lost the partition meanwhile, or meets an event for the second time, gets `PartitionLost`
+and its transaction is rolled back. So each event has its effect exactly once, whoever dies when.
+
+A row also stores the lineage of its partition (`model.history`), so a position among events that a restore
+has lost is refused instead of skipping their successors.
+
+::
+
+    db = sqlite3.connect("totals.db")
+    table = SqliteTable(db)
+
+    @client.consumer("totals", types=["OrderPaid"], table=table)
+    async def total(event: Event, context: Context) -> None:
+        with db:                                         # the transaction: no await within it
+            db.execute("update totals set sum = sum + ?", [event.json()["amount"]])
+            table.advance(context)
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
+
+from allsource.client.consuming.errors import HandlerFailed, PartitionLost
+from allsource.client.consuming.retry import GivenUp, pause
+from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest
+from allsource.storage.model.history import Lineage, common_end, lineage_of
+
+if TYPE_CHECKING:
+    import sqlite3
+
+    from allsource.client.consuming.options import Backoff, Context
+
+TABLE = "allsource_marks"
+
+_log = logging.getLogger("allsource.consumer")
+_T = TypeVar("_T")
+
+_LINEAGE_COLUMN = "lineage text"
+"""JSON, or NULL for a partition without forks. An older table gets the column when it first needs it."""
+_CREATE = f"""
+CREATE TABLE IF NOT EXISTS {TABLE} (
+    name text NOT NULL, partition integer NOT NULL, position bigint NOT NULL, generation bigint NOT NULL,
+    {_LINEAGE_COLUMN}, PRIMARY KEY (name, partition)
+)"""
+_UNKNOWN = -1
+"""The position of a partition that was claimed, before it is known where to begin."""
+
+
+class Table(Protocol):
+    """What a consumer asks of the table."""
+
+    async def claim(self, group: str, partition: int, generation: int) -> int | None:
+        """Let nobody with a lower generation advance any more. The position up to which the effects are
+        there; None if it has not begun. Raises `PartitionLost` if somebody has a higher generation."""
+        ...
+
+    async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
+        """Write down behind which position it begins, after `claim` has said that it has not. Raises
+        `PartitionLost` if somebody has a higher generation."""
+        ...
+
+
+@runtime_checkable
+class LineageTable(Protocol):
+    """What a `Table` may offer in addition, so that a consumer notices a restore."""
+
+    async def lineage(self, group: str, partition: int) -> str | None:
+        """What `set_lineage` stored last for a claimed partition; None if nothing."""
+        ...
+
+    async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
+        """Store a text beside the position, unless somebody has a higher generation."""
+        ...
+
+
+class PatientTable:
+    """A table whose database may fail as often as a handler, with the same waits between. Raises
+    `HandlerFailed` then, and `GivenUp` if nobody waits for the partition any more."""
+
+    def __init__(self, table: Table, retry: Backoff, given_up: asyncio.Event, lineage: Lineage) -> None:
+        """`lineage`: of the partition that will be claimed."""
+        self._table = table
+        self._lineage = lineage
+        self._retry = retry
+        self._given_up = given_up
+
+    async def claim(self, group: str, partition: int, generation: int) -> int | None:
+        """See `Table`. Raises `HandlerFailed` if the position is among events that were lost."""
+        table = self._table
+        position = await self._insist(lambda: table.claim(group, partition, generation), group, partition)
+        if isinstance(table, LineageTable):
+            await self._insist(
+                lambda: self._check_history(table, group, partition, generation, position), group, partition
+            )
+        return position
+
+    async def _check_history(
+        self, table: LineageTable, group: str, partition: int, generation: int, position: int | None
+    ) -> None:
+        """Check the row's position against the partition's lineage, which the row has from then on."""
+        seen = lineage_of(json.loads(await table.lineage(group, partition) or "[]"))
+        if seen == self._lineage:
+            return
+        if position is not None and (end := common_end(seen, position, self._lineage)) != position:
+            raise _history_changed(group, partition, position, end)
+        await table.set_lineage(group, partition, generation, json.dumps(self._lineage))
+
+    async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
+        """See `Table`."""
+        await self._insist(
+            lambda: self._table.begin(group, partition, generation, position), group, partition
+        )
+
+    async def _insist(self, call: Callable[[], Awaitable[_T]], group: str, partition: int) -> _T:
+        attempt = 1
+        while True:
+            try:
+                return await call()
+            except AllsourceError:
+                raise
+            except Exception as error:  # whatever the database's library raises
+                why = f"group {group!r}: the table failed at the claim of partition {partition}: {error!r}"
+                if self._given_up.is_set():
+                    raise GivenUp from error
+                if attempt >= self._retry.attempts:
+                    raise HandlerFailed(why, partition=partition) from error
+                _log.warning("%s (attempt %d)", why, attempt)
+            await pause(self._retry.wait_s(attempt), self._given_up)
+            attempt += 1
+
+
+class _Advances:
+    """With which context each partition was advanced last. The database would refuse the second call for an
+    event as it refuses an event that comes again, and that one would come again for ever."""
+
+    def __init__(self) -> None:
+        self._last: dict[tuple[str, int], Context] = {}
+
+    def check(self, context: Context, *, is_done: bool) -> None:
+        """`is_done`: whether the database has taken it. Raises `PartitionLost` if not, and
+        `InvalidRequest` if that is the handler's own doing."""
+        place = context.group, context.partition
+        if is_done:
+            self._last[place] = context
+        elif self._last.get(place) is context:
+            raise InvalidRequest(
+                f"group {context.group!r}: the handler has called `advance` before: call it once, in one "
+                "transaction with all effects"
+            )
+        else:
+            raise PartitionLost(
+                f"position {context.position} of partition {context.partition} is handled already, or "
+                f"another member of {context.group!r} has it by now: nothing of this transaction may stay"
+            )
+
+
+class SqliteTable:
+    """In SQLite, over the connection that the handlers use: their transactions have no `await` in them."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection = connection
+        self._advances = _Advances()
+        with connection:
+            connection.execute(_CREATE)
+
+    async def claim(self, group: str, partition: int, generation: int) -> int | None:
+        """See `Table`."""
+        with self._connection as connection:
+            row = connection.execute(
+                _CLAIM.format("?", "?", "?", "?"), (group, partition, _UNKNOWN, generation)
+            )
+            return _position_of(row.fetchone(), group, partition)
+
+    async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
+        """See `Table`."""
+        with self._connection as connection:
+            done = connection.execute(
+                _BEGIN.format("?", "?", "?", "?"), (position, group, partition, generation)
+            )
+            if done.rowcount != 1:
+                raise _claimed_since(group, partition)
+
+    async def lineage(self, group: str, partition: int) -> str | None:
+        """See `LineageTable`."""
+        found: str | None = self._row(group, partition).get("lineage")
+        return found
+
+    async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
+        """See `LineageTable`."""
+        with self._connection as connection:
+            if "lineage" not in self._row(group, partition):
+                connection.execute(f"ALTER TABLE {TABLE} ADD COLUMN {_LINEAGE_COLUMN}")
+            connection.execute(_SET_LINEAGE.format(*"????"), (lineage, group, partition, generation))
+
+    def _row(self, group: str, partition: int) -> dict[str, Any]:
+        found = self._connection.execute(_ROW.format("?", "?"), (group, partition))
+        rows = found.fetchall()
+        return {name: rows[0][at] if rows else None for at, (name, *_) in enumerate(found.description)}
+
+    def advance(self, context: Context) -> None:
+        """Once within the transaction of an event's effects: they count, and count once. Raises
+        `PartitionLost` if they were there already, or if another member has the partition by now."""
+        connection = self._connection
+        commits_each = connection.isolation_level is None or getattr(connection, "autocommit", None) is True
+        if commits_each and not connection.in_transaction:
+            raise _outside(context)
+        done = connection.execute(
+            _ADVANCE.format("?", "?", "?", "?", "?"),
+            (context.position, context.group, context.partition, context.generation, context.position),
+        )
+        self._advances.check(context, is_done=done.rowcount == 1)
+
+
+class PostgresTable:
+    """In PostgreSQL, over an `asyncpg` pool. `await table.open()` makes the table if it is not there."""
+
+    def __init__(self, pool: Any) -> None:
+        self._pool = pool
+        self._advances = _Advances()
+
+    async def open(self) -> PostgresTable:
+        """Make the table, unless it is there."""
+        await self._pool.execute(_CREATE)
+        return self
+
+    async def claim(self, group: str, partition: int, generation: int) -> int | None:
+        """See `Table`."""
+        row = await self._pool.fetchrow(
+            _CLAIM.format("$1", "$2", "$3", "$4"), group, partition, _UNKNOWN, generation
+        )
+        return _position_of(row, group, partition)
+
+    async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
+        """See `Table`."""
+        done = await self._pool.execute(
+            _BEGIN.format("$1", "$2", "$3", "$4"), position, group, partition, generation
+        )
+        if done != "UPDATE 1":
+            raise _claimed_since(group, partition)
+
+    async def lineage(self, group: str, partition: int) -> str | None:
+        """See `LineageTable`."""
+        found: str | None = (await self._row(group, partition)).get("lineage")
+        return found
+
+    async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
+        """See `LineageTable`."""
+        if "lineage" not in await self._row(group, partition):
+            await self._pool.execute(f"ALTER TABLE {TABLE} ADD COLUMN IF NOT EXISTS {_LINEAGE_COLUMN}")
+        await self._pool.execute(
+            _SET_LINEAGE.format("$1", "$2", "$3", "$4"), lineage, group, partition, generation
+        )
+
+    async def _row(self, group: str, partition: int) -> dict[str, Any]:
+        # As one JSON value: a prepared `SELECT *` would break when the column is added.
+        query = f"SELECT to_json(known)::text FROM ({_ROW.format('$1', '$2')}) AS known"
+        found: dict[str, Any] = json.loads(await self._pool.fetchval(query, group, partition) or "{}")
+        return found
+
+    async def advance(self, connection: Any, context: Context) -> None:
+        """As `SqliteTable.advance`, within the transaction that `connection` is in."""
+        if not connection.is_in_transaction():
+            raise _outside(context)
+        done = await connection.execute(
+            _ADVANCE.format("$1", "$2", "$3", "$4", "$5"),
+            context.position,
+            context.group,
+            context.partition,
+            context.generation,
+            context.position,
+        )
+        self._advances.check(context, is_done=done == "UPDATE 1")
+
+
+_CLAIM = f"""
+INSERT INTO {TABLE} AS known (name, partition, position, generation) VALUES ({{}}, {{}}, {{}}, {{}})
+ON CONFLICT (name, partition) DO UPDATE SET generation = excluded.generation
+WHERE known.generation < excluded.generation RETURNING position"""
+_BEGIN = f"""
+UPDATE {TABLE} SET position = {{}} WHERE name = {{}} AND partition = {{}} AND generation = {{}}"""
+_ROW = f"SELECT * FROM {TABLE} WHERE name = {{}} AND partition = {{}}"
+_SET_LINEAGE = f"""
+UPDATE {TABLE} SET lineage = {{}} WHERE name = {{}} AND partition = {{}} AND generation = {{}}"""
+_ADVANCE = f"""
+UPDATE {TABLE} SET position = {{}}
+WHERE name = {{}} AND partition = {{}} AND generation = {{}} AND position < {{}}"""
+
+
+def _position_of(row: Any, group: str, partition: int) -> int | None:
+    if row is None:
+        raise _claimed_since(group, partition)
+    return None if row[0] == _UNKNOWN else int(row[0])
+
+
+def _claimed_since(group: str, partition: int) -> PartitionLost:
+    return PartitionLost(f"another member of {group!r} has claimed partition {partition} since")
+
+
+def _outside(context: Context) -> InvalidRequest:
+    return InvalidRequest(
+        f"group {context.group!r}: `advance` belongs in the transaction of the event's effects, and there "
+        "is none: the connection commits each statement by itself"
+    )
+
+
+def _history_changed(group: str, partition: int, position: int, end: int | None) -> HandlerFailed:
+    keep = f"; or, to keep the effects, set the row's position to {end}" if end is not None else ""
+    return HandlerFailed(
+        f"group {group!r}: its table has handled partition {partition} up to position {position}, and a "
+        f"restore or a forced recovery has lost that event. Delete the group's rows in {TABLE} and the "
+        f"effects of its handler, so that it starts again{keep}",
+        partition=partition,
+        reason=HistoryChanged.code,
+        last_position=end,
+    )
+
+
+def ahead_of_store(group: str, partition: int, position: int, newest: int) -> HandlerFailed:
+    """The end of a consumer that would pass over what is appended next."""
+    return HandlerFailed(
+        f"group {group!r}: its table says that partition {partition} is handled up to position {position}, "
+        f"and its events end at {newest}. The table was kept for another store, or this one is an older "
+        f"copy. To begin anew, delete the group's rows in {TABLE}, and the effects that they count",
+        partition=partition,
+    )

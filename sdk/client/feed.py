@@ -1,0 +1,127 @@
+"""What subscriptions of a client stand on: local reads that wait for news, answered by any replica.
+
+A replica may be a little behind the one that answered before. What it does not have yet it waits for, so a
+subscription never goes back; and when a node dies, the same read goes to another one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Protocol
+
+from allsource.client.dispatch import Dispatcher
+from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
+from allsource.client.unpacking import events_of
+from allsource.cluster.protocol.subscriptions import Page, history_token, lineage_from, read_of, span_of
+from allsource.storage.model.arguments import NUMBER_MAX
+from allsource.storage.model.errors import NotFound, Unavailable
+from allsource.storage.model.events import Event
+from allsource.storage.model.history import Lineage
+from allsource.storage.model.subscriptions import TYPES_MAX, Selection, Span, Track
+
+WAIT_S = 30.0
+"""How long a node may wait for news before it says that there is none."""
+
+
+class Reader(Protocol):
+    """The part of a `Client` that finds where to begin."""
+
+    async def read_stream(
+        self, stream: str, *, from_version: int | None = None, limit: int = 100, token: str = ""
+    ) -> StreamEvents: ...
+
+    async def read_tag(
+        self, tag: str, *, from_number: int | None = None, limit: int = 100, token: str = ""
+    ) -> TagEvents: ...
+
+    async def read_partition(
+        self,
+        partition: int,
+        *,
+        from_position: int = 1,
+        limit: int = 1000,
+        prefix: str = "",
+        token: str = "",
+    ) -> PartitionEvents: ...
+
+
+class ClientFeed:
+    """The spans that a cluster's nodes have (`storage.subscriptions.Feed`). `dispatcher`: that of the client,
+    which raises `Unavailable` when the client is closed. `prefix`: of the streams that are followed; a user
+    may have no right to look at others."""
+
+    def __init__(self, dispatcher: Callable[[], Dispatcher], reader: Reader, prefix: str = "") -> None:
+        self._dispatcher = dispatcher
+        self._reader = reader
+        self._prefix = prefix
+        self._at_end: set[Track] = set()
+        """Tracks on which there was nothing further."""
+
+    def among(self, prefix: str) -> ClientFeed:
+        """The same for who follows streams with this prefix alone."""
+        return ClientFeed(self._dispatcher, self._reader, prefix)
+
+    @property
+    def partition_count(self) -> int:
+        return self._dispatcher().map.partitions
+
+    @property
+    def is_closed(self) -> bool:
+        try:
+            return self._dispatcher().is_closed
+        except Unavailable:
+            return True
+
+    async def follow(
+        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+    ) -> Span:
+        has_too_many = len(selection.types) > TYPES_MAX  # then the node sends all, and `span_of` filters
+        asked = selection._replace(types=()) if has_too_many else selection
+        read = read_of(track, first, asked, limit, waits=waits, token=history_token(track, history))
+        is_live = track in self._at_end
+        call = self._dispatcher().watch(read, track.partition, WAIT_S, is_live=is_live)
+        try:
+            page: Page = await call.future
+        except NotFound:
+            return Span(first, first, 0, [])
+        finally:
+            call.future.cancel()  # whoever asked is gone: do not ask another node
+        span = span_of(page, events_of(page, call), first, selection)
+        if span.reaches_the_end:
+            self._at_end.add(track)
+        else:
+            self._at_end.discard(track)
+        return span
+
+    async def newest(self, track: Track) -> int:
+        """One look past every number tells how many there are."""
+        return (await self._look(track, NUMBER_MAX))[0]
+
+    async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
+        return await lineage_from(partial(self._look, track, NUMBER_MAX), track, known)
+
+    async def time_at(self, track: Track, number: int) -> int:
+        """Of a partition: when the first event from there on was appended that has the prefix."""
+        _, events = await self._look(track, number)
+        return events[0].timestamp_us if events else NUMBER_MAX
+
+    async def _look(self, track: Track, number: int, token: str = "") -> tuple[int, list[Event]]:
+        """The number of the track's newest event, and the event of this number."""
+        reader = self._reader
+        if track.kind == "stream":
+            try:
+                stream = await reader.read_stream(track.name, from_version=number, limit=1, token=token)
+            except NotFound:
+                return 0, []
+            return stream.current_version, stream.events
+        if track.kind == "tag":
+            tag = await reader.read_tag(track.name, from_number=number, limit=1, token=token)
+            return tag.last_number, tag.events
+        while True:
+            partition = await reader.read_partition(
+                track.partition, from_position=number, limit=1, prefix=self._prefix, token=token
+            )
+            if partition.events or not number < partition.next_from <= partition.last_position:
+                return partition.last_position, partition.events
+            number = partition.next_from

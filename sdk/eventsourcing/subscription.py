@@ -1,0 +1,141 @@
+"""An application's sequence as it grows: for a thread that iterates over it, and for a coroutine."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import suppress
+from types import TracebackType
+from typing import Self
+
+from eventsourcing.persistence import ApplicationRecorder, Notification, Subscription
+
+from allsource.eventsourcing.mapping import notification
+from allsource.eventsourcing.sequences import Sequences
+from allsource.eventsourcing.sharing import Lease
+from allsource.storage.model.subscriptions import Selection, write_cursor
+from allsource.storage.repository import EventStreamRepository
+from allsource.storage.subscriptions.subscription import Subscription as Following
+
+
+class Tail:
+    """What comes behind a number, by the handful. What is fetched ahead is bounded (`storage.subscriptions`).
+
+    One caller takes from `ready`; any thread may `stop` it. A call of `fetch` that is given up loses
+    nothing: what it waited for is there for the next one.
+    """
+
+    def __init__(self, sequences: Sequences, after: int | None, topics: Sequence[str]) -> None:
+        self.ready: list[Notification] = []
+        """In reverse: the next one is the last."""
+        self.is_stopped = False
+        self._sequences = sequences
+        self._after = after or 0
+        self._topics = tuple(topics)
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._following: Following | None = None
+        self._coming: asyncio.Task[list[Notification]] | None = None
+        self._ending: asyncio.Task[None] | None = None
+
+    def stop(self) -> None:
+        """End it, also for one who waits. Never waits itself."""
+        self.is_stopped = True
+        if self._loop is not None:
+            with suppress(RuntimeError):  # the loop is closed, and nobody waits
+                self._loop.call_soon_threadsafe(self._end)
+
+    # -- in the repository's loop
+
+    async def fetch(self, events: EventStreamRepository) -> None:
+        """Return as soon as something is `ready`, or it is stopped."""
+        self._loop = asyncio.get_running_loop()  # from here on `stop` is heard here; before, it is seen
+        while not self.ready and not self.is_stopped:
+            if self._coming is None:
+                self._coming = asyncio.create_task(self._next(events))
+            coming = self._coming
+            await asyncio.wait((coming,))
+            self._coming = None
+            if not coming.cancelled():
+                self.ready = coming.result()
+
+    async def _next(self, events: EventStreamRepository) -> list[Notification]:
+        if self._following is None:
+            (track,) = Selection(tag=self._sequences.tag).tracks(events.partition_count)
+            after = write_cursor({track: self._after + 1})
+            following = events.subscribe(tag=self._sequences.tag, types=self._topics, after=after)
+            following.trusts_cursor = True  # the library keeps a notification id, which has no history
+            self._following = await following.__aenter__()
+        _, span = await self._following.next_span()
+        return [notification(event, self._sequences.prefix) for event in reversed(span.events)]
+
+    def _end(self) -> None:
+        if self._ending is None:
+            self._ending = asyncio.create_task(self._leave())
+
+    async def _leave(self) -> None:
+        if self._coming is not None:
+            self._coming.cancel()
+            await asyncio.gather(self._coming, return_exceptions=True)
+        if self._following is not None:
+            await self._following.__aexit__(None, None, None)
+
+
+class AllsourceSubscription(Subscription[ApplicationRecorder]):
+    """The library's: one thread iterates; any may `stop` it."""
+
+    def __init__(
+        self,
+        recorder: ApplicationRecorder,
+        repository: Lease,
+        sequences: Sequences,
+        *,
+        gt: int | None,
+        topics: Sequence[str],
+    ) -> None:
+        super().__init__(recorder=recorder, gt=gt, topics=topics)
+        self._repository = repository
+        self._tail = Tail(sequences, gt, topics)
+
+    def stop(self) -> None:
+        """End the iteration, also one that waits. Never waits itself."""
+        super().stop()
+        self._tail.stop()
+
+    def __next__(self) -> Notification:
+        if not self._tail.ready:
+            self._repository.ask(self._tail.fetch)
+        if self._tail.is_stopped:
+            raise StopIteration
+        return self._tail.ready.pop()
+
+
+class AsyncAllsourceSubscription:
+    """The same for asyncio: one coroutine iterates. If its wait is cancelled, nothing is passed over."""
+
+    def __init__(
+        self, repository: Lease, sequences: Sequences, *, gt: int | None, topics: Sequence[str]
+    ) -> None:
+        self._repository = repository
+        self._tail = Tail(sequences, gt, topics)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.stop()
+
+    def stop(self) -> None:
+        """End the iteration, also one that waits. Never waits itself."""
+        self._tail.stop()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Notification:
+        if not self._tail.ready:
+            await self._repository.answer(self._tail.fetch)
+        if self._tail.is_stopped:
+            raise StopAsyncIteration
+        return self._tail.ready.pop()

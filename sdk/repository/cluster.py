@@ -1,0 +1,232 @@
+"""`ClusterRepository`: an `EventStreamRepository` over the nodes of a cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import Self
+
+from allsource.client.tls import tls_context
+from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag, until_of
+from allsource.repository.address import read_cluster_address
+from allsource.repository.link import Link
+from allsource.storage.embedded.queries import NO_LIMIT, PartitionRead, StreamRead, StreamsRead, TagRead
+from allsource.storage.embedded.stream_repository import EventStreamRepository
+from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
+from allsource.storage.model.append import (
+    AppendRequest,
+    check_expected_tag,
+    check_marks,
+    partition_of_append,
+)
+from allsource.storage.model.chunks import CheckedEvents
+from allsource.storage.model.errors import CheckpointsUnsupported, StorageFault
+from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.expected import ANY
+from allsource.storage.model.log import MarkAt
+from allsource.storage.model.partition import EntityId
+from allsource.storage.subscriptions.subscription import Start, Subscription
+
+
+class ClusterRepository(EventStreamRepository):
+    """The events of a cluster, for one event loop. Use it in `async with`, which may be entered again.
+
+    Its promises are those of every repository, and the cluster's. An append returns when a majority of the
+    partition's replicas has it on disk; a read sees every append that was acknowledged before. An append
+    that gets no answer is sent again with the same ids, to whichever node leads, until `timeout_s` has
+    passed; then it is `OutcomeUnknown`, or `Unavailable` if it surely did not happen.
+
+    Limits and times are the nodes'. A read names at most 256 `types`.
+    """
+
+    def __init__(
+        self,
+        addresses: str | Iterable[str],
+        *,
+        secret: str,
+        cluster_id: str = "",
+        name: str = "",
+        timeout_s: float = 5.0,
+        tls: ssl.SSLContext | None = None,
+        founding_id: str = "",
+    ) -> None:
+        """Arguments as for `Client`; raises `InvalidRequest`. Opening raises `ConnectionRefused` or
+        `Unavailable`."""
+        super().__init__()
+        self._addresses = (addresses,) if isinstance(addresses, str) else tuple(addresses)
+        self._founding_id = founding_id
+        """Once known, it also holds for the next `async with`."""
+
+        def connect() -> Link:
+            return Link(
+                self._addresses,
+                secret=secret,
+                cluster_id=cluster_id,
+                name=name,
+                timeout_s=timeout_s,
+                tls=tls,
+                founding_id=self._founding_id,
+            )
+
+        self._connect: Callable[[], Link] = connect
+        self._is_entered = False
+        self._opened: Link | None = None
+        connect()  # says what is wrong with the arguments now, and connects to nothing yet
+
+    def __repr__(self) -> str:
+        return f"<ClusterRepository {','.join(self._addresses)}>"
+
+    async def __aenter__(self) -> Self:
+        if self._is_entered:  # the inner `async with` would close it for the outer one
+            raise StorageFault(
+                "this repository is open already: use it within the `async with` that it has"
+            )
+        self._is_entered = True
+        link = self._connect()
+        try:
+            await link.open()
+        except BaseException:
+            self._is_entered = False
+            raise
+        self._opened = link
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        link, self._opened = self._opened, None
+        self._is_entered = False
+        if link is not None:
+            self._founding_id = link.founding_id
+            await link.close()
+
+    @property
+    def partition_count(self) -> int:
+        return self._link.partition_count
+
+    @property
+    def _link(self) -> Link:
+        if self._opened is None:
+            raise StorageFault("this repository is not open; use it in `async with`")
+        return self._opened
+
+    # -- appending
+
+    async def _append_checked(
+        self, request: AppendRequest, events: Sequence[Sequence[NewEvent]]
+    ) -> AppendResult:
+        partition = partition_of_append(request, self.partition_count)
+        # The owner checks everything, but numbers that no message can carry never get there.
+        check_marks(request.marks)
+        if request.expected_tag != ANY:
+            check_expected_tag(request)
+        return await self._append(partition, request, ())
+
+    async def _append(
+        self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
+    ) -> AppendResult:
+        return await self._link.send(request, partition)
+
+    # -- reading
+
+    async def _read_stream(self, wanted: StreamRead) -> list[Event]:
+        stream, partition, start, most, backward, until_us = wanted
+        read = ReadStream(stream, start or 0, forward=not backward, until_us=until_of(until_us))
+        return await self._link.collect(read, partition, most)
+
+    async def _read_partition(self, wanted: PartitionRead) -> list[Event]:
+        partition, start, most, backward, types, since_us, until_us = wanted
+        if types is not None and not types:
+            return []
+        read = ReadPartition(
+            partition,
+            start or 0,
+            forward=not backward,
+            types=types or (),
+            since_us=max(0, since_us or 0),
+            until_us=until_of(until_us),
+        )
+        return await self._link.collect(read, partition, most)
+
+    async def _read_tag(self, wanted: TagRead) -> list[Event]:
+        tag, partition, start, most, backward, types = wanted
+        if types is not None and not types:
+            return []
+        read = ReadTag(tag, start or 0, forward=not backward, types=types or ())
+        return await self._link.collect(read, partition, most)
+
+    async def _mark(self, partition: int, name: str) -> MarkAt | None:
+        found = await self._link.read_mark(partition, name)
+        return MarkAt(found.position, found.generation, found.index, 0) if found.index else None
+
+    def subscribe(
+        self,
+        *,
+        stream: str | None = None,
+        tag: str | None = None,
+        partition: int | None = None,
+        prefix: str | None = None,
+        types: Iterable[str] = (),
+        not_types: Iterable[str] = (),
+        after: str = "",
+        start: Start = "beginning",
+    ) -> Subscription:
+        """See `EventStreamRepository.subscribe`. Any replica serves it; when a node dies, it goes on at
+        another one."""
+        return self._link.subscribe(
+            stream=stream,
+            tag=tag,
+            partition=partition,
+            prefix=prefix,
+            types=types,
+            not_types=not_types,
+            after=after,
+            start=start,
+        )
+
+    # -- copies
+
+    async def checkpoint(self, path: Path | str) -> None:
+        """Raises `CheckpointsUnsupported`, which says what to do instead."""
+        raise CheckpointsUnsupported(
+            "a program makes no checkpoint of a cluster: its nodes do (`allsource checkpoint NAME`), and "
+            "`allsource restore` makes a new cluster of them"
+        )
+
+    # -- facts
+
+    async def _stream_info(self, stream: EntityId) -> StreamInfo:
+        return await self._link.stream_info(stream)
+
+    async def _streams(self, wanted: StreamsRead) -> list[StreamInfo]:
+        return await self._link.list_streams(
+            partition=wanted.partition,
+            prefix=wanted.prefix,
+            after=wanted.after,
+            limit=None if wanted.most == NO_LIMIT else wanted.most,
+        )
+
+    async def count_streams(self) -> int:
+        stats = await asyncio.gather(*map(self.partition_stats, range(self.partition_count)))
+        return sum(one.stream_count for one in stats)
+
+    async def _partition_stats(self, partition: int) -> PartitionStats:
+        return await self._link.partition_stats(partition)
+
+
+def open_cluster(address: str) -> ClusterRepository:
+    """The repository at an address that begins with `allsource:` (`storage.repository` calls it)."""
+    found = read_cluster_address(address, os.environ)
+    return ClusterRepository(
+        found.hosts,
+        secret=found.secret,
+        cluster_id=found.cluster_id,
+        founding_id=found.founding_id,
+        name=found.name,
+        timeout_s=found.timeout_s,
+        tls=tls_context(found.ca, found.cert, found.key) if found.ca else None,
+    )

@@ -1,0 +1,185 @@
+"""`MemoryNode`: a whole node inside the test's process, in a thread of its own, with its events in memory.
+
+In a thread, because then it serves whatever the test is: one that awaits, one that blocks, one with several
+event loops. And the test may hold up its own loop without holding up the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self
+from uuid import uuid4
+
+import structlog
+from structlog.typing import FilteringBoundLogger
+
+from allsource.cli.control.ports import LOOPBACK, free_ports
+from allsource.client import BlockingClient, Client
+from allsource.client.loop_thread import LoopThread
+from allsource.config.schema import AuthSettings, NodeSettings, Settings, StorageSettings
+from allsource.node.daemon import Node, start_node
+from allsource.storage.model.arguments import seconds
+from allsource.storage.model.errors import AllsourceError
+from allsource.testing.faults import Faults
+
+_ID = "test"
+_DELAY_S_MAX = 60.0
+_ATTEMPTS = 10
+"""A port that was free may be taken by somebody else before it is listened on."""
+
+
+class MemoryNode:
+    """Use it in `with`; it runs and is ready inside. Everything here may be called from any thread.
+
+    `address` (`"host:port"`) and `secret` are what a `Client` takes, `http` is the beginning of the URLs.
+    `users_file`: who may do what, as `auth.users_file` of a cluster's file.
+    """
+
+    def __init__(self, *, partitions: int = 32, users_file: str | Path = "") -> None:
+        self.address = ""
+        self.http = ""
+        self.secret = secrets.token_hex(16)  # a client of the node before finds nobody that it knows
+        self._partitions = partitions
+        self._users_file = str(users_file)
+        self._thread = LoopThread()
+        self._node: Node | None = None
+        self._faults = Faults()
+        self._away = 0
+        """Blocks of `away` that have not ended."""
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        try:
+            self._thread.wait(self._start())
+        except BaseException:
+            self._thread.stop(self._stop)
+            raise
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._thread.stop(self._stop)
+
+    def client(self, **options: Any) -> Client:
+        """A client of this node, to be opened with `async with`; `options` as for `Client`."""
+        return Client(self.address, secret=self.secret, **options)
+
+    def blocking_client(self, **options: Any) -> BlockingClient:
+        """A client without `await`, to be opened with `with`."""
+        return BlockingClient(self.address, secret=self.secret, **options)
+
+    # -- faults: each `with` may stand in another one, also of its own kind
+
+    def leave_next_append_unknown(self, *, stored: bool) -> None:
+        """The next append gets no answer, and its caller `OutcomeUnknown` at its deadline; so give that
+        call a short `timeout_s`. `stored`: whether it has happened. The same events appended again by a
+        later call are taken as always. Ordered twice, it is meant for the next two.
+        """
+        self._call(lambda: self._faults.leave_unknown(stored=stored))
+
+    @contextmanager
+    def away(self) -> Iterator[None]:
+        """Inside, the node cannot be reached: connections break, new ones are refused. It is back behind
+        the block, with all that it had. What was on its way when it left has an unknown outcome."""
+        self._thread.wait(self._close_doors())
+        try:
+            yield
+        finally:
+            self._thread.wait(self._open_doors())
+
+    @contextmanager
+    def slow(self, delay_s: float) -> Iterator[None]:
+        """Every answer to what is asked inside comes so many seconds later."""
+        before_s = self._faults.delay_s
+        self._call(lambda: setattr(self._faults, "delay_s", seconds("delay_s", delay_s, _DELAY_S_MAX)))
+        try:
+            yield
+        finally:
+            self._call(lambda: setattr(self._faults, "delay_s", before_s))
+
+    @contextmanager
+    def lagging(self) -> Iterator[None]:
+        """Inside, reads with `consistency="local"` see nothing that is appended inside, as those of a
+        replica that is behind; with the `token` of such an append they find the node `Unavailable`.
+        Subscriptions stand still. All other reads see everything, always."""
+        self._call(lambda: self._faults.lag(self._partitions))
+        try:
+            yield
+        finally:
+            self._call(self._faults.catch_up)
+
+    # -- in the node's thread
+
+    def _call(self, act: Callable[[], object]) -> None:
+        async def acted() -> None:
+            act()
+
+        self._thread.wait(acted())
+
+    async def _start(self) -> None:
+        for attempt in range(1, _ATTEMPTS + 1):
+            settings = self._settings()
+            try:
+                self._node = await start_node(settings, _ID, _log())
+                break
+            except AllsourceError:
+                if attempt == _ATTEMPTS:
+                    raise
+        assert self._node is not None
+        part = self._node.parts.part
+        while part.waits_for():  # noqa: ASYNC110 (for some milliseconds: it elects itself)
+            await asyncio.sleep(0.001)
+        assert part.member is not None
+        self._faults.stand_before(part.member)
+
+    def _settings(self) -> Settings:
+        port, http_port = free_ports(2)
+        self.address, self.http = f"{LOOPBACK}:{port}", f"http://{LOOPBACK}:{http_port}"
+        return Settings(
+            cluster_name="test",
+            cluster_id=str(uuid4()),
+            secret=secrets.token_hex(16),
+            client_secret=self.secret,
+            partitions=self._partitions,
+            replication_factor=1,
+            storage=StorageSettings(backend="memory"),
+            auth=AuthSettings(self._users_file),
+            nodes=(NodeSettings(_ID, LOOPBACK, port, http_port, Path("in memory")),),
+        )
+
+    async def _stop(self) -> None:
+        if self._node is not None:
+            await self._node.stop()
+
+    async def _close_doors(self) -> None:
+        assert self._node is not None
+        self._away += 1
+        if self._away > 1:
+            return
+        await self._node.parts.server.close()
+        await self._node.parts.http.stop()
+
+    async def _open_doors(self) -> None:
+        assert self._node is not None
+        self._away -= 1
+        if self._away:
+            return
+        await self._node.parts.server.start()
+        await self._node.parts.http.start()
+
+
+def _log() -> FilteringBoundLogger:
+    """Errors of the node go to Python's own logging, where pytest shows them beside a test that failed."""
+    log: FilteringBoundLogger = structlog.wrap_logger(
+        logging.getLogger("allsource.testing"),
+        processors=[structlog.processors.KeyValueRenderer(key_order=["event"])],
+        wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR),
+    )
+    return log

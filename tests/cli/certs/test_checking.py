@@ -1,0 +1,196 @@
+"""`allsource certs check`: each thing that can be wrong is told, with what to do, and nothing else is."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    PrivateFormat,
+    load_pem_private_key,
+)
+
+from allsource.cli.certs import issue
+from allsource.cli.certs.files import write_authority, write_pair
+from allsource.cli.certs.issue import Authority, Period, found_authority
+from allsource.cli.certs.making import new_key, signer_of
+from allsource.cluster.protocol.certificate_names import Certified
+from tests.cli.certs.conftest import Cluster
+
+NOW = datetime.now(UTC)
+RENEW = "allsource certs node"
+
+
+def lasting(cluster: Cluster, begin: int, end: int, authority: Authority | None = None) -> None:
+    """Give n1 a certificate for the time between so many days from now."""
+    key, whom = new_key(), Certified("shop", "node", "n1")
+    period = Period(NOW + timedelta(days=begin), NOW + timedelta(days=end))
+    signer = authority or signer_of(cluster.places, "nodes")
+    chain = issue.issue(signer, key.public_key(), whom, ["127.0.0.1"], period)
+    write_pair(*cluster.places.pair("n1"), chain, key)
+
+
+def authority_lasting(days: int) -> Authority:
+    """One that expires in so many days."""
+    period = Period(NOW - timedelta(days=100), NOW + timedelta(days=days))
+    return found_authority(new_key(), "shop", "nodes", period)
+
+
+def with_authority(cluster: Cluster, authority: Authority) -> None:
+    """Let this one sign for nodes, and be trusted."""
+    write_authority(cluster.places.authority("nodes"), authority)
+    cluster.places.trusted("nodes")[0].unlink(missing_ok=True)
+    cluster.certs("init")
+
+
+def swapped(cluster: Cluster, *kinds: str) -> None:
+    """Let n1 have the files of n2."""
+    for kind in kinds:
+        other = cluster.file.parent / "certs" / f"n2.{kind}"
+        (cluster.file.parent / "certs" / f"n1.{kind}").write_bytes(other.read_bytes())
+
+
+def encrypted(cluster: Cluster) -> None:
+    path = cluster.places.pair("n1").key
+    key = load_pem_private_key(path.read_bytes(), None)
+    path.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"x")))
+
+
+def unreadable(cluster: Cluster) -> None:
+    path = cluster.places.pair("n1").cert
+    path.unlink()
+    path.mkdir()
+
+
+def for_clients_alone(cluster: Cluster) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(issue._PURPOSES, "node", issue._PURPOSES["user"])
+        cluster.certs("node", "n1")
+
+
+Hurt = Callable[[Cluster], object]
+
+FAULTS: dict[str, tuple[Hurt, str, str]] = {
+    "no certificate": (lambda c: c.places.pair("n1").cert.unlink(), "n1.pem is missing", RENEW),
+    "no key": (lambda c: c.places.pair("n1").key.unlink(), "n1.key is missing", RENEW),
+    "unreadable": (unreadable, "n1.pem cannot be read: Is a directory", "the user"),
+    "another text": (
+        lambda c: c.places.pair("n1").cert.write_text("x"),
+        "n1.pem holds no certificate in PEM",
+        RENEW,
+    ),
+    "another text as key": (
+        lambda c: c.places.pair("n1").key.write_text("x"),
+        "n1.key holds no private key in PEM",
+        RENEW,
+    ),
+    "encrypted": (encrypted, "n1.key is encrypted", RENEW),
+    "another key": (lambda c: swapped(c, "key"), "n1.key is not the key of", RENEW),
+    "another node": (
+        lambda c: swapped(c, "key", "pem"),
+        "n1.pem does not name n1: it needs the URI allsource://shop/node/n1, and has allsource://shop/node/n2",
+        RENEW,
+    ),
+    "expired": (lambda c: lasting(c, -10, -1), "n1.pem has expired on", RENEW),
+    "not yet valid": (lambda c: lasting(c, 1, 90), "n1.pem is not valid before", RENEW),
+    "expires soon": (lambda c: lasting(c, -10, 20), "n1.pem expires on", RENEW),
+    "another host": (
+        lambda c: c.write("10.0.0.1", "127.0.0.1", "127.0.0.1"),
+        "n1.pem does not name the host 10.0.0.1, so clients refuse it; it names localhost",
+        RENEW,
+    ),
+    "a stranger's": (lambda c: lasting(c, -1, 90, authority_lasting(90)), "signed by none of", RENEW),
+    "not for servers": (for_clients_alone, "n1.pem is not for servers and clients both", RENEW),
+    "open to others": (
+        lambda c: c.places.pair("n1").key.chmod(0o640),
+        "n1.key can be read by others (mode 0640)",
+        "run: chmod 600",
+    ),
+    "no authorities of clients": (
+        lambda c: c.places.trusted("clients")[0].unlink(),
+        "clients-ca.pem is missing",
+        "allsource certs init",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_fault_is_told_with_what_to_do(cluster: Cluster, name: str) -> None:
+    hurt, says, remedy = FAULTS[name]
+    cluster.certs("init")
+    hurt(cluster)
+    (line,) = cluster.certs("check", status=1).splitlines()
+    assert says in line
+    assert remedy in line
+
+
+def test_whatever_is_wrong_with_a_node_is_gone_when_it_is_renewed(cluster: Cluster) -> None:
+    for hurt, _, remedy in FAULTS.values():
+        if remedy == RENEW:
+            cluster.write(*["127.0.0.1"] * 3)
+            cluster.certs("init")
+            hurt(cluster)
+            cluster.certs("node", "n1")
+            cluster.certs("check")
+
+
+def test_all_faults_are_told_at_once(cluster: Cluster) -> None:
+    cluster.certs("init")
+    swapped(cluster, "pem", "key")
+    cluster.places.pair("n1").key.chmod(0o644)
+    cluster.places.pair("n3").cert.unlink()
+    cluster.places.trusted("clients")[0].unlink()
+    told = cluster.certs("check", status=1).splitlines()
+    assert [line.partition(":")[0] for line in told] == ["trusted for clients", "n1", "n1", "n3"]
+    found = json.loads(cluster.certs("check", "--json", status=1))
+    assert not found["ok"]
+    assert [fault["of"] for fault in found["faults"]] == [line.partition(":")[0] for line in told]
+    assert found["faults"][2]["remedy"].startswith("run: chmod 600")
+
+
+def test_without_a_fault_it_says_until_when(cluster: Cluster) -> None:
+    cluster.certs("init", "--days", "100")
+    table = cluster.certs("check").splitlines()
+    assert len(table) == 6
+    assert f"{NOW + timedelta(days=100):%Y-%m-%d}" in table[-1]
+    found = json.loads(cluster.certs("check", "--json"))
+    assert found["ok"]
+    assert [one["of"] for one in found["certificates"]][2:] == ["n1", "n2", "n3"]
+    assert datetime.fromisoformat(found["certificates"][2]["until"]) > NOW + timedelta(days=99)
+
+
+def test_on_the_machine_of_a_node_its_files_are_enough(cluster: Cluster) -> None:
+    cluster.certs("init")
+    for node in ("n1", "n3"):
+        for path in cluster.places.pair(node):
+            path.unlink()
+    cluster.certs("check", status=1)
+    assert "n2" in cluster.certs("check", "--id", "n2")
+    assert "there are n1, n2, n3" in cluster.certs("check", "--id", "n4", status=2)
+
+
+def test_an_authority_is_replaced_in_time(cluster: Cluster) -> None:
+    with_authority(cluster, authority_lasting(20))
+    told = cluster.certs("check", status=1)
+    assert "expires on" in told
+    assert f"allsource certs new-authority {cluster.file} nodes" in told
+    cluster.certs("new-authority", "nodes")
+    cluster.certs("node", "n1", "n2", "n3")
+    (line,) = cluster.certs("check", status=1).splitlines()
+    assert f"allsource certs drop-authority {cluster.file} nodes" in line
+    cluster.certs("drop-authority", "nodes", "--yes")
+    cluster.certs("check")
+
+
+def test_an_authority_that_has_expired_signs_nothing(cluster: Cluster) -> None:
+    cluster.certs("init")
+    with_authority(cluster, authority_lasting(-1))
+    before = cluster.files()
+    assert f"new-authority {cluster.file} nodes" in cluster.certs("node", "n1", status=1)
+    assert cluster.files() == before
+    assert "cannot vouch" in cluster.certs("new-authority", "nodes")
+    cluster.certs("node", "n1")

@@ -1,0 +1,162 @@
+"""`allsource groups` against a node, and what a person is shown."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Callable, Iterator
+from io import StringIO
+
+import pytest
+
+from allsource.cli import basic as ask
+from allsource.cli.app import run
+from allsource.client import Backoff, Context, Event, NewEvent
+from allsource.testing.node import MemoryNode
+
+Run = Callable[..., str]
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[MemoryNode]:
+    with MemoryNode(partitions=4) as node:
+        yield node
+
+
+@pytest.fixture
+def groups(node: MemoryNode, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Run:
+    monkeypatch.setenv("ALLSOURCE_SECRET", node.secret)
+
+    def groups(*arguments: str, status: int = 0) -> str:
+        assert run(["groups", *arguments, "--node", node.address]) == status
+        said = capsys.readouterr()
+        return said.out if status == 0 else said.err
+
+    return groups
+
+
+def test_a_group_from_its_first_event_to_its_end(node: MemoryNode, groups: Run) -> None:
+    handled: list[int] = []
+    broken = True
+    with node.blocking_client() as client:
+        for number in range(4):
+            client.append("order-1", NewEvent.json("T", number))
+
+        @client.consumer("billing", prefix="order-", retry=Backoff(1), poison="park")
+        def bill(event: Event, context: Context) -> None:
+            if broken and event.json() == 2:
+                raise ValueError("no such customer")
+            handled.append(event.json())
+
+        worker = threading.Thread(target=bill.run)
+        worker.start()
+        try:
+            assert _until(lambda: bool(bill.partitions)), "before, there may be no such group"
+            assert _until(lambda: "order-1" in groups("parked", "billing"))
+            parked = groups("parked", "billing").splitlines()
+            assert parked[1].split(maxsplit=4) == [
+                "order-1",
+                "3",
+                "T",
+                "1",
+                "ValueError('no such customer')",
+            ]
+            assert json.loads(groups("parked", "billing", "--json"))[1]["version"] == 4
+            assert groups("list").splitlines()[1].split()[:3] == ["billing", "works", "1"]
+            broken = False
+            assert "2 events are handled again" in groups("replay", "billing")
+            assert _until(lambda: handled == [0, 1, 2, 3])
+            assert "nothing is set aside" in groups("replay", "billing")
+            assert "rests" in groups("pause", "billing")
+            assert _until(lambda: bill.partitions == ())
+            assert groups("list").splitlines()[1].split()[1] == "paused"
+            groups("reset", "billing", "--yes")
+            assert "works" in groups("resume", "billing")
+            assert _until(lambda: handled == [0, 1, 2, 3] * 2)
+        finally:
+            bill.stop()
+            worker.join()
+    shown = groups("show", "billing").splitlines()
+    assert shown[0].startswith("group billing: works")
+    assert len(shown) == 2 + 4
+    state = json.loads(groups("show", "billing", "--json"))
+    assert [one["partition"] for one in state["partitions"]] == [0, 1, 2, 3]
+    assert "goes on behind position 2 of partition 3" in groups("skip", "billing", "3", "2")
+    groups("delete", "billing", "--yes")
+    assert groups("list", "--json") == "[]\n"
+
+
+def test_a_group_is_shown_that_works_on_after_it_was_deleted(node: MemoryNode, groups: Run) -> None:
+    with node.blocking_client() as client:
+
+        @client.consumer("mailer")
+        def mail(event: Event, context: Context) -> None: ...
+
+        worker = threading.Thread(target=mail.run)
+        worker.start()
+        try:
+            assert _until(lambda: len(mail.partitions) == 4)
+            groups("delete", "mailer", "--yes")
+            assert _until(lambda: "mailer" in groups("list"))
+        finally:
+            mail.stop()
+            worker.join()
+    assert "mailer" in groups("list"), "it has a place to go on from"
+    groups("delete", "mailer", "--yes")
+    assert groups("list", "--json") == "[]\n"
+
+
+def test_the_status_tells_how_far_groups_are(
+    node: MemoryNode, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setenv("ALLSOURCE_SECRET", node.secret)
+
+    def status(*arguments: str) -> str:
+        assert run(["status", *arguments, "--node", node.address]) == 0
+        return capsys.readouterr().out
+
+    monkeypatch.setattr(ask, "GROUPS_S", 60.0)  # as long as a busy machine may need
+    assert "events behind" not in status()
+    with node.blocking_client() as client:
+
+        @client.consumer("shipping", prefix="parcel-")
+        def ship(event: Event, context: Context) -> None: ...
+
+        worker = threading.Thread(target=ship.run)
+        worker.start()
+        try:
+            assert _until(lambda: len(ship.partitions) == 4)
+        finally:
+            ship.stop()
+            worker.join()
+        for number in range(3):
+            client.append("parcel-1", NewEvent.json("T", number))
+    lines = status().splitlines()
+    assert lines[-2].split() == ["group", "state", "members", "events", "behind"]
+    name, _, members, behind = lines[-1].split()
+    assert (name, members) == ("shipping", "0")
+    assert int(behind) >= 3
+    assert json.loads(status("--json"))["groups_behind"] == {"shipping": int(behind)}
+    monkeypatch.setattr(ask, "GROUPS_S", 0.0)
+    assert status().splitlines()[-1] == "consumer groups: they cannot be read now"
+    assert json.loads(status("--json"))["groups_behind"] is None
+    assert run(["groups", "delete", "shipping", "--yes", "--node", node.address]) == 0
+
+
+def _until(condition: Callable[[], bool]) -> bool:
+    """Whether it holds within a minute."""
+    waiting = threading.Event()
+    return any(condition() or waiting.wait(0.01) for _ in range(6000))
+
+
+def test_what_is_not_there_or_not_understood(groups: Run) -> None:
+    assert "no consumer group 'bilking'" in groups("show", "bilking", status=1)
+    assert "like 2026-01-31T12:00:00Z" in groups("reset", "billing", "--to", "monday", status=2)
+    assert "no slash" in groups("pause", "a/b", status=2)
+
+
+def test_nothing_is_changed_where_nobody_can_be_asked(groups: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A job without a terminal was ended with status 130 and without a word."""
+    monkeypatch.setattr("sys.stdin", StringIO())
+    for change in ("reset", "delete"):
+        assert "nobody is there to be asked: --yes does it" in groups(change, "any", status=2)

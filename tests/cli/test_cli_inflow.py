@@ -1,0 +1,67 @@
+"""Lines out of a file or a pipe, as they come."""
+
+from __future__ import annotations
+
+import io
+import threading
+
+import pytest
+import zstandard
+
+from allsource.cli.transfer import line_reader as inflow
+from allsource.cli.transfer.line_reader import Inflow, Source, unpacked
+from allsource.client import InvalidRequest
+
+PATIENCE_S = 60.0
+
+
+def lines_of(source: Source) -> list[bytes]:
+    news = threading.Event()
+    flow = Inflow(source, news.set)
+    found: list[bytes] = []
+    while (lines := flow.take()) is not None:
+        found += lines
+        if not lines:
+            assert news.wait(PATIENCE_S)
+            news.clear()
+    return found
+
+
+class Dripping:
+    """A pipe that gives a few bytes at a time."""
+
+    def __init__(self, text: bytes, size: int) -> None:
+        self._file = io.BytesIO(text)
+        self._size = size
+
+    def read1(self, size: int = -1, /) -> bytes:
+        return self._file.read(self._size)
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 100])
+@pytest.mark.parametrize("text", [b"", b"a", b"a\n", b"a\nbc\n\nd", b"\n\n"])
+def test_lines_are_whole_however_they_come(text: bytes, size: int) -> None:
+    assert b"\n".join([*lines_of(Dripping(text, size)), b""]).removesuffix(b"\n") == text.removesuffix(
+        b"\n"
+    )
+
+
+def test_no_more_is_read_ahead_than_there_is_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inflow, "AHEAD_BYTES_MAX", 10)
+    assert lines_of(Dripping(b"abc\n" * 1000, 8)) == [b"abc"] * 1000
+
+
+def test_compressed_text_is_known_by_its_beginning() -> None:
+    packer = zstandard.ZstdCompressor(write_checksum=True)
+    packed = packer.compress(b"a\nb\n") + packer.compress(b"c\n")
+    for text in (packed, b"a\nb\nc\n"):
+        assert lines_of(unpacked(io.BufferedReader(io.BytesIO(text)))) == [b"a", b"b", b"c"]
+    broken = packed[:-1] + bytes([packed[-1] ^ 1])
+    with pytest.raises(InvalidRequest, match="damaged"):
+        lines_of(unpacked(io.BufferedReader(io.BytesIO(broken))))
+
+
+def test_a_line_without_an_end_is_no_export(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(inflow, "LINE_BYTES_MAX", 100)
+    with pytest.raises(InvalidRequest, match="no export"):
+        lines_of(Dripping(b"x" * 1000, 50))

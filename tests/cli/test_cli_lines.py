@@ -1,0 +1,140 @@
+"""An export's lines and file: the same event again; whatever is torn off, whole up to the last section."""
+
+from __future__ import annotations
+
+import io
+import json
+from itertools import accumulate
+from pathlib import Path
+
+import pytest
+
+from allsource.cli.show import event_json
+from allsource.cli.transfer.lines import (
+    Header,
+    Mark,
+    event_bytes,
+    event_in,
+    header_in,
+    mark_in,
+    other_bytes,
+)
+from allsource.cli.transfer.sections import sink_for, what_is_in
+from allsource.client import Event, InvalidRequest, NewEvent
+from allsource.storage.model.events import BINARY, JSON, new_event_id
+
+
+def stored(data: bytes, metadata: bytes = b"", encoding: int = JSON, stream: str = "{a}b") -> Event:
+    return Event(
+        stream, 3, 5, 7, 1_700_000_000_000_001, new_event_id(), "T\u2028y", data, metadata, encoding, 9
+    )
+
+
+@pytest.mark.parametrize("metadata", [b"", b"null", b'{"b" :1}', b"\x00\xff", b" 1", b'"text"'])
+@pytest.mark.parametrize(
+    "data",
+    [
+        b'{"a" : 1.50, "b": 12345678901234567890123}',
+        b" 1",
+        b'{\n"a":1\r\n}',
+        '"\u2028\x7f\u202e"'.encode(),
+        b'"\\ud800"',
+        b"",
+        b"no JSON",
+        b'"\xff"',
+    ],
+)
+def test_an_event_comes_back_byte_for_byte(data: bytes, metadata: bytes) -> None:
+    for encoding in (JSON, BINARY):
+        event = stored(data, metadata, encoding)
+        line = event_bytes(event)
+        assert line.count(b"\n") == 1
+        assert line.endswith(b"\n")
+        found = event_in(line)
+        assert (found.stream, found.version, found.event) == ("{a}b", 3, NewEvent.again(event))
+
+
+def test_json_stands_in_a_line_as_it_was_written() -> None:
+    line = event_bytes(stored(b'{"a" : 1.50}', b"[1, 2]"))
+    assert b'"data":{"a" : 1.50},"metadata":[1, 2]}' in line
+    assert json.loads(line)["timestamp"] == "2023-11-14T22:13:20.000001Z"
+    assert json.loads(line)["tag_number"] == 9
+
+
+def test_what_tail_and_read_show_can_be_imported() -> None:
+    event = stored(b'{"a":1}')
+    assert event_in(event_json(event).encode()).event == NewEvent.again(event)
+
+
+@pytest.mark.parametrize(
+    ("change", "says"),
+    [
+        ({"id": "7"}, "id '7' is not a UUID"),
+        ({"stream": ""}, "must not be empty"),
+        ({"type": None}, "type"),
+        ({"data": 1, "encoding": "base64"}, "data is not a string of base64"),
+        ({"data": "?", "encoding": "base64"}, "data is not a string of base64"),
+        ({"encoding": "rot13"}, "rot13"),
+    ],
+)
+def test_a_line_that_is_no_event_says_why(change: dict[str, object], says: str) -> None:
+    line = {**json.loads(event_bytes(stored(b"1"))), **change}
+    with pytest.raises(InvalidRequest, match=says):
+        event_in(json.dumps(line).encode())
+
+
+def test_a_later_format_is_refused() -> None:
+    with pytest.raises(InvalidRequest, match="another version"):
+        header_in(other_bytes(header(2)))
+
+
+def header(format_: int = 1) -> Header:
+    return Header(
+        allsource_export=format_, export="x", cluster_id="c", partitions=32, events={}, whole_streams=True
+    )
+
+
+@pytest.mark.parametrize("name", ["x.jsonl", "x.jsonl.zst"])
+def test_a_torn_file_is_whole_up_to_its_last_section(tmp_path: Path, name: str) -> None:
+    path = tmp_path / name
+    file = io.BytesIO()
+    sink = sink_for(path, file)
+    sink.write(other_bytes(header()))
+    ends = []
+    for number in range(4):
+        sink.write(event_bytes(stored(b'{"cursor": "\\n{\\"cursor\\"", "n": %d}' % number)) * number)
+        sink.end_section(Mark(cursor=f"c{number}", count=sum(range(number + 1))))
+        ends.append(file.tell())
+    text = file.getvalue()
+    assert what_is_in(path, io.BytesIO()) is None
+    for size in range(ends[0], len(text) + 1):
+        found = what_is_in(path, io.BytesIO(text[:size]))
+        assert found is not None
+        whole = sum(1 for end in ends if end <= size)
+        assert found == (header(), Mark(cursor=f"c{whole - 1}", count=sum(range(whole))), ends[whole - 1])
+
+
+def test_the_last_section_is_found_however_long_it_was(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is looked for from the end, block by block; a mark may lie across two of them."""
+    text = other_bytes(header()) + other_bytes(Mark(cursor="c", count=0))
+    for block in range(9, 60):
+        monkeypatch.setattr("allsource.cli.transfer.sections._BLOCK", block)
+        found = what_is_in(tmp_path / "x", io.BytesIO(text + b"-" * 100))
+        assert found is not None
+        assert found.size == len(text)
+
+
+@pytest.mark.parametrize("name", ["x.jsonl", "x.jsonl.zst"])
+def test_nothing_else_is_written_over(tmp_path: Path, name: str) -> None:
+    for text in (b"notes", b'{"id": 1}\n', other_bytes(header())):
+        with pytest.raises(InvalidRequest, match="something else"):
+            what_is_in(tmp_path / name, io.BytesIO(text))
+
+
+def test_marks_are_told_from_events() -> None:
+    lines = [other_bytes(header()), other_bytes(Mark(cursor="c", count=1)), event_bytes(stored(b"1"))]
+    assert [header_in(line) is not None for line in lines] == [True, False, False]
+    assert [mark_in(line) is not None for line in lines] == [False, True, False]
+    assert list(accumulate(map(len, lines)))[-1] == len(b"".join(lines))

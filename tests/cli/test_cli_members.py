@@ -1,0 +1,479 @@
+"""`allsource cluster`: what an operator types and sees, against a door whose cluster moves by itself."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import signal
+import sys
+import threading
+from collections.abc import Collection, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import click
+import pytest
+import structlog
+
+from allsource.cli import basic as ask
+from allsource.cli.app import run
+from allsource.cli.control.status import ClusterPicture
+from allsource.cli.members import screen
+from allsource.cli.members.api import ClusterDoor
+from allsource.cli.members.progress import Pace, living, progress
+from allsource.cli.members.report import going, head, short_of_copies, sizes_in, status_json
+from allsource.cli.targets import DEFAULT_CONFIG
+from allsource.cluster.membership import changes
+from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
+from allsource.cluster.membership.replica_names import node_of
+from allsource.cluster.protocol.requests import ClusterView
+from allsource.config.load import load_settings
+from allsource.config.schema import Limits
+from allsource.node.http.app import make_app
+from allsource.node.http.cluster import Change
+from allsource.node.http.server import HttpServer
+from allsource.node.observe.audit import Audit
+from allsource.storage.model.errors import MapChanged
+from tests.toy_service import ToyService
+
+EXAMPLE = Path(__file__).parents[2] / DEFAULT_CONFIG
+
+
+def yaml(port: int, nodes: Collection[int], name: str = "demo") -> str:
+    """A cluster's file in which n1 listens for HTTP on `port`, and the others nowhere."""
+    lines = [
+        f"  - {{id: n{i}, host: 127.0.0.1, port: {100 + i}, http_port: {port if i == 1 else 200 + i}}}"
+        for i in nodes
+    ]
+    return "\n".join([f"cluster_name: {name}", "secret: the nodes' own", "nodes:", *lines, ""])
+
+
+class ToyCluster:
+    """One node that answers for a cluster. A change is under way for two looks at the cluster."""
+
+    def __init__(self) -> None:
+        self.service = ToyService()
+        self.service.meet = lambda request, reply: ClusterView(self.look())
+        self.map: ClusterMap
+        self.looks = 0
+        self.down: set[str] = set()
+
+    def living(self) -> set[str]:
+        return {member.id for member in self.map.members} - self.down
+
+    async def do_without(self, node: str) -> None:
+        """Each partition has enough copies."""
+
+    async def change(self, make: Change, expected: int | None = None) -> ClusterMap:
+        if expected != self.map.version:
+            raise MapChanged("the map has changed", map_version=self.map.version)
+        self.map, self.looks = make(self.map), 0
+        return self.map
+
+    def look(self) -> dict[str, Any]:
+        self.looks += 1
+        if self.looks == 3:
+            self.map = changes.settle(self._arrived())
+        return describe(self.map, self.down, is_moving=self.looks < 3)
+
+    def _arrived(self) -> ClusterMap:
+        for member in self.map.members:
+            if changes.is_awaited(member):
+                arrived = Member(
+                    member.id,
+                    member.host,
+                    member.port,
+                    member.http_port,
+                    member.zone,
+                    f"disk of {member.id}",
+                )
+                self.map = changes.join(self.map, arrived)
+        return self.map
+
+
+def describe(
+    newest: ClusterMap, down: Collection[str] = (), *, node: str = "n1", is_moving: bool = False
+) -> dict[str, Any]:
+    """What `GET /v1/cluster` says of this map, each partition with the first owner that is up."""
+    new = [p for p, row in enumerate(newest.replicas[:-1]) if any("@" in replica for replica in row)]
+    return {
+        "node": node,
+        "pid": 1,
+        "cluster": "demo",
+        "storage": "rocksdb",
+        "durability": "fsync",
+        "durability_means": "on disks",
+        "map_version": newest.version,
+        "stored_bytes": 32 << 20,
+        "nodes": [
+            {
+                "id": member.id,
+                "state": "down" if member.id in down else "up",
+                "silent_s": 190 if member.id in down else 0,
+                "membership": member.state.value,
+                "zone": member.zone,
+                "yields": False,
+                "damaged": [],
+                "incarnation": 1,
+                "address": f"{member.host}:{member.port}",
+                "http_address": f"{member.host}:{member.http_port}",
+            }
+            for member in newest.members
+        ],
+        "partitions": [
+            {
+                "partition": p,
+                "owner": next((one for one in newest.nodes_of(p) if one not in down), None),
+                "term": 1,
+                "replicas": newest.nodes_of(p),
+                "wanted": newest.nodes_of(p),
+                "commit_index": 10,
+                "last_position": 10,
+            }
+            for p in range(newest.partitions)
+        ],
+        "moves": [
+            {
+                "partition": p,
+                "voters": ["n1"],
+                "wanted": newest.nodes_of(p),
+                "catching_up": [
+                    {"node": node_of(replica), "missing_entries": 1000}
+                    for replica in newest.replicas[p]
+                    if "@" in replica
+                ],
+            }
+            for p in new
+            if is_moving
+        ],
+    }
+
+
+@pytest.fixture
+def toy(monkeypatch: pytest.MonkeyPatch) -> Iterator[ToyCluster]:
+    monkeypatch.setattr(screen, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(screen, "LINE_EVERY_S", 0.0)
+    return ToyCluster()
+
+
+@pytest.fixture
+def file(toy: ToyCluster, tmp_path: Path) -> Iterator[Path]:
+    """The file of a cluster of three, whose first node serves in a thread of its own."""
+    loop, started, ports = asyncio.new_event_loop(), threading.Event(), []
+
+    async def serve() -> None:
+        app = make_app(
+            toy.service,
+            limits=Limits(),
+            metrics_render=lambda: (b"", "text/plain"),
+            readiness=list,
+            secrets=["the nodes' own"],
+            steward=lambda: toy,
+            audit=Audit(structlog.wrap_logger(structlog.ReturnLogger())),
+        )
+        server = HttpServer(app, "127.0.0.1", 0)
+        await server.start()
+        ports.append(server.port)
+        started.set()
+        await stopped.wait()
+        await server.stop()
+
+    stopped = asyncio.Event()
+    thread = threading.Thread(target=loop.run_until_complete, args=(serve(),))
+    thread.start()
+    assert started.wait(10)
+    path = tmp_path / "three.yaml"
+    path.write_text(yaml(ports[0], (1, 2, 3)))
+    settings = load_settings(path)
+    known = {f"n{i}": f"disk of n{i}" for i in (1, 2, 3)}
+    toy.map = changes.acquainted(changes.founding_map(settings), known)
+    yield path
+    loop.call_soon_threadsafe(stopped.set)
+    thread.join()
+    loop.close()
+
+
+def grown(file: Path, *nodes: int) -> str:
+    """Another file beside it, with these nodes."""
+    port = load_settings(file).node("n1").http_port
+    path = file.with_name(f"{len(nodes)}.yaml")
+    path.write_text(yaml(port, nodes))
+    return str(path)
+
+
+def test_the_plan_counts_with_the_files_rate(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    five = Path(grown(file, 1, 2, 3, 4, 5))
+    five.write_text(five.read_text() + "\nstorage: {catch_up_bytes_per_s: 1MiB}\n")
+    assert run(["cluster", "apply", str(five), "--plan"]) == 0
+    assert re.search(r"some 1\ds at up to 1(\.0)?M/s from each node", capsys.readouterr().out)
+
+
+def test_apply_shows_asks_waits_and_ends_when_all_is_moved(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    five = grown(file, 1, 2, 3, 4, 5)
+    assert run(["cluster", "apply", five, "--plan"]) == 0
+    plan = capsys.readouterr().out
+    assert plan.startswith("cluster 'demo', version 0 of the map\n")
+    assert re.search("^n4 +joins +- +0 -> 19 +0 -> [67]$", plan, re.MULTILINE)
+    assert "38 copies of partitions to make, about 38M: some 1s at up to 32M/s from each node" in plan
+    assert toy.map.version == 0
+
+    assert run(["cluster", "apply", five]) == 2
+    assert "nobody is there to be asked: --yes does it" in capsys.readouterr().err
+    assert toy.map.version == 0
+
+    assert run(["cluster", "apply", five, "--yes"]) == 0
+    told = capsys.readouterr().err
+    assert "waits for n4, n5 to be started" in told
+    assert told.endswith("all is moved, caught up and led as planned\n")
+    assert {member.state for member in toy.map.members} == {MemberState.MEMBER}
+
+    assert run(["cluster", "apply", five, "--yes"]) == 0
+    assert "that is what the cluster map says already" in capsys.readouterr().out
+
+
+def test_a_signal_at_the_question_ends_the_command_and_changes_nothing(
+    toy: ToyCluster, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before, found = signal.getsignal(signal.SIGTERM), []
+
+    def confirm(*_: object, **__: object) -> None:
+        found.append(signal.getsignal(signal.SIGTERM))
+        signal.raise_signal(signal.SIGINT)
+        found.append("goes on, and hears a `y`")
+
+    monkeypatch.setattr(click, "confirm", confirm)
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
+    assert run(["cluster", "remove", "n3", "--config", str(file)]) == 130
+    assert found == [before], "SIGTERM does what it did before"
+    assert toy.map.version == 0
+
+
+def test_the_plan_shows_addresses_and_a_majority_is_not_cut_off(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    right, stale = file.read_text(), file.with_name("stale.yaml")
+    stale.write_text(right.replace(" port: 103", " port: 303"))
+    assert run(["cluster", "apply", str(stale), "--plan"]) == 0
+    assert re.search(r"^n3 +127.0.0.1:103 -> 127.0.0.1:303 +127.0.0.1:203$", capsys.readouterr().out, re.M)
+
+    stale.write_text(stale.read_text().replace(" port: 102", " port: 302"))
+    assert run(["cluster", "apply", str(stale), "--json", "--yes", "--no-wait"]) == 1
+    shown = capsys.readouterr()
+    assert [
+        (one["node"], one["before"]["port"], one["after"]["port"])
+        for one in json.loads(shown.out)["addresses"]
+    ] == [("n2", 102, 302), ("n3", 103, 303)]
+    assert "127.0.0.1:302" in shown.err
+    assert toy.map.version == 0
+
+    toy.down = {"n2", "n3"}
+    assert run(["cluster", "apply", str(stale), "--plan"]) == 0, "nodes that are down may have moved"
+
+
+def test_a_member_is_removed(toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["cluster", "remove", "n3", "--config", str(file), "--yes", "--no-wait"]) == 0
+    shown = capsys.readouterr().out
+    assert "n3    leaves  -     32 -> 0  10 -> 0" in shown
+    assert "then there are 2 copies of each partition, not 3" in shown
+    left = toy.map.member("n3")
+    assert left is not None
+    assert left.state is MemberState.LEAVING
+    assert run(["cluster", "remove", "n9", "--config", str(file), "--yes"]) == 2
+    assert "the cluster has no member 'n9'; it has n1, n2, n3" in capsys.readouterr().err
+
+
+def test_a_lost_disk_is_replaced(toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["cluster", "replace", "n2", "--config", str(file), "--yes"]) == 1
+    assert "n2 is up" in capsys.readouterr().err
+    toy.down = {"n2"}
+    for_programs = ["cluster", "replace", "n2", "--config", str(file), "--json", "--no-wait"]
+    assert run(for_programs) == 0
+    plan = json.loads(capsys.readouterr().out)
+    assert plan["cluster"] == "demo"
+    assert len(plan["moves"]) == 32
+    assert toy.map.version == 0, "without --yes, JSON is only the plan"
+    assert run([*for_programs, "--yes"]) == 0
+    assert json.loads(capsys.readouterr().out) == plan
+    assert toy.map.removed == {"disk of n2": 1}
+
+
+def test_status_for_people_and_programs(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    toy.looks, toy.down = 10, {"n3"}
+    assert run(["cluster", "status", "--config", str(file)]) == 0
+    shown = capsys.readouterr().out
+    assert shown.startswith("cluster 'demo': 3 members, version 0 of the map; n3 is down\n")
+    assert "n3 is down for 3m10s: a copy less of 32 partitions (0-31)" in shown
+    assert run(["cluster", "status", "--config", str(file), "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)
+    assert found["settled"] is False
+    assert [one["node"] for one in found["members"]] == ["n1", "n2", "n3"]
+    toy.down = set()
+    assert run(["cluster", "status", "--config", str(file)]) == 0
+    assert "; all is as it should be\n" in capsys.readouterr().out
+    assert run(["cluster", "status", "--config", str(file), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["settled"] is True
+
+
+@pytest.mark.parametrize("what", ["apply FILE --yes", "remove n3 --yes", "replace n2 --yes", "status"])
+def test_the_file_of_another_cluster_is_refused(
+    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str], what: str
+) -> None:
+    other = file.with_name("other.yaml")
+    other.write_text(yaml(load_settings(file).node("n1").http_port, (1, 2, 3), "other"))
+    toy.down = {"n2"}
+    words = what.replace("FILE", str(other)).split()
+    named = [] if "apply" in words else ["--config", str(other)]
+    assert run(["cluster", *words, *named]) == 1
+    assert "describes another cluster, 'other'" in capsys.readouterr().err
+    assert toy.map.version == 0
+
+
+def test_a_cluster_that_does_not_answer(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    file = tmp_path / "silent.yaml"
+    file.write_text(yaml(201, (1, 2, 3)))
+    assert run(["cluster", "status", "--config", str(file)]) == 1
+    assert "no node of the cluster answers; asked 127.0.0.1:201" in capsys.readouterr().err
+
+
+async def test_watching_outlasts_an_outage(
+    three: ClusterMap, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Of one node that is started again, or of all after a power cut."""
+    monkeypatch.setattr(screen, "LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(screen, "LINE_EVERY_S", 0.0)
+
+    class Door(ClusterDoor):
+        looks = 0
+
+        async def _ask_all(self, path: str) -> list[bytes]:
+            self.looks += 1
+            return [json.dumps(describe(three)).encode()] if self.looks > 4 else []
+
+    await screen.watch(Door(load_settings(EXAMPLE)), three.version, until_done=True)
+    outage, end = capsys.readouterr().err.splitlines()
+    assert outage.startswith("no node of the cluster answers; asked 127.0.0.1:8101")
+    assert end == "all is moved, caught up and led as planned"
+
+
+# -- what follows from pictures
+
+
+@pytest.fixture
+def three(tmp_path: Path) -> ClusterMap:
+    path = tmp_path / "three.yaml"
+    path.write_text(yaml(201, (1, 2, 3)))
+    return changes.founding_map(load_settings(path))
+
+
+def test_who_is_up_is_said_by_those_who_take_part(three: ClusterMap) -> None:
+    """A node with an empty directory answers too, and knows only itself."""
+    wiped = describe(three, {"n1", "n3"}, node="n2")
+    wiped["partitions"] = [{**one, "owner": None, "term": 0} for one in wiped["partitions"]]
+    pictures = [ClusterPicture.read(one) for one in (wiped, describe(three, {"n2"}))]
+    assert living(pictures) == {"n1", "n3"}
+
+
+def test_a_change_is_done_when_all_know_it_and_lead_as_planned(three: ClusterMap) -> None:
+    newer = changes.renew(three, 5, "n2", 0)
+    pictures = [ClusterPicture.read(describe(newer)), ClusterPicture.read(describe(three, node="n2"))]
+    assert progress(pictures, newer.version + 1) is None, "nobody knows that version"
+    late = progress(pictures)
+    assert late is not None
+    assert late.late == ("n2",)
+    assert not late.is_done
+    assert going(late, None) == "n2 learns of it"
+
+    strayed = describe(three)
+    strayed["partitions"][7]["owner"] = "n3"
+    found = progress([ClusterPicture.read(strayed)])
+    assert found is not None
+    assert going(found, None) == "1 partitions go to their owners"
+    strayed["nodes"][1]["state"] = "suspect"  # for a moment: it will lead
+    found = progress([ClusterPicture.read(strayed)])
+    assert found is not None
+    assert not found.is_done
+    found = progress([ClusterPicture.read(describe(three, {"n2"}))])  # which cannot lead what it should
+    assert found is not None
+    assert found.is_done
+    assert short_of_copies(found) == ["n2 is down for 3m10s: a copy less of 32 partitions (0-31)"]
+
+
+def test_an_outage_comes_before_all_else(three: ClusterMap) -> None:
+    lost = describe(three, {"n2", "n3"})
+    for one in lost["partitions"]:
+        one["owner"] = None if one["partition"] < 30 else "n2"  # the last that was heard of
+    lost["nodes"][0]["damaged"] = [4]
+    found = progress([ClusterPicture.read(lost)])
+    assert found is not None
+    said = head(found).partition("; ")[2]
+    assert said == (
+        "no owner, so no writes: 32 partitions (0-31); n2 is down; n3 is down;"
+        " n1 is damaged: 1 partition (4)"
+    )
+    assert going(found, None) == "32 partitions have no owner"
+    assert not found.is_done, "who waits for a change waits for owners too"
+    assert status_json(found)["settled"] is False
+
+
+def test_plain_status_counts_partitions_without_an_owner(
+    three: ClusterMap, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    lost = describe(three, {"n1", "n2", "n3"})
+
+    async def seen(*_: object) -> tuple[dict[str, Any], None]:
+        return lost, None
+
+    monkeypatch.setattr(ask, "_status", seen)
+    assert run(["status", "--config", str(tmp_path / "three.yaml")]) == 0
+    assert "32 of 32 partitions have no owner: no writes to them\n" in capsys.readouterr().out
+
+
+def test_how_long_it_takes_is_told_from_what_was_done() -> None:
+    pace = Pace()
+    pace.add(0.0, 1000)
+    assert pace.left_s() is None
+    pace.add(2.0, 600)
+    assert pace.left_s() == 3.0
+    pace.add(3.0, 5000)  # further copies have begun
+    assert pace.left_s() is None
+
+
+def test_a_partition_is_as_large_as_its_share_of_the_events(three: ClusterMap) -> None:
+    value = describe(three)
+    value["partitions"][0]["last_position"] = 330
+    sizes = sizes_in([ClusterPicture.read(value)])
+    assert sizes[0] == (32 << 20) * 330 // 640
+    assert sizes[1] == (32 << 20) * 10 // 640
+
+
+@pytest.mark.parametrize("command", [["replace", "n2"], ["remove", "n2", "--dead"]])
+def test_a_dead_member_goes_if_the_real_voters_can_spare_it(
+    toy: ToyCluster, file: Path, command: list[str]
+) -> None:
+    toy.down = {"n2", "n3"}
+    arguments = ["cluster", *command, "--config", str(file), "--yes", "--no-wait"]
+    assert run(arguments) == 1
+
+    forced = describe(toy.map, toy.down)
+    for one in forced["partitions"]:
+        one["replicas"] = ["n1"]
+    toy.service.meet = lambda request, reply: ClusterView(forced)
+    assert run(arguments) == 0
+    assert toy.map.version == 1
+
+
+def test_a_partition_whose_replicas_are_all_new_and_leaderless_has_no_copy(three: ClusterMap) -> None:
+    view = describe(changes.lose(changes.lose(three, "n2"), "n3"))
+    view["partitions"][4].update(owner=None, wanted=["n2", "n3"])
+    view["partitions"][5].update(owner=None)
+    now = progress([ClusterPicture.read(view)])
+    assert now is not None
+    assert (now.without_copy, now.is_done) == ([4], False)

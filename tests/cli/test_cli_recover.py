@@ -1,0 +1,301 @@
+"""`allsource unsafe-recover`: what is here goes on, after it was said what may be lost."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from io import StringIO
+from pathlib import Path
+from typing import Any
+
+import pytest
+import structlog
+
+from allsource.cli import recover
+from allsource.cli.app import run
+from allsource.cluster.consensus.messages import AppendReply
+from allsource.cluster.consensus.validation import SURPLUS, PeerNonsense
+from allsource.cluster.membership.changes import acquainted, founding_map, is_awaited, lose
+from allsource.cluster.membership.cluster_map import CONTROL_STREAM
+from allsource.cluster.membership.recovery import MISSED_VERSIONS_MAX
+from allsource.config.load import load_settings
+from allsource.node import daemon
+from allsource.node.assembly import open_node_storage
+from allsource.node.bootstrap.local_replicas import Copies, founding_copies
+from allsource.storage.interface import Storage
+from allsource.storage.model.entry import CONFIG
+from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.log import HardState, PartitionWrite
+from tests.cluster.consensus.lab import Bench, entry
+from tests.storage.logs import LogModel
+
+CONTROL = 4
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    """A cluster of three, whose second node keeps two partitions and the cluster map's."""
+    path = tmp_path / "cluster.yaml"
+    nodes = "".join(
+        f"  - {{id: n{n}, host: 127.0.0.1, port: {7000 + n}, http_port: {8000 + n}}}\n" for n in (1, 2, 3)
+    )
+    path.write_text(f"cluster_name: t\nsecret: long enough\npartitions: {CONTROL}\nnodes:\n{nodes}")
+    storage = opened(path)
+    for partition in (1, 2, CONTROL):
+        log = log_of(partition)
+        storage.write([PartitionWrite(partition, HardState(5, "n3", 3), None, log.entries)])
+    storage.put_meta(founding_copies((1, 2, CONTROL)))
+    storage.close()
+    return path
+
+
+def log_of(partition: int) -> LogModel:
+    log = LogModel(partition)
+    log.configuration("n1", "n2", "n3", term=0)
+    for _ in range(4):
+        log.events(("s", 1), term=3)
+    return log
+
+
+def opened(file: Path, node: str = "n2") -> Storage:
+    return open_node_storage(load_settings(file), node)
+
+
+@pytest.fixture
+def voters(file: Path) -> Callable[[], dict[int, Any]]:
+    """Who votes in each partition, by the node's own log."""
+
+    def look() -> dict[int, Any]:
+        storage = opened(file)
+        states = [storage.load(partition) for partition in range(CONTROL + 1)]
+        storage.close()
+        return {s.partition: s.configurations[-1].configuration.voters for s in states if s.last_index}
+
+    return look
+
+
+ALL = ("n1", "n2", "n3")
+
+
+def test_it_says_what_may_be_lost_and_does_nothing_unasked(
+    file: Path,
+    voters: Callable[[], dict[int, Any]],
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("sys.stdin", StringIO())
+    assert run(["unsafe-recover", str(file), "--id", "n2"]) == 2
+    assert "nobody is there to be asked: --partitions names" in capsys.readouterr().err
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr(recover.click, "prompt", lambda *_, **__: "")
+    assert run(["unsafe-recover", str(file), "--id", "n2"]) == 0
+    told = capsys.readouterr()
+    assert "The events that only the lost nodes had are gone" in told.err
+    rows = [line.split() for line in told.out.splitlines() if line[:1].isdigit()]
+    assert [row[0] for row in rows] == ["1", "2", str(CONTROL)]
+    assert rows[0] == ["1", *ALL, "3", "5", "2", "2023-11-14T22:13:20.005003Z"]
+    assert voters() == dict.fromkeys((1, 2, CONTROL), ALL)
+
+
+def test_the_partitions_that_were_named_are_its_alone_and_the_logs_say_so(
+    file: Path, voters: Callable[[], dict[int, Any]], capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert (
+        run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "2,4", "--lost", "n1", "--yes"])
+        == 0
+    )
+    assert "2 partitions are n2's alone now" in capsys.readouterr().out
+    assert voters() == {1: ALL, 2: ("n2",), CONTROL: ("n2",)}
+    storage, log = opened(file), log_of(2)
+    assert storage.load(2).hard == HardState(6 + recover.MISSED_TERMS_MAX, "", 6)
+    *before, said = storage.entries(2, 1, 10, 1 << 30)
+    assert before == log.entries
+    assert (said.kind, said.term) == (CONFIG, 6 + recover.MISSED_TERMS_MAX)
+    assert b"n2 went on alone from term 3, index 5; the voters were n1 n2 n3" in said.payload()
+    assert list(storage.verify(2)) == []
+    with structlog.testing.capture_logs() as lines:
+        for _ in range(2):
+            daemon._say_what_was_forced(storage, load_settings(file), structlog.get_logger())
+    assert [(line["partition"], line["log_level"]) for line in lines] == [
+        (2, "warning"),
+        (CONTROL, "warning"),
+    ]
+    storage.close()
+
+
+def test_a_lost_voter_that_comes_back_does_not_take_its_log_for_the_one_that_went_on(file: Path) -> None:
+    """It has an entry of the next term, of a leader whom the other node never heard. The forced one had
+    the same term and index: so both logs counted as equal up to there, and kept different events."""
+    assert run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "2", "--yes"]) == 0
+    storage = opened(file)
+    went_on = storage.load(2)
+    storage.close()
+    came_back = Bench([3, 3, 3, 3, 6])
+    assert came_back.group.log.last_index == went_on.last_index
+    end = (went_on.last_index, went_on.last_term)
+    came_back.append("b", went_on.last_term + 1, end, [], commit=went_on.last_index)
+    _, reply = came_back.last_sent()
+    assert isinstance(reply, AppendReply)
+    assert not reply.accepted
+
+
+def test_who_is_lost_begins_anew_by_the_map(file: Path) -> None:
+    storage = opened(file)
+    founding = acquainted(founding_map(load_settings(file)), {"n1": "the old disk of n1"})
+    storage.put_meta({"map": founding.encode()})
+    storage.close()
+    names, version = {"n1"}, 0
+    for _ in range(2):
+        assert (
+            run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "all", "--lost", "n1", "--yes"])
+            == 0
+        )
+        storage = opened(file)
+        head, newest = storage.head(CONTROL, CONTROL_STREAM), recover._map_in(storage, CONTROL)
+        assert head is not None
+        assert newest is not None
+        assert newest.version == head.version > version + MISSED_VERSIONS_MAX
+        assert [is_awaited(member) for member in newest.members] == [True, False, False]
+        *others, name = newest.replicas[1]
+        assert (others, name in names) == (["n2", "n3"], False)
+        assert name == f"n1@{newest.copy_offset + version + 1}"
+        names, version = {*names, name}, newest.version
+        assert newest.removed == {"the old disk of n1": 1}
+        state = storage.load(CONTROL)
+        assert state.hard.commit == state.last_index
+        assert [list(storage.verify(partition)) for partition in range(CONTROL + 1)] == [[]] * 5
+        storage.close()
+
+
+def test_where_a_copy_is_only_damaged_nobody_is_lost(
+    file: Path, voters: Callable[[], dict[int, Any]]
+) -> None:
+    """Whoever was named had to begin anew with all that it has."""
+    assert (
+        run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "4", "--lost", "none", "--yes"])
+        == 0
+    )
+    assert voters() == {1: ALL, 2: ALL, CONTROL: ("n2",)}
+    storage = opened(file)
+    newest, founding = recover._map_in(storage, CONTROL), founding_map(load_settings(file))
+    assert newest is not None
+    assert (newest.replicas, newest.removed) == (founding.replicas, {})
+    assert not any(map(is_awaited, newest.members))
+    storage.close()
+
+
+def test_whoever_is_asked_may_still_say_no(
+    file: Path, voters: Callable[[], dict[int, Any]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers = iter(["n", "1 2", "y"])
+    monkeypatch.setattr("sys.stdin", StringIO())
+    monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+    monkeypatch.setattr("click.termui.visible_prompt_func", lambda _: next(answers))
+    assert run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "all"]) == 130
+    assert voters()[1] == ALL
+    assert run(["unsafe-recover", str(file), "--id", "n2"]) == 0
+    assert voters() == {1: ("n2",), 2: ("n2",), CONTROL: ALL}
+
+
+def test_a_copy_that_began_later_goes_on_under_its_own_name(
+    file: Path, voters: Callable[[], dict[int, Any]]
+) -> None:
+    storage = opened(file)
+    storage.put_meta({"copy/1": b"17"})
+    storage.close()
+    assert run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "1", "--yes"]) == 0
+    assert voters()[1] == ("n2@17",)
+
+
+def test_what_cannot_be_is_refused(
+    file: Path, voters: Callable[[], dict[int, Any]], capsys: pytest.CaptureFixture[str]
+) -> None:
+    storage = opened(file)
+    storage.put_meta({"damaged/1": b"a record fails its CRC"})
+    storage.close()
+
+    def refused(why: str, *arguments: str, node: str = "n2") -> None:
+        assert run(["unsafe-recover", str(file), "--id", node, *arguments, "--yes"]) == 2
+        assert why in " ".join(capsys.readouterr().err.split())
+
+    refused("keeps no partition '3'", "--partitions", "2,3")
+    refused("keeps no partition 'x'", "--partitions", "x")
+    refused("damaged here: partition 1", "--partitions", "all")
+    refused("no node 'n9'", "--partitions", "1", node="n9")
+    refused("'n2' is none of the other nodes, n1, n3", "--partitions", "4", "--lost", "n1,n2")
+    refused("holds no data", "--partitions", "1", node="n1")
+    assert voters() == dict.fromkeys((1, 2, CONTROL), ALL)
+
+
+def test_what_it_has_as_json(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run(["unsafe-recover", str(file), "--id", "n2", "--json"]) == 0
+    found = json.loads(capsys.readouterr().out)["partitions"]
+    assert [(one["partition"], one["last_term"], one["last_index"]) for one in found] == [
+        (1, 3, 5),
+        (2, 3, 5),
+        (CONTROL, 3, 5),
+    ]
+
+
+def test_a_partition_without_a_copy_is_offered_and_restarts_empty_only_when_it_is_named(
+    file: Path, voters: Callable[[], dict[int, Any]], capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ["unsafe-recover", str(file), "--id", "n2", "--yes", "--partitions"]
+    assert run([*command, "0", "--lost", "n1"]) == 2, "n3 has a copy"
+    assert run([*command, "all", "--lost", "n1,n3"]) == 0
+    assert "--id n2 --partitions 0,3 --lost n1,n3" in capsys.readouterr().out
+    assert voters().keys() == {1, 2, CONTROL}
+
+    assert run([*command, "3"]) == 0, "the node remembers which nodes are lost"
+    assert "--partitions 0 --lost" in capsys.readouterr().out
+    storage = opened(file)
+    state, copy = storage.load(3), Copies(storage, CONTROL + 1).kept[3]
+    assert (state.last_index, state.hard.commit, state.next_position) == (1, 1, 1)
+    assert state.configurations[0].configuration.voters == (f"n2@{copy}",)
+    assert state.configurations[0].configuration.fork
+    assert list(storage.verify(3)) == []
+    storage.close()
+
+
+def test_the_advice_names_the_former_voters_and_what_still_lacks_a_majority(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ["unsafe-recover", str(file), "--id", "n2", "--yes", "--partitions"]
+    assert run([*command, "1"]) == 0
+    told = capsys.readouterr().out
+    assert all(f"cluster replace {n}" in told and f"remove {n} --dead" in told for n in ("n1", "n3"))
+    assert run([*command, "2", "--lost", "n1,n3"]) == 0
+    assert f"no majority is left of partition {CONTROL}:" in capsys.readouterr().out
+
+
+def test_the_recovered_map_continues_one_that_the_node_knows_and_its_log_lacks(file: Path) -> None:
+    heard = lose(acquainted(founding_map(load_settings(file)), {"n3": "the old disk of n3"}), "n3")
+    storage = opened(file)
+    storage.put_meta({"map": heard.encode()})
+    storage.close()
+    assert (
+        run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "4", "--lost", "n1", "--yes"]) == 0
+    )
+    storage = opened(file)
+    newest = recover._map_in(storage, CONTROL)
+    storage.close()
+    assert newest is not None
+    assert "the old disk of n3" in newest.removed
+
+
+def test_a_replica_whose_committed_events_were_given_up_stands_still_and_can_be_recovered(
+    file: Path, voters: Callable[[], dict[int, Any]]
+) -> None:
+    def overwrite(term: int) -> None:
+        survivor = Bench([3, 3, 3], hard=HardState(3, "", 4))
+        survivor.append("b", term, (2, 3), [entry(3, term)], commit=3)
+
+    with pytest.raises(PeerNonsense):
+        overwrite(4)
+    with pytest.raises(Corrupt, match=SURPLUS) as found:
+        overwrite(4 + recover.MISSED_TERMS_MAX)
+    storage = opened(file)
+    storage.put_meta({"damaged/1": found.value.message.encode()})
+    storage.close()
+    assert run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "1", "--yes"]) == 0
+    assert voters()[1] == ("n2",)

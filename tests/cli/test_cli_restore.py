@@ -1,0 +1,332 @@
+"""`allsource restore`: what checkpoints hold becomes a new cluster, or nothing does."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from allsource.cli.app import run
+from allsource.cluster.membership.changes import founding_map
+from allsource.config.load import load_settings
+from allsource.node.bootstrap.join_state import Formation
+from allsource.node.bootstrap.local_replicas import Copies
+from allsource.storage.files.cut import Cut, write_cut
+from allsource.storage.files.directory import RESTORING, claim_directory, claim_existing
+from allsource.storage.files.format import read_format
+from allsource.storage.model.entry import Configuration
+from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory
+from allsource.storage.model.forced import RESTORED
+from allsource.storage.model.history import RESTORING_HISTORY, Fork
+from allsource.storage.model.identity import FOUNDING_ID
+from allsource.storage.model.log import HardState, PartitionWrite
+from allsource.storage.rocksdb import keys, restoring
+from allsource.storage.rocksdb.restoring import Place, Restoring
+from allsource.storage.rocksdb.storage import RocksStorage
+from tests.storage.contract import check_equal
+from tests.storage.logs import LogModel
+from tests.storage.rocksdb.test_rocksdb import open_rocks
+
+PARTITIONS = 2
+OLD = "8d3cd1f0-2f4e-4f6b-9f9a-3a4a8f2c1d10"
+"""The old cluster's id."""
+
+
+def log_of(partition: int, entries: int) -> LogModel:
+    log = LogModel(partition)
+    log.configuration("n1", "n2", "n3", term=0)
+    for number in range(entries):
+        log.events((f"s{partition}", 1 + number % 2), ("{t}", 1), term=3)
+    return log
+
+
+def checkpoint(path: Path, commits: Sequence[int], *, cluster: str = OLD, lost: int = 0) -> Path:
+    """A checkpoint of a node whose logs have eleven entries each and are committed up to there. `lost`: an
+    entry of each that is damaged."""
+    node = path.with_name(f"{path.name}-node")
+    storage = open_rocks(node, cluster_id=cluster, partition_count=PARTITIONS)
+    for partition, commit in enumerate(commits):
+        log = log_of(partition, 10)
+        hard = HardState(4 + partition, "n2", commit)
+        storage.write([PartitionWrite(partition, hard, None, log.entries)])
+        if lost:
+            damaged = log.entries[lost - 1].record[:-1] + b"?"
+            storage._database.events[keys.entry_key(partition, lost)] = damaged
+    control = LogModel(PARTITIONS)
+    storage.write([control.write(control.events(("$cluster", 1)))])
+    storage.checkpoint(path)
+    storage.close()
+    return path
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    """The file of the new cluster, of four nodes."""
+    return write_file(tmp_path / "new")
+
+
+def write_file(folder: Path, more: str = "", partitions: int = PARTITIONS) -> Path:
+    folder.mkdir()
+    nodes = "".join(
+        f"  - {{id: n{n}, host: 127.0.0.1, port: {7000 + n}, http_port: {8000 + n}, data_dir: n{n}}}\n"
+        for n in (1, 2, 3, 4)
+    )
+    path = folder / "cluster.yaml"
+    path.write_text(
+        f"cluster_name: {folder.name}\nsecret: long enough\npartitions: {partitions}\n{more}nodes:\n{nodes}"
+    )
+    return path
+
+
+def restore(file: Path, *checkpoints: Path, more: Sequence[str] = ()) -> int:
+    return run(["restore", *map(str, checkpoints), "--into", str(file), *more])
+
+
+def opened(file: Path, node: str) -> RocksStorage:
+    """The directory of a node of the new cluster, as the node opens it."""
+    path = file.parent / node
+    found = read_format(path)
+    assert found is not None
+    return RocksStorage(
+        claim_directory(path, cluster_id=found.cluster_id, node_id=node, partitions=PARTITIONS)
+    )
+
+
+def test_of_each_partition_the_longest_committed_log_is_there(
+    tmp_path: Path, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    copies = [checkpoint(tmp_path / "a", (11, 5)), checkpoint(tmp_path / "b", (7, 8))]
+    assert restore(file, *copies, more=["--json"]) == 0
+    told = json.loads(capsys.readouterr().out)
+    logs = [log_of(0, 10), log_of(1, 7)]
+    assert told["events"] == sum(log.next_position - 1 for log in logs)
+    rows = [one["replicas"] for one in told["partitions"]]
+    assert [len(row) for row in rows] == [3, 3]
+    for node in ("n1", "n2", "n3", "n4"):
+        storage = opened(file, node)
+        assert storage.identity.node_id == node
+        for partition, log in enumerate(logs):
+            state = storage.load(partition)
+            if node not in rows[partition]:
+                assert state.last_index == 0
+                continue
+            kept, end = len(log.entries), state.last_index
+            assert storage.entries(partition, 1, kept, 1 << 30) == log.entries
+            assert end == kept + 1
+            assert state.hard == HardState(5 + partition, "", end), (
+                "newer than any term that a checkpoint knows"
+            )
+            voters = tuple(sorted(f"{name}@1000000" for name in rows[partition]))
+            fork = Fork(end - 1, RESTORING_HISTORY)
+            assert state.configurations[-1] == (end, Configuration(voters, fork=fork))
+            said = storage.entries(partition, end, end, 0)[0].payload()
+            assert b"restored from checkpoints of node 'n1' of cluster '%b'" % OLD.encode() in said
+            assert list(storage.verify(partition)) == []
+        assert storage.load(PARTITIONS).last_index == 0, "the old map does not rule the new cluster"
+        storage.close()
+
+
+def test_a_damaged_record_is_taken_from_another_checkpoint(tmp_path: Path, file: Path) -> None:
+    copies = [checkpoint(tmp_path / "a", (11, 11), lost=4), checkpoint(tmp_path / "b", (9, 9), lost=6)]
+    assert restore(file, *copies, more=["--id", "n1"]) == 0
+    storage = opened(file, "n1")
+    for partition in range(PARTITIONS):
+        if storage.load(partition).last_index:
+            assert storage.entries(partition, 1, 11, 1 << 30) == log_of(partition, 10).entries
+    storage.close()
+    assert not (file.parent / "n2").exists()
+
+
+def test_one_that_is_damaged_everywhere_is_named_and_no_node_can_start(
+    tmp_path: Path, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    damaged = checkpoint(tmp_path / "a", (11, 11), lost=4)
+    assert restore(file, damaged) == 1
+    assert "entry 4 of partition 0 is damaged in each checkpoint" in capsys.readouterr().err
+    for node in ("n1", "n4"):
+        with pytest.raises(ForeignDirectory, match="run `allsource restore` again"):
+            opened_unfinished(file, node)
+    assert restore(file, checkpoint(tmp_path / "b", (11, 11))) == 0
+    opened(file, "n1").close()
+
+
+def opened_unfinished(file: Path, node: str) -> None:
+    claim_directory(file.parent / node, cluster_id="new", node_id=node, partitions=PARTITIONS)
+
+
+@pytest.mark.parametrize("left", range(1, 5))
+def test_until_the_last_directory_is_whole_not_one_can_be_used(
+    tmp_path: Path,
+    file: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    left: int,
+) -> None:
+    """A crash after the events, while the marks go: what can be used then is whole."""
+    copy, finish = checkpoint(tmp_path / "a", (11, 11)), restoring.restored
+    done: list[Path] = []
+
+    def restored(path: Path) -> None:
+        if len(done) == 4 - left:
+            raise KeyboardInterrupt
+        finish(path)
+        done.append(path)
+
+    monkeypatch.setattr(restoring, "restored", restored)
+    assert restore(file, copy) == 130
+    assert len(list(file.parent.glob(f"*/{RESTORING}"))) == left
+    for path in done:
+        storage = opened(file, path.name)
+        for partition in range(PARTITIONS):
+            assert storage.load(partition).last_index in (0, 12)
+        storage.close()
+    # And the next attempt says how to go on.
+    monkeypatch.setattr(restoring, "restored", finish)
+    capsys.readouterr()
+    assert restore(file, copy) == (1 if done else 0)
+    if done:
+        assert "n1 is whole: the attempt before was interrupted" in " ".join(
+            capsys.readouterr().err.split()
+        )
+        more = [word for n in range(5 - left, 5) for word in ("--id", f"n{n}")]
+        assert restore(file, copy, more=more) == 0
+        assert restore(file, copy) == 1
+        assert "n1 is not empty" in " ".join(capsys.readouterr().err.split())
+    for node in ("n1", "n2", "n3", "n4"):
+        opened(file, node).close()
+
+
+def test_a_second_attempt_leaves_alone_what_the_first_one_is_writing(tmp_path: Path, file: Path) -> None:
+    first, second = checkpoint(tmp_path / "a", (11, 11)), checkpoint(tmp_path / "b", (11, 11))
+    places, replicas = [Place("n1", file.parent / "n1")], [["n1"]] * PARTITIONS
+    with Restoring([first]) as one, Restoring([second]) as other:
+        writing = one.run(places, "new", replicas)
+        next(writing)
+        with pytest.raises(DirectoryInUse):
+            next(other.run(places, "new", replicas))
+        assert len(list(writing)) == PARTITIONS - 1
+    storage = opened(file, "n1")
+    assert [storage.load(partition).last_index for partition in range(PARTITIONS)] == [12, 12]
+    storage.close()
+
+
+def test_what_does_not_fit_is_refused_and_nothing_changes(
+    tmp_path: Path, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    good = checkpoint(tmp_path / "good", (11, 11))
+
+    def refused(why: str, *checkpoints: Path, into: Path = file) -> None:
+        before = sorted(into.parent.rglob("*"))
+        assert restore(into, *checkpoints) in (1, 2)
+        assert why in " ".join(capsys.readouterr().err.split())
+        assert sorted(into.parent.rglob("*")) == before
+
+    refused("partition 1 that was committed", checkpoint(tmp_path / "short", (11, 0)))
+    foreign = checkpoint(tmp_path / "foreign", (11, 11), cluster="c2")
+    refused("name checkpoints of one cluster", good, foreign)
+    refused("is the data directory of node 'n1'", tmp_path / "good-node")
+    refused("is not a checkpoint", tmp_path / "new")
+    refused("Write `partitions: 2`", good, into=write_file(tmp_path / "more", partitions=4))
+    refused("is the old cluster's", good, into=write_file(tmp_path / "same", f"cluster_id: {OLD}\n"))
+    memory = write_file(tmp_path / "memory", "storage: {backend: memory}\n")
+    refused("rocksdb's", good, into=memory)
+    (file.parent / "n3").mkdir()
+    (file.parent / "n3" / "photo").touch()
+    refused("n3 is not empty (it holds 'photo')", good)
+    assert run(["restore", str(good), "--into", str(file), "--id", "n9"]) == 2
+    assert "has no node 'n9'" in capsys.readouterr().err
+
+
+def test_the_checkpoints_stay_as_they_were(tmp_path: Path, file: Path) -> None:
+    copy = checkpoint(tmp_path / "a", (11, 11))
+    for into in (file, write_file(tmp_path / "again")):
+        assert restore(into, copy) == 0
+    storage = RocksStorage(claim_existing(copy), read_only=True)
+    check_equal(storage, [replace(log_of(0, 10), hard=HardState(4, "n2", 11))])
+    storage.close()
+
+
+def test_the_digest_is_equal_only_for_the_same_checkpoints(tmp_path: Path, file: Path) -> None:
+    a, b = checkpoint(tmp_path / "a", (11, 5)), checkpoint(tmp_path / "b", (5, 11))
+    digests = {}
+    for node, checkpoints in {"n1": (a, b), "n2": (b, a), "n3": (a,), "n4": (b,)}.items():
+        assert restore(file, *checkpoints, more=("--id", node)) == 0
+        storage = opened(file, node)
+        digests[node] = storage.get_meta(RESTORED)
+        storage.close()
+    assert digests["n1"] == digests["n2"]
+    assert len({digests["n1"], digests["n3"], digests["n4"], None}) == 4
+
+
+def test_certificates_of_another_name_and_a_missing_users_file_are_reported(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    security = (
+        "tls: {cert: '{node}.pem', key: '{node}.key', peer_ca: ca.pem}\nauth: {users_file: users.yaml}\n"
+    )
+    file = write_file(tmp_path / "new", security)
+    old = file.with_name("old.yaml")
+    old.write_text(file.read_text().replace("cluster_name: new", "cluster_name: old"))
+    assert run(["certs", "init", str(old)]) == 0
+    copy = checkpoint(tmp_path / "a", (11, 11))
+
+    def obstacles(node: str) -> str:
+        capsys.readouterr()
+        assert restore(file, copy, more=["--id", node, "--json"]) == 0
+        return "\n".join(json.loads(capsys.readouterr().out)["before_start"])
+
+    found = obstacles("n1")
+    assert [name in found for name in ("n1.pem", "n2.pem", "users.yaml")] == [True, False, True]
+    assert run(["certs", "node", str(file), "n2", "--authority", str(file.parent / "authority/old")]) == 0
+    assert run(["users", "add", str(file), "orders", "--role", "read"]) == 0
+    assert obstacles("n2") == ""
+
+
+def test_all_events_go_past_the_cut(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    copy = checkpoint(tmp_path / "a", (11, 11))
+    write_cut(copy, Cut("a", (4, 7)))
+    assert restore(write_file(tmp_path / "cut"), copy, more=["--json"]) == 0
+    cut = json.loads(capsys.readouterr().out)
+    assert restore(write_file(tmp_path / "all"), copy, more=["--json", "--all-events"]) == 0
+    everything = json.loads(capsys.readouterr().out)
+    assert (cut["consistent_cut"], everything["consistent_cut"]) == (True, False)
+    assert cut["events"] == log_of(0, 3).next_position + log_of(1, 6).next_position - 2
+    assert cut["events"] + cut["omitted_events"] == everything["events"]
+
+
+def test_founders_of_a_restored_cluster_have_names_that_its_logs_never_had(tmp_path: Path) -> None:
+    source = checkpoint(tmp_path / "a", (11, 11))
+    for name in ("first", "second"):  # the second restores a checkpoint of the first
+        file = write_file(tmp_path / name)
+        assert restore(file, source) == 0
+        founding = founding_map(load_settings(file))
+        node = min(set(founding.nodes_of(0)) & set(founding.nodes_of(1)))
+        storage = opened(file, node)
+        formation = Formation(storage, node, storage.identity.replica_id, founding, incarnation=1)
+        for peer in formation.missing():
+            formation.greeted(peer)
+        for partition in range(PARTITIONS):
+            *before, now = (set(one.configuration.voters) for one in storage.load(partition).configurations)
+            assert now == set(formation.map.replicas[partition])
+            assert now.isdisjoint(set().union(*before))
+            assert f"{node}@{Copies(storage, PARTITIONS).kept[partition]}" in now
+        source = tmp_path / f"{name}-checkpoint"
+        storage.checkpoint(source)
+        storage.close()
+
+
+def test_checkpoints_of_two_foundings_are_refused(tmp_path: Path, file: Path) -> None:
+    checkpoints = []
+    for name in ("first", "second"):
+        checkpoint(tmp_path / name, (11, 11))
+        storage = open_rocks(tmp_path / f"{name}-node", cluster_id=OLD, partition_count=PARTITIONS)
+        storage.put_meta({FOUNDING_ID: name.encode()})
+        checkpoints.append(tmp_path / f"{name}-founded")
+        storage.checkpoint(checkpoints[-1])
+        storage.close()
+    assert restore(file, *checkpoints) != 0
+    assert not (file.parent / "n1").exists()
+    assert restore(file, checkpoints[0], tmp_path / "first") == 0

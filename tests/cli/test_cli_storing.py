@@ -1,0 +1,147 @@
+"""What an import stores: everything once and in order, whatever the cluster had and however it is cut."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+
+import pytest
+import structlog
+
+from allsource.cli.transfer.lines import Stored
+from allsource.cli.transfer.newest import newest_events
+from allsource.cli.transfer.selection import Horizon
+from allsource.cli.transfer.storing import Occupied, Storing, appends_of
+from allsource.client import Client, EventIdConflict, NewEvent
+from allsource.storage.model.subscriptions import selection_of
+from tests.node.test_daemon import Nodes, settings_in
+
+
+@pytest.fixture
+async def client(tmp_path: Path) -> AsyncIterator[Client]:
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    nodes = Nodes(settings_in(tmp_path, 1))
+    await nodes.start()
+    await nodes.ready()
+    async with nodes.client() as client:
+        yield client
+    await nodes.stop()
+
+
+def events(stream: str, count: int, first: int = 1) -> list[Stored]:
+    return [Stored(stream, version, NewEvent.json("T", version)) for version in range(first, first + count)]
+
+
+def mixed(*streams: Sequence[Stored], seed: int = 1) -> list[Stored]:
+    """The events of several streams, each in its order."""
+    drawn = random.Random(seed)
+    left = [list(stream) for stream in streams]
+    found = []
+    while any(left):
+        found.append(drawn.choice([stream for stream in left if stream]).pop(0))
+    return found
+
+
+async def store(
+    client: Client, given: Sequence[Stored], *, whole: bool = True, behind: bool = False, cut: int = 7
+) -> tuple[int, int]:
+    """A new import of these events, so many at a time: how many it has stored, and how many were there."""
+    storing = Storing(client, 32, whole=whole, behind=behind)
+    for at in range(0, len(given), cut):
+        await storing.store(given[at : at + cut])
+    return storing.new, storing.known
+
+
+async def ids(client: Client, stream: str) -> list[bytes]:
+    return [event.id for event in await client_events(client, stream)]
+
+
+async def client_events(client: Client, stream: str) -> list[NewEvent]:
+    return [NewEvent.again(event) async for event in client.stream(stream)]
+
+
+def ids_of(given: Sequence[Stored]) -> list[bytes]:
+    return [one.event.id for one in given]
+
+
+def test_appends_keep_the_order_of_the_partition() -> None:
+    given = mixed(*[events(f"s{number}", 300) for number in range(8)])
+    appends = list(appends_of(given, whole=True))
+    assert [one for some in appends for one in some] == given
+    assert len(appends) == 3
+    twice = [*events("s", 3), *events("s", 3)]
+    assert [len(some) for whole in (True, False) for some in appends_of(twice, whole=whole)] == [3, 3, 3, 3]
+
+
+async def test_whole_streams_get_their_versions_and_are_stored_once(client: Client) -> None:
+    given = mixed(events("{t}a", 20), events("{t}b", 20), events("c", 20))
+    assert await store(client, given[:40]) == (40, 0)
+    for cut in (7, 5, 60):  # in other appends than before
+        new, known = await store(client, given, cut=cut)
+        assert new + known == 60
+    for stream in ("{t}a", "{t}b", "c"):
+        assert await ids(client, stream) == ids_of([one for one in given if one.stream == stream])
+    page = await client.read_tag("t", limit=100)
+    assert [event.id for event in page.events] == ids_of([one for one in given if one.stream != "c"])
+
+
+async def test_a_stream_with_other_events_ends_the_import_or_gets_them_behind(client: Client) -> None:
+    own = NewEvent.json("Own", None)
+    await client.append("s", own)
+    given = events("s", 12)
+    with pytest.raises(Occupied, match="stream 's' has other events"):
+        await store(client, given)
+    assert await ids(client, "s") == [own.id]
+    assert await store(client, given[:9], behind=True) == (9, 0)
+    later = NewEvent.json("Own", None)
+    await client.append("s", later)
+    for _ in range(2):
+        await store(client, given, behind=True, cut=4)
+        assert await ids(client, "s") == [own.id, *ids_of(given[:9]), later.id, *ids_of(given[9:])]
+
+
+async def test_a_gap_in_whole_streams_is_noticed(client: Client) -> None:
+    with pytest.raises(Occupied):
+        await store(client, [*events("s", 2), *events("s", 2, first=4)])
+    assert len(await ids(client, "s")) == 2
+
+
+async def test_some_events_of_a_stream_are_stored_once_too(client: Client) -> None:
+    own = NewEvent.json("Own", None)
+    await client.append("s", own)
+    given = events("s", 30)[::3]
+    for cut in (3, 4, 10):
+        new, known = await store(client, given, whole=False, cut=cut)
+        assert (new, known) == ((10, 0) if cut == 3 else (0, 10))
+    assert await ids(client, "s") == [own.id, *ids_of(given)]
+
+
+async def test_ids_that_are_in_another_stream_are_refused(client: Client) -> None:
+    given = events("{t}a", 3)
+    await store(client, given)
+    with pytest.raises(EventIdConflict):
+        await store(client, [one._replace(stream="{t}b") for one in given])
+
+
+async def test_more_than_the_cluster_takes_at_once_is_split(client: Client) -> None:
+    given = [Stored("s", version, NewEvent.json("T", "x" * 900_000)) for version in range(1, 13)]
+    assert await store(client, given, cut=12) == (12, 0)
+    assert await ids(client, "s") == ids_of(given)
+
+
+async def test_the_newest_events_of_all_partitions(client: Client) -> None:
+    appended = []
+    for number in range(30):
+        event = NewEvent.json("Rare" if number % 10 == 0 else "T", number)
+        appended.append((await client.append(f"s{number % 7}", event)) and event.id)
+    everything = selection_of(None, None, None, None, (), ())
+    now = await Horizon.of(client, everything)
+    await client.append("s1", NewEvent.json("T", "later"))
+    found = await newest_events(client, everything, now, 12)
+    assert [event.id for event in found] == appended[-12:]
+    rare = selection_of(None, None, None, "s", ("Rare",), ())
+    found = await newest_events(client, rare, now, 2)
+    assert [event.json() for event in found] == [10, 20]
+    assert len(await newest_events(client, rare, now, 10)) == 3
+    assert await newest_events(client, rare, now, 0) == []

@@ -1,0 +1,127 @@
+"""What people wrote in a file of users stays as they wrote it, whatever a command changes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from allsource.cli.users.edit import Book
+from allsource.config.document import Fault
+from allsource.node.admission.file import users_in
+from allsource.node.admission.users import User
+from tests.node.users import grant, token_of
+
+ONE, TWO, NEW = (f"sha256:{token_of('a', number).digest}" for number in (1, 2, 3))
+
+BLOCK = f"""\
+# ours
+
+- name: a   # Ann's
+  tokens:
+    # laptop
+    - {ONE}  # since May
+  grants: &all
+    - roles: [read]   # for now
+
+# nobody knows what this is for
+- name: b
+  grants: *all
+  # tokens: []
+
+- {{name: c, certificate: true}}  # short
+# the end
+"""
+
+
+def book(text: str) -> Book:
+    faults: list[Fault] = []
+    users = tuple(users_in(text, faults))
+    assert faults == []
+    return Book(text, users)
+
+
+def says(changed: Book) -> bool:
+    """Whether the text of a changed book says what the book says."""
+    return book(changed.text).users == changed.users
+
+
+def tokens(name: str, *listed: str) -> Callable[[Book], Book]:
+    def change(before: Book) -> Book:
+        user = next(one for one in before.users if one.name == name)
+        return before.with_tokens(user, tuple(one.removeprefix("sha256:") for one in listed))
+
+    return change
+
+
+def without(name: str) -> Callable[[Book], Book]:
+    return lambda before: before.without(next(one for one in before.users if one.name == name))
+
+
+def replaced(old: str, new: str) -> str:
+    assert BLOCK.count(old) == 1
+    return BLOCK.replace(old, new)
+
+
+LISTED = f"    # laptop\n    - {ONE}  # since May\n"
+CHANGES: dict[str, tuple[Callable[[Book], Book], str]] = {
+    "more tokens": (
+        tokens("a", ONE, NEW),
+        replaced(f"  tokens:\n{LISTED}", f"  tokens: ['{ONE}', '{NEW}']\n"),
+    ),
+    "the first token": (tokens("b", NEW), replaced("- name: b\n", f"- name: b\n  tokens: ['{NEW}']\n")),
+    "the first token of a short one": (
+        tokens("c", NEW),
+        replaced("{name: c, ", f"{{name: c, tokens: ['{NEW}'], "),
+    ),
+    "the second user": (without("b"), replaced("- name: b\n  grants: *all\n", "")),
+    "the last user": (without("c"), replaced("- {name: c, certificate: true}  # short\n", "")),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_only_what_is_meant_changes(change: str) -> None:
+    act, expected = CHANGES[change]
+    changed = act(book(BLOCK))
+    assert changed.text == expected
+    assert says(changed)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "# nobody yet\n",
+        "- name: a",
+        f"- name: a\n  tokens: [{ONE}, {TWO}] # two\n",
+        f"  -\n    tokens:\n    - {ONE}\n    name: a\n",
+        "---\n- name: a\n  tokens: []\n  certificate: true\n",
+        '- "name": "a"\n  "tokens": []\n- name: z\n',
+    ],
+)
+def test_however_it_is_written(text: str) -> None:
+    more = book(text).with_user(
+        User("null", (token_of("x").digest,), True, (grant("read", streams="ä-*"),))
+    )
+    assert more.text.startswith(text)
+    assert says(more)
+    if "name: a" in text:
+        for changed in (
+            tokens("a", NEW)(more),
+            tokens("a")(more),
+            without("a")(more),
+            without("null")(more),
+        ):
+            assert says(changed)
+
+
+def test_who_was_added_can_be_removed_without_a_trace() -> None:
+    more = book(BLOCK).with_user(User("new"))
+    assert without("new")(more) == book(BLOCK)
+
+
+@pytest.mark.parametrize("text", ["[{name: a}]\n", "- name: a\n...\n"])
+def test_it_can_be_told_when_a_text_is_written_in_another_way(text: str) -> None:
+    more = book(text).with_user(User("b"))
+    faults: list[Fault] = []
+    assert tuple(users_in(more.text, faults)) != more.users or faults

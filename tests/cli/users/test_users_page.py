@@ -1,0 +1,66 @@
+"""What `docs/operating/users.md` says of users and tokens can be followed.
+
+Its commands are run in order, and a node that knows these users answers them.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import yaml
+
+from allsource.config.load import load_settings
+from allsource.node.admission.grants import NAMES_OF, ROLES
+from allsource.testing.node import MemoryNode
+from tests.examples import README, fenced, page, replaced
+
+ROOT = README.parent
+SECTION = page("operating/users").partition("\n## Migrate from the client secret\n")[0]
+
+
+def shell(lines: str, folder: Path) -> str:
+    """What commands print; each must end well."""
+    path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    done = subprocess.run(
+        ["bash", "-euc", lines],
+        cwd=folder,
+        env={**os.environ, "PATH": path, "no_proxy": "*"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return done.stdout + done.stderr
+
+
+def test_the_sections_can_be_followed(tmp_path: Path) -> None:
+    (tmp_path / "config").mkdir()
+    file = Path(shutil.copy(ROOT / "config/three-nodes.yaml", tmp_path / "config"))
+    first, *others = fenced(SECTION, "sh")
+    lines, made = fenced(SECTION, "yaml")
+    assert lines in shell(first, tmp_path)
+    with file.open("a") as opened:
+        opened.write(lines)
+    users = Path(load_settings(file).auth.users_file)
+    digests = re.compile("sha256:[0-9a-f]+")
+    assert made in digests.sub("sha256:...", users.read_text())
+    with MemoryNode(users_file=users) as node:
+        here = {"127.0.0.1:7101": node.address, "http://127.0.0.1:8101": node.http}
+        used, *changes = others
+        assert '"total":42' in shell(replaced(used, here), tmp_path).replace(" ", "")
+    for block in changes:
+        shell(block, tmp_path)
+    (user,) = yaml.safe_load(users.read_text())
+    assert (user["name"], len(user["tokens"])) == ("orders", 1)
+
+
+def test_the_table_has_every_role() -> None:
+    rows = re.findall(r"^\| `(\w+)` \|.*\|(.*)\|$", SECTION, re.MULTILINE)
+    assert {role: re.findall(r"`(\w+)`", names) for role, names in rows} == {
+        role: list(NAMES_OF[role]) for role in ROLES
+    }

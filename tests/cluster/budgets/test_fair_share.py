@@ -1,0 +1,251 @@
+"""Shares: who asks for more than the node can do at once waits, nobody else does, and nobody for ever."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from itertools import count as numbers_from
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from allsource.cluster.budgets.fair_share import FIRST, LEAST, MEMORY_US, WORK_US, Share, Shares
+from allsource.cluster.budgets.request_inbox import Intake, Payload
+from allsource.cluster.budgets.time_slices import Turns
+from allsource.cluster.protocol.codec import RequestItem
+from allsource.cluster.protocol.requests import DescribeCluster, ReadStream, Request
+from tests.cluster.budgets.test_request_inbox import Connection, frame
+
+
+class Node:
+    """A loop of which a test turns the crank; each request that it begins costs it something."""
+
+    def __init__(self, limit: int | None = None) -> None:
+        self.now_us = self.idle_us = 0
+        self.soon: list[Callable[[], None]] = []
+        self.limit = limit
+        self.shares = Shares(
+            lambda: self.now_us, lambda: self.now_us - self.idle_us, lambda user: self.limit
+        )
+        self.turns = Turns(self.soon.append, lambda: self.now_us, 10_000)
+        self.begun: deque[Asker] = deque()
+
+    def goes_round(self, cost_us: int = 0, idle_us: int = 0) -> int:
+        """One turn of the loop; all that was begun before is answered in it, at this cost for each. How
+        many they were."""
+        callbacks, self.soon[:] = list(self.soon), []
+        answered, self.begun = self.begun, deque()
+        self.now_us += cost_us * len(answered) + idle_us
+        self.idle_us += idle_us
+        for callback in callbacks:
+            callback()
+        for asker in answered:
+            asker.intake.answered()
+        return len(answered)
+
+
+NUMBERS = numbers_from(1)
+
+
+class Asker(Connection):
+    """A connection of this user, or of one that nobody else is."""
+
+    asks: Request = ReadStream("s")
+
+    def __init__(self, node: Node, user: str = "", requests: int = 0) -> None:
+        super().__init__()
+        self.node = node
+        self.intake = Intake(self, node.turns, under_way_max=4096)
+        self.intake.share = node.shares.of(user or f"user {next(NUMBERS)}")
+        if requests:
+            self.ask(requests)
+
+    @property
+    def share(self) -> Share:
+        assert self.intake.share is not None
+        return self.intake.share
+
+    def ask(self, requests: int) -> None:
+        self.intake.take_frames([frame(requests)])
+
+    def requests_in(self, payload: Payload) -> list[RequestItem]:
+        return [(id_, timeout_ms, self.asks) for id_, timeout_ms, _ in super().requests_in(payload)]
+
+    def hand_over(self, item: object, waited_ms: int) -> None:
+        super().hand_over(item, waited_ms)  # type: ignore[arg-type]
+        self.node.begun.append(self)
+
+
+def test_a_user_alone_is_not_held_up() -> None:
+    node = Node()
+    greedy = Asker(node, requests=1000)
+    assert greedy.share.under_way == 1000
+
+
+def test_a_modest_user_is_served_at_once_beside_a_flood() -> None:
+    node = Node()
+    modest, greedy = Asker(node, requests=1), Asker(node, requests=1000)
+    assert (len(modest.handed_over), greedy.share.under_way) == (1, FIRST)
+    modest.ask(1)
+    assert len(modest.handed_over) == 2
+
+
+def test_who_only_asks_who_is_there_competes_with_nobody() -> None:
+    """As idle clients do, and whoever watches the cluster."""
+    node = Node()
+    watcher = Asker(node)
+    watcher.asks = DescribeCluster()
+    watcher.ask(1)
+    assert len(Asker(node, requests=1000).handed_over) == 1000
+
+
+def test_a_user_does_not_compete_with_what_other_nodes_forward_for_it() -> None:
+    node = Node()
+    here, forwarded = Asker(node, "orders"), Asker(node)
+    forwarded.intake.share = node.shares.of_forwarded("orders")
+    for _ in range(3):
+        here.ask(1000)
+        forwarded.ask(1000)
+    assert (len(here.handed_over), len(forwarded.handed_over)) == (3000, 3000)
+    Asker(node, "others", requests=1)
+    here.ask(1000)
+    forwarded.ask(1000)
+    node.goes_round()
+    assert len(forwarded.handed_over) < 4000, "both stand back for another user"
+
+
+def test_so_much_is_under_way_as_can_be_done_soon() -> None:
+    """Large requests are let in by the few, small ones by the many."""
+    for cost_us, expected in ((WORK_US, LEAST), (WORK_US // 100, 100)):
+        node = Node()
+        Asker(node, requests=1)
+        Asker(node, requests=100_000)
+        turns = [node.goes_round(cost_us) for _ in range(400)][200:]
+        assert expected * 0.9 <= max(turns) <= max(LEAST, expected * 1.1)
+
+
+def test_who_asks_for_few_large_things_at_a_time_is_held_up_too() -> None:
+    """32 appends of 500 events at a time were fewer than what is tried first. So nobody was held up,
+    nothing was measured, and everybody else waited 13 ms for each such burst."""
+    node = Node()
+    Asker(node, requests=1)
+    greedy = Asker(node)
+    for _ in range(50):
+        greedy.ask(FIRST // 2)
+        while node.goes_round(2 * WORK_US):
+            pass
+    greedy.ask(FIRST // 2)
+    assert greedy.share.under_way == LEAST
+
+
+def test_on_a_node_that_is_nearly_idle_nobody_waits() -> None:
+    """What the loop does by itself was taken for the cost of the few requests. Bursts came one by one."""
+    node = Node()
+    for _ in range(3000):
+        Asker(node, requests=1)
+        node.goes_round(WORK_US, idle_us=100_000)
+    assert len(Asker(node, requests=FIRST // 2).handed_over) == FIRST // 2
+
+
+def test_more_is_under_way_where_it_waits_for_the_disk() -> None:
+    most = []
+    for idle_us in (0, 20_000):
+        node = Node()
+        Asker(node, requests=1)
+        Asker(node, requests=100_000)
+        most.append(max([node.goes_round(50, idle_us) for _ in range(100)][50:]))
+    assert most[1] > 1.5 * most[0]
+
+
+def test_nobody_is_held_up_when_nobody_else_has_asked_for_long() -> None:
+    node = Node()
+    Asker(node, requests=1)
+    greedy = Asker(node, requests=5000)
+    node.goes_round()
+    node.now_us += MEMORY_US
+    for _ in range(3):
+        node.goes_round()
+    assert len(greedy.handed_over) == 5000
+
+
+def test_who_had_to_wait_goes_on_beside_those_who_came_when_nobody_competed_any_more() -> None:
+    node = Node()
+    Asker(node, requests=1)
+    held_up = Asker(node, "greedy", requests=1000)
+    node.now_us += MEMORY_US
+    late = Asker(node, "greedy", requests=2 * FIRST)
+    node.goes_round()
+    assert node.begun.count(late) == 2 * FIRST
+    node.begun = deque(one for one in node.begun if one is not late)  # they are under way for long
+    for _ in range(3):
+        node.goes_round()
+    assert len(held_up.handed_over) == 1000
+
+
+def test_many_connections_of_one_user_have_one_share() -> None:
+    node = Node()
+    Asker(node, requests=1)
+    crowd = [Asker(node, "greedy", requests=10) for _ in range(100)]
+    assert sum(len(one.handed_over) for one in crowd) == FIRST
+    for _ in range(100):
+        node.goes_round()
+    assert [len(one.handed_over) for one in crowd] == [10] * 100
+
+
+def test_a_users_own_limit_holds_alone_too_and_follows_the_file() -> None:
+    node = Node(limit=3)
+    user = Asker(node, "orders", requests=20)
+    assert user.share.under_way == 3
+    node.limit = None
+    node.shares.look_again()
+    node.goes_round()
+    assert len(user.handed_over) == 20
+
+
+def test_a_connection_that_ends_gives_its_places_back() -> None:
+    node = Node(limit=3)
+    first, second = Asker(node, "orders", requests=5), Asker(node, "orders", requests=5)
+    assert len(first.handed_over) == 3
+    assert not second.handed_over
+    first.closing = True
+    first.intake.forget()
+    assert len(second.handed_over) == 3
+
+
+@given(
+    st.lists(
+        st.tuples(
+            st.integers(0, 5), st.sampled_from(("ask", "deaf", "hears", "end", "round")), st.integers(1, 40)
+        ),
+        max_size=60,
+    )
+)
+def test_whatever_happens_nobody_is_forgotten(acts: list[tuple[int, str, int]]) -> None:
+    """Connections of three users ask, stop reading answers, read again and end; who is left is served."""
+    node = Node(limit=5)
+    askers = [Asker(node, f"user-{n % 3}") for n in range(6)]
+    asked = [0] * 6
+    for number, act, count in acts:
+        asker = askers[number]
+        if act == "ask" and asker.reads and not asker.closing:
+            asked[number] += count
+            asker.ask(count)
+        elif act == "deaf":
+            asker.takes_answers = False
+        elif act == "hears":
+            asker.takes_answers = True
+            asker.intake.go_on()
+        elif act == "end" and not asker.closing:
+            asker.closing = True
+            node.begun = deque(one for one in node.begun if one is not asker)
+            asker.intake.forget()
+        else:
+            node.goes_round(10)
+        assert all(one.intake.under_way >= 0 for one in askers if not one.closing)
+    for asker in askers:
+        asker.takes_answers = True
+        asker.intake.go_on()
+    for _ in range(300):
+        node.goes_round(10)
+    for asker, count in zip(askers, asked, strict=True):
+        assert asker.closing or len(asker.handed_over) == count

@@ -1,0 +1,45 @@
+"""Names of nodes and users in certificates."""
+
+from __future__ import annotations
+
+import pytest
+
+from allsource.cluster.protocol.certificate_names import Certified, Shown, read_certified, shown_in
+
+
+@pytest.mark.parametrize(
+    "one", [Certified("shop", "node", "n1"), Certified("my.shop", "user", "order-desk_2")]
+)
+def test_a_name_is_read_as_it_was_written(one: Certified) -> None:
+    assert read_certified(one.uri) == one
+
+
+@pytest.mark.parametrize(
+    "uri",
+    [
+        "",
+        "https://shop/node/n1",
+        "allsource://shop/admin/n1",
+        "allsource://shop/node/",
+        "allsource://shop/node/n1/x",
+        "allsource://shop/node/n1\n",
+        "allsource://shop/node/*",
+        "allsource:///node/n1",
+    ],
+)
+def test_another_uri_names_nobody(uri: str) -> None:
+    assert read_certified(uri) is None
+
+
+def test_a_name_counts_in_its_cluster_and_for_what_the_authority_may_vouch() -> None:
+    uris = [
+        "https://example.org",
+        "allsource://shop/node/n1",
+        "allsource://shop/user/ada",
+        "allsource://x/node/n2",
+    ]
+    assert shown_in(uris, "shop", for_nodes=True, for_users=True) == Shown(
+        frozenset({"n1"}), frozenset({"ada"})
+    )
+    assert shown_in(uris, "shop", for_nodes=False, for_users=True) == Shown(users=frozenset({"ada"}))
+    assert shown_in(uris, "shop", for_nodes=True, for_users=False) == Shown(frozenset({"n1"}))

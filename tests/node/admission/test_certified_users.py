@@ -1,0 +1,100 @@
+"""A client certificate speaks for the user of its name, at both doors of a node with TLS."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import aiohttp
+import click
+import pytest
+import structlog
+
+from allsource.cli.targets import Papers, find_target
+from allsource.client import AccessDenied, Client, ConnectionRefused, NewEvent, tls_context
+from allsource.cluster.protocol.certificate_names import Certified
+from allsource.config.schema import AuthSettings, NodeSettings, TlsSettings
+from allsource.node.daemon import start_node
+from tests.cluster.certificates import CLUSTER, Office
+from tests.node.test_daemon import settings_in
+from tests.node.users import grant, listed, token_of, write_users
+from tests.waiting import until
+
+ORDERS = [grant("read", "append", streams="order-*")]
+
+
+@pytest.fixture
+def office(tmp_path: Path) -> Office:
+    return Office(tmp_path / "papers")
+
+
+@pytest.fixture
+async def node(tmp_path: Path, office: Office) -> AsyncIterator[NodeSettings]:
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    users = write_users(
+        tmp_path / "users.yaml",
+        {**listed("orders", ORDERS, ()), "certificate": True},
+        listed("billing", [grant("read")]),
+        {**listed("watch", [grant("ops")], ()), "certificate": True},
+    )
+    settings = settings_in(
+        tmp_path,
+        1,
+        cluster_name=CLUSTER,
+        tls=TlsSettings(*map(str, office.files("n1"))),
+        auth=AuthSettings(str(users)),
+    )
+    running = await start_node(settings, "n1", structlog.get_logger())
+    await until(lambda: not running.parts.part.waits_for())
+    yield settings.nodes[0]
+    await running.stop()
+
+
+async def test_a_certificate_speaks_for_its_user(node: NodeSettings, office: Office) -> None:
+    papers = office.certify(Certified(CLUSTER, "user", "orders"), by=office.clients)
+    tls = tls_context(office.place / "nodes-ca.pem", *papers)
+    address = f"127.0.0.1:{node.port}"
+    async with Client(address, secret="", tls=tls) as orders:
+        await orders.append("order-1", NewEvent.json("Placed", 1))
+        with pytest.raises(AccessDenied, match="user orders may not"):
+            await orders.append("invoice-1", NewEvent.json("Sent", 1))
+    async with Client(address, secret=token_of("billing").text, tls=tls) as billing:
+        assert len((await billing.read_stream("order-1")).events) == 1  # a token comes first
+        with pytest.raises(AccessDenied, match="user billing may not"):
+            await billing.append("order-1", NewEvent.json("Placed", 1))
+    url = f"https://127.0.0.1:{node.http_port}/v1/streams"
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls)) as http:
+        assert (await http.get(f"{url}/order-1/events")).status == 200
+        assert (await http.get(f"{url}/invoice-1/events")).status == 403
+
+
+async def test_the_command_line_shows_a_certificate(node: NodeSettings, office: Office) -> None:
+    cert, key = office.certify(Certified(CLUSTER, "user", "watch"), by=office.clients)
+    options = ["--node", f"127.0.0.1:{node.port}", "--cert", str(cert), "--key", str(key)]
+    options += ["--ca", str(office.place / "nodes-ca.pem")]
+    for command, expected in {
+        ("read", "order-1"): (1, "allsource: user watch may not do this"),
+        ("checkpoint",): (0, ""),
+    }.items():
+        process = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-m", "allsource", *command, *options),
+            stderr=asyncio.subprocess.PIPE,
+        )
+        _, told = await process.communicate()
+        assert (process.returncode, told.decode()[: len(expected[1])]) == expected, told
+    with pytest.raises(click.UsageError, match="--cert needs --ca"):
+        find_target(None, ("a:1",), None, 1.0, Papers(cert=cert))
+
+
+async def test_a_certificate_of_somebody_unknown_opens_nothing(node: NodeSettings, office: Office) -> None:
+    """Neither does that of a user of whom the file says nothing about certificates."""
+    for name in ("nobody", "billing"):
+        papers = office.certify(Certified(CLUSTER, "user", name), by=office.clients)
+        tls = tls_context(office.place / "nodes-ca.pem", *papers)
+        with pytest.raises(ConnectionRefused):
+            async with Client(f"127.0.0.1:{node.port}", secret="", tls=tls):
+                pass
+        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls)) as http:
+            assert (await http.get(f"https://127.0.0.1:{node.http_port}/v1")).status == 401

@@ -1,0 +1,120 @@
+"""Every kind of user runs every command that asks a cluster, with its token, against a real node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import pytest
+
+from allsource.cli.app import cli, run
+from allsource.cli.targets import SECRET_VARIABLE
+from allsource.client import NewEvent
+from allsource.storage.model.errors import AccessDenied, CheckpointsUnsupported
+from allsource.testing.node import MemoryNode
+from tests.node.admission.matrix import COMMANDS, USERS, WITH_FILES_ALONE, Command
+from tests.node.users import listed, token_of, write_users
+
+FILE = """\
+cluster_name: test
+cluster_id: {cluster_id}
+secret: no node has this one
+partitions: 1
+nodes:
+  - {{id: test, host: 127.0.0.1, port: {port}, http_port: {http_port}}}
+  - {{id: joins, host: 127.0.0.1, port: 1, http_port: 2}}
+"""
+"""As an administrator may have it: what the cluster is, without its keys."""
+
+
+def leaves(command: click.Command, name: str = "") -> Iterator[tuple[str, click.Command]]:
+    """All commands that do something, by the words that are typed."""
+    if not isinstance(command, click.Group):
+        yield name, command
+        return
+    context = click.Context(command)
+    for word in command.list_commands(context):
+        found = command.get_command(context, word)
+        assert found is not None
+        yield from leaves(found, f"{name} {word}".strip())
+
+
+def test_there_is_a_row_for_every_command() -> None:
+    known = dict(leaves(cli))
+    alone = {name for name in known if name.partition(" ")[0] in WITH_FILES_ALONE} | WITH_FILES_ALONE
+    rows = {name for name in known for row in COMMANDS if f"{row.line} ".startswith(f"{name} ")}
+    assert rows | alone >= known.keys()
+    assert not rows & alone
+    takes_a_token = {
+        name for name, command in known.items() if any(one.name == "secret_file" for one in command.params)
+    }
+    assert takes_a_token <= rows
+
+
+class Shop:
+    """A node that knows all these users, and the files that commands are given."""
+
+    def __init__(self, node: MemoryNode, folder: Path) -> None:
+        self._address = node.address
+        with node.blocking_client() as client:
+            for stream in ("order-1", "invoice-1", "order-{order-7}"):
+                client.append(stream, NewEvent.json("T", 1))
+            client.group("billing").pause()
+            cluster_id = client.cluster()["cluster_id"]
+        self._files = {word: folder / word for word in ("FILE", "ORDERS", "LINES", "NEW", "token")}
+        port, http_port = (int(one.rpartition(":")[2]) for one in (node.address, node.http))
+        self._files["FILE"].write_text(
+            FILE.format(cluster_id=cluster_id, port=port, http_port=http_port), encoding="utf-8"
+        )
+        self._files["LINES"].write_text(
+            f'{{"id": "{cluster_id}", "stream": "order-9", "type": "T", "data": 1}}\n'
+        )
+        assert self.run("reader", "export ORDERS --prefix order-") == 0
+
+    def run(self, user: str, line: str) -> int:
+        """The exit status of a command that is run with the user's token."""
+        self._files["NEW"].unlink(missing_ok=True)
+        token = token_of(user).text
+        self._files["token"].write_text(token)
+        words = [str(self._files.get(word, word)) for word in line.split()]
+        if words[0] != "cluster":
+            return run([*words, "--node", self._address, "--secret-file", str(self._files["token"])])
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv(SECRET_VARIABLE, token)
+            return run(words)
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Iterator[Shop]:
+    users = write_users(tmp_path / "users.yaml", *(listed(name, grants) for name, grants in USERS.items()))
+    with MemoryNode(users_file=users, partitions=1) as node:
+        yield Shop(node, tmp_path)
+
+
+def test_whose_token_is_unknown_is_told_so(shop: Shop, capsys: pytest.CaptureFixture[str]) -> None:
+    for line, code in (
+        ("status", "connection_refused"),
+        ("cluster status --config FILE", "unauthorized"),
+    ):
+        assert shop.run("nobody", line) == 1
+        assert f"[{code}]" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("row", COMMANDS, ids=lambda row: row.line)
+def test_a_command(shop: Shop, row: Command, capsys: pytest.CaptureFixture[str]) -> None:
+    served, refused = set(), set()
+    for user in USERS:
+        if row.before:
+            shop.run("administrator", row.before)
+        capsys.readouterr()
+        status = shop.run(user, row.line)
+        said = capsys.readouterr()
+        if f"[{AccessDenied.code}]" in said.err:
+            assert status == 1
+            assert user in said.err
+            refused.add(user)
+        else:
+            assert status == 0 or f"[{CheckpointsUnsupported.code}]" in said.err, said
+            served.add(user)
+    assert served == row.who

@@ -1,0 +1,272 @@
+"""A user's limits: over both doors of a real node, refused with the time to come again, and kept by the
+client library."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+import structlog
+
+from allsource.client import AccessDenied, Client, NewEvent, Unavailable
+from allsource.cluster.protocol.requests import (
+    AppendRequest,
+    DescribeCluster,
+    MemberBeat,
+    Ping,
+    Pong,
+    ReadMark,
+    ReadStream,
+    Result,
+    Run,
+    StreamPage,
+)
+from allsource.config.schema import AuthSettings
+from allsource.node.admission.accounts import Accounts
+from allsource.node.admission.limits import Limits
+from allsource.node.admission.users import User
+from allsource.storage.model.append import append_part
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import AllsourceError, Overloaded
+from tests.node.test_daemon import Nodes, settings_in
+from tests.node.users import grant, listed, token_of, write_users
+from tests.waiting import until
+
+GRANTS = (grant("read", "append"), grant("ops"))
+
+
+def events(count: int) -> list[NewEvent]:
+    return [NewEvent.json("T", n) for n in range(count)]
+
+
+# -- accounts alone
+
+
+class Desk:
+    """Accounts of one user, at times of the test's own."""
+
+    def __init__(self, **limits: int) -> None:
+        self.now_us = 0
+        self.user: User | None = User("orders", limits=Limits(**limits))
+        self.refused: list[str] = []
+        self.accounts = Accounts(lambda name: self.user, lambda: self.now_us, self.refused.append)
+
+    def ask(self, request: Any, answer: Result | AllsourceError | None = None) -> int:
+        """0 if it is admitted, else in how many milliseconds to come again."""
+        told: list[Result | AllsourceError] = []
+        try:
+            reply = self.accounts.admit("orders", request, told.append)
+        except Overloaded as error:
+            return int(error.details["retry_after_ms"])
+        reply(answer or Pong())
+        assert len(told) == 1
+        return 0
+
+
+def append_of(count: int) -> AppendRequest:
+    return AppendRequest((append_part("s", events(count), "any"),))
+
+
+def page_of(count: int) -> StreamPage:
+    [chunk] = append_of(count).parts[0].chunks
+    run = Run("s", 1, 1, 0, 0, 0, count, chunk)
+    return StreamPage("s", 0, count, 0, 0, 0, True, (run,))
+
+
+def test_an_append_is_charged_at_once_and_a_read_when_it_is_answered() -> None:
+    desk = Desk(events_per_s=100)
+    assert desk.ask(append_of(150)) == 0
+    assert 500 <= desk.ask(append_of(1)) <= 501
+    desk.now_us = 600_000
+    assert desk.ask(ReadStream("s"), page_of(200)) == 0
+    assert desk.ask(ReadStream("s")) > 1_500
+    assert desk.refused == ["events_per_s"] * 2
+
+
+def test_bytes_are_those_that_travel() -> None:
+    size = sum(len(chunk.data) for chunk in append_of(500).parts[0].chunks)
+    desk = Desk(bytes_per_s=size + size // 10)  # ids are random, and do not compress alike
+    assert [desk.ask(append_of(500)) for _ in range(3)][:2] == [0, 0]
+    assert desk.refused == ["bytes_per_s"]
+
+
+def test_what_brings_no_events_is_always_answered() -> None:
+    """Else a client would lose sight of the cluster, and a consumer its partitions."""
+    desk = Desk(events_per_s=1)
+    assert desk.ask(append_of(50)) == 0
+    mark = AppendRequest((), marks=(Mark("billing", 1, 0),), partition=0)
+    for asked in (DescribeCluster(), Ping(), MemberBeat("billing"), ReadMark(0, "billing"), mark):
+        assert desk.ask(asked) == 0
+    assert desk.ask(ReadStream("s")) > 0
+
+
+def test_limits_are_those_of_the_newest_file() -> None:
+    desk = Desk(events_per_s=1)
+    assert desk.ask(append_of(10)) == 0
+    assert desk.ask(append_of(1)) > 0
+    desk.user = User("orders", limits=Limits(events_per_s=1000))
+    assert desk.ask(append_of(1)) == 0
+    desk.user = User("orders")
+    assert desk.ask(append_of(5000)) == desk.ask(append_of(5000)) == 0
+
+
+def test_connections_are_counted_once_each() -> None:
+    desk = Desk(connections=2)
+    accounts = desk.accounts
+    assert [accounts.connected(one, "orders") for one in ("a", "b", "a")] == [None] * 3
+    refused = accounts.connected("c", "orders")
+    assert refused is not None
+    assert refused.details["limit"] == "connections"
+    accounts.parted("c")
+    accounts.parted("b")
+    accounts.parted("b")
+    assert accounts.connected("c", "orders") is None
+    assert accounts.connected("d", "orders") is not None
+
+
+# -- at a node
+
+
+class Limited:
+    """A node, or several, that know `orders`, with limits that can be changed."""
+
+    def __init__(self, directory: Path, nodes: int = 1, **limits: int | str) -> None:
+        self.file = directory / "users.yaml"
+        self.limit(**limits)
+        settings = settings_in(directory, nodes, auth=AuthSettings(users_file=str(self.file)))
+        self.nodes = Nodes(settings)
+
+    def limit(self, **limits: int | str) -> None:
+        write_users(self.file, {**listed("orders", GRANTS), "limits": limits})
+
+    def client(self, **options: Any) -> Client:
+        node = self.nodes.settings.nodes[0]
+        address = f"{node.host}:{node.port}"
+        return Client(address, secret=token_of("orders").text, **options)
+
+    def http(self) -> aiohttp.ClientSession:
+        return aiohttp.ClientSession(
+            f"http://127.0.0.1:{self.nodes.settings.nodes[0].http_port}",
+            headers={"Authorization": f"Bearer {token_of('orders').text}"},
+        )
+
+    async def goes_by(self, **limits: int | str) -> None:
+        """Change the limits, and wait until the node knows them."""
+        self.limit(**limits)
+        users = self.nodes.running["n1"].parts.users
+        assert users is not None
+        before = users.now
+        users.hurry()
+        await until(lambda: users.now is not before)
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[Limited]:
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    limited = Limited(tmp_path, connections=3)
+    await limited.nodes.start()
+    await limited.nodes.ready()
+    yield limited
+    await limited.nodes.stop()
+
+
+async def test_connections_of_both_doors_are_counted_together(node: Limited) -> None:
+    async with AsyncExitStack() as stack:
+        for _ in range(2):
+            await stack.enter_async_context(node.client())
+        one, other = [await stack.enter_async_context(node.http()) for _ in range(2)]
+        async with one.get("/v1/cluster") as answer:
+            assert answer.status == 200
+        async with other.get("/v1/cluster") as answer:
+            body = await answer.json()
+            assert (answer.status, body["limit"], body["definite"]) == (503, "connections", True)
+            assert answer.headers["Connection"] == "close"
+        with pytest.raises(Unavailable):
+            async with node.client(timeout_s=0.5) as late:
+                await late.append("s", events(1))
+        await one.close()
+        async with node.client() as client:
+            await client.append("s", events(1))
+
+
+async def test_http_says_when_to_come_again(node: Limited) -> None:
+    await node.goes_by(events_per_s=10)
+    async with node.http() as http:
+        body = {"events": [{"type": "T", "data": 1}] * 40}
+        async with http.post("/v1/streams/s/events", json=body) as answer:
+            assert answer.status == 201
+        async with http.get("/v1/streams/s/events") as answer:
+            told = await answer.json()
+            assert (answer.status, told["error"], told["limit"]) == (503, "overloaded", "events_per_s")
+            assert int(answer.headers["Retry-After"]) == -(-told["retry_after_ms"] // 1000) > 1
+        async with http.get("/metrics") as answer:
+            assert 'allsource_limited_total{limit="events_per_s"} 1.0' in await answer.text()
+
+
+async def test_the_client_library_is_slowed_down_and_fails_nothing(node: Limited) -> None:
+    """On a connection that stood before there was such a limit."""
+    async with node.client(timeout_s=30) as client:
+        await client.append("s", events(1))
+        await node.goes_by(events_per_s=200)
+        begun = time.monotonic()
+        await asyncio.gather(*[client.append(f"s-{n}", events(1)) for n in range(400)])
+        assert time.monotonic() - begun > 0.9
+
+
+async def test_who_has_no_time_to_wait_hears_why(node: Limited) -> None:
+    await node.goes_by(events_per_s=1)
+    async with node.client() as client:
+        await client.append("s", events(30))
+        with pytest.raises(Overloaded) as caught:
+            await client.read_stream("s", timeout_s=0.3)
+        assert caught.value.details["limit"] == "events_per_s"
+
+
+async def test_requests_beyond_those_that_may_be_under_way_wait(node: Limited) -> None:
+    """Over both doors: a subscription, which waits for news, takes no place."""
+    await node.goes_by(inflight=1)
+    async with node.client() as client, node.http() as http, client.subscribe(stream="s-0") as news:
+        await asyncio.gather(*[client.append(f"s-{n}", events(1)) for n in range(100)])
+
+        async def read(n: int) -> int:
+            async with http.get(f"/v1/streams/s-{n}/events") as answer:
+                return answer.status
+
+        assert await asyncio.gather(*map(read, range(50))) == [200] * 50
+        async for event in news:
+            assert event.stream == "s-0"
+            break
+
+
+async def test_what_is_stored_under_a_tag_is_bounded_whichever_node_is_asked(tmp_path: Path) -> None:
+    """And whichever leads: the sum is in the log."""
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    limited = Limited(tmp_path, 3, tag_bytes="4KiB")
+    await limited.nodes.start()
+    await limited.nodes.ready()
+    try:
+        statuses = []
+        for node in limited.nodes.settings.nodes:
+            url = f"http://127.0.0.1:{node.http_port}"
+            token = {"Authorization": f"Bearer {token_of('orders').text}"}
+            async with aiohttp.ClientSession(url, headers=token) as http:
+                for number in range(2):
+                    body = {"events": [{"type": "T", "data": "x" * 1000}]}
+                    path = f"/v1/streams/{node.id}-{number}%7Bcart%7D/events"
+                    async with http.post(path, json=body) as answer:
+                        told = await answer.json()
+                        statuses.append(answer.status)
+        assert statuses == [201] * 3 + [403] * 3
+        assert (told["error"], told["limit"], told["tag"]) == ("access_denied", "tag_bytes", "cart")
+        async with limited.client(compression=False) as client:
+            await client.append("other{basket}", events(1))
+            with pytest.raises(AccessDenied, match="may store 4096 bytes under a tag"):
+                await client.append("more{cart}", NewEvent.json("T", "x" * 1000))
+    finally:
+        await limited.nodes.stop()

@@ -1,0 +1,338 @@
+"""Every kind of user asks for everything, at both doors: what is not granted is refused."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any, cast, get_args
+
+import pytest
+import structlog
+from aiohttp.test_utils import TestClient, TestServer
+
+from allsource.cluster.budgets.fair_share import Shares
+from allsource.cluster.protocol.requests import Pong, Request, Result
+from allsource.config.admin_key import COUNTS_S, signed_headers
+from allsource.config.schema import Limits
+from allsource.node.admission.accounts import Accounts
+from allsource.node.admission.authorization import LACKS
+from allsource.node.admission.users import User, Users
+from allsource.node.admission.watcher import UsersKeeper
+from allsource.node.http.admission import Turnstile
+from allsource.node.http.app import make_app
+from allsource.node.http.callers import PROBES, ROLE_OF, Callers
+from allsource.node.native.handler import WireDoor
+from allsource.node.observe.audit import Audit
+from allsource.node.participation import Part
+from allsource.storage.model.errors import AccessDenied, AllsourceError
+from tests.node.admission.matrix import REQUESTS, ROUTES, USERS, Route, Row
+from tests.node.http.test_http_reference import _Checkpoints
+from tests.node.users import listed, token_of, write_users
+from tests.toy_service import ToyService
+from tests.waiting import until
+
+KEY, CLIENT_KEY = "the nodes' key", "the clients' key"
+
+
+# -- the table is whole
+
+
+def test_there_is_a_row_for_every_kind_of_request() -> None:
+    kinds = set(get_args(Request))
+    assert len(kinds) > 10
+    assert {type(row.asked) for row in REQUESTS} == kinds
+    assert LACKS.keys() == kinds
+
+
+def test_there_is_a_row_for_every_route(tmp_path: Path) -> None:
+    routes = {
+        f"{route.method} {route.resource.canonical}"
+        for route in door(tmp_path).router.routes()
+        if route.method != "HEAD" and route.resource is not None
+    }
+    assert {row.route for row in ROUTES} == routes - PROBES
+    assert ROLE_OF.keys() == routes - PROBES
+    assert routes >= PROBES
+
+
+# -- the native protocol
+
+
+class Connection:
+    """A client's connection, as far as the door needs one."""
+
+    closing = False
+
+    def __init__(self, user: str) -> None:
+        self.user = user
+        self.told: list[Result | AllsourceError] = []
+
+    def may_be_given_answers(self) -> bool:
+        return True
+
+    def rests(self, more: int) -> None: ...
+
+    def reply(self, request_id: int, result: Result | AllsourceError) -> None:
+        self.told.append(result)
+
+
+class Served:
+    """What stands behind the door: it answers whatever gets there."""
+
+    def __init__(self) -> None:
+        self.now = self
+        self.seen: list[Request] = []
+
+    def submit(self, request: Request, *, reply: Any, **_: Any) -> None:
+        self.seen.append(request)
+        reply(Pong())
+
+
+@pytest.mark.parametrize("row", REQUESTS, ids=lambda row: str(row.asked)[:80])
+def test_a_request(row: Row) -> None:
+    users = {name: User(name, grants=tuple(grants)) for name, grants in USERS.items()}
+    served = set()
+    for name in users:
+        behind, connection, counted = Served(), Connection(name), list[AllsourceError]()
+        entrance = WireDoor(cast(Part, behind), users.get, refused=counted.append)
+        entrance.request(connection, 1, 100, row.asked, False)
+        [answer] = connection.told
+        assert counted == ([answer] if isinstance(answer, AccessDenied) else [])
+        assert behind.seen == ([] if isinstance(answer, AccessDenied) else [row.asked])
+        served |= {name} if behind.seen else set()
+    assert served == row.who
+
+
+@pytest.mark.parametrize("row", REQUESTS, ids=lambda row: str(row.asked)[:80])
+def test_who_has_the_clients_key_asks_what_it_always_could(row: Row) -> None:
+    behind = Served()
+    WireDoor(cast(Part, behind)).request(Connection(""), 1, 100, row.asked, False)
+    assert behind.seen == [row.asked]
+
+
+def test_a_user_who_is_gone_may_do_nothing() -> None:
+    """Its connection ends; what had come on it before is not served any more."""
+    behind, connection = Served(), Connection("reader")
+    WireDoor(cast(Part, behind), lambda name: None).request(connection, 1, 100, REQUESTS[0].asked, False)
+    assert isinstance(connection.told[0], AccessDenied)
+    assert behind.seen == []
+
+
+# -- HTTP
+
+
+def keeper(directory: Path) -> UsersKeeper:
+    """Of all these users."""
+    file = write_users(directory / "users.yaml", *(listed(name, grants) for name, grants in USERS.items()))
+    return UsersKeeper(file, Audit(structlog.get_logger()))
+
+
+def door(
+    directory: Path,
+    users: UsersKeeper | None = None,
+    service: ToyService | None = None,
+    turnstile: Turnstile | None = None,
+) -> Any:
+    """The application of a node that knows all these users, or others."""
+    audit, service = Audit(structlog.get_logger()), service or ToyService()
+    # Who follows events waits for the next one, and there is none.
+    service.meet = lambda asked, _reply: service.SWALLOW if getattr(asked, "waits", False) else service.PASS
+    return make_app(
+        service,
+        limits=Limits(),
+        metrics_render=lambda: (b"", "text/plain"),
+        readiness=list,
+        checkpoints=_Checkpoints(),
+        secrets=(KEY,),
+        callers=Callers(users or keeper(directory), (CLIENT_KEY, ""), (KEY,), audit),
+        turnstile=turnstile,
+    )
+
+
+@pytest.fixture
+async def http(tmp_path: Path) -> AsyncIterator[TestClient[Any, Any]]:
+    structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
+    async with TestClient(TestServer(door(tmp_path))) as client:
+        yield client
+
+
+async def status(http: TestClient[Any, Any], row: Route, headers: dict[str, str]) -> int:
+    """The status of the answer; a subscription's end is not waited for."""
+    answer = await http.request(row.route.partition(" ")[0], row.url, json=row.body, headers=headers)
+    if answer.status in (401, 403):
+        body = await answer.json()
+        assert body["error"] == ("unauthorized" if answer.status == 401 else "access_denied")
+        assert (answer.headers.get("WWW-Authenticate") == "Bearer") == (answer.status == 401)
+    answer.close()
+    return answer.status
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"}
+
+
+@pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
+async def test_a_route(http: TestClient[Any, Any], row: Route) -> None:
+    answered = {name: await status(http, row, bearer(token_of(name).text)) for name in USERS}
+    assert {name for name, found in answered.items() if found != 403} == row.who, answered
+    assert not {401, 500} & set(answered.values()), answered
+
+
+@pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
+async def test_a_route_asks_who_is_there(http: TestClient[Any, Any], row: Route) -> None:
+    """Before anything else, the body too."""
+    wrong = [
+        {},
+        bearer(""),
+        bearer("x"),
+        bearer(token_of("reader", 2).text),
+        bearer(token_of("nobody").text),
+        bearer(f"sha256:{token_of('reader').digest}"),
+        bearer(KEY),
+        {"Authorization": token_of("reader").text},
+        {"Authorization": f"Basic {token_of('reader').text}"},
+        signed_headers(CLIENT_KEY, row.route.partition(" ")[0], row.url, b""),
+    ]
+    assert [await status(http, row._replace(body=None), headers) for headers in wrong] == [401] * len(wrong)
+
+
+@pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
+async def test_the_clients_key_opens_what_applications_need(http: TestClient[Any, Any], row: Route) -> None:
+    may = ROLE_OF[row.route] is None
+    assert (await status(http, row, bearer(CLIENT_KEY)) != 403) == may
+
+
+@pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
+async def test_the_seal_of_the_nodes_key_opens_everything(http: TestClient[Any, Any], row: Route) -> None:
+    """With its body, which the handler finds as it came."""
+    method, url = row.route.partition(" ")[0], http.make_url(row.url)
+    body = json.dumps(row.body).encode() if row.body is not None else b""
+    answer = await http.request(
+        method, row.url, data=body, headers=signed_headers(KEY, method, url.raw_path_qs, body)
+    )
+    assert answer.status not in (401, 403, 415, 500), await answer.text()
+    if row.body == {"events": [{"type": "T", "data": 1}]}:
+        assert answer.status == 201
+    answer.close()
+
+
+@pytest.mark.parametrize(
+    ("user", "path", "body"),
+    [
+        ("writer", "/v1/streams/order-1/events", b'{"events": [{"type": "T", "data": 1}]}'),
+        ("operator", "/v1/checkpoints", b'{"name": "monday"}'),
+        ("administrator", "/v1/cluster/remove", b'{"map_version": 1, "node": "n1"}'),
+    ],
+)
+async def test_a_token_that_is_taken_out_does_nothing_more(
+    tmp_path: Path, user: str, path: str, body: bytes
+) -> None:
+    """Not even with a request that had begun before."""
+    users, is_known = keeper(tmp_path), asyncio.Event()
+
+    class Watched(Users):
+        def with_token(self, text: str) -> User | None:
+            is_known.set()
+            return super().with_token(text)
+
+    async def slowly() -> AsyncIterator[bytes]:
+        yield body[:9]
+        await is_known.wait()
+        users.now = Users()
+        yield body[9:]
+
+    users.now = Watched(list(users.now))
+    async with TestClient(TestServer(door(tmp_path, users))) as http:
+        headers = bearer(token_of(user).text) | {"Content-Type": "application/json"}
+        answer = await http.post(path, data=slowly(), headers=headers)
+        assert answer.status == 401
+
+
+async def test_a_token_that_is_taken_out_is_shown_no_answer_that_it_waits_for(tmp_path: Path) -> None:
+    """An append that has happened is told as what it is."""
+    users, service = keeper(tmp_path), ToyService()
+    known = users.now
+
+    def lately(asked: Request, _reply: object) -> object:
+        users.now = Users()
+        return service.PASS
+
+    async with TestClient(TestServer(door(tmp_path, users, service))) as http:
+        service.meet = lately
+        url, body = "/v1/streams/order-1/events", {"events": [{"type": "T", "data": 1}]}
+        answer = await http.post(url, json=body, headers=bearer(token_of("writer").text))
+        assert answer.status == 201
+        users.now = known
+        answer = await http.get(url, headers=bearer(token_of("reader").text))
+        assert answer.status == 401
+
+
+async def test_a_token_that_is_taken_out_before_its_turn_does_nothing(tmp_path: Path) -> None:
+    """And the next one has its place."""
+    users, service = keeper(tmp_path), ToyService()
+    shares = Shares(lambda: 0, lambda: 0, lambda name: 1)
+    turnstile = Turnstile(shares, Accounts(users.named, lambda: 0, lambda limit: None), lambda: 0)
+    share = shares.of("writer")
+    async with TestClient(TestServer(door(tmp_path, users, service, turnstile))) as http:
+        share.ended(-1)  # a request is under way
+        url, body = "/v1/streams/order-1/events", {"events": [{"type": "T", "data": 1}]}
+        asking = asyncio.create_task(http.post(url, json=body, headers=bearer(token_of("writer").text)))
+        await until(lambda: share.waits)
+        users.now = Users()
+        share.ended(1)
+        assert (await asking).status == 401
+    assert service.seen == []
+    assert share.under_way == 0
+
+
+async def test_a_seal_is_for_one_request_and_a_few_minutes(http: TestClient[Any, Any]) -> None:
+    """Who has read it on its way has a key to nothing else."""
+    path, now = "/v1/partitions/1/events?limit=1", int(time.time())
+    for target, at_s, status in (
+        (path, now, 200),
+        (path, now - COUNTS_S // 2, 200),
+        (path, now + COUNTS_S // 2, 200),
+        (path, now - 2 * COUNTS_S, 401),
+        (path, now + 2 * COUNTS_S, 401),
+        ("/v1/partitions/1/events", now, 401),
+        ("/v1/partitions/1/events?limit=2", now, 401),
+        ("/v1/partitions/2/events?limit=1", now, 401),
+    ):
+        answer = await http.get(path, headers=signed_headers(KEY, "GET", target, b"", at_s))
+        assert answer.status == status, (target, at_s - now)
+        if at_s < now - COUNTS_S:
+            assert "set the clocks" in (await answer.json())["message"]
+
+
+@pytest.mark.parametrize("probe", sorted(PROBES))
+async def test_the_probes_ask_nobody(http: TestClient[Any, Any], probe: str) -> None:
+    for headers in ({}, bearer("x")):
+        assert (await http.get(probe.partition(" ")[2], headers=headers)).status == 200
+
+
+async def test_who_tries_what_only_operators_may_is_written_down(http: TestClient[Any, Any]) -> None:
+    with structlog.testing.capture_logs() as logs:
+        answer = await http.post("/v1/cluster/remove", headers=bearer(token_of("writer").text), json={})
+    assert answer.status == 403
+    assert [(line["who"], line["what"], line["result"]) for line in logs if line["event"] == "audit"] == [
+        ("writer", "POST /v1/cluster/remove", "lacks the role admin")
+    ]
+
+
+async def test_where_nothing_is_that_is_told_to_users_alone(http: TestClient[Any, Any]) -> None:
+    assert (await http.get("/nowhere")).status == 401
+    assert (await http.put("/v1")).status == 401
+    known = bearer(token_of("stranger").text)
+    assert (await http.get("/nowhere", headers=known)).status == 404
+    assert (await http.put("/v1", headers=known)).status == 405
+
+
+async def test_nobody_makes_a_node_read_a_large_body(http: TestClient[Any, Any]) -> None:
+    """A seal is over the body, so that has to be read first: a small one."""
+    path, body = "/v1/streams/order-1/events", b"x" * (1 << 20)
+    answer = await http.post(path, data=body, headers=signed_headers("x", "POST", path, body))
+    assert answer.status == 413
+    assert await asyncio.wait_for(answer.json(), 60)

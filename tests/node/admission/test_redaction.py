@@ -1,0 +1,99 @@
+"""What a user is not shown: what the store keeps for itself, and how much of everything there is."""
+
+from __future__ import annotations
+
+import pytest
+
+from allsource.cluster.protocol.requests import (
+    ClusterView,
+    DescribeCluster,
+    ListStreams,
+    PartitionPage,
+    ReadPartition,
+    Request,
+    Result,
+    Run,
+    StreamsPage,
+)
+from allsource.node.admission.redaction import HIDDEN_STREAM, HIDDEN_TYPE, veiled
+from allsource.node.admission.users import User
+from allsource.storage.model.answers import StreamInfo
+from allsource.storage.model.chunks import pack_events
+from allsource.storage.model.errors import AllsourceError
+from allsource.storage.model.events import NewEvent
+from tests.node.users import grant
+
+READER, OPERATOR, ADMINISTRATOR = (User("one", grants=(grant(role),)) for role in ("read", "ops", "admin"))
+ANYBODY = User("(the clients' key)", has_key=True)
+
+
+def shown(user: User, asked: Request, answer: Result) -> Result:
+    """What the user gets of the answer."""
+    told: list[Result | AllsourceError] = []
+    veiled(user, asked, told.append)(answer)
+    [one] = told
+    assert not isinstance(one, AllsourceError)
+    return one
+
+
+def run(stream: str, position: int, *words: str) -> Run:
+    [chunk] = pack_events([NewEvent.json("Said", word) for word in words])
+    return Run(stream, 5, position, 0, 1, 0, chunk.count, chunk)
+
+
+PAGE = PartitionPage(
+    3, 4, 5, True, (run("order-1", 1, "a"), run("$group/billing", 2, "b", "c"), run("x", 4, "d"))
+)
+
+
+def test_a_partition_is_read_without_what_the_store_keeps_there() -> None:
+    """Every position is there, for who follows counts them."""
+    page = shown(READER, ReadPartition(3, 1, 10), PAGE)
+    assert isinstance(page, PartitionPage)
+    events = page.events()
+    assert [event.position for event in events] == [1, 2, 3, 4]
+    assert [event.stream for event in events] == ["order-1", HIDDEN_STREAM, HIDDEN_STREAM, "x"]
+    assert [event.json() for event in events] == ["a", None, None, "d"]
+    assert {event.type for event in events[1:3]} == {HIDDEN_TYPE}
+    assert len({event.id for event in events[1:3]} & {event.id for event in PAGE.events()}) == 0
+
+
+@pytest.mark.parametrize("user", [OPERATOR, ANYBODY])
+def test_who_may_see_it_is_shown_everything(user: User) -> None:
+    assert shown(user, ReadPartition(3, 1, 10), PAGE) is PAGE
+
+
+def test_who_has_asked_for_the_stores_own_gets_them() -> None:
+    assert shown(READER, ReadPartition(3, 1, 10, prefix="$group/billing"), PAGE) is PAGE
+
+
+def test_the_stores_own_streams_are_not_listed() -> None:
+    infos = tuple(StreamInfo(name, 3, 1, 1, 1) for name in ("$audit", "$group/billing"))
+    page = shown(READER, ListStreams(3), StreamsPage(3, infos, "$group/billing"))
+    assert isinstance(page, StreamsPage)
+    assert page.streams == ()
+    assert "$group/" < page.next_after < "%", "the next page begins behind all of them"
+
+
+VIEW = ClusterView(
+    {
+        "stored_bytes": 7,
+        "nodes": [{"id": "n1"}],
+        "partitions": [
+            {"partition": 0, "owner": "n1", "commit_index": 8, "last_position": 9, "damaged": None}
+        ],
+        "moves": [{"partition": 0, "catching_up": [{"node": "n2", "missing_entries": 10}]}],
+    }
+)
+
+
+def test_a_user_sees_who_leads_and_not_how_much_there_is() -> None:
+    view = shown(READER, DescribeCluster(), VIEW)
+    assert isinstance(view, ClusterView)
+    assert view.value["partitions"][0]["owner"] == "n1"
+    assert not {"7", "8", "9", "10"} & set(str(view.value).replace("}", ",").replace(",", " ").split())
+
+
+@pytest.mark.parametrize("user", [OPERATOR, ADMINISTRATOR, ANYBODY])
+def test_operators_see_how_far_moves_are(user: User) -> None:
+    assert shown(user, DescribeCluster(), VIEW) is VIEW

@@ -1,0 +1,324 @@
+"""A node that has forgotten may not vote: who may take part, and who is refused."""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import replace
+
+import pytest
+
+from allsource.cluster.membership import changes
+from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
+from allsource.cluster.protocol.incarnations import NOT_A_MEMBER, REMOVED, Start
+from allsource.node.bootstrap.join_state import Formation, Standing
+from allsource.node.bootstrap.local_replicas import Copies
+from allsource.node.reconcile.controller import Change
+from allsource.storage.memory import MemoryStorage
+from tests.node.maps import founded_by
+
+MEMBERS = ("n1", "n2", "n3")
+
+
+def start(storage: MemoryStorage, node_id: str = "n1", members: tuple[str, ...] = MEMBERS) -> Formation:
+    identity = storage.identity
+    return Formation(
+        storage, node_id, identity.replica_id, founded_by(*members), incarnation=identity.incarnation
+    )
+
+
+def of(replica_id: str, incarnation: int = 1) -> Start:
+    return Start(replica_id, incarnation, replica_id.encode().ljust(16, b"."))
+
+
+def meet(formation: Formation, peer: str, start: Start) -> bool:
+    """A whole handshake that we began. True if it let us begin."""
+    formation.remember(peer, start)
+    return formation.greeted(peer)
+
+
+def test_a_sole_member_is_formed_at_once() -> None:
+    assert start(MemoryStorage(), members=("n1",)).standing is Standing.ADMITTED
+
+
+def test_a_node_is_formed_when_it_has_met_everybody_and_stays_so() -> None:
+    storage = MemoryStorage()
+    formation = start(storage)
+    assert formation.missing() == ["n2", "n3"]
+    assert not meet(formation, "n3", of("r3"))
+    assert not meet(formation, "n3", of("r3"))
+    assert formation.missing() == ["n2"]
+    assert meet(formation, "n2", of("r2")), "this meeting formed the cluster"
+    assert formation.standing is Standing.ADMITTED
+    assert not meet(formation, "n2", of("r2")), "only once"
+    again = start(storage)
+    assert again.standing is Standing.ADMITTED
+    assert again.missing() == []
+
+
+def test_meetings_are_remembered_over_a_restart() -> None:
+    storage = MemoryStorage()
+    meet(start(storage), "n2", of("r2"))
+    storage.crash()
+    again = start(storage)
+    assert again.remembered() == {"n2": of("r2")}
+    assert again.missing() == ["n3"]
+
+
+def test_the_newest_start_of_a_peer_is_remembered() -> None:
+    storage = MemoryStorage()
+    formation = start(storage)
+    formation.remember("n2", of("r2"))
+    formation.remember("n2", of("r2", 2))
+    assert formation.remembered() == start(storage).remembered() == {"n2": of("r2", 2)}
+
+
+def test_strangers_are_not_met() -> None:
+    formation = start(MemoryStorage())
+    assert not meet(formation, "n9", of("r9"))
+    assert formation.remembered() == {}
+
+
+def test_every_start_has_a_nonce_that_its_directory_knows_for_ever() -> None:
+    storage = MemoryStorage()
+    nonces = {}
+    for incarnation in (1, 2, 3):
+        nonces[incarnation] = start(storage).nonce_of(incarnation)
+        storage.crash()
+    last = start(storage)
+    assert {number: last.nonce_of(number) for number in nonces} == nonces
+    assert len({*nonces.values(), last.nonce_of(4)} - {None}) == 4
+    assert last.nonce_of(5) is None
+
+
+def test_who_is_taken_for_an_older_copy_waits_until_that_peer_accepts_it() -> None:
+    storage = MemoryStorage()
+    formation = start(storage)
+    meet(formation, "n2", of("r2"))
+    meet(formation, "n3", of("r3"))
+    formation.doubt("n2", "it is an older copy")
+    storage.crash()
+    again = start(storage)
+    assert again.standing is not Standing.ADMITTED
+    assert again.missing() == ["n2"]
+    assert again.doubts() == {"n2": "it is an older copy"}
+    assert not meet(again, "n3", of("r3")), "another one's word does not count"
+    assert meet(again, "n2", of("r2"))
+    assert start(storage).standing is Standing.ADMITTED
+
+
+def test_strangers_cast_no_doubts() -> None:
+    formation = start(MemoryStorage(), members=("n1",))
+    formation.doubt("n9", "it is an older copy")
+    assert formation.standing is Standing.ADMITTED
+
+
+def formed(storage: MemoryStorage) -> Formation:
+    """n1, which has met the two others."""
+    formation = start(storage)
+    meet(formation, "n2", of("r2"))
+    meet(formation, "n3", of("r3"))
+    assert formation.standing is Standing.ADMITTED
+    return formation
+
+
+def test_a_formed_node_goes_by_the_map_and_not_by_a_file_that_has_changed() -> None:
+    storage = MemoryStorage()
+    founded = formed(storage).map
+    again = start(storage, members=("n1", "n2", "n3", "n4"))
+    assert again.standing is Standing.ADMITTED
+    assert again.map == founded
+    assert list(again.addresses) == ["n1", "n2", "n3"]
+
+
+def test_a_founder_keeps_what_the_founding_map_gives_it_and_the_map_itself() -> None:
+    storage = MemoryStorage(node_id="n4")
+    five = ("n1", "n2", "n3", "n4", "n5")
+    formation = start(storage, "n4", five)
+    for peer in ("n1", "n2", "n3", "n5"):
+        meet(formation, peer, of(peer))
+    given = {p: 0 for p, row in enumerate(founded_by(*five).replicas) if "n4" in row}
+    assert len(given) in (5, 6)  # of 24 copies, and the map's own
+    assert Copies(storage, 9).kept == given
+
+
+def without(map_: ClusterMap, node: str, replica_id: str) -> ClusterMap:
+    members = tuple(member for member in map_.members if member.id != node)
+    return replace(map_, version=map_.version + 1, members=members, removed={replica_id: map_.version + 1})
+
+
+def test_a_directory_that_was_taken_out_is_refused_and_another_may_come() -> None:
+    storage = MemoryStorage()
+    formation = formed(storage)
+    assert formation.refusal_of("n2", "r2") is None
+    waits = Member("n2", "127.0.0.1", 1, 1, state=MemberState.JOINING)
+    gone = without(formation.map, "n2", "r2")
+    replaced = replace(gone, members=(*gone.members, waits))
+    formation.adopt(replaced)
+    storage.crash()
+    for known in (formation, start(storage)):
+        assert known.remembered() == {"n3": of("r3")}
+        assert refused(known, "n2", "r2") == REMOVED
+        assert refused(known, "n2", "r2b") == NOT_A_MEMBER, "it has to join first"
+        assert refused(known, "n9", "r9") == NOT_A_MEMBER
+    joined = replace(replaced, version=2, members=(*gone.members, replace(waits, replica_id="r2b")))
+    formation.adopt(joined)
+    assert formation.refusal_of("n2", "r2b") is None
+    assert refused(formation, "n2", "r2c") == "identity_changed"
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda now: changes.settle(changes.leave(now, "n2")),
+        lambda now: changes.take_out(now, "n2", living={"n1", "n3"}),
+        lambda now: changes.replace(now, "n2", living={"n1", "n3"}),
+    ],
+    ids=["drained", "dead", "replaced"],
+)
+def test_a_founder_that_goes_with_the_first_change_is_told_so(change: Change) -> None:
+    """The map got the founders' directories a second after they had met. If a change came sooner it never
+    did: who was drained did not hear that it was out, and no new directory could replace a lost one."""
+    storage = MemoryStorage()
+    formation = formed(storage)
+    storage.crash()
+    assert start(storage).map == formation.map
+    formation.adopt(change(formation.map))
+    assert refused(formation, "n2", "r2") == REMOVED
+    assert formation.remembered() == {"n3": of("r3")}
+
+
+def test_a_founding_map_that_an_earlier_version_wrote_down_gets_the_directories() -> None:
+    storage = MemoryStorage()
+    founded = formed(storage).map
+    storage.put_meta({"map": founded_by(*MEMBERS).encode()})
+    assert start(storage).map == founded
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda now: replace(now, version=1),
+        lambda now: changes.replace(now, "n2", living={"n1", "n3"}),
+        lambda now: changes.take_out(now, "n2", living={"n1", "n3"}),
+    ],
+    ids=["written down", "replaced", "dead"],
+)
+def test_a_directory_that_the_map_does_not_mean_is_forgotten(change: Change) -> None:
+    """n2 was wiped while the founders met, so n3 knows another directory of it than this node does. Only
+    that one was ever taken out, and each successor was refused here."""
+    storage = MemoryStorage()
+    formation = formed(storage)
+    theirs = changes.acquainted(formation.map, {"n1": storage.identity.replica_id, "n2": "r2a", "n3": "r3"})
+    formation.adopt(change(theirs))
+    assert formation.remembered() == {"n3": of("r3")}
+    formation.adopt(changes.acquainted(replace(theirs, version=5), {"n2": "r2b", "n3": "r3"}))
+    assert formation.remembered() == {"n3": of("r3")}
+
+
+def test_the_founders_stay_who_they_were() -> None:
+    storage = MemoryStorage()
+    formation = formed(storage)
+    formation.adopt(without(formation.map, "n2", "r2"))
+    assert tuple(formation.founders) == tuple(start(storage, members=("n1", "n3")).founders) == MEMBERS
+
+
+def refused(formation: Formation, peer: str, replica_id: str) -> str:
+    refusal = formation.refusal_of(peer, replica_id)
+    return refusal.code if refusal is not None else ""
+
+
+def test_a_node_that_was_taken_out_takes_no_part_any_more() -> None:
+    storage = MemoryStorage()
+    formation = formed(storage)
+    formation.adopt(without(formation.map, "n1", storage.identity.replica_id))
+    assert formation.standing is start(storage).standing is Standing.REMOVED
+
+
+def test_a_node_that_was_taken_in_takes_part_without_having_met_anybody() -> None:
+    storage = MemoryStorage(node_id="n4")
+    formation = start(storage, "n4", ("n1", "n4"))
+    assert formation.standing is Standing.FORMING
+    founding = founded_by(*MEMBERS)
+    member = Member("n4", "127.0.0.1", 1, 1, replica_id=storage.identity.replica_id)
+    formation.taken_in(replace(founding, version=3, members=(*founding.members, member)))
+    assert formation.standing is start(storage, "n4").standing is Standing.ADMITTED
+    assert Copies(storage, 9).kept == {}, "it founded nothing"
+
+
+def test_who_was_told_to_join_founds_nothing() -> None:
+    storage = MemoryStorage()
+    formation = Formation(
+        storage, "n1", storage.identity.replica_id, founded_by("n1"), incarnation=1, joins=True
+    )
+    assert formation.standing is Standing.FORMING
+
+
+def test_who_has_asked_to_be_taken_in_founds_nothing_any_more() -> None:
+    """It may die before it hears that it was. Its peers know it then, and accept it like a founder."""
+    storage = MemoryStorage()
+    start(storage).join()
+    storage.crash()
+    again = start(storage)
+    assert again.joins
+    assert not meet(again, "n2", of("r2"))
+    assert not meet(again, "n3", of("r3"))
+    assert (again.standing, Copies(storage, 9).kept) == (Standing.FORMING, {})
+
+
+class Handshakes:
+    """All members, and the rule of the handshake: each side refuses an id that it does not remember."""
+
+    def __init__(self) -> None:
+        self.storages: dict[str, MemoryStorage] = {}
+        self.nodes: dict[str, Formation] = {}
+        for node in MEMBERS:
+            self.wipe(node)
+
+    def wipe(self, node: str) -> None:
+        self.storages[node] = MemoryStorage()
+        self.nodes[node] = start(self.storages[node], node)
+
+    def dial(self, one: str, other: str) -> bool:
+        for here, there in ((one, other), (other, one)):
+            remembered = self.nodes[here].remembered().get(there)
+            if remembered not in (None, of(self.replica_id(there))):
+                return False
+        self.nodes[other].remember(one, of(self.replica_id(one)))
+        meet(self.nodes[one], other, of(self.replica_id(other)))
+        return True
+
+    def dial_all(self) -> None:
+        for one, other in itertools.permutations(MEMBERS, 2):
+            self.dial(one, other)
+
+    def replica_id(self, node: str) -> str:
+        return self.storages[node].identity.replica_id
+
+
+def test_a_wiped_node_never_forms_again() -> None:
+    cluster = Handshakes()
+    cluster.dial_all()
+    cluster.wipe("n2")
+    cluster.dial_all()
+    assert cluster.nodes["n2"].standing is not Standing.ADMITTED
+    assert cluster.nodes["n2"].missing() == ["n1", "n3"]
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(itertools.permutations(MEMBERS, 2), 3))[::7])
+def test_whoever_may_have_voted_and_is_wiped_is_found_out(order: tuple[tuple[str, str], ...]) -> None:
+    """After any few handshakes: two formed nodes can make a majority. Wipe one of them: it cannot form
+    again, in whatever order they meet from then on."""
+    cluster = Handshakes()
+    for one, other in order:
+        cluster.dial(one, other)
+    for node in MEMBERS:
+        for other in MEMBERS:
+            if node != other:
+                cluster.dial(node, other)
+        if sum(formation.standing is Standing.ADMITTED for formation in cluster.nodes.values()) == 2:
+            break
+    able = [node for node, formation in cluster.nodes.items() if formation.standing is Standing.ADMITTED]
+    assert len(able) >= 2
+    cluster.wipe(able[0])
+    cluster.dial_all()
+    assert cluster.nodes[able[0]].standing is not Standing.ADMITTED

@@ -1,0 +1,41 @@
+"""Dealing partitions: equal shares, few moves, and the same for everybody who asks."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from allsource.node.consumer_groups.assignment import deal
+
+MEMBERS = st.sets(st.sampled_from([f"m{number}" for number in range(12)]), min_size=1)
+HOLDERS = st.dictionaries(st.integers(0, 31), st.sampled_from([f"m{number}" for number in range(12)]))
+
+
+@given(MEMBERS, HOLDERS)
+def test_each_partition_is_dealt_and_shares_are_equal(members: set[str], holders: dict[int, str]) -> None:
+    dealt = deal(members, holders, 32)
+    assert sorted(dealt) == list(range(32))
+    shares = Counter(dict.fromkeys(members, 0)) + Counter(dealt.values())
+    sizes = [shares[member] for member in members]
+    assert max(sizes) - min(sizes) <= 1
+    assert set(dealt.values()) <= members
+
+
+@given(MEMBERS, HOLDERS)
+def test_nobody_loses_what_its_share_has_room_for(members: set[str], holders: dict[int, str]) -> None:
+    """The fewest moves that equal shares allow: each member keeps all it holds, or as much as any share."""
+    dealt = deal(members, holders, 32)
+    kept = sum(dealt[partition] == holder for partition, holder in holders.items())
+    held = sorted((sum(h == member for h in holders.values()) for member in members), reverse=True)
+    low, larger = divmod(32, len(members))
+    assert kept == sum(min(has, low + (place < larger)) for place, has in enumerate(held))
+
+
+def test_nothing_moves_that_need_not() -> None:
+    first = deal({"a", "b"}, {}, 32)
+    assert deal({"b", "a"}, first, 32) == first
+    third = deal({"a", "b", "c"}, first, 32)
+    assert {third[p] for p in range(32) if third[p] != first[p]} == {"c"}
+    assert deal([], first, 32) == {}

@@ -1,0 +1,244 @@
+"""The coordinator and its members: nobody is given what another one may hold, and all is given in time."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from allsource.cluster.protocol.requests import MemberBeat, ReadStream, StreamPage
+from allsource.node.consumer_groups import host as desk_module
+from allsource.node.consumer_groups.coordinator import SESSION_US, SETTLING_US, Group, Share
+from allsource.node.consumer_groups.host import GroupDesk
+from allsource.storage.model.errors import NotFound, Overloaded
+
+SECOND = 1_000_000
+
+
+class Member:
+    """A member as programs are: it claims what it is told to have, and gives up what it is not, in time."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.holds: set[int] = set()
+        self.giving_up: set[int] = set()
+        self.leaves = False
+
+    def beat(self, group: Group, now: int, *, rests: bool = False) -> Share:
+        share = group.beat(self.name, self.holds, now, leaves=self.leaves, rests=rests)
+        self.giving_up = self.holds - set(share.partitions)
+        self.holds |= set(share.partitions)
+        return share
+
+    def finish(self) -> None:
+        """What it had begun in partitions that it gives up is done."""
+        self.holds -= self.giving_up
+        self.giving_up = set()
+
+
+def shares(*members: Member) -> list[int]:
+    return [len(member.holds) for member in members]
+
+
+def test_the_first_member_gets_everything_at_once() -> None:
+    one = Member("a")
+    one.beat(Group(8, 0, is_new=True), 0)
+    assert one.holds == set(range(8))
+
+
+def test_a_newcomer_waits_for_what_is_given_up_and_the_rest_goes_on() -> None:
+    group, a, b = Group(8, 0, is_new=True), Member("a"), Member("b")
+    a.beat(group, 0)
+    assert b.beat(group, SECOND).partitions == ()
+    a.beat(group, SECOND)
+    assert len(a.giving_up) == 4
+    b.beat(group, 2 * SECOND)
+    assert shares(a, b) == [8, 0], "a handler may take an hour"
+    a.finish()
+    a.beat(group, 3 * SECOND)
+    b.beat(group, 3 * SECOND)
+    assert shares(a, b) == [4, 4]
+    assert not a.holds & b.holds
+
+
+def test_who_is_silent_loses_its_partitions_and_who_leaves_at_once() -> None:
+    group, a, b = Group(8, 0, is_new=True), Member("a"), Member("b")
+    a.beat(group, 0)
+    for moment in range(0, SESSION_US + 1, SECOND):
+        b.beat(group, moment)
+    assert shares(b) == [0]
+    b.beat(group, SESSION_US + 1)
+    assert shares(b) == [8]
+    c = Member("c")
+    assert c.beat(group, SESSION_US + 2).partitions == ()
+    group.beat("b", (), SESSION_US + 3, leaves=True)
+    c.beat(group, SESSION_US + 4)
+    assert shares(c) == [8]
+
+
+def test_a_new_coordinator_moves_nothing() -> None:
+    old, a, b = Group(8, 0, is_new=True), Member("a"), Member("b")
+    for moment in range(4):
+        for member in (a, b):
+            member.beat(old, moment * SECOND)
+            member.finish()
+    before = [set(a.holds), set(b.holds)]
+    assert shares(a, b) == [4, 4]
+    new = Group(8, 10 * SECOND, is_new=False)
+    for moment in range(10, 20):
+        for member in (a, b):
+            member.beat(new, moment * SECOND)
+            assert [a.holds, b.holds] == before
+            assert not member.giving_up
+    lost = Group(8, 20 * SECOND, is_new=False)  # b died with the former coordinator
+    a.beat(lost, 20 * SECOND)
+    assert shares(a) == [4]
+    a.beat(lost, 20 * SECOND + SETTLING_US)
+    assert shares(a) == [8]
+
+
+def test_a_coordinator_that_heard_nobody_for_long_moves_nothing() -> None:
+    """It was paused, or had no majority: the members went on."""
+    group, a, b = Group(8, 0, is_new=True), Member("a"), Member("b")
+    for moment in range(4):
+        for member in (a, b):
+            member.beat(group, moment * SECOND)
+            member.finish()
+    before = [set(a.holds), set(b.holds)]
+    late = 4 * SECOND + 3 * SESSION_US
+    assert group.figures(late).members == 0
+    assert not group.look(late).holders
+    for moment in range(3):
+        for member in (a, b):
+            member.beat(group, late + moment * SECOND)
+            assert [a.holds, b.holds] == before
+            assert not member.giving_up
+    for moment in range(3, 20):  # b has died
+        a.beat(group, late + moment * SECOND)
+    assert shares(a) == [8]
+
+
+def test_a_paused_group_holds_nothing() -> None:
+    group, a = Group(8, 0, is_new=True), Member("a")
+    a.beat(group, 0)
+    a.beat(group, SECOND, rests=True)
+    a.finish()
+    assert shares(a) == [0]
+    a.beat(group, 2 * SECOND)
+    assert shares(a) == [8]
+
+
+def test_who_goes_holds_up_only_what_it_has_still_to_finish() -> None:
+    group, a, b = Group(8, 0, is_new=True), Member("a"), Member("b")
+    a.beat(group, 0)
+    a.leaves = True
+    a.beat(group, SECOND)
+    a.holds = {3}  # its handler takes an hour
+    a.beat(group, 2 * SECOND)
+    b.beat(group, 2 * SECOND)
+    a.beat(group, 3 * SECOND)
+    assert (a.holds, b.holds) == ({3}, set(range(8)) - {3})
+
+
+STEPS = st.lists(
+    st.tuples(
+        st.sampled_from("abcd"),
+        st.sampled_from(["beat", "beat", "beat", "finish", "stop", "die", "leave"]),
+    ),
+    max_size=60,
+)
+
+
+@example([("a", "finish"), ("b", "beat"), ("c", "die")])
+@given(STEPS)
+def test_no_two_that_live_hold_the_same_and_in_the_end_all_is_held(steps: list[tuple[str, str]]) -> None:
+    group, now = Group(8, 0, is_new=True), 0
+    members: dict[str, Member] = {}
+    for name, step in steps:
+        now += SECOND // 10
+        member = members.setdefault(name, Member(name))
+        if step == "beat":
+            member.beat(group, now)
+        elif step == "finish":
+            member.finish()
+        elif step == "stop":
+            member.leaves = True
+        else:
+            if step == "leave":
+                group.beat(name, (), now, leaves=True)
+            else:
+                for _ in range(SESSION_US // SECOND + 1):  # the others beat meanwhile
+                    now += SECOND
+                    for other in members.values():
+                        if other is not member:
+                            other.beat(group, now)
+            del members[name]
+        held = [partition for one in members.values() for partition in one.holds]
+        assert len(held) == len(set(held)), "two hold the same"
+    for _ in range(4):
+        now += SECOND
+        for member in members.values():
+            member.beat(group, now)
+            member.finish()
+    if staying := [member for member in members.values() if not member.leaves]:
+        held = [partition for one in members.values() for partition in one.holds]
+        assert sorted(held) == list(range(8))
+        assert max(shares(*staying)) - min(shares(*staying)) <= 1
+
+
+# -- all groups of a node
+
+
+class Desk:
+    """A node that has room for four groups. Each beat is that of the only member."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(desk_module, "GROUPS_MAX", 4)
+        self.now, self.term = 0, 1
+        self.desk = GroupDesk(self, 8, lambda partition: self.term, lambda: self.now)
+
+    def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:
+        raise NotFound("nobody has been in the group")
+
+    def beat(self, group: str, user: str, **more: bool) -> int:
+        """How many partitions the member has."""
+        return len(self.desk.beat(MemberBeat(group, "m", **more), 0, 0, user).partitions)
+
+    @property
+    def groups(self) -> set[str]:
+        return set(self.desk.figures())
+
+
+def test_who_invents_groups_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Desk(monkeypatch)
+    node.beat("billing", "ada")
+    for number in range(3):
+        node.beat(f"x{number}", "eve")
+    assert node.beat("orders", "bob") == 8
+    assert node.groups == {"billing", "x0", "x1", "orders"}
+    for name, user in (("x2", "eve"), ("more", "ada")):
+        with pytest.raises(Overloaded, match="takes no more"):
+            node.beat(name, user)
+    assert node.groups == {"billing", "x0", "x1", "orders"}
+
+
+def test_a_full_node_goes_on_with_its_groups_in_another_term(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Desk(monkeypatch)
+    names = {f"g{number}" for number in range(4)}
+    for name in names:
+        node.beat(name, "ada")
+    node.term = 2
+    assert [node.beat(name, "ada") for name in names] == [8] * 4
+    assert node.groups == names
+
+
+def test_groups_of_which_nobody_is_heard_make_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whether their members left or not; and who only looks takes none."""
+    node = Desk(monkeypatch)
+    for number in range(4):
+        node.beat(f"g{number}", "ada", leaves=number % 2 == 0)
+    for number in range(9):
+        node.desk.beat(MemberBeat(f"look{number}"), 0, 0, "ada")
+    node.now = SESSION_US + 1
+    node.beat("other", "ada")
+    assert len(node.desk._kept) == 1

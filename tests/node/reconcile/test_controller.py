@@ -1,0 +1,309 @@
+"""The cluster map is changed by appends that expect the version they were made from, and by due steps."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import structlog
+
+from allsource.cluster.membership import changes
+from allsource.cluster.membership.cluster_map import MAP_TYPE, ClusterMap, Member
+from allsource.cluster.protocol.requests import (
+    AppendRequest,
+    AppendResult,
+    MarkState,
+    ReadMark,
+    ReadRequest,
+    Run,
+    StreamPage,
+)
+from allsource.node.reconcile.controller import STEP_EVERY_S, Change, Steward
+from allsource.storage.model.chunks import pack_events, unpack_chunks
+from allsource.storage.model.errors import (
+    InvalidRequest,
+    MapChanged,
+    NoOwner,
+    NotFound,
+    OutcomeUnknown,
+    WrongExpectedVersion,
+)
+from allsource.storage.model.events import NewEvent
+from tests.node.maps import founded_by
+from tests.waiting import until
+
+NEWCOMER = Member("n4", "127.0.0.1", 7044, 8044, replica_id="r4")
+
+
+class Case:
+    """The steward of n1 of three, and the stream that it appends to: its own keeper and core."""
+
+    def __init__(self, highest_copy: int = 0) -> None:
+        self.map = changes.acquainted(founded_by("n1", "n2", "n3"), {"n1": "r1", "n2": "r2", "n3": "r3"})
+        self.versions: list[ClusterMap] = []
+        self.asked: list[Any] = []
+        self.rival: ClusterMap | None = None
+        """Is appended by somebody else just before the next append."""
+        self.fails: Exception | None = None
+        self.ownerless: set[int] = set()
+        self.up = {"n1", "n2", "n3"}
+        self.leads = True
+        self.settled = True
+        self.newest = self.map
+        """That the keeper was told of."""
+        self.loop = asyncio.get_running_loop()
+        self.steward = Steward(
+            self.ask,
+            self,  # type: ignore[arg-type]
+            self,
+            lambda: self.up,
+            "n1",
+            self.loop,
+            structlog.wrap_logger(None, processors=[lambda *_: ""]),
+            highest_copy,
+            read_bytes_per_s=1 << 30,
+        )
+
+    def ask(self, request: AppendRequest | ReadRequest, *, reply: Any, own: bool, **_: Any) -> None:
+        assert own
+        self.asked.append(request)
+        if self.fails is not None:
+            reply(self.fails)
+        elif isinstance(request, ReadMark):
+            partition, name, *_ = request
+            assert partition < 8, "marks are kept in partitions of events"
+            if partition in self.ownerless:
+                reply(NoOwner(f"partition {partition} has no owner"))
+            else:
+                reply(MarkState(partition, name, 0, 0, 0))
+        elif not isinstance(request, AppendRequest):
+            reply(self.page() if self.versions else NotFound("no map"))
+        else:
+            if self.rival is not None:
+                self.versions.append(self.rival)
+                self.rival = None
+            reply(self.append(request))
+
+    def page(self) -> StreamPage:
+        (chunk,) = pack_events([NewEvent(MAP_TYPE, self.versions[-1].encode())], compress=False)
+        run = Run("$cluster", len(self.versions), 1, 0, 1, 0, 1, chunk)
+        return StreamPage("$cluster", 8, len(self.versions), 1, 1, 0, False, (run,))
+
+    def append(self, request: AppendRequest) -> AppendResult | WrongExpectedVersion:
+        (part,) = request.parts
+        if part.expected != len(self.versions):
+            return WrongExpectedVersion("$cluster", part.expected, len(self.versions))
+        ((_, type_, data, _, _),) = unpack_chunks(part.chunks)
+        assert type_ == MAP_TYPE
+        self.versions.append(ClusterMap.decode(data))
+        return AppendResult(8, 1, 1, 1, (), False)
+
+    # -- `Keeper`, `Groups`
+
+    def unused(self) -> dict[int, tuple[str, ...]]:
+        return {}
+
+    def erase(self, partitions: list[int]) -> None:
+        assert not partitions
+
+    def heard(self, newest: ClusterMap) -> bool:
+        self.newest = newest
+        return True
+
+    def is_leader(self, partition: int) -> bool:
+        return self.leads and partition == 8
+
+    def voting_nodes(self) -> dict[int, set[str]]:
+        return {}
+
+    def is_settled(self) -> bool:
+        return self.settled
+
+    async def look(self) -> None:
+        """Let the time for a look come, and what it begins end."""
+        self.steward._looked_at -= STEP_EVERY_S
+        self.steward.look()
+        step = self.steward._step
+        await until(lambda: step is None or step.done())
+        if self.versions:
+            self.map = self.versions[-1]
+
+
+def joined(now: ClusterMap) -> ClusterMap:
+    return changes.join(now, NEWCOMER)
+
+
+async def test_a_change_is_appended_behind_the_version_that_it_was_made_from() -> None:
+    case = Case()
+    made = await case.steward.change(joined)
+    assert (made.version, made.member("n4")) == (1, case.versions[0].member("n4"))
+    assert case.versions == [made]
+    assert await case.steward.change(joined) == made, "it has happened already"
+    assert len(case.versions) == 1
+
+
+async def test_the_keeper_hears_of_what_was_found_and_made() -> None:
+    """Its own copy of the control partition may be the damaged one."""
+    case = Case()
+    case.versions = [changes.join(case.map, NEWCOMER)]
+    await case.steward.change(lambda now: now)
+    assert case.newest == case.versions[0]
+    made = await case.steward.change(lambda now: changes.leave(now, "n4"))
+    assert case.newest == made
+    assert made.version == 2
+
+
+async def test_of_two_changes_at_once_the_later_is_made_anew() -> None:
+    case = Case()
+    other = replace(NEWCOMER, id="n5", port=7055, http_port=8055, replica_id="r5")
+    case.rival = changes.join(case.map, other)
+    made = await case.steward.change(joined)
+    assert (made.version, [member.id for member in made.members]) == (2, ["n1", "n2", "n3", "n4", "n5"])
+
+
+async def test_a_change_that_was_planned_for_an_older_map_is_refused() -> None:
+    case = Case()
+    await case.steward.change(joined)
+    with pytest.raises(MapChanged) as caught:
+        await case.steward.change(lambda now: changes.leave(now, "n2"), expected=0)
+    assert caught.value.details == {"map_version": 1}
+    assert len(case.versions) == 1
+
+
+async def test_to_write_the_founding_map_down_upsets_no_plan() -> None:
+    """It comes by itself, a second after the cluster has begun, when an operator may just say yes."""
+    case = Case()
+    await case.look()
+    assert case.map.version == 1
+    made = await case.steward.change(joined, expected=0)
+    assert made.version == 2
+    with pytest.raises(MapChanged):
+        await case.steward.change(lambda now: changes.leave(now, "n2"), expected=0)
+
+
+@pytest.mark.parametrize(
+    "first",
+    [
+        lambda now: changes.take_out(now, "n3", living={"n1", "n2"}),
+        lambda now: changes.apply(now, now.members, replication_factor=2),
+    ],
+    ids=["a member is dead", "fewer replicas"],
+)
+async def test_a_first_change_upsets_a_plan_although_it_makes_no_copy(first: Change) -> None:
+    """It was taken for the founding map, and a second operator undid it without knowing."""
+    case = Case()
+    await case.steward.change(first, expected=0)
+    with pytest.raises(MapChanged):
+        await case.steward.change(joined, expected=0)
+
+
+async def test_addresses_that_cut_off_a_majority_are_not_appended() -> None:
+    case = Case()
+    moved = [replace(one, port=one.port + 100) for one in case.map.members]
+    with pytest.raises(InvalidRequest) as caught:
+        await case.steward.change(lambda now: changes.apply(now, [now.members[0], *moved[1:]], 3))
+    assert caught.value.details == {"reason": "cuts_off_majority", "nodes": ["n2", "n3"]}
+    assert case.versions == []
+    await case.steward.change(lambda now: changes.apply(now, [*now.members[:2], moved[2]], 3))
+    assert len(case.versions) == 1
+
+
+async def test_what_is_wrong_with_a_change_reaches_who_asked() -> None:
+    case = Case()
+    with pytest.raises(InvalidRequest, match="no member"):
+        await case.steward.change(lambda now: changes.leave(now, "n9"))
+    case.fails = OutcomeUnknown("no answer")
+    with pytest.raises(OutcomeUnknown):
+        await case.steward.change(joined)
+
+
+async def test_a_member_is_given_up_only_while_each_partition_has_a_majority_without_it() -> None:
+    """One disk after the other was to be replaced, and the first new one had hardly begun to fetch. By the
+    map n2 had a copy, so n3 was given up: with it went the last majority that there was, for good."""
+    case = Case()
+    await case.steward.do_without("n3")
+    assert case.asked == [], "it is up, and the change says so"
+    case.up.discard("n3")
+    await case.steward.do_without("n3")
+    case.ownerless = {5}
+    with pytest.raises(InvalidRequest, match="n3 is needed still: partition 5 has no owner"):
+        await case.steward.do_without("n3")
+    case.map = changes.replace(case.map, "n3", case.up)
+    await case.steward.do_without("n3")
+
+
+async def test_the_leader_writes_the_founding_map_down_when_it_names_all_directories() -> None:
+    case = Case()
+    whole, case.map = case.map, founded_by("n1", "n2", "n3")
+    await case.look()
+    assert case.asked == []
+    case.map = whole
+    await case.look()
+    assert [member.replica_id for member in case.map.members] == ["r1", "r2", "r3"]
+    assert (case.map.version, case.map.replicas) == (1, founded_by("n1", "n2", "n3").replicas)
+    await case.look()
+    assert len(case.versions) == 1
+
+
+async def test_who_joined_is_a_member_and_who_leaves_is_out_when_all_is_settled() -> None:
+    case = Case()
+    await case.look()
+    await case.steward.change(joined)
+    await case.steward.change(lambda now: changes.leave(now, "n2"))
+    case.settled = False
+    await case.look()
+    await case.look()
+    assert [member.state for member in case.map.members] == ["member", "leaving", "member", "joining"]
+    case.settled = True
+    await case.look()
+    assert [(member.id, member.state) for member in case.map.members] == [
+        ("n1", "member"),
+        ("n3", "member"),
+        ("n4", "member"),
+    ]
+    assert case.map.removed == {"r2": case.map.version}
+
+
+async def test_what_was_settled_under_one_map_takes_nobody_out_under_the_next() -> None:
+    """Four members were to leave eight. The step that was due before, when all was settled, began just
+    after the new map had come: it took them out at once, with the only majority of seventeen partitions."""
+    case = Case()
+    await case.look()
+    await case.steward.change(joined)
+    case.map = case.versions[-1]
+    case.steward._looked_at -= STEP_EVERY_S
+    case.steward.look()
+    case.versions.append(changes.leave(case.map, "n2"))  # committed before the step has begun
+    case.map = case.versions[-1]
+    step = case.steward._step
+    assert step is not None
+    await step
+    assert case.versions[-1] == case.map
+    assert case.map.member("n2") is not None
+
+
+async def test_only_the_leader_of_the_map_takes_its_steps() -> None:
+    case = Case()
+    case.leads = False
+    await case.look()
+    assert case.asked == []
+
+
+async def test_a_map_whose_numbers_are_in_the_logs_already_gets_an_offset_at_any_node() -> None:
+    case = Case(highest_copy=9)
+    case.leads = False
+    case.map = replace(case.map, version=1)
+    case.versions.append(case.map)
+    case.steward._looked_at = float("-inf")
+    case.steward.look()
+    await until(lambda: len(case.versions) == 2)
+    assert case.versions[-1].copy_offset > 9
+    assert case.versions[-1].replicas == case.map.replicas
+
+
+async def test_a_change_that_comes_before_that_step_has_the_offset_too() -> None:
+    case = Case(highest_copy=9)
+    changed = await case.steward.change(lambda now: changes.join(now, NEWCOMER))
+    assert min(filter(None, (changed.copy_at(p, "n4") for p in range(8)))) > 9

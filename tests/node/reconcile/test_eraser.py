@@ -1,0 +1,159 @@
+"""A copy is erased only after an intact one is known to exist."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import structlog
+
+from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, StreamPage
+from allsource.node.reconcile.eraser import PAGE_EVENTS, Eraser
+from allsource.storage.model.errors import NoOwner, NotFound
+from tests.node.reconcile.test_reconciler import Case
+
+CONTROL = 8
+EVENTS = 2 * PAGE_EVENTS + 1
+
+
+class Node(Case):
+    """n1 with a real keeper and eraser. It has copy 0 of `partition`, whose row in the map is `row`."""
+
+    def __init__(self, partition, *row, leader="n2"):
+        super().__init__()
+        self.partition, self.leader = partition, leader
+        self.kept[partition] = 0
+        self.deal(*row)
+        self.damaged = {}
+        self.up = {"n1", "n2", "n3", "n4", "n5"}
+        self.readable = EVENTS
+        """So many events can be read from the other copies."""
+        self.reads = []
+        self.on_read = lambda: None
+        log = structlog.wrap_logger(None, processors=[lambda *_: ""])
+        self.eraser = Eraser(
+            "n1", self.keeper, self, lambda: self.up, self.submit, self.change, 1 << 30, log
+        )
+
+    def deal(self, *row):
+        rows = list(self.keeper.map.replicas)
+        rows[self.partition] = row
+        self.keeper.map = replace(self.keeper.map, version=5, replicas=tuple(rows))
+
+    def damage(self):
+        self.found[self.partition] = "a bad record"
+        return self
+
+    def release(self):
+        self.keeper.released([self.partition])
+        return self
+
+    def leader_of(self, partition):
+        return self.leader
+
+    def submit(self, request, *, reply, **_):
+        assert not request.local, "only a linearizable read shows that the others have a quorum"
+        is_partition = isinstance(request, ReadPartition)
+        first = request.from_position if is_partition else request.from_version
+        behind = min(first + request.limit, EVENTS + 1)
+        self.reads.append(first)
+        self.on_read()
+        if behind - 1 > self.readable:
+            reply(NoOwner("the leader has found damage too"))
+        elif is_partition:
+            reply(PartitionPage(self.partition, EVENTS, behind, True, ()))
+        elif request.stream == "$audit":
+            reply(NotFound("no records"))
+        else:
+            reply(StreamPage(request.stream, CONTROL, EVENTS, 1, 1, behind % (EVENTS + 1), True, ()))
+
+    async def change(self, make):
+        self.keeper.heard(make(self.keeper.map))
+        return self.keeper.map
+
+    async def copy(self):
+        """The number of the copy that is on the disk after a look; None if there is none."""
+        self.eraser.look()
+        if self.eraser.reading is not None:
+            await self.eraser.reading
+        return self.kept.get(self.partition)
+
+
+ROWS = {
+    "one copy with a new number": (("n1@3",), 3),
+    "one copy, given away": (("n2@3",), None),
+    "two copies": (("n1", "n2"), 6),
+    "two copies with a new number": (("n1@3", "n2"), 3),
+    "three copies": (("n1", "n2", "n3"), 6),
+    "three copies with a new number": (("n1@3", "n2", "n3"), 3),
+    "three copies, given away": (("n2", "n3", "n4@3"), None),
+}
+
+
+@pytest.mark.parametrize("partition", [3, CONTROL], ids=["of events", "of the map"])
+@pytest.mark.parametrize(("row", "successor"), ROWS.values(), ids=ROWS)
+async def test_a_damaged_copy_stays_until_every_event_was_read_elsewhere(partition, row, successor):
+    node = Node(partition, *row).damage()
+    for node.leader in (None, "n1"):
+        assert await node.copy() == 0
+    node.leader, node.damaged["n2"] = "n2", (partition,)
+    assert await node.copy() == 0
+    node.damaged.clear()
+    node.up.remove("n2")
+    assert await node.copy() == 0
+    assert node.reads == []
+
+    node.up.add("n2")
+    for node.readable in (0, EVENTS - 1):
+        assert await node.copy() == 0
+    assert node.keeper.map.version == 5
+
+    node.readable = EVENTS
+    follows_the_map = 5 if partition == CONTROL else None
+    assert await node.copy() == (successor or follows_the_map)
+    assert node.found == {}
+
+
+async def test_the_only_copy_stays_whoever_seems_to_lead():
+    assert await Node(3, "n1").damage().copy() == 0
+
+
+async def test_a_replica_is_renewed_only_while_all_others_are_up_and_intact():
+    node = Node(3, "n1", "n2", "n3", "n4", "n5").damage()
+    node.damaged["n3"] = (3,)
+    assert await node.copy() == 0
+    node.damaged.clear()
+    node.on_read = lambda: node.up.discard("n3")
+    assert await node.copy() == 0
+    assert node.keeper.map.version == 5
+    node.on_read = lambda: node.up.add("n3")
+    node.up.add("n3")
+    assert await node.copy() == node.keeper.map.copy_at(3, "n1") == 6
+
+
+async def test_a_copy_stays_while_its_new_name_cannot_be_written_down():
+    node = Node(3, "n1", "n2", "n3").damage()
+    node.is_full = True
+    assert await node.copy() == 0
+
+
+async def test_a_released_copy_with_two_successors_goes_without_a_read():
+    node = Node(3, "n2", "n3", "n4@3").release()
+    node.leader = None
+    assert await node.copy() == 0
+    node.leader = "n2"
+    assert await node.copy() is None
+    assert node.reads == []
+
+
+@pytest.mark.parametrize(
+    ("row", "damaged"), [(("n2",), {}), (("n2", "n3"), {"n3": (3,)})], ids=["one replica", "one is damaged"]
+)
+async def test_a_released_copy_stays_until_its_only_successor_was_read(row, damaged):
+    """With fewer replicas, the one that stays may have damage that nobody has found yet."""
+    node = Node(3, *row).release()
+    node.damaged, node.readable = damaged, EVENTS - 1
+    node.deal("n2", "n4@5", "n5@5")  # copies that do not exist yet
+    assert await node.copy() == 0
+    node.readable = EVENTS
+    assert await node.copy() is None

@@ -1,0 +1,63 @@
+"""How a node that asks to be taken in reads the answer."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import structlog
+import structlog.testing
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.node.reconcile import joining as joining_module
+from allsource.node.reconcile.joining import JOIN_PATH, Joining
+from tests.node.maps import founded_by
+from tests.waiting import until
+
+
+async def test_what_each_door_says_is_told_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Of two that gave different reasons, both were told each second, for ever."""
+    monkeypatch.setattr(joining_module, "PAUSE_S", 0.0)
+    asked: list[str] = []
+
+    async def refuse(request: web.Request) -> web.Response:
+        asked.append(request.host)
+        return web.json_response({"message": f"not at {request.host}"}, status=503)
+
+    app = web.Application()
+    app.router.add_post(JOIN_PATH, refuse)
+    async with TestServer(app, host="127.0.0.1") as door:
+        with structlog.testing.capture_logs() as lines:
+            doors = [f"127.0.0.1:{door.port}", f"localhost:{door.port}"]
+            joining = Joining(
+                doors, "secret", {"id": "n2"}, structlog.get_logger(), taken_in=lambda newest: None
+            )
+            joining.ask()
+            await until(lambda: len(asked) > 5)
+            await joining.stop()
+    assert [line["asked"] for line in lines if "asked" in line] == doors
+
+
+async def test_a_map_that_arrives_in_pieces_is_taken_whole() -> None:
+    """Only what had arrived first was read: a node never learned that a large cluster had taken it in."""
+    newest = replace(founded_by("n1", "n2"), removed={f"{number:032x}": 1 for number in range(20_000)})
+
+    async def join(_: web.Request) -> web.Response:
+        return web.Response(body=newest.encode())
+
+    app = web.Application()
+    app.router.add_post(JOIN_PATH, join)
+    found: list[ClusterMap] = []
+    async with TestServer(app, host="127.0.0.1") as door:
+        joining = Joining(
+            [f"127.0.0.1:{door.port}"],
+            "secret",
+            {"id": "n2"},
+            structlog.get_logger(),
+            taken_in=found.append,
+        )
+        joining.ask()
+        await until(lambda: found == [newest])
+        await joining.stop()

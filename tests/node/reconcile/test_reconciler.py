@@ -1,0 +1,283 @@
+"""What a node does with a new version of the cluster map."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import structlog
+
+from allsource.cluster.consensus.validation import SURPLUS
+from allsource.cluster.membership.cluster_map import MAP_TYPE, ClusterMap
+from allsource.cluster.membership.recovery import recovered
+from allsource.cluster.protocol.requests import ReadStream, Run, StreamPage
+from allsource.node.reconcile.reconciler import LOOKS_BEHIND, Keeper
+from allsource.storage.model.chunks import pack_events
+from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
+from allsource.storage.model.events import NewEvent
+from tests.node.maps import founded_by
+
+
+class Case:
+    """n1 of four, with eight partitions; what it tells others is in `told`."""
+
+    def __init__(self) -> None:
+        self.founding = founded_by("n1", "n2", "n3", "n4")
+        self.newest: ClusterMap | None = None
+        self.told: list[Any] = []
+        self.kept = {p: 0 for p in range(9) if "n1" in self.founding.replicas[p]}
+        self.found: dict[int, str] = {}
+        self.fault: Corrupt | None = None
+        self.is_full = False
+        self.keeper = Keeper(
+            "n1",
+            self.founding,
+            self,  # type: ignore[arg-type]
+            self,  # type: ignore[arg-type]
+            self,  # type: ignore[arg-type]
+            self,
+            self,
+            structlog.wrap_logger(None, processors=[lambda *_: ""]),
+            ahead=lambda version: (
+                "n2" if self.newest is not None and self.newest.version > version else None
+            ),
+            ask=self.ask,
+            remember=self.remember,
+            left=lambda reason: self.told.append("left"),
+        )
+
+    def ask(self, peer: str, question: ReadStream, reply: Any) -> None:
+        self.told.append(("ask", peer))
+        assert question.local, "whoever leads may not be known"
+        reply(self.read_stream(question, 8, 1))
+
+    def remember(self, newest: ClusterMap) -> None:
+        if self.is_full:
+            raise DiskFull("no room")
+        self.told.append(("remember", newest.version))
+
+    # -- `Copies`
+
+    def begin(self, copies: dict[int, int]) -> None:
+        if self.is_full:
+            raise DiskFull("no room")
+        self.kept.update(copies)
+        if copies:
+            self.told.append(("begin", copies))
+
+    def give_up(self, partitions: set[int]) -> None:
+        for partition in partitions:
+            del self.kept[partition]
+        if partitions:
+            self.told.append(("give up", sorted(partitions)))
+
+    # -- `Store`, `Host`, `Damage`, `Pages`
+
+    def load(self, partition: int) -> str:
+        return f"state of {partition}"
+
+    def adopt(self, newest: ClusterMap, renewed: list[str]) -> None:
+        self.told.append(("adopt", newest.version))
+
+    def host(self, state: str, copy: int) -> None:
+        self.told.append(("host", state, copy))
+
+    def quarantine(self, partition: int, error: Corrupt) -> None:
+        self.told.append(("quarantine", partition, error))
+
+    def mended(self, partition: int) -> None:
+        self.found.pop(partition)
+
+    def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:
+        assert partition == 8
+        if self.fault is not None:
+            raise self.fault
+        if self.newest is None:
+            raise NotFound("no map")
+        (chunk,) = pack_events([NewEvent(MAP_TYPE, self.newest.encode())], compress=False)
+        run = Run("$cluster", self.newest.version, 1, 0, 1, 0, 1, chunk)
+        return StreamPage("$cluster", 8, self.newest.version, 1, 1, 0, False, (run,))
+
+    def commit(self, newest: ClusterMap | None) -> list[Any]:
+        """What it does when the control partition commits this."""
+        self.newest = newest
+        self.told.clear()
+        self.keeper.committed(1)
+        return self.told
+
+
+def dealt(map_: ClusterMap, partition: int, *nodes: str) -> ClusterMap:
+    rows: list[Any] = [map_.nodes_of(p) for p in range(9)]
+    rows[partition] = nodes
+    return map_.with_rows(rows)
+
+
+def test_without_a_newer_map_nothing_happens() -> None:
+    case = Case()
+    assert case.commit(None) == []
+    assert case.commit(case.founding) == []
+
+
+def test_a_map_that_cannot_be_read_costs_its_partition_and_not_the_node() -> None:
+    """The node ended with the first commit after each start, for as long as nobody replaced it."""
+    case = Case()
+    case.fault = Corrupt("a bad record")
+    assert case.commit(case.founding) == [("quarantine", 8, case.fault)]
+
+
+def test_a_partition_that_it_is_given_begins_empty_under_the_number_of_the_map() -> None:
+    case = Case()
+    [partition] = [p for p in range(8) if p not in case.kept][:1]
+    newest = dealt(case.founding, partition, "n1", "n2", "n3")
+    assert case.commit(newest) == [
+        ("remember", 1),
+        ("adopt", 1),
+        ("begin", {partition: 1}),
+        ("host", f"state of {partition}", 1),
+    ]
+    assert case.commit(newest) == []
+
+
+def test_a_partition_that_others_are_given_stays_until_it_is_released() -> None:
+    case = Case()
+    [partition] = [p for p in case.kept if p != 8][:1]
+    newest = dealt(case.founding, partition, "n2", "n3", "n4")
+    assert case.commit(newest) == [("remember", 1), ("adopt", 1)]
+    again = dealt(newest, partition, "n1", "n2", "n3")
+    assert case.commit(again) == [("remember", 2), ("adopt", 2)], "the old copy votes still"
+    case.told.clear()
+    case.keeper.released([partition])
+    assert case.told == []
+    case.keeper.erase([partition])
+    assert case.told == [
+        ("begin", {partition: 2}),
+        ("host", f"state of {partition}", 2),
+    ]
+
+
+def test_released_copies_stay_until_they_are_erased_together() -> None:
+    """Members come and go: each time the node would wait for its disk."""
+    case = Case()
+    one, other = [p for p in case.kept if p != 8][:2]
+    case.commit(dealt(dealt(case.founding, one, "n2", "n3", "n4"), other, "n2", "n3", "n4"))
+    case.told.clear()
+    case.keeper.released([one])
+    case.keeper.released([other])
+    case.keeper.look()
+    assert case.told == []
+    assert case.keeper.unused() == dict.fromkeys([one, other], ("n2", "n3", "n4"))
+    case.keeper.erase([one, other])
+    assert case.told == [("give up", [one, other])]
+    assert case.keeper.unused() == {}
+
+
+def test_a_new_number_in_the_map_does_not_erase_a_damaged_copy() -> None:
+    case = Case()
+    case.found[0] = "a bad record"
+    newest = replace(case.founding, version=1, replicas=(("n1@1", "n2", "n3"), *case.founding.replicas[1:]))
+    assert case.commit(newest) == [("remember", 1), ("adopt", 1)]
+    case.told.clear()
+    case.keeper.look()
+    assert case.told == []
+    case.keeper.erase([0])
+    assert case.told == [("begin", {0: 1}), ("host", "state of 0", 1)]
+    assert case.found == {}
+
+
+def test_a_damaged_copy_that_is_given_up_is_no_damage_any_more() -> None:
+    """Else the node says for ever that it is not ready."""
+    case = Case()
+    [partition] = [p for p in case.kept if p != 8][:1]
+    case.commit(dealt(case.founding, partition, "n2", "n3", "n4"))
+    case.found[partition] = "a bad record"
+    case.told.clear()
+    case.keeper.erase([partition])
+    assert case.told == [("give up", [partition])]
+    assert case.found == {}
+
+
+def test_who_is_in_the_map_no_more_stops() -> None:
+    case = Case()
+    newest = replace(case.founding, version=1, members=case.founding.members[1:])
+    assert case.commit(newest) == [("remember", 1), "left"]
+
+
+def test_a_map_that_cannot_be_written_down_is_taken_up_later() -> None:
+    case = Case()
+    case.is_full = True
+    newest = dealt(case.founding, 0, "n1", "n2", "n4")
+    assert case.commit(newest) == []
+    case.keeper.look()
+    case.is_full = False
+    assert case.told == []
+    case.keeper.look()
+    assert case.told == [("remember", 1), ("adopt", 1)]
+
+
+def test_copies_that_find_no_room_begin_later() -> None:
+    case = Case()
+    [partition] = [p for p in range(8) if p not in case.kept][:1]
+    case.keeper.map = dealt(case.founding, partition, "n1", "n2", "n3")  # as after a start
+    case.is_full = True
+    case.keeper.look()
+    assert case.told == []
+    case.is_full = False
+    case.keeper.look()
+    assert case.told[0] == ("begin", {partition: 1})
+    case.keeper.look()
+    assert len(case.told) == 2, "once"
+
+
+def test_who_does_not_vote_about_the_map_follows_it_and_who_is_to_vote_has_the_copy_that_is_named() -> None:
+    case = Case()
+    del case.kept[8]
+    follows = dealt(case.founding, 8, "n2", "n3", "n4")
+    assert case.commit(follows)[2:] == [("begin", {8: 1}), ("host", "state of 8", 1)]
+    case = Case()
+    del case.kept[8]
+    votes = replace(follows, version=7, replicas=(*follows.replicas[:8], ("n1@3", "n2", "n3")))
+    assert case.commit(votes)[2:] == [("begin", {8: 3}), ("host", "state of 8", 3)]
+
+
+def test_who_missed_too_much_asks_a_peer_for_the_map() -> None:
+    case = Case()
+    case.newest = dealt(case.founding, 0, "n1", "n2", "n3")
+    for _ in range(LOOKS_BEHIND - 1):
+        case.keeper.look()
+    assert case.told == [], "it may come by itself"
+    case.keeper.look()
+    assert case.told[:3] == [("ask", "n2"), ("remember", 1), ("adopt", 1)]
+    for _ in range(2 * LOOKS_BEHIND):
+        case.keeper.look()
+    assert [one for one in case.told if one[0] == "ask"] == [("ask", "n2")]
+
+
+def test_a_damaged_copy_of_the_map_begins_anew_at_who_does_not_vote_about_it() -> None:
+    case = Case()
+    follows = dealt(case.founding, 8, "n2", "n3", "n4")
+    case.commit(follows)
+    case.found[8] = "a bad record"
+    case.told.clear()
+    case.keeper.look()
+    assert case.told == [], "it may be the only voter still"
+    case.keeper.erase([8])
+    assert case.told == [("begin", {8: 1}), ("host", "state of 8", 1)]
+    case.keeper.look()
+    assert len(case.told) == 2
+
+
+def test_after_a_recovery_a_copy_that_was_dropped_does_not_begin_under_its_old_name() -> None:
+    case = Case()
+    partition = min(case.kept)
+    del case.kept[partition]  # under a version of the map that was lost
+    newest = recovered(case.founding, ["n2"], entropy=0)
+    case.commit(newest)
+    assert newest.copy_at(partition, "n1") == 0
+    assert case.kept[partition] > newest.copy_offset
+
+
+def test_events_that_a_recovery_gave_up_are_not_offered_for_erasing_but_maps_are() -> None:
+    case = Case()
+    surplus, damaged, *_, control = sorted(case.kept)
+    case.found.update({surplus: SURPLUS, damaged: "a bad record", control: SURPLUS})
+    assert case.keeper.unused().keys() == {damaged, control}

@@ -1,0 +1,253 @@
+"""The scrub reads everything, within its budget, and has what is damaged replaced."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+import structlog
+
+from allsource.node.replica.quarantine import Suspect
+from allsource.node.replica.scrub import (
+    INDEX_TURN_BYTES,
+    MEND_BYTES_PER_S,
+    PASS_EVERY_S,
+    TURN_BYTES,
+    Scrub,
+    Store,
+)
+from allsource.storage.interface import Checked
+from allsource.storage.memory import MemoryStorage
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import Corrupt
+from allsource.storage.rocksdb import keys
+from tests.storage.logs import LogModel
+from tests.storage.rocksdb.test_rocksdb import damaged_partitions, flip, open_rocks, with_a_damaged_block
+
+RATE = 1 << 20
+
+
+class Bench:
+    """A scrub whose pauses end when the test says so."""
+
+    def __init__(self, storage: Store, partitions: int = 4, rate: int = RATE) -> None:
+        self.now_s = 1_700_000_000.0
+        self.found: list[int] = []
+        self.hosted = set(range(partitions))
+        self._due: Callable[[], None] = lambda: None
+        self.pause_s = 0.0
+        self.scrub = Scrub(
+            storage,
+            partitions,
+            lambda partition: partition in self.hosted,
+            self._quarantine,
+            rate,
+            call_later=self._call_later,
+            now_s=lambda: self.now_s,
+            log=structlog.get_logger(),
+        )
+        self.scrub.start()
+
+    def _quarantine(self, partition: int, fault: Corrupt) -> None:
+        self.found.append(partition)
+        self.hosted.remove(partition)
+
+    def cancel(self) -> None:
+        """It is its own timer."""
+
+    def _call_later(self, pause_s: float, turn: Callable[[], None]) -> Bench:
+        self.pause_s, self._due = pause_s, turn
+        return self
+
+    def turn(self) -> None:
+        self.now_s += self.pause_s
+        self._due()
+
+    def run_until(self, is_so: Callable[[], object]) -> None:
+        for _ in range(10_000):
+            if is_so():
+                return
+            self.turn()
+        raise AssertionError("it never came to that")
+
+
+def filled(partitions: int = 4) -> tuple[MemoryStorage, int]:
+    """A storage with a log in every other partition, and the size of all records."""
+    storage, size = MemoryStorage(partition_count=partitions - 1), 0
+    for partition in range(0, partitions, 2):
+        log = LogModel(partition)
+        entries = [log.events(("a", 1), data=Random(i).randbytes(9000)) for i in range(100)]
+        storage.write([log.write(*entries)])
+        size += sum(len(entry.record) for entry in log.entries)
+    return storage, size
+
+
+def test_a_pass_reads_all_of_it_within_the_budget_and_then_rests_for_a_day() -> None:
+    storage, size = filled()
+    bench = Bench(storage)
+    began_s = bench.now_s
+    bench.run_until(lambda: bench.scrub.passed_s)
+    assert bench.scrub.bytes == size
+    assert size / RATE <= bench.now_s - began_s <= size / RATE + 10
+    bench.run_until(lambda: bench.scrub.bytes > size)
+    assert bench.now_s - began_s >= PASS_EVERY_S
+    assert bench.scrub.figures()["scrub_last_pass_timestamp_seconds"] == int(began_s + size / RATE + 1)
+
+
+def test_a_clock_that_was_ahead_does_not_end_it_for_a_year() -> None:
+    storage, size = filled()
+    bench = Bench(storage)
+    bench.now_s += 365 * PASS_EVERY_S
+    bench.run_until(lambda: bench.scrub.passed_s)
+    bench.now_s -= 365 * PASS_EVERY_S
+    began_s = bench.now_s
+    bench.run_until(lambda: bench.scrub.bytes == 2 * size)
+    assert bench.now_s - began_s < PASS_EVERY_S
+
+
+def test_a_turn_is_short() -> None:
+    storage, _ = filled()
+    bench = Bench(storage)
+    before, most = 0, 0
+    while not bench.scrub.passed_s:
+        bench.turn()
+        before, most = bench.scrub.bytes, max(most, bench.scrub.bytes - before)
+    assert 0 < most <= TURN_BYTES
+
+
+def test_a_restart_goes_on_where_it_was() -> None:
+    storage, size = filled()
+    first = Bench(storage)
+    first.run_until(lambda: first.scrub.bytes > size / 2 + TURN_BYTES)
+    again = Bench(storage)
+    again.run_until(lambda: again.scrub.passed_s)
+    assert again.scrub.bytes == size // 2
+    assert again.scrub.passed_s
+    third = Bench(storage)
+    third.turn()
+    assert (third.scrub.passed_s, third.pause_s) == (again.scrub.passed_s, 60), (
+        "the pass of this day is over"
+    )
+
+
+def test_damage_is_reported_once_and_the_others_are_read() -> None:
+    storage, size = filled()
+    record = storage.entries(2, 50, 50, 0)[0]
+    record.record = record.record[:-1] + b"?"
+    bench = Bench(storage)
+    bench.run_until(lambda: bench.scrub.passed_s)
+    assert bench.found == [2]
+    assert size / 2 < bench.scrub.bytes < size
+
+
+def test_it_can_be_switched_off() -> None:
+    storage, _ = filled()
+    bench = Bench(storage, rate=0)
+    for _ in range(100):
+        bench.turn()
+    assert bench.scrub.bytes == 0
+
+
+@pytest.mark.parametrize("rate", [0, RATE])
+def test_a_damaged_block_is_found_and_replaced(tmp_path: Path, rate: int) -> None:
+    with_a_damaged_block(tmp_path)
+    storage = open_rocks(tmp_path)
+    assert isinstance(storage, Suspect)
+    bench = Bench(storage, rate=rate)
+    if not rate:
+        assert damaged_partitions(storage)  # somebody has read it
+    bench.run_until(lambda: bench.found)
+    assert storage.is_suspect
+    for _ in range(100):
+        bench.turn()
+    assert storage.is_suspect
+    assert bench.pause_s == 1, "it waits for the copy to go"
+    assert len(bench.found) <= 2
+    began_s = bench.now_s
+    while storage.is_suspect:
+        for partition in bench.found:
+            storage.drop(partition)
+        bench.turn()
+    assert bench.now_s - began_s < 5 + (2 << 20) / MEND_BYTES_PER_S
+    assert damaged_partitions(storage) == []
+    storage.close()
+
+
+def test_a_storage_that_fails_is_asked_again_later() -> None:
+    class Failing(MemoryStorage):
+        def check(self, partition: int, first: int, bytes_max: int) -> Checked:
+            self._check_open()
+            return super().check(partition, first, bytes_max)
+
+    storage = Failing(partition_count=3)
+    bench = Bench(storage)
+    storage.close()
+    bench.turn()
+    assert bench.pause_s == 60
+    assert bench.found == []
+
+
+def with_indexes(path: Path) -> list[LogModel]:
+    """Two partitions with several blocks in every index."""
+    logs = [LogModel(partition) for partition in range(2)]
+    with closing(open_rocks(path)) as storage:
+        for log in logs:
+            names = [Random(f"{log.partition}/{number}").randbytes(20).hex() for number in range(250)]
+            entries = [log.events((f"{{{name}}}", 1), marks=[Mark(name, 1, 1)]) for name in names]
+            storage.write([log.write(*entries)])
+    return logs
+
+
+def corrupt_table(path: Path, family: str, where: float) -> None:
+    with closing(open_rocks(path)) as storage:
+        listing = storage._database.families[family].property_value("rocksdb.sstables")
+    size, number = max(
+        (int(size), int(n)) for n, size in re.findall(r"^ (\d+):(\d+)", listing, re.MULTILINE)
+    )
+    flip(path / "db" / f"{number:06}.sst", int(size * where))
+
+
+@pytest.mark.parametrize("family", [name for name in keys.BY_PARTITION if name != keys.EVENTS])
+@pytest.mark.parametrize("where", [0.2, 0.75])
+def test_a_corrupt_index_is_found_and_rebuilt_from_the_log(
+    tmp_path: Path, family: str, where: float
+) -> None:
+    logs = with_indexes(tmp_path)
+    corrupt_table(tmp_path, family, where)
+    with closing(open_rocks(tmp_path)) as storage:
+        bench = Bench(storage)
+        assert not storage.is_suspect
+        bench.run_until(lambda: storage.is_suspect)
+        assert not bench.scrub.passed_s
+        bench.run_until(lambda: bench.scrub.passed_s)
+        assert (storage.is_suspect, bench.found) == (False, [])
+        assert [fault for log in logs for fault in storage.verify(log.partition)] == []
+
+
+def test_corrupt_metadata_is_found_and_cannot_be_rebuilt(tmp_path: Path) -> None:
+    with closing(open_rocks(tmp_path)) as storage:
+        storage.put_meta({f"note/{number}": Random(number).randbytes(500) for number in range(100)})
+    corrupt_table(tmp_path, keys.META, 0.5)
+    with closing(open_rocks(tmp_path)) as storage:
+        bench = Bench(storage)
+        bench.run_until(lambda: storage.is_suspect)
+        with pytest.raises(Corrupt, match="allsource cluster replace"):
+            storage.mend(TURN_BYTES)
+
+
+def test_a_pass_reads_each_index_row_once_in_short_turns(tmp_path: Path) -> None:
+    with_indexes(tmp_path)
+    with closing(open_rocks(tmp_path)) as storage:
+        rows = [row for name in keys.COLUMN_FAMILIES[1:] for row in storage._database.scan(name, b"")]
+        bench = Bench(storage)
+        bench.hosted.clear()  # no log is read
+        before, most = 0, 0
+        while not bench.scrub.passed_s:
+            bench.turn()
+            before, most = bench.scrub.bytes, max(most, bench.scrub.bytes - before)
+    assert bench.scrub.bytes == sum(len(key) + len(value) for key, value in rows)
+    assert INDEX_TURN_BYTES <= most < INDEX_TURN_BYTES + 100

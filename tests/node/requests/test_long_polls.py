@@ -1,0 +1,378 @@
+"""Reads that wait for news: who is woken by what, and who is sent away when."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from allsource.cluster.protocol.requests import (
+    PartitionPage,
+    ReadPartition,
+    ReadStream,
+    ReadTag,
+    read_from,
+)
+from allsource.node.requests.context import Ticket
+from allsource.node.requests.read import long_polls as module
+from allsource.storage.model.errors import Corrupt, Overloaded, Unavailable
+from tests.node.requests.written import Log
+
+SECOND = 1_000_000
+WAIT_US = 30 * SECOND
+ANSWERED_AT = WAIT_US - SECOND
+
+
+class Caller:
+    """A connection that counts what rests."""
+
+    def __init__(self) -> None:
+        self.closing = False
+        self.resting = 0
+        self.takes_answers = True
+
+    def may_be_given_answers(self) -> bool:
+        return self.takes_answers
+
+    def rests(self, more: int) -> None:
+        self.resting += more
+
+
+def stream(name: str = "a", first: int = 1) -> ReadStream:
+    return ReadStream(name, first, local=True, waits=True)
+
+
+def tag(name: str, first: int = 1) -> ReadTag:
+    return ReadTag(name, first, local=True, waits=True)
+
+
+def partition(first: int = 1) -> ReadPartition:
+    return ReadPartition(0, first, local=True, waits=True)
+
+
+def ask(log: Log, request: Any, source: Caller | None = None, user: str = "") -> list[Any]:
+    """What it is answered, once it is."""
+    answers: list[Any] = []
+    now = log.core.now
+    log.reads.local(Ticket(request, 0, now, now + WAIT_US, False, answers.append, 0, source, user=user))
+    return answers
+
+
+def commit(log: Log, index: int | None = None) -> None:
+    log.core.commit = log.index if index is None else index
+    log.reads.committed(0, log.core.commit)
+
+
+def numbers(answers: list[Any]) -> list[int]:
+    """The positions of the events of its only answer."""
+    (page,) = answers
+    return [event.position for event in page.events()]
+
+
+@pytest.fixture
+def log() -> Log:
+    """Positions 1 and 2: stream a; 3: {t}b."""
+    log = Log()
+    log.append(("a", 2))
+    log.append(("{t}b", 1))
+    commit(log)
+    return log
+
+
+def test_what_is_there_is_answered_at_once(log: Log) -> None:
+    assert numbers(ask(log, stream())) == [1, 2]
+    assert numbers(ask(log, tag("t"))) == [3]
+    assert numbers(ask(log, partition(2))) == [2, 3]
+    assert log.reads.watchers.count == 0
+
+
+def test_each_is_woken_by_what_it_waits_for_and_by_nothing_else(log: Log) -> None:
+    of_a, of_new, of_t, of_u = (
+        ask(log, stream("a", 3)),
+        ask(log, stream("new")),
+        ask(log, tag("t", 2)),
+        ask(log, tag("u")),
+    )
+    everything = ask(log, partition(4))
+    log.append(("other", 1))
+    commit(log)
+    assert (of_a, of_new, of_t, of_u, numbers(everything)) == ([], [], [], [], [4])
+    log.append(("a", 1))
+    log.append(("{t}c", 1), ("{u}c", 2))
+    commit(log)
+    assert (numbers(of_a), of_new, numbers(of_t), numbers(of_u)) == ([5], [], [6], [7, 8])
+    log.append(("new", 1))
+    commit(log)
+    assert numbers(of_new) == [9]
+    assert log.reads.watchers.count == 0
+
+
+def test_what_a_filter_leaves_out_is_looked_at_once(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    """And the answer covers it: it leads on from behind all that was looked at."""
+    begun: list[tuple[int, int]] = []
+    monkeypatch.setattr(
+        log.storage,
+        "entries",
+        lambda p, first, last, most, read=log.storage.entries: (
+            begun.append((first, last)) or read(p, first, last, most)
+        ),
+    )
+    everywhere = ReadPartition(0, 1, prefix="later", local=True, waits=True)
+    of_stream = ReadStream("a", 1, types=("Rare",), local=True, waits=True)
+    of_tag = ReadTag("t", 1, not_types=("T",), local=True, waits=True)
+    reads = (everywhere, of_stream, of_tag)
+    found = [ask(log, read) for read in reads]
+    assert [page.runs for (page,) in found] == [(), (), ()], "who asks hears at once how far nothing goes"
+    answers = [ask(log, read_from(read, number)) for read, number in zip(reads, (4, 3, 2), strict=True)]
+    begun.clear()
+    for _ in range(3):
+        log.append(("a", 1), ("{t}b", 1))
+        commit(log)
+    assert answers == [[], [], []]
+    assert begun == [(3, 3), (4, 4), (5, 5)]
+    log.append(("later", 1), ("a", 1), ("{t}b", 1), type="Rare")
+    commit(log)
+    assert [numbers(found) for found in answers] == [[10], [11], [12]]
+
+
+def test_who_waits_for_what_never_comes_hears_how_far_it_was_looked_for(log: Log) -> None:
+    answers = ask(log, ReadPartition(0, 4, prefix="never", local=True, waits=True))
+    for now in (SECOND, SECOND * 3 // 2):
+        log.core.now = now
+        log.append(("a", 1))
+        commit(log)
+        log.reads.watchers.look()
+        assert answers == []
+    log.core.now = 2 * SECOND + module.LOOK_US
+    log.reads.watchers.look()
+    (page,) = answers
+    assert (page.runs, page.next_from) == ((), 6)
+    assert log.reads.watchers.count == 0
+
+
+def test_what_is_not_committed_wakes_nobody(log: Log) -> None:
+    waiting = ask(log, stream("a", 3))
+    log.append(("a", 1))
+    log.append(("a", 1))
+    commit(log, log.index - 1)
+    assert numbers(waiting) == [4]
+
+
+def test_entries_without_events_wake_nobody(log: Log) -> None:
+    waiting = ask(log, partition(4))
+    log.append()
+    commit(log)
+    assert waiting == []
+    log.append(("a", 1))
+    commit(log)
+    assert numbers(waiting) == [4]
+
+
+def test_behind_many_entries_all_look_for_themselves(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "_ENTRIES_LOOKED_AT", 2)
+    waiting, other = ask(log, stream("a", 3)), ask(log, stream("new"))
+    for _ in range(3):
+        log.append(("a", 1))
+    commit(log)
+    assert numbers(waiting) == [4, 5, 6]
+    assert (other, log.reads.watchers.count) == ([], 1)
+
+
+def test_when_its_time_is_nearly_over_it_is_answered_with_what_there_is(log: Log) -> None:
+    waiting = [
+        ask(log, stream("a", 3)),
+        ask(log, stream("new")),
+        ask(log, tag("t", 2)),
+        ask(log, partition(4)),
+    ]
+    log.core.now = ANSWERED_AT - SECOND
+    log.reads.watchers.look()
+    assert waiting == [[], [], [], []]
+    log.core.now = ANSWERED_AT
+    log.reads.watchers.look()
+    assert [page.runs for (page,) in waiting] == [()] * 4
+    assert [waiting[0][0].current_version, waiting[1][0].current_version] == [2, 0]
+    assert waiting[3] == [PartitionPage(0, 3, 4, True, ())]
+
+
+@pytest.mark.parametrize("began", range(0, 250_000, 35_000))
+@pytest.mark.parametrize("wait_us", [300_000, 500_000, 2_000_000])
+def test_a_short_wait_ends_in_time_too(log: Log, began: int, wait_us: int) -> None:
+    """Looks come with the sweep for deadlines, every ten milliseconds."""
+    answers: list[Any] = []
+    log.core.now = began
+    ticket = Ticket(partition(4), 0, began, began + wait_us, False, answers.append)
+    log.reads.local(ticket)
+    while not answers:
+        log.core.now += 10_000
+        log.reads.watchers.look()
+    assert began + wait_us // 2 - module.LOOK_US <= log.core.now < ticket.deadline_us
+
+
+def test_a_replica_that_is_behind_waits_until_it_has_the_event(log: Log) -> None:
+    waiting = ask(log, partition(6))
+    log.append(("a", 2))
+    commit(log)
+    assert waiting == []
+    log.append(("a", 2))
+    commit(log)
+    assert numbers(waiting) == [6, 7]
+
+
+def test_a_replica_without_news_sends_them_away(log: Log) -> None:
+    waiting = ask(log, stream("a", 3))
+    log.core.told = -1
+    for moment in (SECOND // 2, SECOND):
+        log.core.now = moment
+        log.reads.watchers.look()
+        assert waiting == []
+    log.core.now = SECOND + 1 + module.LOOK_US
+    log.reads.watchers.look()
+    (error,) = waiting
+    assert isinstance(error, Unavailable)
+    assert "hears no news" in error.message
+
+
+def test_a_replica_that_gets_on_but_does_not_keep_up_sends_them_away(log: Log) -> None:
+    """They wait for a quiet stream, whose news others may have had for long."""
+    waiting = ask(log, stream("a", 3))
+    for look in range(1, 7):
+        assert waiting == []
+        log.append(("other", 1))
+        commit(log)
+        log.core.told = log.index + 100 * look
+        log.core.now += module.LOOK_US
+        log.reads.watchers.look()
+    assert [type(answer) for answer in waiting] == [Unavailable]
+
+
+def test_a_replica_that_is_a_moment_behind_at_each_look_keeps_them(log: Log) -> None:
+    waiting = ask(log, stream("a", 3))
+    for _ in range(12):
+        log.append(("other", 1))
+        commit(log)
+        log.core.told = log.index + 1
+        log.core.now += module.LOOK_US
+        log.reads.watchers.look()
+    assert waiting == []
+
+
+def test_nobody_waits_at_a_replica_that_was_left_until_it_has_caught_up(log: Log) -> None:
+    ask(log, stream("a", 3))
+    log.core.told = log.index + 1
+    for _ in range(7):
+        log.core.now += module.LOOK_US
+        log.reads.watchers.look()
+    assert [type(answer) for answer in ask(log, stream("a", 3))] == [Unavailable]
+    assert numbers(ask(log, stream("a", 2))) == [2]  # what is there is answered all the same
+    log.append(("other", 1))
+    commit(log)
+    log.core.told = log.index
+    assert ask(log, stream("a", 3)) == []
+
+
+def test_where_no_leader_is_heard_they_wait_as_long_each_time(log: Log) -> None:
+    """Perhaps there is none: thousands who ask again at once would not help the election."""
+    log.core.told = -1
+    for _ in range(2):
+        waiting = ask(log, stream("a", 3))
+        began = log.core.now
+        while not waiting:
+            log.core.now += module.LOOK_US
+            log.reads.watchers.look()
+        assert log.core.now - began > module.CUT_OFF_US
+
+
+def test_a_damaged_partition_sends_them_away(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    waiting = ask(log, stream("a", 3))
+    log.reads.damaged(0)
+    assert [type(answer) for answer in waiting] == [Unavailable]
+
+    def spoilt(*arguments: Any) -> Any:
+        raise Corrupt("spoilt")
+
+    ask(log, stream("a", 3))
+    monkeypatch.setattr(log.pages, "committed", spoilt)
+    log.append(("a", 1))
+    commit(log)
+    assert log.core.quarantined == [0]
+
+
+def test_a_connection_that_ends_takes_its_own_with_it(log: Log) -> None:
+    caller, other = Caller(), Caller()
+    gone, stays = ask(log, stream("a", 3), caller), ask(log, stream("a", 3), other)
+    ask(log, partition(4), caller)
+    assert (caller.resting, other.resting) == (2, 1)
+    caller.closing = True
+    log.reads.eased(caller)
+    assert (caller.resting, other.resting, log.reads.watchers.count) == (0, 1, 1)
+    log.append(("a", 1))
+    commit(log)
+    assert numbers(stays) == [4]
+    assert isinstance(gone[0], Unavailable)
+    assert other.resting == 0
+
+
+def test_so_many_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "WATCHERS_MAX", 2)
+    log = Log()
+    waiting = [ask(log, stream("a", 3)) for _ in range(3)]
+    assert waiting[:2] == [[], []]
+    assert isinstance(waiting[2][0], Overloaded)
+
+
+def test_who_has_most_reads_waiting_makes_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "WATCHERS_MAX", 4)
+    log = Log()
+    greedy = [ask(log, stream(str(n)), user="greedy") for n in range(9)]
+    modest = [ask(log, stream("a"), user="modest") for _ in range(9)]
+    assert [len(answers) for answers in greedy[:5]] == [1, 1, 0, 0, 1], "the oldest went first"
+    assert [len(answers) for answers in modest[:3]] == [0, 0, 1], "and they share the room evenly"
+    assert all(isinstance(answers[0], Overloaded) for answers in greedy + modest if answers)
+    assert log.reads.watchers.count == 4
+    log.append(("a", 1), ("3", 1))
+    commit(log)
+    assert numbers(modest[0]) == [1]
+    assert numbers(greedy[3]) == [2]
+    assert log.reads.watchers.count == 1
+
+
+def test_who_has_given_way_meanwhile_is_not_woken(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An answer lets in what its caller has asked since, and that may take the place of somebody who is to
+    be woken next: the node ended."""
+    monkeypatch.setattr(module, "WATCHERS_MAX", 4)
+    log, caller = Log(), Caller()
+    first = ask(log, stream("a"), caller, user="greedy")
+    second, *_ = [ask(log, stream(name), user="greedy") for name in "bcd"]
+    caller.takes_answers = False
+    modest = [ask(log, stream(name), caller, user="modest") for name in "ef"]
+    caller.takes_answers = True
+    log.append(("a", 1), ("b", 1))
+    commit(log)
+    assert numbers(first) == [1]
+    assert [type(answer) for answer in second] == [Overloaded]
+    assert (modest, log.reads.watchers.count) == ([[], []], 4)
+
+
+def test_large_requests_that_wait_leave_room_for_others() -> None:
+    log = Log()
+    log.reads.watchers = module.Watchers(
+        log.core, log.pages, ready=log.reads._ready, now_us=lambda: log.core.now, bytes_max=100_000
+    )
+    types = tuple(f"type {n}" for n in range(256))
+    large = [ask(log, stream()._replace(types=types), user="greedy") for _ in range(9)]
+    assert any(large), "not all of them may wait"
+    assert not ask(log, stream(), user="modest")
+    too_large = stream()._replace(types=tuple("t" * 200 + str(n) for n in range(500)))
+    assert isinstance(ask(log, too_large, user="modest")[0], Overloaded)
+    assert not all(large), "for what cannot be kept nobody else gives way"
+
+
+def test_what_was_committed_before_its_turn_came_is_seen(log: Log) -> None:
+    """The read looks at what was committed when it was asked, and finds nothing."""
+    answers: list[Any] = []
+    log.append(("a", 1))
+    ticket = Ticket(stream("a", 3), 0, 0, WAIT_US, False, answers.append)
+    log.core.commit = log.index
+    log.reads.serve(ticket, log.index - 1)
+    assert numbers(answers) == [4]

@@ -1,0 +1,74 @@
+"""How much a user has stored under a tag, in the log that its appends are in."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from allsource.node.observe import metrics as names
+from allsource.node.requests.write.tag_quota import mark_of
+from allsource.storage.model.answers import AppendResult
+from allsource.storage.model.append import AppendRequest, append_part
+from allsource.storage.model.errors import AccessDenied
+from allsource.storage.model.events import BINARY, NewEvent
+from allsource.storage.model.partition import check_name
+from tests.node.requests.desk import Desk, P
+
+
+def append_to(*streams: str, size: int = 100) -> AppendRequest:
+    event = partial(NewEvent, "T", bytes(size), b"", BINARY)
+    return AppendRequest(tuple([append_part(one, event(), "any", compress=False) for one in streams]))
+
+
+def stored(desk: Desk, user: str, tag: str) -> int:
+    mark = desk.storage.mark(P, mark_of(user, tag))
+    return 0 if mark is None else mark.position
+
+
+def test_bytes_are_summed_by_user_and_tag_and_refused_beyond_the_limit() -> None:
+    """Appends of one turn count each other; a refused one counts nothing, also for its other tag."""
+    desk = Desk(tag_bytes=400)
+    size = sum(len(chunk.data) for chunk in append_to("a").parts[0].chunks)
+    asked = [
+        desk.ask(append_to(*streams), user=user)[1]
+        for user, streams in (
+            ("ada", ["a{x}", "b{x}"]),
+            ("ada", ["c{x}"]),
+            ("ada", ["d{x}", "e{y}"]),
+            ("bob", ["a{x}"]),
+            ("", ["a{x}"]),
+            ("ada", ["untagged"]),
+            ("ada", ["e{y}"]),
+        )
+    ]
+    desk.settle()
+    refused = asked.pop(2)[0]
+    assert isinstance(refused, AccessDenied)
+    assert refused.details == {"limit": "tag_bytes", "tag": "x", "stored": 3 * size, "most": 400}
+    assert all(isinstance(answer, AppendResult) for [answer] in asked)
+    sums = [stored(desk, *whose) for whose in (("ada", "x"), ("bob", "x"), ("ada", "y"))]
+    assert sums == [3 * size, size, size]
+    assert desk.metrics.counter(names.LIMITED, label="tag_bytes") == 1
+
+
+def test_a_retry_is_not_counted_again() -> None:
+    desk = Desk(tag_bytes=200)
+    request = append_to("a{x}")
+    for _ in range(3):
+        desk.ask(request, user="ada")
+        desk.settle()
+    assert stored(desk, "ada", "x") < 200
+
+
+def test_nothing_is_counted_of_who_may_store_all_he_likes() -> None:
+    desk = Desk()
+    desk.ask(append_to("a{x}"), user="ada")
+    desk.settle()
+    assert desk.storage.mark(P, mark_of("ada", "x")) is None
+
+
+def test_any_user_and_tag_have_a_mark_of_their_own() -> None:
+    names = [(user, tag) for user in ("a", "u" * 64) for tag in ("t", "t/t", "t" * 126, "ü" * 63)]
+    marks = {mark_of(*name) for name in names}
+    assert len(marks) == len(names)
+    for mark in marks:
+        check_name(mark, "a mark")

@@ -1,0 +1,164 @@
+"""What a node says of moves: where copies are, where the map wants them, and what new ones lack."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from allsource.cluster.membership.changes import apply, founding_map, lose, members_of
+from allsource.cluster.membership.cluster_map import Member
+from allsource.cluster.protocol.requests import AppendResult, MemberBeat
+from allsource.node import status as module
+from allsource.node.consumer_groups import idle
+from allsource.node.consumer_groups.coordinator import GroupFigures
+from allsource.node.status import PICTURE_US, View, shared
+from allsource.storage.memory import MemoryStorage
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.groups import CREATED, DELETED, mark_of_group, stream_of_group
+from allsource.storage.model.log import PartitionState
+from tests.node.appends import append, events, marks_alone
+from tests.node.members import Cluster, Link, streams_in, until
+
+
+async def test_a_copy_that_is_awaited_is_shown() -> None:
+    async with Cluster(3) as cluster:
+        newcomer = Member("n4", "127.0.0.1", 4, 104)
+        newest = apply(founding_map(cluster.settings), [*members_of(cluster.settings), newcomer], 3)
+        n1 = cluster.members["n1"]
+        await until(lambda: n1.core.is_leader(0))
+        n1.core.adopt([one.id for one in newest.members], newest.replicas, 99, 0)
+        storage = MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
+        view = View(cluster.settings, "n1", storage, cluster.queues["n1"], lambda: n1, lambda: newest)
+        moves = view.describe()["moves"]
+        assert moves
+        assert all("n4" in move["wanted"] and "n4" not in move["voters"] for move in moves)
+        assert all(move["catching_up"] == [{"node": "n4", "missing_entries": None}] for move in moves)
+        figures = view.membership_figures()
+        assert figures.map_version == 1
+        assert figures.moves == len(moves)
+        assert figures.members == {"joining": 1, "member": 3, "leaving": 0}
+
+
+async def test_storage_is_weighed_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1) as cluster:
+        storage = MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
+        view = View(
+            cluster.settings, "n1", storage, cluster.queues["n1"], lambda: None, lambda: cluster.map
+        )
+        sizes, times = iter([7, 9]), iter([10.0, 10.9, 11.0])
+        monkeypatch.setattr(storage, "properties", lambda: {"rocksdb_blob_bytes": next(sizes)})
+        monkeypatch.setattr("allsource.node.status.time", SimpleNamespace(monotonic=lambda: next(times)))
+        assert [view.describe()["stored_bytes"] for _ in range(3)] == [7, 7, 9]
+
+
+async def test_a_group_without_members_is_shown_with_what_is_in_front_of_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its members told that, and so nobody did when the last one had gone."""
+    monkeypatch.setattr(idle, "LOOK_S", 0.1)
+
+    def shown() -> dict[str, GroupFigures]:
+        return {name: one for view in cluster.views.values() for name, one in view.group_figures().items()}
+
+    async with Cluster(3) as cluster:
+        for name, kind in (("billing", CREATED), ("former", DELETED)):
+            await cluster.ask("n1", append((stream_of_group(name), [NewEvent.json(kind)])))
+        for partition in range(8):
+            await cluster.ask("n1", append((streams_in(partition, 1)[0], events(2))))
+        await until(lambda: shown() == {"billing": GroupFigures(0, 18)})
+        handled = [Mark(mark_of_group("billing"), 2, 1)]
+        await cluster.ask("n1", marks_alone(*handled, partition=5))
+        await until(lambda: shown() == {"billing": GroupFigures(0, 16)})
+        await cluster.ask("n1", MemberBeat("billing", "a worker", behind=7))
+        assert shown() == {"billing": GroupFigures(1, 7)}
+
+
+def test_a_crowd_is_shown_one_picture() -> None:
+    now_us, drawn = 0, []
+    picture = shared(lambda: drawn.append(now_us) or {"at": now_us}, lambda: 1, lambda: now_us)  # type: ignore[func-returns-value]
+    assert [picture()["at"] for _ in range(100)] == [0] * 100
+    now_us = PICTURE_US - 1
+    assert picture()["at"] == 0
+    now_us = PICTURE_US
+    assert picture()["at"] == PICTURE_US
+    assert drawn == [0, PICTURE_US]
+
+
+async def test_whoever_was_acknowledged_an_event_is_shown_its_commit() -> None:
+    """Also who looked right before: a picture that is a few milliseconds old does not do then."""
+    async with Cluster(3) as cluster:
+        owner = next(iter(cluster.leaders(0)))
+        member = cluster.members[owner]
+        newest = founding_map(cluster.settings)
+        storage = MemoryStorage(cluster_id="test", node_id=owner, partition_count=8)
+        view = View(cluster.settings, owner, storage, cluster.queues[owner], lambda: member, lambda: newest)
+        picture = shared(view.describe, view.stamp, lambda: 0)
+        for version in range(1, 4):
+            before = picture()["partitions"][0]["commit_index"]
+            result = await cluster.ask(owner, append((streams_in(0, 1)[0], events())))
+            assert isinstance(result, AppendResult), version
+            assert picture()["partitions"][0]["commit_index"] >= result.index > before
+
+
+async def test_a_node_is_ready_when_it_has_what_it_missed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Who upgrades node after node stops the next one then: without that, this one is needed."""
+    monkeypatch.setattr(module, "BEHIND_MAX", 0)
+    async with Cluster(3) as cluster:
+        cluster.kill("n3")
+        await until(
+            lambda: "n3" not in {member.replica.leader_of(0) for member in cluster.members.values()}
+        )
+        for _ in range(3):
+            answer = await cluster.ask("n1", append((streams_in(0, 1)[0], events())), timeout_ms=60_000)
+            assert isinstance(answer, AppendResult)
+        send = Link.send_messages
+        with monkeypatch.context() as patch:  # its peers are heard, and their logs do not get through
+            patch.setattr(
+                Link, "send_messages", lambda link, to, sent: None if to == "n3" else send(link, to, sent)
+            )
+            cluster.start("n3")
+            view = cluster.views["n3"]
+            await until(lambda: not any("owner" in why for why in view.waits_for()), "leaders")
+            assert ["catches up" in why for why in view.waits_for()] == [True]
+        await until(lambda: view.is_ready)
+        cluster.members["n3"].core.groups[0].leader_commit += 9
+        assert view.is_ready, "it may fall behind later, and serves all the same"
+
+
+async def test_a_node_that_leaves_is_not_ready() -> None:
+    """It refuses whatever it is asked, so nobody should be sent to it any more."""
+    async with Cluster(1) as cluster:
+        view = cluster.views["n1"]
+        await until(lambda: view.is_ready)
+        cluster.members["n1"].service.close_intake()
+        assert view.waits_for() == ["this node is shutting down"]
+
+
+async def test_a_node_that_keeps_nothing_and_knows_no_leader_is_not_ready() -> None:
+    async with Cluster(2, partitions=1, replication_factor=1) as cluster:
+        (keeps,) = cluster.map.nodes_of(0)
+        (view,) = (view for node, view in cluster.views.items() if node != keeps)
+        assert view.is_ready
+        cluster.kill(keeps)
+        await until(lambda: not view.is_ready)
+        assert view.membership_figures().unavailable == 1
+
+
+async def test_a_partition_without_a_copy_makes_every_node_unready_and_an_outage_does_not() -> None:
+    async with Cluster(2, partitions=2, replication_factor=1) as cluster:
+        view = cluster.views["n1"]
+        cluster.kill("n2")
+        await until(lambda: view.membership_figures().unavailable == 1)
+        assert view.is_ready
+        cluster.map = lose(cluster.map, "n2")
+        assert not view.is_ready
+
+
+async def test_an_empty_replica_without_a_leader_makes_its_node_unready() -> None:
+    async with Cluster(2, partitions=2, replication_factor=1) as cluster:
+        (partition,) = (p for p in range(2) if cluster.map.nodes_of(p) == ("n2",))
+        cluster.kill("n2")
+        cluster.members["n1"].driver.host(PartitionState(partition), 7)
+        assert not cluster.views["n1"].is_ready

@@ -1,0 +1,325 @@
+"""`Subscription` over a feed that a test plays: trouble, old replicas, gaps, and how much may wait."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from datetime import UTC, datetime
+
+import pytest
+
+from allsource.storage.model.errors import AllsourceError, Corrupt, HistoryChanged, NoOwner, NotFound
+from allsource.storage.model.events import Event
+from allsource.storage.model.history import Fork
+from allsource.storage.model.subscriptions import Selection, Span, Track, write_cursor
+from allsource.storage.subscriptions import subscription as module
+from allsource.storage.subscriptions.subscription import Subscription
+from tests.waiting import until
+
+
+class Log:
+    """Partitions of numbered events, appended at their position in seconds; a test can spoil answers."""
+
+    def __init__(self, partitions: int = 1) -> None:
+        self.partition_count = partitions
+        self.is_closed = False
+        self.events: list[list[Event]] = [[] for _ in range(partitions)]
+        self.news = asyncio.Event()
+        self.asked: list[tuple[int, int]] = []
+        self.page = 10
+        self.spoil: Callable[[Span], Span] = lambda span: span
+
+    def append(self, partition: int, count: int, size: int = 1, metadata: bytes = b"") -> None:
+        of = self.events[partition]
+        for position in range(len(of) + 1, len(of) + count + 1):
+            raw, time_us = b"x" * size, position * 10**6
+            of.append(
+                Event("s", position, partition, position, time_us, bytes(16), "T", raw, metadata, 1, 0)
+            )
+        self.news.set()
+        self.news = asyncio.Event()
+
+    async def follow(
+        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+    ) -> Span:
+        self.asked.append((track.partition, first))
+        of = self.events[track.partition]
+        while len(of) < first:
+            await self.news.wait()
+        found = of[first - 1 : first - 1 + min(limit, self.page)]
+        return self.spoil(Span(first, first + len(found), len(of), found))
+
+    async def newest(self, track: Track) -> int:
+        return len(self.events[track.partition])
+
+    async def lineage(self, track, known=()):
+        return ()
+
+    async def time_at(self, track: Track, number: int) -> int:
+        return self.events[track.partition][number - 1].timestamp_us
+
+
+async def take(subscription: Subscription, count: int) -> list[tuple[int, int]]:
+    found: list[tuple[int, int]] = []
+    async with asyncio.timeout(60):
+        async for event in subscription:
+            found.append((event.partition, event.position))
+            if len(found) == count:
+                break
+    return found
+
+
+def positions(first: int, last: int, partition: int = 0) -> list[tuple[int, int]]:
+    return [(partition, position) for position in range(first, last + 1)]
+
+
+async def test_it_goes_on_behind_the_event_that_was_given_out_last() -> None:
+    log = Log()
+    log.append(0, 25)
+    async with Subscription(log, Selection()) as events:
+        assert await take(events, 13) == positions(1, 13)
+        cursor = events.cursor
+    async with Subscription(log, Selection(), after=cursor) as events:
+        later = asyncio.create_task(take(events, 14))
+        await until(lambda: log.asked[-1] == (0, 26))
+        log.append(0, 2)
+        assert await later == positions(14, 27)
+
+
+async def test_whoever_breaks_off_and_iterates_again_misses_nothing() -> None:
+    log = Log()
+    log.append(0, 25)
+    async with Subscription(log, Selection()) as events:
+        assert await take(events, 3) == positions(1, 3)
+        assert await take(events, 3) == positions(4, 6)
+        batch = await anext(events.batches())
+        assert [event.position for event in batch.events] == [7, 8, 9, 10]
+        assert await take(events, 15) == positions(11, 25)
+
+
+async def test_where_it_begins() -> None:
+    log = Log(2)
+    log.append(0, 25)
+    log.append(1, 3)
+    for start, firsts in (
+        ("beginning", (1, 1)),
+        ("end", (26, 4)),
+        (datetime.fromtimestamp(3, UTC), (3, 3)),
+        (datetime.fromtimestamp(3.5, UTC), (4, 4)),
+        (datetime.fromtimestamp(0, UTC), (1, 1)),
+        (datetime.fromtimestamp(99, UTC), (26, 4)),
+    ):
+        log.asked.clear()
+        async with Subscription(log, Selection(), start=start):  # type: ignore[arg-type]  # its type is wider
+            await until(lambda: {partition for partition, _ in log.asked} == {0, 1})
+            assert dict(reversed(log.asked)) == dict(enumerate(firsts)), start
+
+
+async def test_batches_say_when_everything_was_seen() -> None:
+    log = Log(3)
+    log.append(0, 25)
+    log.append(1, 5)
+    log.append(2, 1)
+    seen = 0
+    async with asyncio.timeout(60), Subscription(log, Selection()) as events:
+        async for batch in events.batches():
+            seen += len(batch.events)
+            assert batch.caught_up == (seen == 31)
+            assert batch.cursor == events.cursor
+            if batch.caught_up:
+                break
+
+
+@pytest.mark.parametrize("error", [NoOwner("none"), Corrupt("a bad answer")])
+async def test_trouble_is_a_pause(error: AllsourceError) -> None:
+    log = Log()
+    log.append(0, 3)
+    troubles = [error] * 4
+
+    def fail(span: Span) -> Span:
+        if troubles:
+            raise troubles.pop()
+        return span
+
+    log.spoil = fail
+    async with Subscription(log, Selection()) as events:
+        await until(lambda: events.trouble is error)
+        assert await take(events, 3) == positions(1, 3)
+        assert events.trouble is None
+
+
+async def test_a_cursor_ahead_of_the_store_is_told_as_trouble() -> None:
+    """The store was made anew, and the cursor was kept: what comes first would be passed over."""
+    log = Log()
+    log.append(0, 9)
+    async with Subscription(log, Selection()) as events:
+        await take(events, 9)
+        cursor = events.cursor
+    log = Log()
+    log.append(0, 3)
+
+    async def no_news(
+        track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+    ) -> Span:
+        await asyncio.sleep(0.001)
+        return Span(first, first, len(log.events[0]), [])
+
+    log.follow = no_news  # type: ignore[method-assign]
+    async with Subscription(log, Selection(), after=cursor) as events:
+        await until(lambda: events.trouble is not None)
+        assert "ends at 3, and the next event is to be 10" in str(events.trouble)
+        log.append(0, 6)
+        await until(lambda: events.trouble is None)
+
+
+async def test_it_looks_before_it_waits_also_after_a_rest() -> None:
+    """So whoever has everything hears that at once."""
+    log = Log()
+
+    async def nothing(
+        track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+    ) -> Span:
+        if waits:
+            await asyncio.Event().wait()
+        return Span(first, first, 0, [])
+
+    log.follow = nothing  # type: ignore[method-assign]
+    async with Subscription(log, Selection()) as events, asyncio.timeout(60):
+        for _ in range(2):
+            await events.next_span()
+            assert events.is_caught_up
+            await events.rest()
+            assert not events.is_caught_up
+            events.go_on()
+
+
+async def test_what_waiting_does_not_mend_is_raised() -> None:
+    log = Log()
+    log.append(0, 3)
+
+    def fail(span: Span) -> Span:
+        raise NotFound("gone")
+
+    log.spoil = fail
+    async with Subscription(log, Selection()) as events:
+        with pytest.raises(NotFound):
+            await take(events, 1)
+
+
+class Busy(Log):
+    """Its first partition always has more; of the others nothing can be read."""
+
+    async def follow(
+        self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
+    ) -> Span:
+        if track.partition:
+            raise NotFound("gone")
+        return Span(first, first + 1, first + 1, [])
+
+
+async def test_a_partition_that_fails_is_not_forgotten_over_the_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(module, "HELD_BYTES_MAX", 10_000)
+    async with Subscription(Busy(2), Selection(types=("T",))) as events:
+
+        async def take_spans() -> None:
+            for _ in range(1000):
+                await events.next_span()
+                assert len(events._ready) < 100, "spans without events are bounded too"
+                await asyncio.sleep(0)
+
+        with pytest.raises(NotFound):
+            await take_spans()
+
+
+async def test_a_closed_feed_ends_it() -> None:
+    log = Log()
+
+    def fail(span: Span) -> Span:
+        raise NoOwner("closed")
+
+    log.spoil, log.is_closed = fail, True
+    log.append(0, 1)
+    async with Subscription(log, Selection()) as events:
+        with pytest.raises(NoOwner):
+            await take(events, 1)
+
+
+@pytest.mark.parametrize(
+    "spoil",
+    [
+        lambda span: span._replace(events=span.events[1:]),
+        lambda span: span._replace(events=span.events[:-1]),
+        lambda span: span._replace(next=span.next + 1),
+        lambda span: Span(span.first + 1, span.next, span.newest, span.events[1:]),
+    ],
+)
+async def test_a_gap_is_never_passed_on(
+    spoil: Callable[[Span], Span], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "_BACKOFF_MAX_S", 0.001)
+    log = Log()
+    log.append(0, 5)
+    log.spoil = spoil
+    async with Subscription(log, Selection()) as events:
+        with pytest.raises(Corrupt):
+            await take(events, 1)
+
+
+@pytest.mark.parametrize(("data", "metadata"), [(1000, 0), (1, 999)])
+async def test_a_slow_reader_bounds_what_is_fetched(
+    monkeypatch: pytest.MonkeyPatch, data: int, metadata: int
+) -> None:
+    monkeypatch.setattr(module, "HELD_BYTES_MAX", 100_000)
+    log = Log()
+    log.append(0, 1000, size=data, metadata=b"x" * metadata)
+    async with Subscription(log, Selection()) as events:
+        await until(lambda: len(log.asked) >= 8)
+        for _ in range(100):
+            await asyncio.sleep(0)
+        assert len(log.asked) == 8, "eight pages of ten such events are more than may wait"
+        assert await take(events, 1000) == positions(1, 1000)
+
+
+async def test_what_it_has_forgotten_is_fetched_again() -> None:
+    log = Log(2)
+    log.append(0, 30)
+    log.append(1, 30)
+    async with Subscription(log, Selection()) as events:
+        found = await take(events, 15)
+        await events.rest()
+        asked = len(log.asked)
+        log.append(0, 10)
+        assert len(log.asked) == asked, "it rests"
+        events.go_on()
+        found += await take(events, 55)
+    assert sorted(found) == positions(1, 40) + positions(1, 30, partition=1)
+
+
+async def test_it_leaves_nothing_running() -> None:
+    log = Log(4)
+    before = len(asyncio.all_tasks())
+    async with Subscription(log, Selection()):
+        await until(lambda: len(log.asked) == 4)
+    assert len(asyncio.all_tasks()) == before
+
+
+async def test_a_replica_that_has_not_reached_the_fork_is_no_reason_to_refuse_a_cursor():
+    class Recovered(Log):
+        lagging = 2
+
+        async def follow(self, track, first, selection, limit, *, waits, history):
+            if self.lagging:
+                self.lagging -= 1
+                raise HistoryChanged("this replica knows no such history")
+            return await super().follow(track, first, selection, limit, waits=waits, history=history)
+
+        async def lineage(self, track, known=()):
+            return (Fork(1, 7),)
+
+    log, track = Recovered(), Track("partition", 0)
+    log.append(0, 4)
+    cursor = write_cursor({track: 4}, {track: await log.lineage(track)})
+    async with Subscription(log, Selection(), after=cursor) as events:
+        assert await take(events, 1) == [(0, 4)]
