@@ -13,7 +13,7 @@ from uuid import UUID
 import click
 
 from allsource.cli.append_input import deprecated, events_of_lines, given_data, nothing_is_piped_in
-from allsource.cli.control.status import NODE_COLUMNS, ClusterPicture, node_rows, owner_map
+from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows, owner_map
 from allsource.cli.groups import echo_groups, states_of_groups
 from allsource.cli.loop import run_loop
 from allsource.cli.output import echo, echo_json, echo_table, say
@@ -46,7 +46,7 @@ def status(target: Target, as_json: bool) -> int:
         behind = None if groups is None else {group.name: group.lag for group in groups}
         echo_json({**view, "groups_behind": behind})
         return 0
-    picture = ClusterPicture.read(view)
+    picture = ClusterStatus.read(view)
     say(
         f"cluster {picture.cluster!r} as {picture.node} sees it;"
         f" storage {picture.storage}, durability {picture.durability}"

@@ -8,7 +8,7 @@ from urllib.parse import quote
 import aiohttp
 import click
 
-from allsource.cli.control.status import ClusterPicture
+from allsource.cli.control.status import ClusterStatus
 from allsource.cli.cut import CutSearch, find_cut
 from allsource.cli.loop import run_loop
 from allsource.cli.output import echo_json, echo_table, note
@@ -110,7 +110,7 @@ async def _ask(
     target: Target, wish: _Wish, wanted: tuple[str, ...]
 ) -> tuple[list[_Answer], CutSearch | None]:
     async with target.connect() as client:
-        picture = ClusterPicture.read(await client.cluster())
+        picture = ClusterStatus.read(await client.cluster())
     nodes = picture.nodes
     if strangers := sorted(set(wanted) - {node.id for node in nodes}):
         known = ", ".join(node.id for node in nodes)

@@ -12,7 +12,7 @@ its nodes lost.
 The cluster map counts the lost nodes among those who must agree, and would let nobody replace them. So the
 operator who recovers the map's own partition names them, and they may return with empty directories
 (`membership.recovery`). If only their copy of a partition is damaged, none is lost: they fetch it again
-from the recovered node (`keeping.steward`).
+from the recovered node (`keeping.controller`).
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ from allsource.cluster.membership.replica_names import copy_of, node_of, replica
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.node.assembly import open_node_storage
-from allsource.node.bootstrap.join_state import Formation
-from allsource.node.bootstrap.local_replicas import Copies
+from allsource.node.bootstrap.join_state import Bootstrap
+from allsource.node.bootstrap.local_replicas import LocalReplicas
 from allsource.node.bootstrap.migrated import founding_map_for
 from allsource.node.replica.quarantine import remembered
 from allsource.storage.files.format import now_rfc3339, read_format
@@ -94,7 +94,7 @@ def unsafe_recover(
     try:
         # First: in a store that was just migrated, this also records which copies the node keeps.
         newest = _newest_map(storage, settings, node_id)
-        copies = Copies(storage, settings.partitions + 1).kept
+        copies = LocalReplicas(storage, settings.partitions + 1).kept
         kept = [
             _kept(storage, partition, replica_name(node_id, copy)) for partition, copy in copies.items()
         ]
@@ -306,7 +306,7 @@ def _recover(storage: Storage, node_id: str, one: _Kept, highest_term: int) -> N
         term, what = highest_term, "restarted the partition empty"
     why = f"unsafe-recover at {now_rfc3339()}: {node_id} {what}"
     if one.is_new:
-        Copies(storage, state.partition + 1).begin({state.partition: copy_of(one.replica)})
+        LocalReplicas(storage, state.partition + 1).begin({state.partition: copy_of(one.replica)})
     history = history_id(os.urandom(8))
     storage.write([forced(state, [one.replica], why, term=term + MISSED_TERMS_MAX, history=history)])
     storage.put_meta({f"{FORCED}{state.partition}": why.encode()})
@@ -354,7 +354,7 @@ def _newest_map(storage: Storage, settings: Settings, node_id: str) -> ClusterMa
     """The newest map that the node knows. It may have heard of one that its log lacks."""
     identity = storage.identity
     founding = founding_map_for(settings, storage)
-    known = Formation(storage, node_id, identity.replica_id, founding, incarnation=identity.incarnation).map
+    known = Bootstrap(storage, node_id, identity.replica_id, founding, incarnation=identity.incarnation).map
     try:
         logged = _map_in(storage, settings.partitions)
     except Corrupt:  # the other partitions can be recovered all the same

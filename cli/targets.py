@@ -45,7 +45,7 @@ class Duration(click.FloatRange):
         return number
 
 
-class Papers(NamedTuple):
+class TlsFiles(NamedTuple):
     """Files in PEM that options name, for nodes that speak TLS."""
 
     ca: Path | None = None
@@ -55,7 +55,7 @@ class Papers(NamedTuple):
     key: Path | None = None
 
 
-NO_PAPERS = Papers()
+NO_TLS_FILES = TlsFiles()
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +118,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         **options: Any,
     ) -> Any:
         return command(
-            target=find_target(config, nodes, secret_file, timeout, Papers(ca, cert, key)), **options
+            target=find_target(config, nodes, secret_file, timeout, TlsFiles(ca, cert, key)), **options
         )
 
     return with_target
@@ -129,7 +129,7 @@ def find_target(
     nodes: tuple[str, ...],
     secret_file: Path | None,
     timeout_s: float,
-    papers: Papers = NO_PAPERS,
+    papers: TlsFiles = NO_TLS_FILES,
 ) -> Target:
     """The cluster that the options mean; a `UsageError` says what is missing."""
     if config is None and not nodes:

@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 
 from allsource.config.durability import promise_of
-from allsource.config.fields import NODES, SECTIONS, knobs_of
+from allsource.config.fields import NODES, SECTIONS, fields_of
 from allsource.config.schema import Settings
 from allsource.config.values import Count
 
@@ -33,7 +33,7 @@ def _shown(part: Any) -> dict[str, Any]:
     """A settings object's scalar knobs, each as a person would write it; unset ones are left out."""
     shown: dict[str, Any] = {}
     cls: type = type(part)
-    for key, knob in knobs_of(cls).items():
+    for key, knob in fields_of(cls).items():
         text = knob.kind.show(getattr(part, knob.field))
         if text:
             shown[key] = int(text) if isinstance(knob.kind, Count) else text

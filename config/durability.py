@@ -12,7 +12,7 @@ from allsource.config.schema import Settings
 from allsource.config.values import dsn_host, is_loopback
 
 
-class Promise(NamedTuple):
+class DurabilityGuarantee(NamedTuple):
     """What an acknowledged event may rely on."""
 
     durability: str
@@ -30,16 +30,18 @@ _ON_DISK = {
 }
 
 
-def promise_of(settings: Settings) -> Promise:
+def promise_of(settings: Settings) -> DurabilityGuarantee:
     """The promise of a cluster with these settings."""
     if shares_a_server(settings):
         return _in_one_server(settings)
     if settings.storage.traits.survives_restart:
-        return Promise(settings.durability, _ON_DISK[settings.durability], settings.durability != "fsync")
+        return DurabilityGuarantee(
+            settings.durability, _ON_DISK[settings.durability], settings.durability != "fsync"
+        )
     if len(settings.nodes) == 1:
-        return Promise("memory", "all events are gone when this node's process ends", True)
+        return DurabilityGuarantee("memory", "all events are gone when this node's process ends", True)
     losses = losses_survived(settings)
-    return Promise(
+    return DurabilityGuarantee(
         "memory",
         "what a node holds is gone when its process ends, and a restarted node cannot take part again: "
         f"in its whole life the cluster survives the end of {losses or 'none'} of its "
@@ -64,12 +66,12 @@ def shares_a_server(settings: Settings) -> bool:
     return not (is_local and apart)
 
 
-def _in_one_server(settings: Settings) -> Promise:
+def _in_one_server(settings: Settings) -> DurabilityGuarantee:
     kept = {
         "fsync": "an acknowledged event is on its disk and survives a power cut",
         "os": "an acknowledged event is with it, and a power cut may lose it",
     }
-    return Promise(
+    return DurabilityGuarantee(
         settings.durability,
         f"all {len(settings.nodes)} nodes keep their copies in one PostgreSQL server: replicas, but without"
         " independent failure, for while that server is down none of them serves, and its disk is the only"

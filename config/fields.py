@@ -37,7 +37,7 @@ NODES = "nodes"
 
 
 @dataclass(frozen=True)
-class Knob:
+class SettingField:
     """One scalar setting. `default` is None if the file must give a value, or if it is computed."""
 
     key: str
@@ -47,7 +47,7 @@ class Knob:
 
 
 @cache
-def knobs_of(cls: type) -> dict[str, Knob]:
+def fields_of(cls: type) -> dict[str, SettingField]:
     """The scalar knobs of a schema class by their keys, in the order of the class."""
     hints = get_type_hints(cls, include_extras=True)
     found = {}
@@ -55,20 +55,20 @@ def knobs_of(cls: type) -> dict[str, Knob]:
         for kind in getattr(hints[field.name], "__metadata__", ()):
             key = field.name.removesuffix("_ms") if isinstance(kind, Duration) else field.name
             default = None if field.default is MISSING else field.default
-            found[key] = Knob(key, field.name, kind, default)
+            found[key] = SettingField(key, field.name, kind, default)
     return found
 
 
-def all_knobs() -> Iterator[tuple[str, Knob]]:
+def all_knobs() -> Iterator[tuple[str, SettingField]]:
     """Every knob of a file with its dotted key (`limits.event_bytes_max`), without those of nodes."""
-    for key, knob in knobs_of(Settings).items():
+    for key, knob in fields_of(Settings).items():
         yield key, knob
     for section, cls in SECTIONS.items():
-        for key, knob in knobs_of(cls).items():
+        for key, knob in fields_of(cls).items():
             yield f"{section}.{key}", knob
 
 
 def keys_of(cls: type) -> list[str]:
     """The keys that a mapping of the file may have, which becomes a `cls`."""
     extra = [*SECTIONS, NODES] if cls is Settings else []
-    return [*knobs_of(cls), *extra]
+    return [*fields_of(cls), *extra]

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from allsource.config.document import Fault, Items, Keys, Text, read_document
-from allsource.config.fields import SECTIONS, knobs_of
+from allsource.config.fields import SECTIONS, fields_of
 from allsource.config.schema import Settings
 from allsource.config.values import Secret, file_of
 
@@ -76,7 +76,7 @@ def _nodes_of(top: Keys) -> Iterator[str]:
 
 
 def _secrets_in(keys: Keys, cls: type, prefix: str, file: Path) -> Iterator[tuple[str, Path]]:
-    for key, knob in knobs_of(cls).items():
+    for key, knob in fields_of(cls).items():
         if not isinstance(knob.kind, Secret):
             continue
         match keys.values.get(key):

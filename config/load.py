@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 
 from allsource.config.client_secret import derived_client_secret
 from allsource.config.document import ConfigFault, Fault, Item, Items, Keys, Text, read_document
-from allsource.config.fields import NODES, SECTIONS, Knob, all_knobs, keys_of, knobs_of
+from allsource.config.fields import NODES, SECTIONS, SettingField, all_knobs, fields_of, keys_of
 from allsource.config.rules import contradictions, with_room_for_frames
 from allsource.config.schema import (
     NodeSettings,
@@ -143,7 +143,7 @@ class _Reader:
     def _node(self, item: Item, key: str, cluster_name: str, cluster_id: str) -> NodeSettings:
         if not isinstance(item, Keys):
             self._fault(item.line, key, f"found {item}; allowed: a mapping of {_listed(NodeSettings)}")
-            self._faulty.update(f"{key}.{name}" for name in knobs_of(NodeSettings))
+            self._faulty.update(f"{key}.{name}" for name in fields_of(NodeSettings))
             return NodeSettings(id="", host="", port=0, http_port=0, data_dir=Path())
         values = self._knobs(NodeSettings, item, key)
         if f"{key}.id" in self._faulty or "cluster_name" in self._faulty:
@@ -162,10 +162,10 @@ class _Reader:
             if name not in keys_of(cls):
                 self._fault(line, _join(prefix, name), _unknown(name, cls))
         return {
-            knob.field: self._knob(knob, keys, _join(prefix, knob.key)) for knob in knobs_of(cls).values()
+            knob.field: self._knob(knob, keys, _join(prefix, knob.key)) for knob in fields_of(cls).values()
         }
 
-    def _knob(self, knob: Knob, keys: Keys, key: str) -> Any:
+    def _knob(self, knob: SettingField, keys: Keys, key: str) -> Any:
         value = knob.default
         line = keys.lines.get(knob.key, keys.line)
         if knob.key in keys.values:
@@ -180,7 +180,7 @@ class _Reader:
 
     # -- values
 
-    def _value(self, knob: Knob, item: Item, line: int, key: str) -> Any:
+    def _value(self, knob: SettingField, item: Item, line: int, key: str) -> Any:
         if isinstance(knob.kind, Secret) and isinstance(item, Keys):
             text = self._secret_from(item, key)
             return None if text is None else self._parsed(knob, text, line, key, "")
@@ -189,7 +189,7 @@ class _Reader:
             return None
         return self._parsed(knob, item.text, line, key, "")
 
-    def _parsed(self, knob: Knob, text: str, line: int, key: str, origin: str) -> Any:
+    def _parsed(self, knob: SettingField, text: str, line: int, key: str, origin: str) -> Any:
         """The value that the text stands for, or None and a fault."""
         try:
             value = knob.kind.parse(text)
@@ -261,7 +261,7 @@ class _Reader:
         self._faulty.add(key)
 
 
-def _stand_in(knob: Knob) -> Any:
+def _stand_in(knob: SettingField) -> Any:
     """What takes the place of a value that is faulty, or that is computed later (None)."""
     if knob.default is not None:
         return knob.default
@@ -281,7 +281,7 @@ def _unknown(name: str, cls: type) -> str:
     homes = [key for key, knob in all_knobs() if knob.key == name]
     if homes:
         return f"unknown key here; did you mean {homes[0]}?"
-    if cls is not NodeSettings and name in knobs_of(NodeSettings):
+    if cls is not NodeSettings and name in fields_of(NodeSettings):
         return f"unknown key here; did you mean {NODES}[...].{name}?"
     hint = _did_you_mean(name, keys_of(cls))
     return f"unknown key{hint}" if hint else f"unknown key; allowed: {_listed(cls)}"

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import NamedTuple
 
-from allsource.config.fields import knobs_of
+from allsource.config.fields import fields_of
 from allsource.config.network_exposure import openness_of, reachable_nodes
 from allsource.config.schema import NODES_MAX, Limits, NodeSettings, Settings, TlsSettings
 from allsource.config.values import EXAMPLE_SECRET, Secret, written_duration, written_size
@@ -134,7 +134,7 @@ def _storage(settings: Settings) -> Iterator[Contradiction]:
 def _secrets(settings: Settings) -> Iterator[Contradiction]:
     """The secrets of the examples are no secrets: fine for a try, as long as nobody else can connect."""
     reachable = reachable_nodes(settings)
-    for key, knob in knobs_of(Settings).items():
+    for key, knob in fields_of(Settings).items():
         is_example = isinstance(knob.kind, Secret) and getattr(settings, knob.field).startswith(
             EXAMPLE_SECRET
         )

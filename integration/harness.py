@@ -79,8 +79,8 @@ async def ask(cluster: ClusterProcess, node_id: str, path: str, body: Any = None
     data = None if body is None else io.BytesIO(raw)  # aiohttp warns of large bodies as bytes
     url = cluster.url(node_id, path)
     method, headers = ("GET", None) if body is None else ("POST", {"Content-Type": "application/json"})
-    patience = aiohttp.ClientTimeout(total=PATIENCE_S)
-    async with cluster.http.request(method, url, data=data, headers=headers, timeout=patience) as response:
+    timeouts = aiohttp.ClientTimeout(total=PATIENCE_S)
+    async with cluster.http.request(method, url, data=data, headers=headers, timeout=timeouts) as response:
         return response.status, await response.json()
 
 

@@ -109,21 +109,21 @@ async def test_a_live_page_is_served(clusters: Clusters) -> None:
     """What a browser makes of it: `test_live_page.py`."""
     cluster = await clusters.start(1)
     (port,) = free_ports(1)
-    patience = aiohttp.ClientTimeout(total=PATIENCE_S)
+    timeouts = aiohttp.ClientTimeout(total=PATIENCE_S)
     async with serving(cluster, port), aiohttp.ClientSession(f"http://127.0.0.1:{port}") as http:
-        async with http.get("/", timeout=patience) as page:
+        async with http.get("/", timeout=timeouts) as page:
             assert 'new EventSource("/events")' in await page.text()
         seen = ""
         for item in ("tea", "coffee"):
-            async with http.post("/orders", json=item, timeout=patience) as answer:
+            async with http.post("/orders", json=item, timeout=timeouts) as answer:
                 assert answer.status == 201
-            async with http.get("/events", headers={"Last-Event-ID": seen}, timeout=patience) as events:
+            async with http.get("/events", headers={"Last-Event-ID": seen}, timeout=timeouts) as events:
                 found = ""
                 while "data: " not in found:
                     found += (await events.content.readuntil(b"\n\n")).decode()
             assert found.splitlines()[-2] == f'data: [{{"item": "{item}"}}]'
             seen = found.splitlines()[-3].removeprefix("id: ")
-        async with http.get("/events", headers={"Last-Event-ID": "x"}, timeout=patience) as answer:
+        async with http.get("/events", headers={"Last-Event-ID": "x"}, timeout=timeouts) as answer:
             assert answer.status == 400
 
 

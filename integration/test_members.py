@@ -13,7 +13,7 @@ import yaml
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.drill.history import ACKNOWLEDGED, CONFLICT, History
-from allsource.cli.members.api import ClusterDoor
+from allsource.cli.members.api import ClusterApi
 from allsource.node.replica.exit import EXIT_LEFT
 from integration.harness import PATIENCE_S, Clusters, end, faults, shell, written_to
 from integration.test_command_line import launched
@@ -148,7 +148,7 @@ async def test_a_member_is_drained_and_leaves_under_writers(clusters: Clusters) 
 async def test_a_member_leaves_a_cluster_that_has_only_just_begun(clusters: Clusters) -> None:
     """The change comes before the leader has written the founding map down, unless the machine is slow."""
     cluster = await clusters.start(4)
-    async with ClusterDoor(cluster.settings) as door:
+    async with ClusterApi(cluster.settings) as door:
         await door.change("remove", {"map_version": 0, "node": "n2"})
 
     async def has_left() -> bool:

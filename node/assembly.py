@@ -21,7 +21,7 @@ from aiohttp import web
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.budgets.descriptors import caps_for
-from allsource.cluster.budgets.fair_share import Shares
+from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.membership.addresses import AddressBook, Endpoint
 from allsource.cluster.membership.changes import members_of
 from allsource.cluster.membership.cluster_map import ClusterMap
@@ -38,34 +38,34 @@ from allsource.config.schema import Limits, Settings
 from allsource.config.values import file_of, written_address
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.users import User
-from allsource.node.admission.watcher import UsersKeeper
+from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.audit.trail import AuditTrail
-from allsource.node.bootstrap.incarnations import Acquaintances
-from allsource.node.bootstrap.join_state import Formation, Standing
-from allsource.node.bootstrap.local_replicas import Copies
+from allsource.node.bootstrap.incarnations import IncarnationCheck
+from allsource.node.bootstrap.join_state import Bootstrap, JoinState
+from allsource.node.bootstrap.local_replicas import LocalReplicas
 from allsource.node.bootstrap.migrated import founding_map_for
 from allsource.node.bootstrap.origins import Origins
-from allsource.node.bootstrap.peer_events import Encounters
+from allsource.node.bootstrap.peer_events import PeerEvents
 from allsource.node.checkpoints import Checkpoints
-from allsource.node.http.admission import Turnstile
+from allsource.node.http.admission import Admission
 from allsource.node.http.app import make_app
 from allsource.node.http.bodies import MSGPACK_VALUES
 from allsource.node.http.callers import Callers
-from allsource.node.http.error_log import Complaints
+from allsource.node.http.error_log import ClientErrorLog
 from allsource.node.http.guards import Hosts
-from allsource.node.http.listener import DoorLimits
+from allsource.node.http.listener import ListenerLimits
 from allsource.node.http.server import HttpServer
-from allsource.node.native.handler import WireDoor, end_revoked, refusal_of
+from allsource.node.native.handler import NativeHandler, end_revoked, refusal_of
 from allsource.node.observe.audit import Audit
-from allsource.node.observe.instruments import Measures
+from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import render
-from allsource.node.participation import Part
+from allsource.node.participation import Participation
 from allsource.node.reconcile.joining import Joining
-from allsource.node.replica.assembly import Charter, Clocks, Ground, build_member, log_ends_of
+from allsource.node.replica.assembly import Clocks, MapStore, ReplicaContext, build_member, log_ends_of
 from allsource.node.replica.quarantine import DamagedPartitions
-from allsource.node.requests.context import Ticket
-from allsource.node.requests.faults import Faults, Nonsense
+from allsource.node.requests.context import RequestContext
+from allsource.node.requests.faults import Faults, ProtocolViolations
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.status import shared
 from allsource.storage.interface import Storage
@@ -96,11 +96,11 @@ class Parts(NamedTuple):
     storage: Storage
     server: Server
     http: HttpServer
-    encounters: Encounters
+    peer_events: PeerEvents
     joining: Joining
     links: PeerLinks
-    part: Part
-    users: UsersKeeper | None
+    part: Participation
+    users: UsersWatcher | None
     """None where nobody is known by name."""
     trail: AuditTrail
     certificates: NodeCertificates | None
@@ -129,10 +129,10 @@ def build_node(
     loop, clocks = asyncio.get_running_loop(), Clocks(clock_us, wall_us)
     certificates = _certificates(settings, node_id, log)
     metrics = LockFreeMetrics()
-    measures = Measures(metrics)
-    queue: LockFreeEventQueue[Ticket] = LockFreeEventQueue(settings.limits.queue_capacity)
+    instruments = Instruments(metrics)
+    queue: LockFreeEventQueue[RequestContext] = LockFreeEventQueue(settings.limits.queue_capacity)
     identity = storage.identity
-    formation = Formation(
+    bootstrap = Bootstrap(
         storage,
         node_id,
         identity.replica_id,
@@ -142,8 +142,8 @@ def build_node(
         waits=True,
     )
     if obsolete:
-        formation.ignore(obsolete)
-    _check_standing(formation)
+        bootstrap.ignore(obsolete)
+    _check_standing(bootstrap)
     trail = AuditTrail(
         node_id,
         lambda: part.member.service.submit if part.member is not None else None,
@@ -153,25 +153,25 @@ def build_node(
     )
     audit = Audit(log, trail.take)
     users = _users(settings, node_id, audit)
-    accounts = Accounts(users.named if users is not None else _nobody, clocks.steady, measures.limited)
-    shares = Shares(clocks.steady, worked_us, lambda name: accounts.limits_of(name).inflight)
-    part = Part(
+    accounts = Accounts(users.named if users is not None else _nobody, clocks.steady, instruments.limited)
+    shares = FairShares(clocks.steady, worked_us, lambda name: accounts.limits_of(name).inflight)
+    part = Participation(
         settings,
         node_id,
         storage,
         queue,
-        newest_map=lambda: formation.map,
-        missing=formation.missing,
+        newest_map=lambda: bootstrap.map,
+        missing=bootstrap.missing,
         log_ends=lambda: _log_ends(storage, settings.partitions + 1),
-        conflict=lambda: formation.conflict,
-        founding_id=lambda: formation.founding_id,
+        conflict=lambda: bootstrap.conflict,
+        founding_id=lambda: bootstrap.founding_id,
     )
     book = AddressBook(
-        node_id, members_of(settings), lambda: formation.map, lambda peer: links.reached_at(peer)
+        node_id, members_of(settings), lambda: bootstrap.map, lambda peer: links.reached_at(peer)
     )
     part.view.locate = book.locate
-    acquaintances = Acquaintances(
-        formation,
+    incarnation_check = IncarnationCheck(
+        bootstrap,
         log,
         log_ends=lambda: part.now.log_ends(),
         acknowledged_by=lambda peer: part.now.acknowledged_by(peer),
@@ -180,18 +180,18 @@ def build_node(
     )
 
     def remember(newest: ClusterMap) -> None:
-        formation.adopt(newest)
-        links.go_by(formation.addresses)
-        server.look_again(formation.refusal_of)
+        bootstrap.adopt(newest)
+        links.go_by(bootstrap.addresses)
+        server.look_again(bootstrap.refusal_of)
 
     def taken_in(by_map: ClusterMap) -> None:
-        acquaintances.taken_in(by_map)
-        links.go_by(formation.addresses)
-        encounters.joined()
+        incarnation_check.taken_in(by_map)
+        links.go_by(bootstrap.addresses)
+        peer_events.joined()
 
     def join_at(addresses: Sequence[str]) -> None:
         joining.add_addresses(addresses)
-        encounters.ask_to_join()
+        peer_events.ask_to_join()
 
     def dialled_by(hello: Hello, again: bool) -> None:
         """A peer that dials us is there: dial back where it listens, without the usual pause."""
@@ -204,9 +204,9 @@ def build_node(
             if connection.hello is not None and connection.hello.role == CLIENT:
                 connection.close()
 
-    origins = Origins(formation, identity, log, join=join_at, stop=stop, close_clients=close_clients)
-    charter = Charter(
-        lambda: formation.map, remember=remember, left=left, look=origins.look, locate=book.locate
+    origins = Origins(bootstrap, identity, log, join=join_at, stop=stop, close_clients=close_clients)
+    map_store = MapStore(
+        lambda: bootstrap.map, remember=remember, left=left, look=origins.look, locate=book.locate
     )
     joining = Joining(
         [
@@ -219,20 +219,20 @@ def build_node(
         taken_in=taken_in,
         certificates=certificates,
     )
-    encounters = Encounters(
-        formation,
-        acquaintances,
+    peer_events = PeerEvents(
+        bootstrap,
+        incarnation_check,
         part,
         lambda: build_member(
-            Ground(
+            ReplicaContext(
                 settings,
                 node_id,
                 storage,
                 links,
-                charter,
+                map_store,
                 queue,
                 shared(part.view.describe, part.view.stamp, clocks.steady),
-                measures,
+                instruments,
                 log,
                 loop,
                 clocks,
@@ -246,13 +246,15 @@ def build_node(
         stop=stop,
     )
     links = _build_links(
-        settings, identity, formation.addresses, book, acquaintances, origins, encounters, certificates
+        settings, identity, bootstrap.addresses, book, incarnation_check, origins, peer_events, certificates
     )
     caps = caps_for(resource.getrlimit(resource.RLIMIT_NOFILE)[0], max(PEERS_EXPECTED, len(settings.nodes)))
     me = settings.node(node_id)
     server = Server(
-        WireDoor(part, users.named, accounts, measures.refused) if users is not None else WireDoor(part),
-        _acceptor(settings, identity, formation, book, acquaintances, origins, users or NoUsers()),
+        NativeHandler(part, users.named, accounts, instruments.refused)
+        if users is not None
+        else NativeHandler(part),
+        _acceptor(settings, identity, bootstrap, book, incarnation_check, origins, users or NoUsers()),
         me.host,
         me.port,
         on_peer=dialled_by,
@@ -260,10 +262,10 @@ def build_node(
         held_bytes_max=settings.limits.held_bytes_max,
         connections_max=caps.clients,
         strangers_max=caps.strangers,
-        on_fault=Faults(log, measures, clocks.steady).met,
-        on_refusal=acquaintances.refused_by,
-        on_nonsense=Nonsense(log, measures, clocks.steady).heard,
-        on_trouble=partial(_newcomer_refused, Complaints(log)),
+        on_fault=Faults(log, instruments, clocks.steady).met,
+        on_refusal=incarnation_check.refused_by,
+        on_violation=ProtocolViolations(log, instruments, clocks.steady).heard,
+        on_trouble=partial(_newcomer_refused, ClientErrorLog(log)),
         certificates=certificates,
         on_stranger=lambda origin: audit.turned_away("", origin, "connect", "wrong key or token"),
         shares=shares,
@@ -280,27 +282,27 @@ def build_node(
             storage,
             part,
             metrics,
-            measures,
+            instruments,
             users,
             audit,
-            Turnstile(shares, accounts, clocks.steady, measures.refused),
+            Admission(shares, accounts, clocks.steady, instruments.refused),
         ),
         me.host,
         me.http_port,
-        limits=DoorLimits(caps.http, settings.limits.held_bytes_max),
+        limits=ListenerLimits(caps.http, settings.limits.held_bytes_max),
         certificates=certificates,
     )
-    return Parts(storage, server, http, encounters, joining, links, part, users, trail, certificates)
+    return Parts(storage, server, http, peer_events, joining, links, part, users, trail, certificates)
 
 
 def _nobody(name: str) -> User | None:
     return None
 
 
-def _users(settings: Settings, node_id: str, audit: Audit) -> UsersKeeper | None:
+def _users(settings: Settings, node_id: str, audit: Audit) -> UsersWatcher | None:
     """The users that the settings name, if they do."""
     path = settings.auth.users_file
-    return UsersKeeper(file_of(path, node_id), audit) if path else None
+    return UsersWatcher(file_of(path, node_id), audit) if path else None
 
 
 def _certificates(settings: Settings, node_id: str, log: FilteringBoundLogger) -> NodeCertificates | None:
@@ -319,13 +321,13 @@ def _certificates(settings: Settings, node_id: str, log: FilteringBoundLogger) -
     return NodeCertificates(files, Certified(settings.cluster_name, "node", node_id), on_change=changed)
 
 
-def _newcomer_refused(complaints: Complaints, why: str, origin: str) -> None:
+def _newcomer_refused(complaints: ClientErrorLog, why: str, origin: str) -> None:
     complaints.client("somebody got no connection at the peer port", why=why, peer=origin)
 
 
 def _log_ends(storage: Storage, partitions: int) -> list[LogEnd]:
     """How far the logs go of a node that takes no part yet."""
-    kept = Copies(storage, partitions).kept
+    kept = LocalReplicas(storage, partitions).kept
     return log_ends_of(DamagedPartitions(storage, sorted(kept)).states())
 
 
@@ -335,15 +337,15 @@ class TakenOut(StorageFault):
     code = "taken_out"
 
 
-def _check_standing(formation: Formation) -> None:
+def _check_standing(bootstrap: Bootstrap) -> None:
     """Refuse to start with a data directory that is no member's any more."""
-    if formation.standing is Standing.REMOVED:
+    if bootstrap.standing is JoinState.REMOVED:
         raise TakenOut(
             "the cluster has taken this node out, and this data directory with it: nothing in it is needed "
             "any more. To join again, start the node with an empty one"
         )
-    if formation.conflict and formation.standing is not Standing.FORMING:
-        raise ForeignDirectory(formation.conflict)
+    if bootstrap.conflict and bootstrap.standing is not JoinState.FORMING:
+        raise ForeignDirectory(bootstrap.conflict)
 
 
 def _introduction(settings: Settings, node_id: str, identity: Identity) -> dict[str, Any]:
@@ -365,12 +367,12 @@ def _http_app(
     settings: Settings,
     node_id: str,
     storage: Storage,
-    part: Part,
+    part: Participation,
     metrics: LockFreeMetrics,
-    measures: Measures,
-    users: UsersKeeper | None,
+    instruments: Instruments,
+    users: UsersWatcher | None,
     audit: Audit,
-    turnstile: Turnstile,
+    admission: Admission,
 ) -> web.Application:
     limits = settings.limits
     checkpoints = Checkpoints(
@@ -393,17 +395,17 @@ def _http_app(
         limits=limits,
         metrics_render=lambda: render(metrics, part.view),
         readiness=part.waits_for,
-        answered=measures.http_answered,
+        answered=instruments.http_answered,
         checkpoints=checkpoints,
         secrets=secrets,
-        steward=lambda: part.member.steward if part.member is not None else None,
+        controller=lambda: part.member.controller if part.member is not None else None,
         partitions=settings.partitions,
         hosts=hosts,
         callers=None
         if users is None
-        else Callers(users, client_secrets, secrets, audit, turnstile.accounts),
+        else Callers(users, client_secrets, secrets, audit, admission.accounts),
         audit=audit,
-        turnstile=turnstile,
+        admission=admission,
         founding_id=part.view.founding_id,
     )
     app[MSGPACK_VALUES] = settings.http.msgpack_data == "values"
@@ -413,9 +415,9 @@ def _http_app(
 def _acceptor(
     settings: Settings,
     identity: Identity,
-    formation: Formation,
+    bootstrap: Bootstrap,
     book: AddressBook,
-    memory: Acquaintances,
+    memory: IncarnationCheck,
     origins: Origins,
     users: KnownUsers,
 ) -> AcceptorConfig:
@@ -436,7 +438,7 @@ def _acceptor(
         settings.previous_secret,
         settings.previous_client_secret,
         users,
-        formation.founders,
+        bootstrap.founders,
         origins=origins,
         deprecated_client_keys=settings.deprecated_client_keys,
     )
@@ -447,9 +449,9 @@ def _build_links(
     identity: Identity,
     addresses: Addresses,
     book: AddressBook,
-    memory: Acquaintances,
+    memory: IncarnationCheck,
     origins: Origins,
-    encounters: Encounters,
+    peer_events: PeerEvents,
     certificates: NodeCertificates | None,
 ) -> PeerLinks:
     me = settings.node(identity.node_id)
@@ -464,7 +466,7 @@ def _build_links(
             previous_secret=settings.previous_secret,
             listens_at=(me.host, me.port, me.http_port),
         ),
-        encounters,
+        peer_events,
         alternatives=book.alternatives,
         jitter=random.random,
         # A fresh connection must be tried a few times in a suspicion time, not once.

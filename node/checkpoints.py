@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from allsource.node.cut import CutParticipant
-from allsource.node.replica.member import Member
+from allsource.node.replica.member import ServingNode
 from allsource.storage.files.checkpoint import (
     CheckpointInfo,
     check_room,
@@ -42,7 +42,7 @@ class Checkpoints:
         data_dir: Path,
         save_commits: Callable[[], None],
         most: int,
-        member: Callable[[], Member | None] = lambda: None,
+        member: Callable[[], ServingNode | None] = lambda: None,
     ) -> None:
         """`save_commits` makes storage know what this node acknowledged (`Driver.save_commits`); `most` is
         how many checkpoints there may be; `member` returns None until the node has joined its cluster."""

@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from allsource.node.replica.member import Member
+from allsource.node.replica.member import ServingNode
 from allsource.storage.model.errors import InvalidRequest
 
 HOLD_S = 1.0
@@ -27,7 +27,7 @@ _CATCH_UP_STEP_S = 0.01
 class CutParticipant:
     """Serves `POST /v1/cut`. `member` returns None until the node has joined its cluster."""
 
-    def __init__(self, member: Callable[[], Member | None], partitions: int) -> None:
+    def __init__(self, member: Callable[[], ServingNode | None], partitions: int) -> None:
         self._member = member
         self._partitions = partitions
         self._loop = asyncio.get_running_loop()
@@ -71,7 +71,7 @@ class CutParticipant:
             for partition, index in enumerate(cut)
         )
 
-    async def _read(self, member: Member, *, drain: bool) -> list[int | None]:
+    async def _read(self, member: ServingNode, *, drain: bool) -> list[int | None]:
         driver, barriers = member.driver, {}
         for partition in range(self._partitions):
             if driver.is_leader(partition):
@@ -81,11 +81,11 @@ class CutParticipant:
             await asyncio.wait([barrier.ended for barrier in barriers.values()], timeout=HOLD_S)
         return [barriers[p].index if p in barriers else None for p in range(self._partitions)]
 
-    def _hold(self, member: Member) -> None:
+    def _hold(self, member: ServingNode) -> None:
         if self._expiry is None:  # a second request does not extend the hold
             self._held_at = self._loop.time()
             self._expire_in(HOLD_S)
-            member.ingest.hold(self._append_waits)
+            member.batcher.hold(self._append_waits)
 
     def _append_waits(self, slack_us: int) -> None:
         """An append is held that can wait for so long."""
@@ -107,7 +107,7 @@ class CutParticipant:
             self._expiry = None
             now = self._loop.time()
             self._next_hold_at = now + min(now - self._held_at, HOLD_S)
-            member.ingest.release()
+            member.batcher.release()
 
 
 class _Barrier:

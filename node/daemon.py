@@ -232,19 +232,19 @@ async def start_node(
         # the others can find us at their first attempt.
         await parts.server.start()
         undo.push_async_callback(parts.server.close)
-        if parts.encounters.may_found:
+        if parts.peer_events.may_found:
             # Meet the others, which may make this node join at once, but found nothing yet. The HTTP port
             # opens afterwards: a caller that finds a single node listening also finds it founded.
             parts.links.start()
             undo.push_async_callback(parts.links.close)
             undo.push_async_callback(parts.joining.stop)
-            await parts.encounters.listen_first(listen_first_s)
+            await parts.peer_events.listen_first(listen_first_s)
         await parts.http.start()
         undo.push_async_callback(parts.http.stop)
         _say_what_storage_promises(settings, node_id, log)
         # Join. Only a node that has met everybody once, and that nobody takes for an older copy, may vote
-        # (`formation`); any other becomes a member when its peers have accepted it.
-        parts.encounters.join()
+        # (`bootstrap`); any other becomes a member when its peers have accepted it.
+        parts.peer_events.join()
         parts.links.start()
         undo.push_async_callback(parts.links.close)
         undo.push_async_callback(parts.joining.stop)

@@ -1,8 +1,8 @@
 """How this node takes part in its cluster: the one place that knows, and that everybody asks.
 
 The doors open before the node takes part, so that probes and `GET /v1/cluster` can say what it waits for.
-So there are two phases, each with a type of its own: an `Outsider` refuses every request, definitely and
-with the reason, and what peers say of consensus is not for it; a `Member` serves. `Part.take` is the one
+So there are two phases, each with a type of its own: an `UnjoinedNode` refuses every request, definitely and
+with the reason, and what peers say of consensus is not for it; a `ServingNode` serves. `Participation.take` is the one
 step from the first to the second. There is no step back: a member that may not be one any more ends its
 process.
 """
@@ -17,10 +17,10 @@ from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Ping, Pong, Request
 from allsource.config.schema import Settings
-from allsource.node.replica.member import Member
-from allsource.node.requests.context import Reply, Source, Ticket
+from allsource.node.replica.member import ServingNode
+from allsource.node.requests.context import Reply, RequestContext, Source
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.node.status import View
+from allsource.node.status import NodeStatus
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import NoOwner
 
@@ -40,11 +40,11 @@ class Submit(Protocol):
     ) -> None: ...
 
 
-class Outsider:
-    """A node that takes no part yet. It answers what a `Member` answers, as one that knows nothing."""
+class UnjoinedNode:
+    """A node that takes no part yet. It answers what a `ServingNode` answers, as one that knows nothing."""
 
     def __init__(
-        self, view: View, waits_for: Callable[[], list[str]], log_ends: Callable[[], Sequence[LogEnd]]
+        self, view: NodeStatus, waits_for: Callable[[], list[str]], log_ends: Callable[[], Sequence[LogEnd]]
     ) -> None:
         """`waits_for`: why it takes no part, one sentence each. `log_ends`: how far its logs go."""
         self._view = view
@@ -107,7 +107,7 @@ class Outsider:
         """Nothing has begun."""
 
 
-class Part:
+class Participation:
     """See the module's page."""
 
     def __init__(
@@ -115,7 +115,7 @@ class Part:
         settings: Settings,
         node_id: str,
         storage: Storage,
-        queue: LockFreeEventQueue[Ticket],
+        queue: LockFreeEventQueue[RequestContext],
         *,
         newest_map: Callable[[], ClusterMap],
         missing: Callable[[], Sequence[str]],
@@ -125,19 +125,21 @@ class Part:
     ) -> None:
         """`newest_map`: the cluster map that this node goes by. `missing`: the members that this node
         waits for before it may take part. `log_ends`: how far its
-        logs go. `conflict` and `founding_id`: those of `Formation`."""
+        logs go. `conflict` and `founding_id`: those of `Bootstrap`."""
         self._missing = missing
         self._conflict = conflict
         self.complaints: dict[str, str] = {}
         """Peer -> why it and this node do not agree."""
-        self.view = View(settings, node_id, storage, queue, lambda: self.member, newest_map, founding_id)
-        self.now: Outsider | Member = Outsider(self.view, self._why_outside, log_ends)
+        self.view = NodeStatus(
+            settings, node_id, storage, queue, lambda: self.member, newest_map, founding_id
+        )
+        self.now: UnjoinedNode | ServingNode = UnjoinedNode(self.view, self._why_outside, log_ends)
         """Ask it each time: it is another object once the node takes part."""
 
     @property
-    def member(self) -> Member | None:
+    def member(self) -> ServingNode | None:
         """This node as a member; None while it takes no part."""
-        return self.now if isinstance(self.now, Member) else None
+        return self.now if isinstance(self.now, ServingNode) else None
 
     @property
     def submit(self) -> Submit:
@@ -149,7 +151,7 @@ class Part:
         """Who is told that a source takes answers again, or has ended."""
         return self.now.eased
 
-    def take(self, member: Member) -> None:
+    def take(self, member: ServingNode) -> None:
         """Take part from now on."""
         assert self.member is None, "a node begins to take part once"
         self.now = member

@@ -25,11 +25,11 @@ from allsource.config.durability import promise_of
 from allsource.config.network_exposure import openness_of
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
-from allsource.node.consumer_groups.coordinator import GroupFigures
+from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.consumer_groups.idle import IdleGroups
-from allsource.node.observe.prometheus import MembershipFigures, PartitionFigures
-from allsource.node.replica.member import Member
-from allsource.node.requests.context import Ticket
+from allsource.node.observe.prometheus import MembershipMetrics, PartitionMetrics
+from allsource.node.replica.member import ServingNode
+from allsource.node.requests.context import RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import Corrupt
@@ -75,7 +75,7 @@ def shared(
     return picture
 
 
-class View:
+class NodeStatus:
     """See the module's page."""
 
     def __init__(
@@ -83,8 +83,8 @@ class View:
         settings: Settings,
         node_id: str,
         storage: Storage,
-        queue: LockFreeEventQueue[Ticket],
-        member: Callable[[], Member | None],
+        queue: LockFreeEventQueue[RequestContext],
+        member: Callable[[], ServingNode | None],
         newest_map: Callable[[], ClusterMap],
         founding_id: Callable[[], str] = str,
     ) -> None:
@@ -231,11 +231,11 @@ class View:
         ]
         return faults
 
-    def _unavailable(self, member: Member | None) -> list[int]:
+    def _unavailable(self, member: ServingNode | None) -> list[int]:
         """The partitions of events, kept here or not, for which this node knows no live leader."""
         return [p for p in range(self._settings.partitions) if member is None or not _is_led(member, p)]
 
-    def _leaderless_faults(self, member: Member) -> list[str]:
+    def _leaderless_faults(self, member: ServingNode) -> list[str]:
         """Why partitions without a leader make this node unready. An outage of other nodes' partitions
         does not, unless it leaves nothing to serve or the map says that their data is gone."""
         unavailable, newest = self._unavailable(member), self._map()
@@ -280,7 +280,7 @@ class View:
         """Appends that the ingest queue can hold."""
         return self._queue.capacity
 
-    def partition_figures(self) -> Iterable[PartitionFigures]:
+    def partition_figures(self) -> Iterable[PartitionMetrics]:
         """The partitions of events that this node keeps, without that of the cluster map."""
         member = self._member()
         if member is not None:
@@ -294,7 +294,7 @@ class View:
         member = self._member()
         return member.service.watchers.count if member is not None else 0
 
-    def group_figures(self) -> Mapping[str, GroupFigures]:
+    def group_figures(self) -> Mapping[str, GroupMetrics]:
         """The consumer groups that this node coordinates, by name; or would, if they had members."""
         member = self._member()
         if member is None:
@@ -304,13 +304,13 @@ class View:
             partition for partition in range(self._settings.partitions) if member.core.is_leader(partition)
         ]
         idle = self._idle_groups.behind(member.service.submit, led, busy)
-        return {**busy, **{name: GroupFigures(0, behind) for name, behind in idle.items()}}
+        return {**busy, **{name: GroupMetrics(0, behind) for name, behind in idle.items()}}
 
-    def membership_figures(self) -> MembershipFigures:
+    def membership_figures(self) -> MembershipMetrics:
         """The cluster map that this node goes by, and what is on its way there."""
         newest, moves = self._map(), self._moves()
         members = Counter(one.state.value for one in newest.members)
-        return MembershipFigures(
+        return MembershipMetrics(
             newest.version,
             {state.value: members[state.value] for state in MemberState},
             len(moves),
@@ -335,12 +335,12 @@ class View:
         return {**self._storage.properties(), **(member.scrub.figures() if member is not None else {})}
 
 
-def _is_led(member: Member, partition: int) -> bool:
+def _is_led(member: ServingNode, partition: int) -> bool:
     """Whether the partition has a live leader: by this node's replica, or else by its peers' heartbeats."""
     leader, registry = member.replica.leader_of(partition), member.core.registry
     if partition in member.core.groups:
         return leader is not None
-    return registry.is_healthy(leader or "") or any(registry.hearsay.of(partition))
+    return registry.is_healthy(leader or "") or any(registry.leader_hints.of(partition))
 
 
 def _listed(partitions: Iterable[int]) -> str:
@@ -365,7 +365,7 @@ def _nodes_in_order(copies: tuple[str, ...], wanted: tuple[str, ...]) -> tuple[s
     return tuple(sorted(nodes, key=lambda node: wanted.index(node) if node in wanted else len(wanted)))
 
 
-def _last_position(member: Member, partition: int, commit: int) -> int:
+def _last_position(member: ServingNode, partition: int, commit: int) -> int:
     try:
         return member.pages.last_position(partition, commit)
     except Corrupt as error:
@@ -373,9 +373,9 @@ def _last_position(member: Member, partition: int, commit: int) -> int:
         return 0
 
 
-def _figures(group: Group, commit: int) -> PartitionFigures:
+def _figures(group: Group, commit: int) -> PartitionMetrics:
     leadership = group.leadership
-    return PartitionFigures(
+    return PartitionMetrics(
         partition=group.partition,
         owner=group.leader,
         leads=leadership is not None,

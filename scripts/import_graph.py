@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
-ROOMS = ("cli", "cluster", "config", "node", "sdk", "storage")
+TOP_FOLDERS = ("cli", "cluster", "config", "node", "sdk", "storage")
 """The top-level folders of the product. `sdk` is the package `allsource`, and the others are inside it."""
 
 
@@ -48,7 +48,7 @@ def imported_as(room: str) -> str:
 def modules() -> tuple[Module, ...]:
     """Every module of the rooms."""
     found = []
-    for room in ROOMS:
+    for room in TOP_FOLDERS:
         for path in sorted((ROOT / room).rglob("*.py")):
             parts = list(path.relative_to(ROOT).with_suffix("").parts)
             is_package = parts[-1] == "__init__"
@@ -114,7 +114,7 @@ def folders() -> list[str]:
     return sorted(module.name for module in modules() if module.is_package)
 
 
-def sub_rooms(folder: str) -> set[str]:
+def children(folder: str) -> set[str]:
     """What lies directly inside a folder, by the last part of its name."""
     prefix = folder + "."
     return {name[len(prefix) :].partition(".")[0] for name in names() if name.startswith(prefix)}
@@ -134,7 +134,7 @@ def arrows(folder: str) -> set[tuple[str, str]]:
     return found
 
 
-def circles(folder: str) -> list[set[str]]:
+def cycles(folder: str) -> list[set[str]]:
     """Groups of sub-rooms that reach each other."""
     edges: dict[str, set[str]] = {}
     for here, there in arrows(folder):
@@ -181,7 +181,7 @@ def main() -> int:
     print(f"{'folder':<32} sub-rooms  arrows  circles")
     bad = 0
     for folder in folders():
-        rooms, found, rings = sub_rooms(folder), arrows(folder), circles(folder)
+        rooms, found, rings = children(folder), arrows(folder), cycles(folder)
         if len(rooms) < 2:
             continue
         bad += len(rings)

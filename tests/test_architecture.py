@@ -19,7 +19,16 @@ from pathlib import Path
 import pytest
 
 from allsource.node.compiled import loading
-from scripts.import_graph import ROOMS, ROOT, imported_as, imports_of, loaded_by, modules, names, where_of
+from scripts.import_graph import (
+    ROOT,
+    TOP_FOLDERS,
+    imported_as,
+    imports_of,
+    loaded_by,
+    modules,
+    names,
+    where_of,
+)
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
@@ -222,7 +231,7 @@ def test_seeded_randomness_is_never_the_shared_one() -> None:
 def test_nobody_imports_a_room_by_its_bare_name() -> None:
     """Bare `config` or `node` would be another distribution's package on a user's machine."""
     breaches = []
-    for folder in (*ROOMS, "tests", "integration", "scripts"):
+    for folder in (*TOP_FOLDERS, "tests", "integration", "scripts"):
         for path in sorted((ROOT / folder).rglob("*.py")):
             for node in ast.walk(ast.parse(path.read_text())):
                 targets: list[str] = []
@@ -233,7 +242,7 @@ def test_nobody_imports_a_room_by_its_bare_name() -> None:
                 breaches += [
                     f"{path.relative_to(ROOT)}: {target}"
                     for target in targets
-                    if target.partition(".")[0] in ROOMS
+                    if target.partition(".")[0] in TOP_FOLDERS
                 ]
     assert not breaches, "\n".join(["", *breaches])
 
@@ -246,7 +255,9 @@ def test_every_module_says_why_it_exists() -> None:
 def test_the_package_list_equals_the_tree() -> None:
     listed = PYPROJECT["tool"]["setuptools"]["packages"]
     assert listed == sorted(module.name for module in modules() if module.is_package)
-    assert PYPROJECT["tool"]["setuptools"]["package-dir"] == {imported_as(room): room for room in ROOMS}
+    assert PYPROJECT["tool"]["setuptools"]["package-dir"] == {
+        imported_as(room): room for room in TOP_FOLDERS
+    }
 
 
 def test_no_folder_of_modules_lacks_its_page() -> None:
@@ -254,7 +265,7 @@ def test_no_folder_of_modules_lacks_its_page() -> None:
     assert [str(f.relative_to(ROOT)) for f in sorted(folders) if not (f / "__init__.py").exists()] == []
 
 
-@pytest.mark.parametrize("room", ROOMS)
+@pytest.mark.parametrize("room", TOP_FOLDERS)
 def test_types_are_shipped_and_checked(room: str) -> None:
     assert (ROOT / room / "py.typed").exists()
     for module in modules():
@@ -271,7 +282,7 @@ def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
     source.mkdir()
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
-    for room in ROOMS:
+    for room in TOP_FOLDERS:
         shutil.copytree(ROOT / room, source / room, ignore=shutil.ignore_patterns("__pycache__", "data"))
     command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation"]
     built = subprocess.run(
@@ -290,7 +301,7 @@ def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
     assert "allsource/config/three-nodes.yaml" in inside
     assert "allsource/storage/postgres/migrations/0001_events.sql" in inside
     assert "allsource/storage/rocksdb/OPTIONS-000001" in inside
-    assert {imported_as(room).replace(".", "/") + "/py.typed" for room in ROOMS} <= set(inside)
+    assert {imported_as(room).replace(".", "/") + "/py.typed" for room in TOP_FOLDERS} <= set(inside)
 
     assert wheel.name.endswith("-py3-none-any.whl") != any(name.endswith(".so") for name in inside)
     zipfile.ZipFile(wheel).extractall(tmp_path / "installed")

@@ -6,7 +6,7 @@ import re
 import subprocess
 from collections.abc import Iterator
 
-from scripts.import_graph import ROOMS, ROOT, folders, modules
+from scripts.import_graph import ROOT, TOP_FOLDERS, folders, modules
 from tests.examples import fenced
 from tests.test_architecture import PURE
 
@@ -24,11 +24,11 @@ def drawn() -> Iterator[tuple[str, list[str]]]:
 
 def test_the_map_names_every_folder_and_no_other() -> None:
     told = {room: set(_NAME.findall("\n".join(lines))) for room, lines in drawn()}
-    there: dict[str, set[str]] = {room: set() for room in ROOMS}
+    there: dict[str, set[str]] = {room: set() for room in TOP_FOLDERS}
     for module in modules():
         room, *inner, _ = module.path.relative_to(ROOT).parts
         there[room].update(inner)
-    assert {room: told[room] for room in ROOMS} == there
+    assert {room: told[room] for room in TOP_FOLDERS} == there
 
 
 def test_the_map_names_every_room_and_no_other() -> None:
@@ -43,7 +43,7 @@ def test_the_map_says_which_folders_are_pure() -> None:
         name
         for room, lines in drawn()
         for line in lines
-        if room in ROOMS and line.endswith("pure")
+        if room in TOP_FOLDERS and line.endswith("pure")
         for name in _NAME.findall(line)
     }
     assert told == pure

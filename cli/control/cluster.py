@@ -19,7 +19,7 @@ import yaml
 
 from allsource.cli.control.ports import LOOPBACK, free_ports
 from allsource.cli.control.processes import NodeProcess, kill_all, node_command, stop_all
-from allsource.cli.control.status import ClusterPicture
+from allsource.cli.control.status import ClusterStatus
 from allsource.cli.web import web_of
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.placement import ReplicaSets
@@ -215,12 +215,12 @@ class ClusterProcess:
         answer = await self.get(node_id, "/health/ready")
         return answer is not None and answer[0] == 200
 
-    async def picture(self, node_id: str) -> ClusterPicture | None:
+    async def picture(self, node_id: str) -> ClusterStatus | None:
         """The cluster as this node sees it; None if it does not answer."""
         answer = await self.get(node_id, "/v1/cluster")
         if answer is None or answer[0] != 200:
             return None
-        picture = ClusterPicture.read(answer[1])
+        picture = ClusterStatus.read(answer[1])
         if picture.map_version > self._map_version:
             self._map_version = picture.map_version
             self._replicas = tuple(one.wanted for one in picture.partitions)

@@ -11,7 +11,7 @@ from allsource.cluster.membership.liveness import DOWN
 
 
 @dataclass(frozen=True, slots=True)
-class NodePicture:
+class NodeStatus:
     """A member as the asked node sees it. `state`: up, suspect or down; `yields`: its disk is nearly
     full, so that others lead in its place; `damaged`: the partitions whose copy there is damaged;
     `membership`: joining, member or leaving."""
@@ -30,7 +30,7 @@ class NodePicture:
 
 
 @dataclass(frozen=True, slots=True)
-class MovePicture:
+class MoveStatus:
     """A partition that the asked node leads, whose copies are not yet where the cluster map wants them."""
 
     partition: int
@@ -42,7 +42,7 @@ class MovePicture:
 
 
 @dataclass(frozen=True, slots=True)
-class PartitionPicture:
+class PartitionStatus:
     """A partition as the asked node sees it; the indexes are of its own replica (0: it has none)."""
 
     partition: int
@@ -56,7 +56,7 @@ class PartitionPicture:
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterPicture:
+class ClusterStatus:
     """All that `GET /v1/cluster` tells."""
 
     node: str
@@ -69,19 +69,19 @@ class ClusterPicture:
     """What an acknowledgement rests on: fsync, os or memory."""
     durability_means: str
     """The same as a sentence."""
-    nodes: tuple[NodePicture, ...]
-    partitions: tuple[PartitionPicture, ...]
+    nodes: tuple[NodeStatus, ...]
+    partitions: tuple[PartitionStatus, ...]
     map_version: int = 0
     stored_bytes: int = 0
     """On the asked node's disk; 0 where its storage does not know."""
-    moves: tuple[MovePicture, ...] = ()
+    moves: tuple[MoveStatus, ...] = ()
     open_to_others: str = ""
     """What others on the network can do, as a sentence; empty if nothing."""
     founding_id: str = ""
     """Empty if the node is not a member yet, or runs a version without founding ids."""
 
     @classmethod
-    def read(cls, value: Mapping[str, Any]) -> ClusterPicture:
+    def read(cls, value: Mapping[str, Any]) -> ClusterStatus:
         """From the JSON of the answer. A node of a version before may not say all of it."""
         return cls(
             value["node"],
@@ -118,8 +118,8 @@ class ClusterPicture:
         return [one.partition for one in self.partitions if one.owner == node_id]
 
 
-def _node(value: Mapping[str, Any]) -> NodePicture:
-    return NodePicture(
+def _node(value: Mapping[str, Any]) -> NodeStatus:
+    return NodeStatus(
         value["id"],
         value["state"],
         value["yields"],
@@ -133,8 +133,8 @@ def _node(value: Mapping[str, Any]) -> NodePicture:
     )
 
 
-def _move(value: Mapping[str, Any]) -> MovePicture:
-    return MovePicture(
+def _move(value: Mapping[str, Any]) -> MoveStatus:
+    return MoveStatus(
         value["partition"],
         tuple(value["voters"]),
         tuple(value["wanted"]),
@@ -142,8 +142,8 @@ def _move(value: Mapping[str, Any]) -> MovePicture:
     )
 
 
-def _partition(value: Mapping[str, Any]) -> PartitionPicture:
-    return PartitionPicture(
+def _partition(value: Mapping[str, Any]) -> PartitionStatus:
+    return PartitionStatus(
         value["partition"],
         value["owner"],
         value["term"],
@@ -154,7 +154,7 @@ def _partition(value: Mapping[str, Any]) -> PartitionPicture:
     )
 
 
-def together(pictures: Sequence[ClusterPicture]) -> ClusterPicture | None:
+def together(pictures: Sequence[ClusterStatus]) -> ClusterStatus | None:
     """What several nodes know together: the newest picture (a node that was cut off has an old one, and one
     that is new to the cluster an empty one), with copies and moves as the owner of each partition tells."""
     newest = max(
@@ -164,7 +164,7 @@ def together(pictures: Sequence[ClusterPicture]) -> ClusterPicture | None:
         return None
     by_node = {one.node: one for one in pictures}
 
-    def as_its_owner_says(one: PartitionPicture) -> PartitionPicture:
+    def as_its_owner_says(one: PartitionStatus) -> PartitionStatus:
         owner = by_node.get(one.owner or "")
         return replace(one, replicas=owner.partitions[one.partition].replicas) if owner else one
 
@@ -176,7 +176,7 @@ def together(pictures: Sequence[ClusterPicture]) -> ClusterPicture | None:
     )
 
 
-def node_rows(picture: ClusterPicture) -> list[list[str]]:
+def node_rows(picture: ClusterStatus) -> list[list[str]]:
     """A row for each node: id, state, address, HTTP address, incarnation, owned count and which."""
     return [
         [
@@ -192,7 +192,7 @@ def node_rows(picture: ClusterPicture) -> list[list[str]]:
     ]
 
 
-def _state(node: NodePicture) -> str:
+def _state(node: NodeStatus) -> str:
     words = [node.state]
     if node.membership != "member":
         words.append(node.membership)

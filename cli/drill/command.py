@@ -17,7 +17,7 @@ from allsource.cli.control.scratch import Scratch
 from allsource.cli.drill.checks import judge
 from allsource.cli.drill.readback import read_back
 from allsource.cli.drill.report import Report, report_json, round_line, verdict_lines
-from allsource.cli.drill.rounds import KILL, PAUSE, STOP, Injury, run_round
+from allsource.cli.drill.rounds import KILL, PAUSE, STOP, InjectedFault, run_round
 from allsource.cli.drill.writers import Clock, Writers
 from allsource.cli.loop import run_loop
 from allsource.cli.output import echo_json, note, say
@@ -35,7 +35,7 @@ _WRITE_PAUSE_S = 0.04
 class _Plan:
     """What the caller asked for."""
 
-    injury: Injury
+    injury: InjectedFault
     config: Path
     backend: str | None
     """None: the one in the file."""
@@ -120,7 +120,7 @@ def pause_node(**options: Any) -> int:
     return _drill(PAUSE, **options)
 
 
-def _drill(injury: Injury, *, as_json: bool, seed: int | None, **options: Any) -> int:
+def _drill(injury: InjectedFault, *, as_json: bool, seed: int | None, **options: Any) -> int:
     plan = _Plan(injury, seed=secrets.randbits(32) if seed is None else seed, **options)
     if plan.running:
         if plan.backend:

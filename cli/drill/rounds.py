@@ -22,7 +22,7 @@ ACCEPT_TIMEOUT_S = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class Injury:
+class InjectedFault:
     """What is done to the victims, and what undoes it."""
 
     name: str
@@ -34,7 +34,7 @@ class Injury:
     ends: bool
     """Whether their processes end, so that healing is a new start."""
 
-    def for_good(self) -> Injury:
+    def for_good(self) -> InjectedFault:
         """The same for storage in memory: a node that is started again has forgotten its votes, and is
         refused."""
 
@@ -68,9 +68,9 @@ def _resume(cluster: ClusterProcess, victims: Sequence[str]) -> None:
         cluster.nodes[victim].resume()
 
 
-KILL = Injury("kill-node", "killed", _kill, _start, ends=True)
-STOP = Injury("stop-node", "stopped", _stop, _start, ends=True)
-PAUSE = Injury("pause-node", "paused", _pause, _resume, ends=False)
+KILL = InjectedFault("kill-node", "killed", _kill, _start, ends=True)
+STOP = InjectedFault("stop-node", "stopped", _stop, _start, ends=True)
+PAUSE = InjectedFault("pause-node", "paused", _pause, _resume, ends=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,12 @@ class Round:
 
 
 async def run_round(
-    number: int, injury: Injury, cluster: ClusterProcess, writers: Writers, random: Random, victims: int
+    number: int,
+    injury: InjectedFault,
+    cluster: ClusterProcess,
+    writers: Writers,
+    random: Random,
+    victims: int,
 ) -> Round:
     """One round. Raises `ClusterFault` if the cluster does not come back."""
     chosen = tuple(sorted(random.sample(cluster.present, victims)))

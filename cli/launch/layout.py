@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from allsource.cli.control.status import ClusterPicture, NodePicture, owner_map
+from allsource.cli.control.status import ClusterStatus, NodeStatus, owner_map
 from allsource.cli.launch.overview import ChildState, NodeSeen, Overview, up
 from allsource.cli.numbers import duration, show_rate, size
 from allsource.cluster.membership.liveness import UP
@@ -162,7 +162,7 @@ def _state(overview: Overview, node: NodeSeen) -> Span:
     return Span("silent", BAD)  # its process is there and does not answer
 
 
-def _pictured(overview: Overview) -> tuple[NodePicture, ...]:
+def _pictured(overview: Overview) -> tuple[NodeStatus, ...]:
     return overview.picture.nodes if overview.picture is not None else ()
 
 
@@ -186,7 +186,7 @@ def brief(line: str, node_id: str) -> str:
     return " ".join(word for word in words if word != f"node={node_id}")
 
 
-def _map(overview: Overview, picture: ClusterPicture, width: int) -> list[Line]:
+def _map(overview: Overview, picture: ClusterStatus, width: int) -> list[Line]:
     """Who owns each partition; `!` where some copy is on a node that is not up, `-` for no owner."""
     missing = overview.missing()
     marked = [

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from functools import cached_property
 
-from allsource.cli.control.status import ClusterPicture, together
+from allsource.cli.control.status import ClusterStatus, together
 from allsource.cli.numbers import ranges
 from allsource.cluster.membership.liveness import UP
 
@@ -44,7 +44,7 @@ class NodeSeen:
     by_hand: bool = False
     """Whether somebody else's process serves at its address."""
     is_ready: bool = False
-    picture: ClusterPicture | None = None
+    picture: ClusterStatus | None = None
     """The cluster as it sees it; None if it does not answer."""
     given_up: bool = False
     exit_signal: int = 0
@@ -68,7 +68,7 @@ class Overview:
     """Events a second, by partition."""
 
     @cached_property
-    def picture(self) -> ClusterPicture | None:
+    def picture(self) -> ClusterStatus | None:
         """What those that answer know together."""
         return together([node.picture for node in self.nodes if node.picture is not None])
 
@@ -148,7 +148,7 @@ class Rates:
         self._window_s = window_s
         self._seen: list[tuple[float, dict[int, int]]] = []
 
-    def add(self, now_s: float, pictures: Sequence[ClusterPicture]) -> None:
+    def add(self, now_s: float, pictures: Sequence[ClusterStatus]) -> None:
         """Take down how far each partition is, as the node says that is furthest."""
         positions: dict[int, int] = dict(self._seen[-1][1]) if self._seen else {}
         for picture in pictures:

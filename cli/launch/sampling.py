@@ -18,7 +18,7 @@ _DISK_EVERY_S, _DISK_AT_FIRST_S = 5.0, 0.5
 _RATES_EVERY_S = 0.5
 
 
-class Sight:
+class Sampler:
     """What is known of the children now. `look_at_disks` runs beside it until it is cancelled."""
 
     def __init__(self, children: Sequence[Child]) -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from allsource.cli.control.processes import NodeProcess, kill_all, stop_all, until
-from allsource.cli.control.status import ClusterPicture
+from allsource.cli.control.status import ClusterStatus
 from allsource.cli.launch.overview import ChildState
 from allsource.node.replica.exit import EXIT_LEFT, NOT_AGAIN
 
@@ -64,7 +64,7 @@ class Child:
     killed it."""
     complained_at: float = 0.0
     """When it did, in seconds of the monotonic clock."""
-    picture: ClusterPicture | None = None
+    picture: ClusterStatus | None = None
     """The cluster as the node at its address sees it, whoever started that; None if none answers."""
     is_ready: bool = False
     """Whether that node says that it is ready."""
@@ -98,7 +98,7 @@ class Child:
         """Whether it is not to be started again: it has failed too often, or needs a person."""
         return self.failures >= FAILURES_MAX or self.exit_status in NOT_AGAIN
 
-    def seen(self, *, is_ready: bool, picture: ClusterPicture | None) -> None:
+    def seen(self, *, is_ready: bool, picture: ClusterStatus | None) -> None:
         """What the node at its address has just answered, if any has."""
         self.is_ready, self.picture = is_ready, picture
         if not self.is_up:

@@ -18,7 +18,7 @@ from rich.text import Text
 from allsource.cli.launch.layout import lines
 from allsource.cli.launch.lines import how_it_ended, welcome, what_now
 from allsource.cli.launch.overview import Overview
-from allsource.cli.launch.sampling import Sight
+from allsource.cli.launch.sampling import Sampler
 from allsource.cli.launch.supervisor import Child
 from allsource.config.schema import Settings
 from allsource.storage.model.printable import printable
@@ -32,7 +32,7 @@ class TableDisplay:
     def __init__(self, settings: Settings, config: Path, children: Sequence[Child]) -> None:
         self._settings = settings
         self._config = config
-        self._sight = Sight(children)
+        self._sight = Sampler(children)
         console = Console()
         self._live = Live(
             console=console,

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import aiohttp
 
-from allsource.cli.control.status import ClusterPicture, together
+from allsource.cli.control.status import ClusterStatus, together
 from allsource.cli.launch.lines import unlaunched
 from allsource.cli.launch.supervisor import Child, Display
 from allsource.cli.web import Web
@@ -59,13 +59,13 @@ async def _look(child: Child, http: aiohttp.ClientSession) -> None:
     child.seen(is_ready=ready, picture=picture)
 
 
-async def _ask(child: Child, http: aiohttp.ClientSession) -> tuple[bool, ClusterPicture | None]:
+async def _ask(child: Child, http: aiohttp.ClientSession) -> tuple[bool, ClusterStatus | None]:
     """Whether the node at the address is ready, and its picture, if it is the node that belongs there."""
     try:
         async with http.get(f"{child.http_url}/health/ready") as answer:
             ready = answer.status == 200
         async with http.get(f"{child.http_url}/v1/cluster") as answer:
-            picture = ClusterPicture.read(await answer.json()) if answer.status == 200 else None
+            picture = ClusterStatus.read(await answer.json()) if answer.status == 200 else None
     except (aiohttp.ClientError, TimeoutError, OSError, ValueError, KeyError, TypeError):
         return False, None  # the last three: not a node of ours
     if picture is None or picture.node != child.id:

@@ -12,7 +12,7 @@ from typing import Any
 import aiohttp
 import click
 
-from allsource.cli.control.status import ClusterPicture
+from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members.progress import listening
 from allsource.cli.targets import given_secret
 from allsource.cli.web import only_for, web_of
@@ -30,7 +30,7 @@ class Silence(click.ClickException):
     """No node answers, now."""
 
 
-class ClusterDoor:
+class ClusterApi:
     """A context: inside it, all nodes that are known can be asked. Whom the file names is known at first,
     then the other members, at the addresses that the cluster reports.
     All of them must have one founding id."""
@@ -42,7 +42,7 @@ class ClusterDoor:
         self._web = web_of(settings).speaking_for(given_secret())
         self._addresses = {node.id: written_address(node.host, node.http_port) for node in settings.nodes}
 
-    async def __aenter__(self) -> ClusterDoor:
+    async def __aenter__(self) -> ClusterApi:
         self._http = self._web.session()
         return self
 
@@ -72,12 +72,12 @@ class ClusterDoor:
         self._addresses |= {node: address for node, address in known.items() if node not in answered}
         return newest
 
-    async def pictures(self) -> list[ClusterPicture]:
+    async def pictures(self) -> list[ClusterStatus]:
         """The cluster as each node that answers sees it. Raises a `ClickException` if two clusters do."""
-        found: list[ClusterPicture] = []
+        found: list[ClusterStatus] = []
         for body in await self._ask_all(_VIEW):
             try:
-                found.append(ClusterPicture.read(json.loads(body)))
+                found.append(ClusterStatus.read(json.loads(body)))
             except (ValueError, KeyError, TypeError):
                 continue
         self.founding_id = _one_founding(found, self.founding_id)
@@ -131,7 +131,7 @@ class ClusterDoor:
             return None
 
 
-def _one_founding(pictures: Sequence[ClusterPicture], known: str) -> str:
+def _one_founding(pictures: Sequence[ClusterStatus], known: str) -> str:
     """The founding id of these nodes. Raises a `ClickException` unless all have one id, and it is `known`
     where that is given."""
     nodes: dict[str, list[str]] = {known: []} if known else {}

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 import click
 
-from allsource.cli.control.status import ClusterPicture
+from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
-from allsource.cli.members.api import ClusterDoor
+from allsource.cli.members.api import ClusterApi
 from allsource.cli.members.progress import listening, living, progress, voters
 from allsource.cli.members.report import ADDRESS_COLUMNS, PLAN_COLUMNS, Planned, elsewhere, status_json
 from allsource.cli.members.screen import show, watch
@@ -60,7 +60,7 @@ def apply(file: Path, **how: bool) -> int:
     """
     settings = load_settings(file, as_client=True)
 
-    def make(now: ClusterMap, pictures: Sequence[ClusterPicture]) -> ClusterMap:
+    def make(now: ClusterMap, pictures: Sequence[ClusterStatus]) -> ClusterMap:
         return changes.apply(now, changes.members_of(settings), settings.replication_factor)
 
     nodes = [
@@ -86,7 +86,7 @@ def remove(node: str, config: Path, dead: bool, **how: bool) -> int:
     """Have member NODE leave the cluster. The others take over all that it keeps; then it is out, and its
     process ends."""
 
-    def make(now: ClusterMap, pictures: Sequence[ClusterPicture]) -> ClusterMap:
+    def make(now: ClusterMap, pictures: Sequence[ClusterStatus]) -> ClusterMap:
         return (
             changes.take_out(now, node, living(pictures), voters(pictures))
             if dead
@@ -105,7 +105,7 @@ def replace(node: str, config: Path, **how: bool) -> int:
 
     Start the node with an empty directory, before or after: it gets everything from the others."""
 
-    def make(now: ClusterMap, pictures: Sequence[ClusterPicture]) -> ClusterMap:
+    def make(now: ClusterMap, pictures: Sequence[ClusterStatus]) -> ClusterMap:
         return changes.replace(now, node, living(pictures), voters(pictures))
 
     return _run(_Change(config, "replace", {"node": node}, make, **how))
@@ -121,7 +121,7 @@ def status(config: Path, keeps_on: bool, as_json: bool) -> int:
 
 
 async def _status(settings: Settings, *, keeps_on: bool, as_json: bool) -> int:
-    async with ClusterDoor(settings) as door:
+    async with ClusterApi(settings) as door:
         newest = await door.map()
         if keeps_on:
             await watch(door, newest.version, until_done=False)
@@ -146,7 +146,7 @@ class _Change:
         file: Path,
         name: str,
         wish: Mapping[str, Any],
-        make: Callable[[ClusterMap, Sequence[ClusterPicture]], ClusterMap],
+        make: Callable[[ClusterMap, Sequence[ClusterStatus]], ClusterMap],
         *,
         as_json: bool,
         no_wait: bool,
@@ -191,7 +191,7 @@ class _Plan(NamedTuple):
 
 async def _plan(change: _Change) -> _Plan:
     """Show what the change would mean."""
-    async with ClusterDoor(change.settings) as door:
+    async with ClusterApi(change.settings) as door:
         before, pictures = await door.map(), await door.pictures()
         change.founding_id = door.founding_id
     try:
@@ -221,7 +221,7 @@ async def _plan(change: _Change) -> _Plan:
 
 async def _make(change: _Change, before: ClusterMap) -> int:
     """Have it done, if the map is still the one that was planned with: the version to wait for."""
-    async with ClusterDoor(change.settings, change.founding_id) as door:
+    async with ClusterApi(change.settings, change.founding_id) as door:
         await door.map()  # who is a member can be asked, too
         made = await door.change(change.name, {"map_version": before.version, **change.wish})
     return made.version
@@ -243,6 +243,6 @@ def _ask() -> None:
 
 
 async def _wait(change: _Change, version: int) -> None:
-    async with ClusterDoor(change.settings, change.founding_id) as door:
+    async with ClusterApi(change.settings, change.founding_id) as door:
         await door.map()
         await watch(door, version, until_done=True)

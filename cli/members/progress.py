@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from allsource.cli.control.status import ClusterPicture, NodePicture, PartitionPicture, together
+from allsource.cli.control.status import ClusterStatus, NodeStatus, PartitionStatus, together
 from allsource.client.addresses import read_address
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.liveness import DOWN
@@ -15,7 +15,7 @@ from allsource.cluster.membership.liveness import DOWN
 class Progress:
     """One look at the cluster."""
 
-    newest: ClusterPicture
+    newest: ClusterStatus
     """What all who answered know together."""
     late: tuple[str, ...]
     """Nodes that answered and do not know the newest map yet."""
@@ -30,7 +30,7 @@ class Progress:
         ]
 
     @property
-    def under_way(self) -> list[NodePicture]:
+    def under_way(self) -> list[NodeStatus]:
         """Members that join or leave."""
         return [node for node in self.newest.nodes if node.membership != "member"]
 
@@ -42,7 +42,7 @@ class Progress:
         return [one.partition for one in ownerless if one.wanted and joining.issuperset(one.wanted)]
 
     @property
-    def strayed(self) -> list[PartitionPicture]:
+    def strayed(self) -> list[PartitionStatus]:
         """Partitions that are led by another node than the map prefers, although that one could."""
         able = {node.id for node in self.newest.nodes if node.state != DOWN and not node.yields}
         ownerless = self.newest.ownerless()
@@ -63,7 +63,7 @@ class Progress:
         )
 
 
-def progress(pictures: Sequence[ClusterPicture], version: int = 0) -> Progress | None:
+def progress(pictures: Sequence[ClusterStatus], version: int = 0) -> Progress | None:
     """What the pictures say together; None while nobody knows this version of the map."""
     newest = together(pictures)
     if newest is None or newest.map_version < version:
@@ -79,14 +79,14 @@ def progress(pictures: Sequence[ClusterPicture], version: int = 0) -> Progress |
     )
 
 
-def living(pictures: Sequence[ClusterPicture]) -> frozenset[str]:
+def living(pictures: Sequence[ClusterStatus]) -> frozenset[str]:
     """The members that are not down. A node with an empty directory answers us, and is no member: so the
     others are believed."""
     newest = together(pictures)
     return frozenset(node.id for node in newest.nodes if node.state != DOWN) if newest else frozenset()
 
 
-def listening(pictures: Sequence[ClusterPicture]) -> dict[str, Endpoint]:
+def listening(pictures: Sequence[ClusterStatus]) -> dict[str, Endpoint]:
     """Where each member that is not down listens: by its own report, or else by that of the others."""
     newest = together(pictures)
     reports = {node.id: node for node in newest.nodes} if newest else {}
@@ -99,7 +99,7 @@ def listening(pictures: Sequence[ClusterPicture]) -> dict[str, Endpoint]:
     }
 
 
-def voters(pictures: Sequence[ClusterPicture]) -> dict[int, tuple[str, ...]]:
+def voters(pictures: Sequence[ClusterStatus]) -> dict[int, tuple[str, ...]]:
     """The nodes that vote in each partition of events, as its leader reports them."""
     newest = together(pictures)
     return {one.partition: one.replicas for one in newest.partitions} if newest else {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
-from allsource.cli.control.status import ClusterPicture, MovePicture
+from allsource.cli.control.status import ClusterStatus, MoveStatus
 from allsource.cli.members.progress import Progress, listening
 from allsource.cli.numbers import duration, ranges, size
 from allsource.cluster.membership.addresses import Endpoint
@@ -32,7 +32,7 @@ class Planned(NamedTuple):
 
     @classmethod
     def of(
-        cls, before: ClusterMap, after: ClusterMap, pictures: Sequence[ClusterPicture], bytes_per_s: int
+        cls, before: ClusterMap, after: ClusterMap, pictures: Sequence[ClusterStatus], bytes_per_s: int
     ) -> Planned:
         """What the change from `before` to `after` means for the data that the pictures show."""
         plan, sizes = difference(before, after), sizes_in(pictures)
@@ -90,7 +90,7 @@ class Planned(NamedTuple):
         }
 
 
-def sizes_in(pictures: Sequence[ClusterPicture]) -> dict[int, int]:
+def sizes_in(pictures: Sequence[ClusterStatus]) -> dict[int, int]:
     """About how many bytes one copy of each partition has: its share of the events of a node, of the bytes
     that the node has stored."""
     sizes: dict[int, int] = {}
@@ -112,7 +112,7 @@ def _addresses(at: Endpoint) -> tuple[str, str]:
     return written_address(at.host, at.port), written_address(at.host, at.http_port)
 
 
-def elsewhere(cluster: ClusterMap, pictures: Sequence[ClusterPicture]) -> list[str]:
+def elsewhere(cluster: ClusterMap, pictures: Sequence[ClusterStatus]) -> list[str]:
     """A line for each running member that does not listen where this map says."""
     found = listening(pictures)
     return [
@@ -172,7 +172,7 @@ def move_rows(now: Progress) -> list[list[str]]:
     ]
 
 
-def _missing(move: MovePicture) -> str:
+def _missing(move: MoveStatus) -> str:
     found = [
         f"{node}: {'?' if lacks is None else f'{lacks:,}'}" for node, lacks in move.catching_up.items()
     ]

@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Sequence
 
-from allsource.cli.members.api import ClusterDoor, Silence
+from allsource.cli.members.api import ClusterApi, Silence
 from allsource.cli.members.progress import Pace, Progress, progress
 from allsource.cli.members.report import (
     MEMBER_COLUMNS,
@@ -27,7 +27,7 @@ LINE_EVERY_S = 5.0
 _MOVES_SHOWN = 12
 
 
-async def watch(door: ClusterDoor, version: int, *, until_done: bool) -> None:
+async def watch(door: ClusterApi, version: int, *, until_done: bool) -> None:
     """Show how far the cluster is from the map of this version (or a newer one), until it is there, or for
     ever."""
     pace = Pace()

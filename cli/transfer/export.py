@@ -17,8 +17,8 @@ import msgspec
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note
 from allsource.cli.targets import Target, target_options
-from allsource.cli.transfer.lines import Header, Mark, event_bytes, other_bytes
-from allsource.cli.transfer.progress import Pace, telling_trouble
+from allsource.cli.transfer.lines import Header, SectionEnd, event_bytes, other_bytes
+from allsource.cli.transfer.progress import ProgressLine, telling_trouble
 from allsource.cli.transfer.sections import (
     COMPRESSED,
     PlainSink,
@@ -27,7 +27,7 @@ from allsource.cli.transfer.sections import (
     sink_for,
     what_is_in,
 )
-from allsource.cli.transfer.selection import Horizon, start_of, subscribed, type_options
+from allsource.cli.transfer.selection import EndPositions, start_of, subscribed, type_options
 from allsource.client import Event, Subscription
 from allsource.storage.model.errors import HistoryChanged, InvalidRequest
 from allsource.storage.model.groups import is_group_event
@@ -122,7 +122,7 @@ class Export:
     """The command at work. `what`: the options that chose the events, as the header has them."""
 
     def __init__(self, selection: Selection, start: Start, what: dict[str, Any]) -> None:
-        self.pace = Pace("exported")
+        self.pace = ProgressLine("exported")
         self._selection = selection
         self._start = start
         self._what = what
@@ -131,7 +131,7 @@ class Export:
 
     async def run(self, target: Target, path: Path, file: BinaryIO) -> None:
         async with target.connect() as client:
-            now = await Horizon.of(client, self._selection)
+            now = await EndPositions.of(client, self._selection)
             view = await client.cluster()
             header = self._header(view)
             sink, after = self._begin(path, file, header)
@@ -139,7 +139,7 @@ class Export:
             async with subscribed(client, self._selection, after=after, start=start) as events:
                 if not after:
                     sink.write(other_bytes(header))
-                    sink.end_section(Mark(cursor=events.cursor, count=0))
+                    sink.end_section(SectionEnd(cursor=events.cursor, count=0))
                 async with telling_trouble(events):
                     await self._write(events, now, sink)
 
@@ -174,7 +174,7 @@ class Export:
             whole_streams=whole,
         )
 
-    async def _write(self, events: Subscription, now: Horizon, sink: Sink) -> None:
+    async def _write(self, events: Subscription, now: EndPositions, sink: Sink) -> None:
         """Write what there is up to now. If it is cancelled, what was written counts all the same."""
         missing = total = now.missing(events.cursor)
         if not total:
@@ -189,12 +189,12 @@ class Export:
                 self._count += len(lines)
                 self.pace.passed(len(lines), 1 - missing / total)
                 if size >= SECTION_BYTES or time.monotonic() >= ends or not missing:
-                    sink.end_section(Mark(cursor=cursor, count=self._count))
+                    sink.end_section(SectionEnd(cursor=cursor, count=self._count))
                     size, ends = 0, time.monotonic() + SECTION_S
                 if not missing:
                     return
         except asyncio.CancelledError:
-            sink.end_section(Mark(cursor=cursor, count=self._count))
+            sink.end_section(SectionEnd(cursor=cursor, count=self._count))
             raise
         finally:
             self.pace.end()

@@ -45,7 +45,7 @@ def unpacked(file: BufferedReader) -> Source:
     return cast(Source, unpacker.stream_reader(_AsItComes(file), read_across_frames=True, closefd=False))  # type: ignore[arg-type]
 
 
-class Inflow:
+class LineReader:
     """Reads a source in a thread of its own, which ends with the source or with the process. `told` is
     called from that thread whenever there is something to take."""
 

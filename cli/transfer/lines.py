@@ -50,7 +50,7 @@ class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """Whether every stream in it is there from its first event on, without gaps."""
 
 
-class Mark(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
+class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The end of a section."""
 
     cursor: str
@@ -82,7 +82,7 @@ class _Line(msgspec.Struct):
 _raw = msgspec.json.Decoder(msgspec.Raw)
 _line = msgspec.json.Decoder(_Line)
 _header = msgspec.json.Decoder(Header)
-_mark = msgspec.json.Decoder(Mark)
+_mark = msgspec.json.Decoder(SectionEnd)
 _text = msgspec.json.Decoder(str)
 _encode = msgspec.json.Encoder().encode
 
@@ -147,7 +147,7 @@ def _fits(raw: bytes) -> bool:
         return False
 
 
-def other_bytes(line: Header | Mark) -> bytes:
+def other_bytes(line: Header | SectionEnd) -> bytes:
     """The line of a header or a mark, with its end."""
     return _encode(line) + b"\n"
 
@@ -171,7 +171,7 @@ def header_in(line: bytes) -> Header | None:
     return header
 
 
-def mark_in(line: bytes) -> Mark | None:
+def mark_in(line: bytes) -> SectionEnd | None:
     """The end of a section, None if the line is none."""
     if not line.startswith(_MARK):
         return None

@@ -25,9 +25,9 @@ import click
 from allsource.cli.loop import run_loop
 from allsource.cli.output import say
 from allsource.cli.targets import Target, target_options
-from allsource.cli.transfer.line_reader import Inflow, unpacked
+from allsource.cli.transfer.line_reader import LineReader, unpacked
 from allsource.cli.transfer.lines import Header, Stored, event_in, header_in, mark_in
-from allsource.cli.transfer.progress import Pace
+from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.storing import Storing
 from allsource.client import Client, InvalidRequest, Mark, MarkRefused
 from allsource.storage.model.partition import partition_of
@@ -78,7 +78,7 @@ class Import:
     """The command at work."""
 
     def __init__(self, *, behind: bool, again: bool) -> None:
-        self.pace = Pace("imported")
+        self.pace = ProgressLine("imported")
         self._behind = behind
         self._again = again
         self._storing: Storing | None = None
@@ -111,7 +111,7 @@ class Import:
 
         size = os.fstat(file.fileno()).st_size
         async with target.connect() as client:
-            inflow = Inflow(unpacked(file), told)
+            inflow = LineReader(unpacked(file), told)
             while (lines := inflow.take()) is not None:
                 if lines:
                     await self._take(client, lines)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from allsource.cli.transfer.selection import Horizon
+from allsource.cli.transfer.selection import EndPositions
 from allsource.client import Client, Event, PartitionEvents, StreamEvents, TagEvents
 from allsource.storage.model.subscriptions import Selection, Track
 
@@ -10,7 +10,7 @@ _LOOKED_AT = 1000
 """Events of a stream that are read at a time where only some types are wanted: a node leaves none out."""
 
 
-async def newest_events(client: Client, selection: Selection, now: Horizon, count: int) -> list[Event]:
+async def newest_events(client: Client, selection: Selection, now: EndPositions, count: int) -> list[Event]:
     """The last `count` events before `now`, or as many as there are, the newest last."""
     found: list[Event] = []
     for track, end in now.ends.items():

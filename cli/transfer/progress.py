@@ -17,7 +17,7 @@ PATIENCE_S = 2.0
 """Trouble that has not passed after so long is told. A node that dies is replaced in less."""
 
 
-class Pace:
+class ProgressLine:
     """Counts events and says so: at a terminal on a line that is written over, else on one now and then.
     `doing`: the verb, as in "exported"."""
 

@@ -16,7 +16,7 @@ from typing import BinaryIO, NamedTuple, Protocol
 
 import zstandard
 
-from allsource.cli.transfer.lines import Header, Mark, header_in, mark_in, other_bytes
+from allsource.cli.transfer.lines import Header, SectionEnd, header_in, mark_in, other_bytes
 from allsource.storage.files.durable import fsync
 from allsource.storage.model.errors import InvalidRequest
 
@@ -34,7 +34,7 @@ class Found(NamedTuple):
     """What a file holds already."""
 
     header: Header
-    mark: Mark
+    mark: SectionEnd
     size: int
     """Bytes of the file up to the end of its last whole section."""
 
@@ -46,7 +46,7 @@ class Sink(Protocol):
         """Add lines to the section that is being written."""
         ...
 
-    def end_section(self, mark: Mark) -> None:
+    def end_section(self, mark: SectionEnd) -> None:
         """End it: from now on the lines before count."""
         ...
 
@@ -60,7 +60,7 @@ class PlainSink:
     def write(self, lines: bytes) -> None:
         self._file.write(lines)
 
-    def end_section(self, mark: Mark) -> None:
+    def end_section(self, mark: SectionEnd) -> None:
         sync(self._file)
         self._file.write(other_bytes(mark))
         self._file.flush()
@@ -77,7 +77,7 @@ class PackedSink:
     def write(self, lines: bytes) -> None:
         self._file.write(self._frame.compress(lines))
 
-    def end_section(self, mark: Mark) -> None:
+    def end_section(self, mark: SectionEnd) -> None:
         self._file.write(self._frame.compress(other_bytes(mark)) + self._frame.flush())
         sync(self._file)
         self._frame = self._compressor.compressobj()

@@ -32,7 +32,7 @@ def subscribed(
     )
 
 
-class Horizon:
+class EndPositions:
     """Where the selected events ended when it was asked. By it a command that is to end knows when."""
 
     def __init__(self, tracks: list[Track], cursor: str) -> None:
@@ -44,7 +44,7 @@ class Horizon:
         self._tracks = tracks
 
     @classmethod
-    async def of(cls, client: Client, selection: Selection) -> Horizon:
+    async def of(cls, client: Client, selection: Selection) -> EndPositions:
         """Where they end now, with every append seen that was acknowledged before."""
         partitions = len((await client.cluster())["partitions"])
         async with subscribed(client, selection, start="end") as events:

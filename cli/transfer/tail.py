@@ -18,7 +18,7 @@ from allsource.cli.show import event_json, event_line, partition_line, stream_li
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.newest import newest_events
 from allsource.cli.transfer.progress import telling_trouble
-from allsource.cli.transfer.selection import Horizon, start_of, subscribed, type_options
+from allsource.cli.transfer.selection import EndPositions, start_of, subscribed, type_options
 from allsource.client import Client, Event
 from allsource.storage.model.subscriptions import Selection, selection_of
 from allsource.storage.subscriptions.subscription import Start
@@ -123,7 +123,7 @@ class Tail:
         async with target.connect() as client, _while_read():
             if self._selection.stream and not self._follow:
                 await client.stream_info(self._selection.stream)  # `NotFound` rather than nothing
-            now = await Horizon.of(client, self._selection)
+            now = await EndPositions.of(client, self._selection)
             if begin.last is not None:
                 self._print(await newest_events(client, self._selection, now, begin.last))
                 begin, self.cursor = begin._replace(after=now.cursor), now.cursor
@@ -131,7 +131,7 @@ class Tail:
                     return
             await self._go_on(client, begin, now)
 
-    async def _go_on(self, client: Client, begin: Begin, now: Horizon) -> None:
+    async def _go_on(self, client: Client, begin: Begin, now: EndPositions) -> None:
         """Print what comes from there on: up to now, or without an end."""
         async with subscribed(client, self._selection, after=begin.after, start=begin.start) as events:
             self.cursor = events.cursor

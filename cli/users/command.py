@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from allsource.cli.output import echo, echo_json, echo_table, note, say, shown, to_type
-from allsource.cli.users.edit import Book, grant_in_file
+from allsource.cli.users.edit import UsersDocument, grant_in_file
 from allsource.cli.users.files import UsersFiles, users_files_of
 from allsource.cli.users.grant_options import grants_of, in_words
 from allsource.cluster.protocol.access_token import SECRET_BYTES, AccessToken
@@ -66,7 +66,7 @@ def add(
     _check_allowed(user)
     place = users_files_of(file)
 
-    def added(book: Book) -> Book:
+    def added(book: UsersDocument) -> UsersDocument:
         if any(one.name == name for one in book.users):
             raise click.UsageError(
                 f"{shown(place.paths[0])} has a user {name} already: `allsource users rotate` makes another"
@@ -94,7 +94,7 @@ def rotate(file: Path, name: str, drop_old: bool) -> int:
     place = users_files_of(file)
     token = None if drop_old else _new_token(name)
 
-    def rotated(book: Book) -> Book:
+    def rotated(book: UsersDocument) -> UsersDocument:
         user = place.named(book, name)
         if token is None:
             if len(user.tokens) < TOKENS_MAX:
@@ -120,7 +120,7 @@ def remove(file: Path, names: tuple[str, ...]) -> int:
     """Take users out. Who has come with their tokens or certificates is cut off."""
     place = users_files_of(file)
 
-    def removed(book: Book) -> Book:
+    def removed(book: UsersDocument) -> UsersDocument:
         for name in names:
             book = book.without(place.named(book, name))
         return book
@@ -190,7 +190,7 @@ def _new_token(name: str) -> AccessToken:
 def _check_allowed(user: User) -> None:
     """Raise `UsageError` for a name or pattern that the file of users may not have."""
     faults: list[Fault] = []
-    users_in(Book("", ()).with_user(user).text, faults)
+    users_in(UsersDocument("", ()).with_user(user).text, faults)
     if faults:
         raise click.UsageError("; ".join(fault.message for fault in faults))
 

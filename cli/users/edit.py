@@ -17,34 +17,38 @@ from allsource.node.admission.grants import ROLES, Grant
 from allsource.node.admission.users import User
 
 
-class Book(NamedTuple):
+class UsersDocument(NamedTuple):
     """A file of users: its text, and whom it names."""
 
     text: str
     users: tuple[User, ...]
 
-    def with_user(self, user: User) -> Book:
+    def with_user(self, user: User) -> UsersDocument:
         """One more, behind all others."""
         lines = self.text if self.text.endswith("\n") or not self.text else f"{self.text}\n"
         entry = textwrap.indent(_in_yaml([_entry_of(user)]), " " * _margin(self.text))
-        return Book(f"{lines}{entry}\n", (*self.users, user))
+        return UsersDocument(f"{lines}{entry}\n", (*self.users, user))
 
-    def without(self, user: User) -> Book:
+    def without(self, user: User) -> UsersDocument:
         """All but this one. Comments above it stay."""
         number = self.users.index(user)
         left = self.users[:number] + self.users[number + 1 :]
         if number >= len(spans := _spans(self.text)):
-            return Book(self.text, left)
+            return UsersDocument(self.text, left)
         start = self.text.rfind("\n", 0, spans[number].start) + 1
-        return Book(self.text[:start] + self.text[_end_of_line(self.text, spans[number].end) + 1 :], left)
+        return UsersDocument(
+            self.text[:start] + self.text[_end_of_line(self.text, spans[number].end) + 1 :], left
+        )
 
-    def with_tokens(self, user: User, digests: tuple[str, ...]) -> Book:
+    def with_tokens(self, user: User, digests: tuple[str, ...]) -> UsersDocument:
         """With these tokens for the user, in place of all that it had."""
         number = self.users.index(user)
         after = list(self.users)
         after[number] = replace(user, tokens=digests)
         value = _in_yaml(_listed(digests))
-        return Book(_with_value(self.text, _entry_at(self.text, number), "tokens", value), tuple(after))
+        return UsersDocument(
+            _with_value(self.text, _entry_at(self.text, number), "tokens", value), tuple(after)
+        )
 
 
 _ENDS = (yaml.BlockEndToken, yaml.DocumentEndToken, yaml.StreamEndToken)

@@ -18,7 +18,7 @@ import click
 
 from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.output import shown
-from allsource.cli.users.edit import Book
+from allsource.cli.users.edit import UsersDocument
 from allsource.config.document import ConfigFault, Fault, read_text
 from allsource.config.load import load_unfinished
 from allsource.config.values import file_of
@@ -45,7 +45,7 @@ class UsersFiles(NamedTuple):
         """Those that exist."""
         return [path for path in self.paths if path.exists()]
 
-    def read(self) -> Book:
+    def read(self) -> UsersDocument:
         """What they say. Raises `ConfigFault` if they are faulty, and `ClickException` if they differ."""
         faults: list[Fault] = []
         texts = {path: read_text(path, faults) or "" for path in self.there}
@@ -57,10 +57,10 @@ class UsersFiles(NamedTuple):
             users = tuple(users_in(text, faults))
             if faults:
                 raise ConfigFault(path, faults)
-            return Book(text, users)
-        return Book(_HEAD.format(name=self.name), ())
+            return UsersDocument(text, users)
+        return UsersDocument(_HEAD.format(name=self.name), ())
 
-    def change(self, make: Callable[[Book], Book]) -> None:
+    def change(self, make: Callable[[UsersDocument], UsersDocument]) -> None:
         """Replace them by what `make` makes of them, or make them. Who else changes them by a command
         waits meanwhile."""
         for folder in {path.parent for path in self.paths}:
@@ -74,7 +74,7 @@ class UsersFiles(NamedTuple):
                 )
             put(*[NewFile(path.resolve(), after.text.encode(), _mode_of(path)) for path in self.paths])
 
-    def named(self, book: Book, name: str) -> User:
+    def named(self, book: UsersDocument, name: str) -> User:
         """The user of this name; raises `UsageError` if there is none."""
         for user in book.users:
             if user.name == name:
@@ -94,7 +94,7 @@ def users_files_of(file: Path) -> UsersFiles:
     return UsersFiles(file, settings.cluster_name, tuple(paths), unwritten)
 
 
-def _says(book: Book) -> bool:
+def _says(book: UsersDocument) -> bool:
     """Whether its text names whom it should."""
     faults: list[Fault] = []
     return tuple(users_in(book.text, faults)) == book.users and not faults

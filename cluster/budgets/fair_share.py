@@ -7,7 +7,7 @@ the latency of those who ask for one. A user's requests wait in front of that in
 many tiny appends, or few large pages, by what was measured last. Where the loop waits for the disk
 meanwhile, more are let in, for they share its syncs.
 
-A user alone is never held up. A `Share` is one user's, over all connections. All who have no name are one
+A user alone is never held up. A `UserWindow` is one user's, over all connections. All who have no name are one
 together: in a cluster that knows no users nobody waits here.
 """
 
@@ -52,7 +52,7 @@ class Waiter(Protocol):
         ...
 
 
-class Shares:
+class FairShares:
     """See the module's page. `worked_us` says for how long the loop's thread has computed, so that other
     processes of the machine do not count. `limit_of`: how many requests a user may have under way in any
     case."""
@@ -69,28 +69,28 @@ class Shares:
         self.last: str | None = None
         """Who asked last. Who only asks who is there competes with nobody."""
         self.compete_until_us = 0
-        self.held: dict[Share, None] = {}
+        self.held: dict[UserWindow, None] = {}
         """Those who had more to ask than they might."""
         self._held_at_us = -PAUSE_US
         self._begin()
         self._limit_of = limit_of
-        self._by_user: WeakValueDictionary[str, Share] = WeakValueDictionary()
-        self._forwarded: WeakValueDictionary[str, Share] = WeakValueDictionary()
+        self._by_user: WeakValueDictionary[str, UserWindow] = WeakValueDictionary()
+        self._forwarded: WeakValueDictionary[str, UserWindow] = WeakValueDictionary()
 
-    def of(self, user: str) -> Share:
+    def of(self, user: str) -> UserWindow:
         """The user's share; with an empty name, that of all who have none."""
         share = self._by_user.get(user)
         if share is None:
-            share = self._by_user[user] = Share(self, user)
+            share = self._by_user[user] = UserWindow(self, user)
             share.limit = self._limit_within(user)
         return share
 
-    def of_forwarded(self, user: str) -> Share:
+    def of_forwarded(self, user: str) -> UserWindow:
         """The user's share in what other nodes forward here. It is apart from the other one, because they
         keep a place there meanwhile: two nodes could wait for each other's places for ever."""
         share = self._forwarded.get(user)
         if share is None:
-            share = self._forwarded[user] = Share(self, user)
+            share = self._forwarded[user] = UserWindow(self, user)
         return share
 
     def look_again(self) -> None:
@@ -120,7 +120,7 @@ class Shares:
         """How many requests each user may have under way while they compete."""
         return max(LEAST, int(self._window) // (len(self.held) or 1))
 
-    def hold(self, share: Share, now_us: int) -> None:
+    def hold(self, share: UserWindow, now_us: int) -> None:
         """The share has more to ask than it may."""
         self.held[share] = None
         if now_us - self._held_at_us >= PAUSE_US:
@@ -152,12 +152,12 @@ class Shares:
         self.held = {share: None for share in self.held if share.waits}
 
 
-class Share:
+class UserWindow:
     """What one user has under way. `limit`: the most it ever may."""
 
     __slots__ = ("__weakref__", "_shares", "_waiting", "limit", "under_way", "user")
 
-    def __init__(self, shares: Shares, user: str) -> None:
+    def __init__(self, shares: FairShares, user: str) -> None:
         self._shares = shares
         self.user = user
         self._waiting: dict[Waiter, None] = {}

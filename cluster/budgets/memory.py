@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Protocol
 
 
-class Holder(Protocol):
+class MemoryUser(Protocol):
     """A connection that bytes are held for."""
 
     def held_bytes(self) -> int:
@@ -23,7 +23,7 @@ class Holder(Protocol):
         ...
 
 
-class Holdings:
+class MemoryAccount:
     """See the module's page. What was noted may be too high by what a transport has sent since. So before a
     connection is ended, all are counted anew."""
 
@@ -32,9 +32,9 @@ class Holdings:
         self.total = 0
         self.is_tight = False
         """Whether half of what may be held is: time to hold nothing more for who holds something."""
-        self._of: dict[Holder, int] = {}
+        self._of: dict[MemoryUser, int] = {}
 
-    def note(self, holder: Holder, size: int) -> None:
+    def note(self, holder: MemoryUser, size: int) -> None:
         """So many bytes are held for this connection now."""
         of = self._of
         self._set_total(self.total + size - of.get(holder, 0))
@@ -45,11 +45,11 @@ class Holdings:
         if self.total > self.bytes_max:
             self._relieve()
 
-    def forget(self, holder: Holder) -> None:
+    def forget(self, holder: MemoryUser) -> None:
         """The connection has ended."""
         self._set_total(self.total - self._of.pop(holder, 0))
 
-    def holders(self) -> tuple[Holder, ...]:
+    def holders(self) -> tuple[MemoryUser, ...]:
         """Those for whom anything is held."""
         return tuple(self._of)
 

@@ -52,7 +52,7 @@ class Connection(Protocol):
         ...
 
 
-class Deliveries:
+class PeerInbox:
     """See the module's page."""
 
     __slots__ = ("_connection", "_end", "_events", "_loop", "_waiting")

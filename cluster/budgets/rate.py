@@ -18,7 +18,7 @@ COST_US_MAX = 60_000_000
 """Nor has any one request to be paid for longer: what it costs may be what its sender says."""
 
 
-class Rate:
+class TokenBucket:
     """See the module's page. Times in microseconds of one monotonic clock."""
 
     __slots__ = ("_paid_until_us", "_promised_until_us", "per_s")

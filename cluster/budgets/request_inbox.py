@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Protocol
 
-from allsource.cluster.budgets.fair_share import Share
-from allsource.cluster.budgets.time_slices import Turns
+from allsource.cluster.budgets.fair_share import UserWindow
+from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.codec import RequestItem
 from allsource.cluster.protocol.frames import ProtocolError
 
@@ -31,7 +31,7 @@ class Connection(Protocol):
     closing: bool
 
     def may_be_given_answers(self) -> bool:
-        """Whether it reads its answers. If not, it calls `Intake.go_on` when it does again."""
+        """Whether it reads its answers. If not, it calls `RequestInbox.go_on` when it does again."""
         ...
 
     def requests_in(self, payload: Payload) -> list[RequestItem]:
@@ -39,7 +39,7 @@ class Connection(Protocol):
         ...
 
     def hand_over(self, item: RequestItem, waited_ms: int) -> None:
-        """Have one request answered; `Intake.answered` is called for it once, now or later."""
+        """Have one request answered; `RequestInbox.answered` is called for it once, now or later."""
         ...
 
     def fail(self, error: ProtocolError) -> None:
@@ -51,7 +51,7 @@ class Connection(Protocol):
         ...
 
 
-class Intake:
+class RequestInbox:
     """See the module's page. `under_way_max`: requests handed over and not answered; None for a peer,
     whose node bounds what it has under way itself."""
 
@@ -66,7 +66,7 @@ class Intake:
         "under_way_max",
     )
 
-    def __init__(self, connection: Connection, turns: Turns, under_way_max: int | None) -> None:
+    def __init__(self, connection: Connection, turns: TimeSlices, under_way_max: int | None) -> None:
         self._connection = connection
         self._turns = turns
         self._frames: deque[tuple[int, Payload]] = deque()
@@ -75,7 +75,7 @@ class Intake:
         self._decoded_bytes = 0
         self.under_way = 0
         self.under_way_max = under_way_max
-        self.share: Share | None = None
+        self.share: UserWindow | None = None
         """Of the user whose requests these are; None for a peer."""
 
     @property

@@ -37,8 +37,8 @@ class Worker(Protocol):
         ...
 
 
-class AtOnce:
-    """Stands in for `Turns` where no time passes within a turn: in simulations, and in some tests."""
+class Scheduler:
+    """Stands in for `TimeSlices` where no time passes within a turn: in simulations, and in some tests."""
 
     def __init__(self, are_shared: Callable[[], bool] = lambda: False) -> None:
         self.are_shared = are_shared
@@ -53,7 +53,7 @@ class AtOnce:
         """Nothing costs anything."""
 
 
-class Turns(AtOnce):
+class TimeSlices(Scheduler):
     """See the module's page. `call_soon` is the loop's; `now_us` must not be the loop's own time, which
     stands still within a turn."""
 

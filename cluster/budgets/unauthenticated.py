@@ -18,7 +18,7 @@ STRANGERS_MAX = 256
 T = TypeVar("T", bound=Hashable)
 
 
-class Strangers(Generic[T]):
+class UnauthenticatedConnections(Generic[T]):
     """At most `most` of them; in the order in which they came."""
 
     def __init__(self, most: int = STRANGERS_MAX) -> None:

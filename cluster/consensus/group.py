@@ -32,7 +32,7 @@ from allsource.cluster.consensus.messages import (
 )
 from allsource.cluster.consensus.validation import (
     SURPLUS,
-    PeerNonsense,
+    ProtocolViolation,
     check_append,
     check_commit,
     check_follows,
@@ -80,7 +80,7 @@ class Group(Voter):
     # ------------------------------------------------------------------ messages
 
     def step(self, sender: str, message: GroupMessage, now: int) -> None:
-        """Take one message of this partition from a peer. Raises `PeerNonsense`."""
+        """Take one message of this partition from a peer. Raises `ProtocolViolation`."""
         if message.term > self.term:
             check_term(message.term, self.term, self.partition)
         if isinstance(message, Append):
@@ -168,7 +168,7 @@ class Group(Voter):
         prev = message.prev_index
         if self.log.term_at(prev) != message.prev_term:
             if prev <= self.commit and not was_forced_since(message.term, self.log.last_term):
-                raise PeerNonsense(
+                raise ProtocolViolation(
                     f"partition {self.partition}: its log has {prev}/{message.prev_term}, where a majority "
                     f"stored {prev}/{self.log.term_at(prev)}"
                 )
@@ -204,7 +204,7 @@ class Group(Voter):
         """The error for a leader's entry in the place of a committed one. After a forced recovery that did
         not have the committed entry, this replica is unusable, as a damaged one is (rule 30)."""
         if not was_forced_since(self.term, self.log.last_term):
-            return PeerNonsense(
+            return ProtocolViolation(
                 f"partition {self.partition}: it overwrites the committed entry {entry.index}"
             )
         if self.log.next_position == entry.first_position:

@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 
 from allsource.cluster.consensus.balance import Balance
 from allsource.cluster.consensus.group import Group
-from allsource.cluster.consensus.link_health import Lanes
+from allsource.cluster.consensus.link_health import LinkHealth
 from allsource.cluster.consensus.messages import Damage, Message, Role, RoleChange, TimeoutNow, is_of
 from allsource.cluster.consensus.questions import Questions
 from allsource.cluster.consensus.syncs import Syncs
@@ -36,7 +36,7 @@ class Hosting(Questions):
     """By node, the partitions that it should keep and takes no part in, because its copy is damaged."""
     _now: int
     _peers: tuple[str, ...]
-    _lanes: Lanes
+    _lanes: LinkHealth
     _balance: Balance
     _syncs: Syncs
     _dirty: dict[int, None]

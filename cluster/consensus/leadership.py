@@ -30,7 +30,7 @@ SLACK_ENTRIES = 8
 end of the turn."""
 
 
-class FollowerFigures(NamedTuple):
+class FollowerMetrics(NamedTuple):
     """What an operator wants to know of a follower."""
 
     follower: str
@@ -173,10 +173,10 @@ class Leadership:
         progress.arrived, progress.moved_us = last, now
         return True
 
-    def followers(self) -> Iterator[FollowerFigures]:
+    def followers(self) -> Iterator[FollowerMetrics]:
         """The figures of each."""
         for progress in self.progress.values():
-            yield FollowerFigures(
+            yield FollowerMetrics(
                 progress.node,
                 self._log.last_index - progress.match if progress.match else None,
                 progress.state == REPLICATE and self._environment.reaches(progress.node),

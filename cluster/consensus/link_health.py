@@ -78,7 +78,7 @@ class _Lane:
     renewals: int = 0
 
 
-class Lanes:
+class LinkHealth:
     """The lanes of one node. See the module's page."""
 
     def __init__(self, peers: Iterable[str], suspicion_us: int, first_number: int) -> None:
@@ -155,8 +155,8 @@ class Lanes:
 
     def moves(self, peer: str, inflight_bytes: int, now: int) -> bool:
         """Whether the lane has moved within the time that `inflight_bytes` under way may need."""
-        patience_us = self._suspicion_us + time_for(inflight_bytes)
-        return now - self._lanes[peer].moved_us < patience_us
+        timeouts_us = self._suspicion_us + time_for(inflight_bytes)
+        return now - self._lanes[peer].moved_us < timeouts_us
 
     def carries(self, peer: str, inflight_bytes: int, now: int) -> bool:
         """Whether nothing speaks against the lane: no echo has waited for the suspicion time, and for what

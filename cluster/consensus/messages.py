@@ -236,7 +236,7 @@ class ReadResult(NativeStruct, frozen=True):
     Ok with an `index` below the minimum that was asked for: the log, which holds whatever was ever
     acknowledged, ends before that minimum."""
 
-    ticket: object
+    context: object
     partition: int
     index: int
     ok: bool

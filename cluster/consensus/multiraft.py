@@ -21,7 +21,7 @@ from allsource.cluster.consensus.environment import ConsensusConfig
 from allsource.cluster.consensus.flow import SendBudget
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.hosting import Hosting
-from allsource.cluster.consensus.link_health import Lanes, Traffic, time_for
+from allsource.cluster.consensus.link_health import LinkHealth, Traffic, time_for
 from allsource.cluster.consensus.log import LogReader
 from allsource.cluster.consensus.messages import (
     Append,
@@ -45,7 +45,7 @@ from allsource.cluster.consensus.messages import (
 from allsource.cluster.consensus.reads import INCARNATION_SHIFT, ReadRounds
 from allsource.cluster.consensus.reassignment import Moves
 from allsource.cluster.consensus.syncs import LogEnd, Syncs
-from allsource.cluster.consensus.validation import PeerNonsense, check_echo, check_term
+from allsource.cluster.consensus.validation import ProtocolViolation, check_echo, check_term
 from allsource.cluster.consensus.voter import NEVER
 from allsource.cluster.membership.liveness import DOWN, UP, FailureDetector
 from allsource.cluster.membership.registry import NodeRegistry, Readiness
@@ -130,7 +130,7 @@ class MultiRaft(Hosting):
         self._beat_now = False
         self._save_commits = False
         self._led: set[int] = set()
-        self._lanes = Lanes(self._peers, config.suspicion_us, incarnation << INCARNATION_SHIFT)
+        self._lanes = LinkHealth(self._peers, config.suspicion_us, incarnation << INCARNATION_SHIFT)
         self._renew: list[str] = []
         self._budget = SendBudget(config.catch_up_bytes_per_s, now)
         self._starved = {}
@@ -226,7 +226,7 @@ class MultiRaft(Hosting):
     # ------------------------------------------------------------------ inputs
 
     def receive(self, sender: str, messages: list[Message], now: int) -> None:
-        """Messages from a peer's data connection, in order. Raises `PeerNonsense` at the first that makes
+        """Messages from a peer's data connection, in order. Raises `ProtocolViolation` at the first that makes
         no sense: those before it have been taken, those behind it are not."""
         if sender not in self._peers:
             return  # our map does not know it yet, or any more
@@ -271,7 +271,7 @@ class MultiRaft(Hosting):
             self._send(sender, ReadRoundReply(ask.round, agreed))
 
     def receive_beat(self, sender: str, beat: Beat, now: int) -> None:
-        """A heartbeat from a peer. Raises `PeerNonsense`.
+        """A heartbeat from a peer. Raises `ProtocolViolation`.
 
         A beat that a newer one has overtaken is ignored. It may say that its sender does not lead, because
         the sender was not elected yet.
@@ -287,12 +287,12 @@ class MultiRaft(Hosting):
         self._moves.heard(sender, beat)
         self._judge(now)
         for line in beat.groups:
-            self.registry.hearsay.heard(sender, line.partition, line.leader, line.term)
+            self.registry.leader_hints.heard(sender, line.partition, line.leader, line.term)
             group = self.groups.get(line.partition)
             if group is not None:
                 group.beat(sender, line, now)
             elif not self.registry.has(line.partition):
-                raise PeerNonsense(f"no partition {line.partition}")
+                raise ProtocolViolation(f"no partition {line.partition}")
             elif line.leader == sender:
                 check_term(line.term, self.registry.term_of(line.partition), line.partition)
                 self.registry.record_leader(line.partition, sender, line.term)
@@ -440,12 +440,12 @@ class MultiRaft(Hosting):
         group = self.groups.get(partition)
         return group is not None and group.can_propose()
 
-    def read(self, partition: int, ticket: object, min_index: int, now: int) -> None:
+    def read(self, partition: int, context: object, min_index: int, now: int) -> None:
         """Ask for a linearizable read at the leader. `ReadResult(ticket, ...)` comes in a later Ready,
         not before everything up to `min_index` (0 for none) is committed too, unless the log ends before
         it (see `ReadResult`). Not leader: `ok` False."""
         self._now = now
-        self._rounds.ask(partition, ticket, min_index)
+        self._rounds.ask(partition, context, min_index)
 
     def hand_over(self, now: int) -> bool:
         """Shutting down: move every leadership to a caught-up peer. True when none is left here (or

@@ -34,7 +34,7 @@ INCARNATION_SHIFT = 32
 class _Read(NativeStruct):
     """A read that waits. `index` is what it must see: its own minimum, and its round's commit index."""
 
-    ticket: object
+    context: object
     index: int
 
 
@@ -56,11 +56,11 @@ class _Share(NativeStruct):
 
 
 class _Round(NativeStruct):
-    """A question and who has answered it. After `patience_us` it is asked afresh."""
+    """A question and who has answered it. After `timeouts_us` it is asked afresh."""
 
     number: int
     sent_us: int
-    patience_us: int
+    timeouts_us: int
     shares: dict[int, _Share] = field(default_factory=dict)
 
 
@@ -80,13 +80,13 @@ class ReadRounds:
         self._last_number = incarnation << INCARNATION_SHIFT
         self._results: list[ReadResult] = []
 
-    def ask(self, partition: int, ticket: object, min_index: int) -> None:
+    def ask(self, partition: int, context: object, min_index: int) -> None:
         """A read arrived. Without leadership it is refused at once."""
         group = self._groups.get(partition)
         if group is None or group.leadership is None:
-            self._results.append(ReadResult(ticket, partition, 0, False))
+            self._results.append(ReadResult(context, partition, 0, False))
         else:
-            self._waiting.setdefault(partition, []).append(_Read(ticket, min_index))
+            self._waiting.setdefault(partition, []).append(_Read(context, min_index))
 
     def lost(self, partition: int) -> None:
         """This node's leadership of the group ended (or began anew): refuse what waited for it."""
@@ -96,7 +96,7 @@ class ReadRounds:
             share = round_.shares.pop(partition, None)
             if share is not None:
                 refused += share.reads
-        self._results += [ReadResult(read.ticket, partition, 0, False) for read in refused]
+        self._results += [ReadResult(read.context, partition, 0, False) for read in refused]
         self._drop_empty_rounds()
 
     @property
@@ -124,7 +124,7 @@ class ReadRounds:
             round_.shares[partition] = share
             # As long again as they have waited: where answers are slow, an attempt must not be given up
             # before they can come.
-            round_.patience_us = max(round_.patience_us, now - group.leadership.asked(now))
+            round_.timeouts_us = max(round_.timeouts_us, now - group.leadership.asked(now))
             for peer in group.other_voters():
                 questions.setdefault(peer, []).append((partition, group.term))
         if round_.shares:
@@ -175,7 +175,7 @@ class ReadRounds:
 
     def retry(self, now: int) -> bool:
         """Put the reads of rounds that stay unanswered into a fresh one. True if there were any."""
-        late = [r for r in self._rounds.values() if now - r.sent_us >= r.patience_us]
+        late = [r for r in self._rounds.values() if now - r.sent_us >= r.timeouts_us]
         for round_ in late:
             del self._rounds[round_.number]
             for partition, share in round_.shares.items():
@@ -190,7 +190,7 @@ class ReadRounds:
         commit = self._groups[partition].commit
         while early and early[0][0] <= commit:
             index, _, read = heapq.heappop(early)
-            self._results.append(ReadResult(read.ticket, partition, index, True))
+            self._results.append(ReadResult(read.context, partition, index, True))
         if not early:
             del self._confirmed[partition]
 
@@ -209,9 +209,9 @@ class ReadRounds:
         commit, last_index = group.commit, group.log.last_index
         for read in reads:
             if read.index <= commit:
-                self._results.append(ReadResult(read.ticket, partition, read.index, True))
+                self._results.append(ReadResult(read.context, partition, read.index, True))
             elif read.index > last_index:
-                self._results.append(ReadResult(read.ticket, partition, commit, True))
+                self._results.append(ReadResult(read.context, partition, commit, True))
             else:
                 self._early += 1
                 early = self._confirmed.setdefault(partition, [])

@@ -2,7 +2,7 @@
 
 A peer has proved that it belongs to the cluster, not that it is in its senses. Its disk may have lost
 what it promised, its program may have a bug, its secret may be in other hands. So everything that no
-peer in order can say is a `PeerNonsense`: it costs the connection on which it came, and nothing else.
+peer in order can say is a `ProtocolViolation`: it costs the connection on which it came, and nothing else.
 Assertions are kept for our own logic.
 
 The bounds are far beyond what a cluster can reach, and near enough that numbers which are added to one
@@ -37,7 +37,7 @@ TIMESTAMP_US_MAX = 253_402_300_799_999_999
 """The end of the year 9999, which is as far as dates go in most of the languages that read them."""
 
 
-class PeerNonsense(AllsourceError):
+class ProtocolViolation(AllsourceError):
     """A peer said what no peer in order can say; whoever carries its messages ends the connection."""
 
     code = "nonsense"
@@ -57,24 +57,26 @@ def was_forced_since(term: int, last_term: int) -> bool:
 def check_term(term: int, own: int, partition: int) -> None:
     """Refuse a term above our `own` that no elections can explain."""
     if term > own + TERM_JUMP_MAX or term > TERM_MAX:
-        raise PeerNonsense(f"partition {partition}: term {term} follows {own} by no number of elections")
+        raise ProtocolViolation(
+            f"partition {partition}: term {term} follows {own} by no number of elections"
+        )
 
 
 def check_append(message: Append) -> None:
     """Refuse an append that contradicts itself, whatever our own log says."""
     partition, term = message.partition, message.prev_term
     if term > message.term or message.prev_index + len(message.entries) > INDEX_MAX:
-        raise PeerNonsense(
+        raise ProtocolViolation(
             f"partition {partition}: term {message.term} appends behind {message.prev_index}/{term}"
         )
     if message.commit > INDEX_MAX:
-        raise PeerNonsense(f"partition {partition}: a commit index of {message.commit}")
+        raise ProtocolViolation(f"partition {partition}: a commit index of {message.commit}")
     index = message.prev_index
     before: Entry | None = None
     for entry in message.entries:
         index += 1
         if entry.index != index or not term <= entry.term <= message.term:
-            raise PeerNonsense(
+            raise ProtocolViolation(
                 f"partition {partition}: entry {entry.index}/{entry.term} in an append of term "
                 f"{message.term}, where {index} and a term from {term} on belong"
             )
@@ -90,7 +92,7 @@ def check_follows(entry: Entry, next_position: int, timestamp_us: int) -> None:
         or next_position + entry.count > INDEX_MAX
         or not timestamp_us <= entry.timestamp_us <= TIMESTAMP_US_MAX
     ):
-        raise PeerNonsense(
+        raise ProtocolViolation(
             f"entry {entry.partition}/{entry.index} begins at position {entry.first_position} and time "
             f"{entry.timestamp_us}; the log before it ends at {next_position - 1} and {timestamp_us}"
         )
@@ -99,11 +101,11 @@ def check_follows(entry: Entry, next_position: int, timestamp_us: int) -> None:
 def check_reply(reply: AppendReply, last_index: int) -> None:
     """Refuse an answer to what this leader's log does not hold."""
     if reply.accepted and reply.index > last_index:
-        raise PeerNonsense(
+        raise ProtocolViolation(
             f"partition {reply.partition}: it acknowledges {reply.index}, and the log ends at {last_index}"
         )
     if not reply.accepted and not reply.index <= reply.prev_index <= last_index:
-        raise PeerNonsense(
+        raise ProtocolViolation(
             f"partition {reply.partition}: it refuses an append behind {reply.prev_index} and asks for one "
             f"behind {reply.index}; the log ends at {last_index}"
         )
@@ -112,7 +114,7 @@ def check_reply(reply: AppendReply, last_index: int) -> None:
 def check_vote(ask: RequestVote) -> None:
     """Refuse a candidate whose log is newer than its term."""
     if ask.last_term > ask.term or ask.last_index > INDEX_MAX:
-        raise PeerNonsense(
+        raise ProtocolViolation(
             f"partition {ask.partition}: a candidate of term {ask.term} with a log up to "
             f"{ask.last_index}/{ask.last_term}"
         )
@@ -121,10 +123,10 @@ def check_vote(ask: RequestVote) -> None:
 def check_commit(said: CommitNotice | GroupBeat) -> None:
     """Refuse a commit index that no log has."""
     if said.commit > INDEX_MAX:
-        raise PeerNonsense(f"partition {said.partition}: a commit index of {said.commit}")
+        raise ProtocolViolation(f"partition {said.partition}: a commit index of {said.commit}")
 
 
 def check_echo(reply: EchoReply, newest: int) -> None:
     """Refuse an answer to an echo that this node has not sent yet. `newest`: the number of its last."""
     if reply.number > newest:
-        raise PeerNonsense(f"it answers echo {reply.number}, and none above {newest} was sent")
+        raise ProtocolViolation(f"it answers echo {reply.number}, and none above {newest} was sent")

@@ -25,7 +25,7 @@ from allsource.cluster.consensus.messages import (
     TimeoutNow,
     VoteReply,
 )
-from allsource.cluster.consensus.validation import PeerNonsense, check_vote
+from allsource.cluster.consensus.validation import ProtocolViolation, check_vote
 from allsource.cluster.membership.replica_names import node_of, replica_name
 from allsource.storage.model.log import PartitionState
 
@@ -303,7 +303,7 @@ class Voter(ABC):
     def _hear_leader(self, sender: str, now: int) -> None:
         """A message or beat of the leader of the current term. A second one is not believed."""
         if self._led_by not in (None, sender):
-            raise PeerNonsense(
+            raise ProtocolViolation(
                 f"partition {self.partition}: it leads term {self.term}, which {self._led_by} led"
             )
         if self.leader != sender or self.role is not Role.FOLLOWER:

@@ -5,7 +5,7 @@
 `founding` tells one founding of a cluster from another; `recovery` keeps replica names from repeating.
 `addresses` finds members that have moved, and refuses address changes that cut off a majority.
 `placement` is two functions of the members alone; `liveness` is one node's own view of its peers;
-`registry` (the `NodeRegistry`) is what one process knows; `hearsay` is whom the peers say they follow;
+`registry` (the `NodeRegistry`) is what one process knows; `leader_hints` is whom the peers say they follow;
 `router` (the `RequestRouter`) answers: here, at that node, through that one, or nowhere and why. `clocks`
 tells the time as a majority sees it, for labels alone. No clock, no socket, no chance: `now` is passed in.
 """

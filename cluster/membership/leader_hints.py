@@ -23,7 +23,7 @@ class Followed(NamedTuple):
     leader: str
 
 
-class Hearsay:
+class LeaderHints:
     """See the module's page."""
 
     def __init__(self) -> None:

@@ -165,6 +165,6 @@ class FailureDetector:
             if known.state != known.reported:
                 return self._ticked_at
             if known.state != DOWN:
-                patience = self._suspect_us if known.state == UP else self._suspicion_us
-                deadline = min(deadline, max(known.heard_at + patience, self._distrust_until))
+                timeouts = self._suspect_us if known.state == UP else self._suspicion_us
+                deadline = min(deadline, max(known.heard_at + timeouts, self._distrust_until))
         return deadline

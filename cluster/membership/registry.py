@@ -32,7 +32,7 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from allsource.cluster.membership import placement
-from allsource.cluster.membership.leader_hints import Hearsay
+from allsource.cluster.membership.leader_hints import LeaderHints
 from allsource.config import compat
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import PARTITION_COUNT
@@ -93,7 +93,7 @@ class NodeRegistry:
         self.replication_factor = replication_factor or REPLICATION_FACTOR
         self.version = 0
         """Grows with every change that a reader could see."""
-        self.hearsay = Hearsay()
+        self.leader_hints = LeaderHints()
         """Whom the peers follow, by their beats."""
         self._rank = {member: rank for rank, member in enumerate(members)}
         self._nodes = {member: Node(member) for member in members}
@@ -118,7 +118,7 @@ class NodeRegistry:
         preferred owner first; what is known of those who stay, stays."""
         for node_id in self._nodes.keys() - set(members):
             self._forget_leaderships(node_id)
-            self.hearsay.forget(node_id)
+            self.leader_hints.forget(node_id)
             self._out_of_reach.discard(node_id)
         self._rank = {member: rank for rank, member in enumerate(members)}
         self._nodes = {member: self._nodes.get(member) or Node(member) for member in members}
@@ -153,7 +153,7 @@ class NodeRegistry:
         if node is not None and node.healthy != healthy:
             self._nodes[node_id] = replace(node, healthy=healthy)
             if not healthy:
-                self.hearsay.forget(node_id)
+                self.leader_hints.forget(node_id)
             self._health_changed()
 
     def set_node_reached(self, node_id: str, reached: bool) -> None:

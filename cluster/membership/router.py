@@ -65,7 +65,7 @@ SEND_BACK = SendBack()
 
 
 class Asked(Protocol):
-    """What of a request decides where it goes; `Ticket` has it."""
+    """What of a request decides where it goes; `Context` has it."""
 
     @property
     def partition(self) -> int: ...
@@ -172,7 +172,7 @@ class RequestRouter:
 
     def could_not_pass_on(self, partition: int, peer: str) -> None:
         """A peer that was asked to pass a request on sent it back: ask it no more until its next beat."""
-        self.registry.hearsay.doubt(peer, partition)
+        self.registry.leader_hints.doubt(peer, partition)
 
     def _elsewhere(self, partition: int) -> Decision:
         """This node does not lead, whatever the registry has heard of it."""
@@ -181,7 +181,7 @@ class RequestRouter:
         lives = leader is not None and leader != self.self_id and registry.is_healthy(leader)
         if leader is not None and lives and registry.is_reached(leader):
             return self._forward_to(leader)
-        followed = [one for one in registry.hearsay.of(partition) if self._counts(one)]
+        followed = [one for one in registry.leader_hints.of(partition) if self._counts(one)]
         bridge = self._bridge(followed)
         if bridge is not None:
             return bridge

@@ -153,12 +153,12 @@ class Replica:
     # -- what happened
 
     def messages(self, peer: str, messages: list[Message]) -> None:
-        """Messages of a peer's data connection. Raises `PeerNonsense`."""
+        """Messages of a peer's data connection. Raises `PeerViolation`."""
         if self._unwritten is None:
             self.core.receive(peer, messages, self._clock())
 
     def beat(self, peer: str, beat: Beat) -> None:
-        """A peer's heartbeat. Raises `PeerNonsense`."""
+        """A peer's heartbeat. Raises `PeerViolation`."""
         self.core.receive_beat(peer, beat, self._clock())
         if self._unwritten is not None:
             self._note_leaders(peer, beat)
@@ -194,9 +194,9 @@ class Replica:
 
     # -- what the node asks
 
-    def read(self, partition: int, ticket: object, min_index: int) -> None:
+    def read(self, partition: int, context: object, min_index: int) -> None:
         """Ask for a read barrier; the answer is among the `reads` of a later outcome."""
-        self.core.read(partition, ticket, min_index, self._clock())
+        self.core.read(partition, context, min_index, self._clock())
 
     def hand_over(self) -> bool:
         """Leaving: move every leadership away. True when nothing is left to move."""
@@ -353,6 +353,6 @@ def _leave_out(ready: Ready, partition: int) -> None:
     ready.writes = [write for write in ready.writes if write.partition != partition]
     ready.committed = [one for one in ready.committed if one[0] != partition]
     ready.reads = [
-        ReadResult(read.ticket, read.partition, read.index, read.ok and read.partition != partition)
+        ReadResult(read.context, read.partition, read.index, read.ok and read.partition != partition)
         for read in ready.reads
     ]

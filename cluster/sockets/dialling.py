@@ -33,7 +33,7 @@ class Dialled(Protocol):
 ConnectionT = TypeVar("ConnectionT", bound=Dialled)
 
 
-class Manner(NamedTuple):
+class DialOptions(NamedTuple):
     """How to dial."""
 
     jitter: Callable[[], float]
@@ -57,7 +57,7 @@ class Dialling(Generic[ConnectionT]):
         address: tuple[str, int],
         make: Callable[[], asyncio.BaseProtocol],
         on_failed: Callable[[Exception], None],
-        manner: Manner,
+        manner: DialOptions,
         *,
         name: str = "",
     ) -> None:
@@ -183,7 +183,7 @@ async def connect(
     make: Callable[[], asyncio.BaseProtocol],
     found: list[str],
     address: tuple[str, int],
-    manner: Manner,
+    manner: DialOptions,
 ) -> None:
     """Connect to the first of the addresses `found` for this host that answers within its time.
 

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 
 
-class Ration:
+class AcceptBudget:
     """So much of something in each turn of the loop."""
 
     def __init__(self, most: int, loop: asyncio.AbstractEventLoop) -> None:

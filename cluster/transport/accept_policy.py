@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Protocol
 
-from allsource.cluster.budgets.unauthenticated import Strangers, origin_of
+from allsource.cluster.budgets.unauthenticated import UnauthenticatedConnections, origin_of
 from allsource.cluster.protocol.frames import ProtocolError
-from allsource.cluster.transport.listener import Guest
+from allsource.cluster.transport.listener import PendingHandshake
 
 
-class Stranger(Hashable, Protocol):
+class Unauthenticated(Hashable, Protocol):
     """A connection that has proved nothing yet."""
 
     def drop(self, error: ProtocolError) -> None:
@@ -18,7 +18,7 @@ class Stranger(Hashable, Protocol):
         ...
 
 
-class Entrance:
+class AcceptPolicy:
     """See the module's page, and `listener.Door`."""
 
     is_full = False
@@ -26,16 +26,18 @@ class Entrance:
     def __init__(self, strangers_max: int, on_trouble: Callable[[str, str], None]) -> None:
         """`on_trouble` is told what went wrong, and from where it came."""
         self.on_place: Callable[[], None] = lambda: None
-        self._strangers: Strangers[Stranger] = Strangers(strangers_max)
+        self._strangers: UnauthenticatedConnections[Unauthenticated] = UnauthenticatedConnections(
+            strangers_max
+        )
         self._on_trouble = on_trouble
 
-    def came(self, stranger: Stranger, origin: str) -> None:
+    def came(self, stranger: Unauthenticated, origin: str) -> None:
         """One more; if there are too many, the one that has had the most time is put out."""
         put_out = self._strangers.add(stranger, origin)
         if put_out is not None:
             put_out.drop(ProtocolError("too_many_connections", "too many at a time showed nothing yet"))
 
-    def known(self, stranger: Stranger) -> None:
+    def known(self, stranger: Unauthenticated) -> None:
         """It has shown who it is, or is gone."""
         self._strangers.remove(stranger)
 
@@ -48,11 +50,11 @@ class Entrance:
     def give_place(self) -> None:
         """None was taken."""
 
-    def greet(self, guest: Guest) -> None:
+    def greet(self, guest: PendingHandshake) -> None:
         """A TLS handshake begins: this is a stranger like any other."""
         self.came(guest, origin_of(guest.peername))
 
-    def greeted(self, guest: Guest, refusal: str) -> None:
+    def greeted(self, guest: PendingHandshake, refusal: str) -> None:
         """It is over."""
         self.known(guest)
         if refusal:

@@ -28,7 +28,7 @@ from allsource.cluster.protocol.redial import STEADY_AFTER_S, is_refusal
 from allsource.cluster.protocol.requests import Request, Result
 from allsource.cluster.protocol.session import DiallerEvent, Established, Results
 from allsource.cluster.sockets.connection import Connection
-from allsource.cluster.sockets.dialling import Dialling, Manner
+from allsource.cluster.sockets.dialling import Dialling, DialOptions
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.storage.model.errors import AllsourceError, OutcomeUnknown, Overloaded, Unavailable
 
@@ -76,11 +76,11 @@ class LinkSettings:
     """None: nothing is encrypted."""
 
     @property
-    def manner(self) -> Manner:
+    def manner(self) -> DialOptions:
         """How to dial."""
         certificates = self.certificates
         tls = None if certificates is None else lambda: certificates.now.dialling
-        return Manner(self.jitter, self.connect_timeout_s, tls)
+        return DialOptions(self.jitter, self.connect_timeout_s, tls)
 
 
 class _Pending(NamedTuple):

@@ -4,7 +4,7 @@ asyncio's own servers accept whatever arrives, in one go, and learn from the sys
 descriptors left, as does whoever else needs one in that moment. Here a connection is accepted when it has a
 place, a few in each turn; the others wait in the kernel's queue.
 
-**With TLS** a newcomer costs half a millisecond before it has shown anything. So it is a `Guest` first,
+**With TLS** a newcomer costs half a millisecond before it has shown anything. So it is a `PendingHandshake` first,
 whom the door can put out like any other stranger. Its handshake begins when its first bytes are there, and
 few are begun in one turn of the loop. Who does not speak TLS is told so in its own language.
 """
@@ -21,7 +21,7 @@ from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
 from allsource.cluster.sockets.tls import why_no_tls
-from allsource.cluster.transport.accept_budget import Ration
+from allsource.cluster.transport.accept_budget import AcceptBudget
 from allsource.cluster.transport.tls_throttle import PIECES_PER_TURN, Turns, encrypt
 
 ACCEPTS_PER_TURN = 8
@@ -40,7 +40,7 @@ _TLS_HANDSHAKE = b"\x16"
 """How every TLS connection begins (RFC 8446 §5.1)."""
 
 
-class Guest:
+class PendingHandshake:
     """A connection whose TLS handshake is not over."""
 
     def __init__(self, accepted: socket.socket) -> None:
@@ -66,7 +66,7 @@ class Guest:
             self._socket.shutdown(socket.SHUT_RDWR)
 
 
-class Door(Protocol):
+class Acceptor(Protocol):
     """Who may come in."""
 
     on_place: Callable[[], None]
@@ -85,11 +85,11 @@ class Door(Protocol):
         """The connection was never made."""
         ...
 
-    def greet(self, guest: Guest) -> None:
+    def greet(self, guest: PendingHandshake) -> None:
         """A TLS handshake begins."""
         ...
 
-    def greeted(self, guest: Guest, refusal: str) -> None:
+    def greeted(self, guest: PendingHandshake, refusal: str) -> None:
         """It is over. `refusal`: what was wrong with the newcomer, if that is why."""
         ...
 
@@ -112,7 +112,7 @@ class Listener:
 
     def __init__(
         self,
-        door: Door,
+        door: Acceptor,
         make: Callable[[], asyncio.Protocol],
         *,
         backlog: int,
@@ -125,10 +125,10 @@ class Listener:
         self._backlog = backlog
         self._encryption = encryption
         self._loop = asyncio.get_running_loop()
-        self._handshakes = Ration(HANDSHAKES_PER_TURN, self._loop)
-        self._turns = Turns(self._handshakes, Ration(PIECES_PER_TURN, self._loop))
+        self._handshakes = AcceptBudget(HANDSHAKES_PER_TURN, self._loop)
+        self._turns = Turns(self._handshakes, AcceptBudget(PIECES_PER_TURN, self._loop))
         self._sockets: list[socket.socket] = []
-        self._guests: set[Guest] = set()
+        self._guests: set[PendingHandshake] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause: asyncio.TimerHandle | None = None
         door.on_place = self._resume
@@ -219,7 +219,7 @@ class Listener:
 
     async def _greet(self, accepted: socket.socket) -> None:
         """Make an encrypted connection of it, if it wants one."""
-        guest = Guest(accepted)
+        guest = PendingHandshake(accepted)
         self._guests.add(guest)
         self._door.greet(guest)
 
@@ -235,7 +235,7 @@ class Listener:
         self._guests.discard(guest)
 
     async def _shake_hands(
-        self, guest: Guest, accepted: socket.socket, make: Callable[[], asyncio.Protocol]
+        self, guest: PendingHandshake, accepted: socket.socket, make: Callable[[], asyncio.Protocol]
     ) -> None:
         assert self._encryption is not None
         try:

@@ -15,9 +15,9 @@ from collections import deque
 from collections.abc import Iterable
 from typing import NoReturn, Protocol
 
-from allsource.cluster.budgets.fair_share import Share
-from allsource.cluster.budgets.request_inbox import Intake, Payload
-from allsource.cluster.budgets.time_slices import Turns
+from allsource.cluster.budgets.fair_share import UserWindow
+from allsource.cluster.budgets.request_inbox import Payload, RequestInbox
+from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.codec import RequestItem
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import AppendRequest, OnBehalf, Result
@@ -66,9 +66,9 @@ class Principal:
 
     user = ""
 
-    def __init__(self, link: Link, turns: Turns, share: Share) -> None:
+    def __init__(self, link: Link, turns: TimeSlices, share: UserWindow) -> None:
         self._link = link
-        self._intake = Intake(self, turns, under_way_max=None)
+        self._intake = RequestInbox(self, turns, under_way_max=None)
         self._intake.share = share
         self.rests = self._intake.rests
         self.closing = False

@@ -24,16 +24,16 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from allsource.cluster.budgets.fair_share import Shares
-from allsource.cluster.budgets.memory import Holdings
-from allsource.cluster.budgets.time_slices import Turns
+from allsource.cluster.budgets.fair_share import FairShares
+from allsource.cluster.budgets.memory import MemoryAccount
+from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.budgets.unauthenticated import STRANGERS_MAX
 from allsource.cluster.protocol.frames import ProtocolError, encode_frame
 from allsource.cluster.protocol.handshake import AcceptorConfig, Hello
 from allsource.cluster.protocol.handshake_frames import encode_refused
 from allsource.cluster.protocol.kinds import DATA, PEER, Channel
 from allsource.cluster.protocol.node_session import ServerSession
-from allsource.cluster.transport.accept_policy import Entrance
+from allsource.cluster.transport.accept_policy import AcceptPolicy
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.cluster.transport.listener import Encryption, Listener
 from allsource.cluster.transport.server_connection import Handler, ServerConnection
@@ -52,7 +52,7 @@ _PLAIN_ANSWER = encode_frame(
         )
     )
 )
-NONSENSE = frozenset(("nonsense", "malformed", "corrupt_entry", "frame_too_large"))
+VIOLATION = frozenset(("nonsense", "malformed", "corrupt_entry", "frame_too_large"))
 """Codes of what a peer in order never says."""
 WRONG_SECRET = "wrong_secret"
 """Code of the refusal of who has a wrong key, or none."""
@@ -110,17 +110,17 @@ class Server:
         on_peer: Callable[[Hello, bool], None] = lambda _hello, _again: None,
         on_fault: Callable[[Exception], AllsourceError] = _unexpected,
         on_refusal: Callable[[str, ProtocolError], None] = lambda _peer, _error: None,
-        on_nonsense: Callable[[str, ProtocolError], None] = lambda _peer, _error: None,
+        on_violation: Callable[[str, ProtocolError], None] = lambda _peer, _error: None,
         on_trouble: Callable[[str, str], None] = lambda _why, _origin: None,
         certificates: NodeCertificates | None = None,
         on_stranger: Callable[[str], None] = lambda _origin: None,
-        shares: Shares | None = None,
+        shares: FairShares | None = None,
         refusal_of: Callable[[ServerConnection], ProtocolError | None] = lambda _client: None,
     ) -> None:
         """`port` 0 lets the system choose. `on_peer` hears of every peer that has proved who it is, and
         whether it had a connection: `PeerLinks.nudge` dials it back at once. `on_fault` hears of every
         error of ours that the handler raised in place of taking a request, and says what to answer.
-        `on_refusal` hears why a proved peer ended its connection, if it said so; `on_nonsense` of every
+        `on_refusal` hears why a proved peer ended its connection, if it said so; `on_violation` of every
         peer whose connection was ended for what it said; `on_trouble` why a newcomer got no connection, and
         from where it came; `on_stranger` of every address from which somebody came with a wrong key.
         Without `certificates` nothing is encrypted. `shares`: what users have under way, here and at other
@@ -131,19 +131,19 @@ class Server:
         self.port = port
         self.outgoing_bytes_max = outgoing_bytes_max
         self.client_idle_s = client_idle_s
-        self.holdings = Holdings(held_bytes_max)
-        self.shares = shares or Shares(now_us, worked_us)
-        self.turns = Turns(self._call_soon, now_us, TURN_US, self.shares.compete)
+        self.holdings = MemoryAccount(held_bytes_max)
+        self.shares = shares or FairShares(now_us, worked_us)
+        self.turns = TimeSlices(self._call_soon, now_us, TURN_US, self.shares.compete)
         self._stall_timer: asyncio.TimerHandle | None = None
         self._on_peer = on_peer
         self.on_fault = on_fault
         self._on_refusal = on_refusal
-        self._on_nonsense = on_nonsense
+        self._on_violation = on_violation
         self._on_stranger = on_stranger
         self._refusal_of = refusal_of
         self._connections_max = connections_max
         self._clients: set[ServerConnection] = set()
-        self._entrance = Entrance(strangers_max, on_trouble)
+        self._entrance = AcceptPolicy(strangers_max, on_trouble)
         self.certificates = certificates
         self._connections: set[ServerConnection] = set()
         self._peers: dict[_Lane, ServerConnection] = {}
@@ -282,8 +282,8 @@ class Server:
             return
         lane = _Lane(hello.node_id, hello.channel)
         error = connection.error
-        if error is not None and not error.by_peer and error.code in NONSENSE:
-            self._on_nonsense(hello.node_id, error)
+        if error is not None and not error.by_peer and error.code in VIOLATION:
+            self._on_violation(hello.node_id, error)
         if self._peers.get(lane) is connection:
             del self._peers[lane]
             self.handler.lost(hello.node_id)

@@ -10,14 +10,14 @@ import asyncio
 from collections.abc import Callable
 from typing import Protocol
 
-from allsource.cluster.budgets.fair_share import Shares
-from allsource.cluster.budgets.memory import Holdings
-from allsource.cluster.budgets.peer_inbox import Deliveries
-from allsource.cluster.budgets.request_inbox import Intake, Payload
-from allsource.cluster.budgets.time_slices import Turns
+from allsource.cluster.budgets.fair_share import FairShares
+from allsource.cluster.budgets.memory import MemoryAccount
+from allsource.cluster.budgets.peer_inbox import PeerInbox
+from allsource.cluster.budgets.request_inbox import Payload, RequestInbox
+from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.consensus.messages import Beat, Message
-from allsource.cluster.consensus.validation import PeerNonsense
+from allsource.cluster.consensus.validation import ProtocolViolation
 from allsource.cluster.protocol.codec import RequestItem
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import AcceptorConfig, Hello
@@ -66,11 +66,11 @@ class Handler(Protocol):
         ...
 
     def messages(self, peer: str, messages: list[Message]) -> None:
-        """Consensus messages, in the order in which the peer sent them. Raises `PeerNonsense`."""
+        """Consensus messages, in the order in which the peer sent them. Raises `ProtocolViolation`."""
         ...
 
     def beat(self, peer: str, beat: Beat) -> None:
-        """A heartbeat. Raises `PeerNonsense`."""
+        """A heartbeat. Raises `ProtocolViolation`."""
         ...
 
     def eased(self, connection: Caller) -> None:
@@ -87,9 +87,9 @@ class Host(Protocol):
 
     handler: Handler
     acceptor: AcceptorConfig
-    turns: Turns
-    shares: Shares
-    holdings: Holdings
+    turns: TimeSlices
+    shares: FairShares
+    holdings: MemoryAccount
     outgoing_bytes_max: int
     client_idle_s: float
     certificates: NodeCertificates | None
@@ -122,9 +122,9 @@ class ServerConnection(Connection[ServerEvent]):
         self._session = session
         self._server = server
         self._handler = server.handler
-        self._deliveries = Deliveries(self, loop)
+        self._deliveries = PeerInbox(self, loop)
         self.decode = session.receive
-        self._intake = Intake(self, server.turns, server.acceptor.limits.inflight_requests_max)
+        self._intake = RequestInbox(self, server.turns, server.acceptor.limits.inflight_requests_max)
         self._reading = True
         self._waits_for_ease = False
         self._ease_timer: asyncio.TimerHandle | None = None
@@ -223,7 +223,7 @@ class ServerConnection(Connection[ServerEvent]):
             else:
                 assert isinstance(event, Established)
                 self._admitted()
-        except PeerNonsense as error:
+        except ProtocolViolation as error:
             raise ProtocolError(error.code, error.message) from error
 
     def data_received(self, data: bytes) -> None:

@@ -6,7 +6,7 @@ loop for a second with a megabyte, and with it the heartbeats; that was an elect
 
 And a certificate may come with a hundred others, which take a tenth of a second to look at.
 
-So a `Sluice` lies between the socket and TLS. A handshake, and what has many records for its size, goes on
+So a `TlsThrottle` lies between the socket and TLS. A handshake, and what has many records for its size, goes on
 in pieces that take turns; everything else passes at once. A handshake has so many bytes and no more.
 """
 
@@ -18,7 +18,7 @@ import ssl
 from collections.abc import Callable
 from typing import Any, NamedTuple, cast
 
-from allsource.cluster.transport.accept_budget import Ration
+from allsource.cluster.transport.accept_budget import AcceptBudget
 
 PIECE_BYTES = 2 << 10
 """Some 75 KeyUpdates: two or three milliseconds."""
@@ -67,13 +67,13 @@ class Records:
 class Turns(NamedTuple):
     """The turns of the loop that pieces take."""
 
-    handshakes: Ration
+    handshakes: AcceptBudget
     """For the beginning of each connection."""
-    pieces: Ration
+    pieces: AcceptBudget
     """For everything else."""
 
 
-class Sluice(asyncio.BufferedProtocol):
+class TlsThrottle(asyncio.BufferedProtocol):
     """See the module's page. It takes the place of the TLS protocol at the socket's transport."""
 
     def __init__(self, turns: Turns) -> None:
@@ -241,9 +241,9 @@ async def encrypt(
 ) -> None:
     """Have an accepted connection speak TLS, with the protocol that `make` makes. Raises `OSError` if that
     comes to nothing, within `timeout_s`; the socket is the caller's to close then."""
-    loop, sluice, lobby = asyncio.get_running_loop(), Sluice(turns), _Lobby()
-    plain, _ = await loop.connect_accepted_socket(lambda: sluice, accepted)
-    loop.call_soon(sluice.step_between)  # before TLS is told of the transport
+    loop, throttle, lobby = asyncio.get_running_loop(), TlsThrottle(turns), _Lobby()
+    plain, _ = await loop.connect_accepted_socket(lambda: throttle, accepted)
+    loop.call_soon(throttle.step_between)  # before TLS is told of the transport
     transport = await loop.start_tls(
         plain, lobby, context, server_side=True, ssl_handshake_timeout=timeout_s
     )
@@ -251,4 +251,4 @@ async def encrypt(
         raise ConnectionResetError("it has gone already")
     cast(Any, transport).set_read_buffer_limits(high=FULL_BYTES)  # both loops have it, and no type says so
     lobby.lead(cast(asyncio.Transport, _Encrypted(transport, plain)), make)
-    sluice.through()
+    throttle.through()

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable
 
-from allsource.cluster.budgets.rate import Rate
+from allsource.cluster.budgets.rate import TokenBucket
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     PageRead,
@@ -137,7 +137,7 @@ class _Account:
 
     def __init__(self) -> None:
         self.connections = 0
-        self.rates: dict[LimitName, Rate] = {}
+        self.rates: dict[LimitName, TokenBucket] = {}
         self._limits = NO_LIMITS
 
     def go_by(self, limits: Limits, now_us: int) -> None:
@@ -152,7 +152,7 @@ class _Account:
             if per_s != getattr(before, limit):
                 self.rates.pop(limit, None)
                 if per_s is not None:
-                    self.rates[limit] = Rate(per_s, now_us)
+                    self.rates[limit] = TokenBucket(per_s, now_us)
 
     def charge(self, events: int, size: int, now_us: int) -> None:
         """So much was appended, or read."""

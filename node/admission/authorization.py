@@ -36,7 +36,7 @@ from allsource.storage.model.groups import group_behind, owner_of_mark
 from allsource.storage.model.partition import GROUPS, OWN, STREAM_ID_BYTES_MAX, tag_of
 
 
-class Lack(NamedTuple):
+class MissingGrant(NamedTuple):
     """A role that a user does not have, and on what."""
 
     role: Role
@@ -57,7 +57,7 @@ def refusal(user: User, request: Request) -> AccessDenied | None:
     return None if lack is None else denied(user, lack)
 
 
-def denied(user: User, lack: Lack) -> AccessDenied:
+def denied(user: User, lack: MissingGrant) -> AccessDenied:
     """The refusal, with what an operator would have to grant."""
     return AccessDenied(
         f"user {user.name} may not do this: it takes {lack}, and no grant in the file of users gives that",
@@ -65,39 +65,39 @@ def denied(user: User, lack: Lack) -> AccessDenied:
     )
 
 
-def _append(rights: Rights, request: AppendRequest) -> Lack | None:
+def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
     for part in request.parts:
         stream = part.stream
         if stream[:1] == OWN:
             group = group_behind(stream)
             if not group:
-                return Lack("append", "the store's own stream", stream)
+                return MissingGrant("append", "the store's own stream", stream)
             if not rights.consume.covers(group):
-                return Lack("consume", "group", group)
+                return MissingGrant("consume", "group", group)
         elif not rights.append_streams.covers(stream):
-            return Lack("append", "stream", stream)
+            return MissingGrant("append", "stream", stream)
         elif "{" in stream and (tag := tag_of(stream)) and not rights.append_tags.covers(tag):
-            return Lack("append", "tag", tag)
+            return MissingGrant("append", "tag", tag)
     for mark in request.marks:
         if not rights.consume.covers(owner := owner_of_mark(mark.name)):
-            return Lack("consume", "mark or group", owner)
+            return MissingGrant("consume", "mark or group", owner)
     return None
 
 
-def _read_stream(rights: Rights, request: ReadStream) -> Lack | None:
+def _read_stream(rights: Rights, request: ReadStream) -> MissingGrant | None:
     stream = request.stream
     if stream[:1] == OWN:
         return _read_own(rights, group_behind(stream))
-    return None if rights.read_streams.covers(stream) else Lack("read", "stream", stream)
+    return None if rights.read_streams.covers(stream) else MissingGrant("read", "stream", stream)
 
 
-def _read_own(rights: Rights, group: str) -> Lack | None:
+def _read_own(rights: Rights, group: str) -> MissingGrant | None:
     if "ops" in rights.roles or (group and rights.consume.covers(group)):
         return None
-    return Lack("consume", "group", group) if group else Lack("ops")
+    return MissingGrant("consume", "group", group) if group else MissingGrant("ops")
 
 
-def _read_partition(rights: Rights, request: ReadPartition) -> Lack | None:
+def _read_partition(rights: Rights, request: ReadPartition) -> MissingGrant | None:
     if request.forward and request.from_position == NUMBER_MAX and not _has_nothing(rights):
         return None  # behind every event: it only tells how many there are, as each answer does
     return _read_all(rights, request)
@@ -107,62 +107,72 @@ def _has_nothing(rights: Rights) -> bool:
     return rights.read_streams.is_empty and rights.consume.is_empty and "ops" not in rights.roles
 
 
-def _read_all(rights: Rights, request: ReadPartition | ListStreams) -> Lack | None:
+def _read_all(rights: Rights, request: ReadPartition | ListStreams) -> MissingGrant | None:
     """All streams that begin with the prefix."""
     prefix = request.prefix
     if prefix[:1] == OWN:
         return _read_all_own(rights, prefix)
     if rights.read_streams.covers_all(prefix):
         return None
-    return Lack("read", "all streams that begin with", prefix) if prefix else Lack("read", "all streams")
-
-
-def _read_all_own(rights: Rights, prefix: str) -> Lack | None:
-    if "ops" in rights.roles:
-        return None
-    if not prefix.startswith(GROUPS):
-        return Lack("ops")
-    group, slash, _ = prefix[len(GROUPS) :].partition("/")
-    if rights.consume.covers(group) if slash else rights.consume.covers_all(group):
-        return None
-    return Lack("consume", "all groups that begin with", group) if group else Lack("consume", "all groups")
-
-
-def _read_stats(rights: Rights, request: ReadStats) -> Lack | None:
     return (
-        None if rights.read_streams.covers_all() or "ops" in rights.roles else Lack("read", "all streams")
+        MissingGrant("read", "all streams that begin with", prefix)
+        if prefix
+        else MissingGrant("read", "all streams")
     )
 
 
-def _read_tag(rights: Rights, request: ReadTag) -> Lack | None:
-    return None if rights.read_tags.covers(request.tag) else Lack("read", "tag", request.tag)
+def _read_all_own(rights: Rights, prefix: str) -> MissingGrant | None:
+    if "ops" in rights.roles:
+        return None
+    if not prefix.startswith(GROUPS):
+        return MissingGrant("ops")
+    group, slash, _ = prefix[len(GROUPS) :].partition("/")
+    if rights.consume.covers(group) if slash else rights.consume.covers_all(group):
+        return None
+    return (
+        MissingGrant("consume", "all groups that begin with", group)
+        if group
+        else MissingGrant("consume", "all groups")
+    )
 
 
-def _read_mark(rights: Rights, request: ReadMark) -> Lack | None:
+def _read_stats(rights: Rights, request: ReadStats) -> MissingGrant | None:
+    return (
+        None
+        if rights.read_streams.covers_all() or "ops" in rights.roles
+        else MissingGrant("read", "all streams")
+    )
+
+
+def _read_tag(rights: Rights, request: ReadTag) -> MissingGrant | None:
+    return None if rights.read_tags.covers(request.tag) else MissingGrant("read", "tag", request.tag)
+
+
+def _read_mark(rights: Rights, request: ReadMark) -> MissingGrant | None:
     owner = owner_of_mark(request.name)
     if "ops" in rights.roles or rights.consume.covers(owner):
         return None
-    return Lack("consume", "mark or group", owner)
+    return MissingGrant("consume", "mark or group", owner)
 
 
-def _beat(rights: Rights, request: MemberBeat) -> Lack | None:
+def _beat(rights: Rights, request: MemberBeat) -> MissingGrant | None:
     is_look = not request.member
     if (is_look and "ops" in rights.roles) or rights.consume.covers(request.group):
         return None
-    return Lack("consume", "group", request.group)
+    return MissingGrant("consume", "group", request.group)
 
 
-def _for_nodes(rights: Rights, request: PassOn | OnBehalf) -> Lack | None:
+def _for_nodes(rights: Rights, request: PassOn | OnBehalf) -> MissingGrant | None:
     """Only nodes are served it; whoever asks for it is told so, if the request itself is allowed."""
     return LACKS[type(request.request)](rights, request.request)
 
 
-def _anybody(rights: Rights, request: DescribeCluster | Ping) -> Lack | None:
+def _anybody(rights: Rights, request: DescribeCluster | Ping) -> MissingGrant | None:
     """What a client needs to find its way. `veil` takes from it what is not for everybody."""
     return None
 
 
-LACKS: Mapping[type[Request], Callable[[Rights, Any], Lack | None]] = {
+LACKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     AppendRequest: _append,
     ReadStream: _read_stream,
     ReadPartition: _read_partition,

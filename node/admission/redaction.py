@@ -33,7 +33,7 @@ HIDDEN_STREAM, HIDDEN_TYPE = "$hidden", "Hidden"
 """In the place of a stream's name, and of its events' types."""
 _BEHIND_OWN = f"{OWN}\U0010ffff"
 """Behind the names of all streams of the store's own."""
-_MEASURES = {"stored_bytes": 0}
+_INSTRUMENTS = {"stored_bytes": 0}
 _OF_PARTITION = {"commit_index": 0, "last_position": 0, "damaged": None}
 
 Reply = Callable[[Result | AllsourceError], None]
@@ -89,4 +89,4 @@ def _for_everybody(view: dict[str, Any]) -> dict[str, Any]:
         {**move, "catching_up": [{**one, "missing_entries": None} for one in move["catching_up"]]}
         for move in view.get("moves", ())
     ]
-    return {**view, **_MEASURES, "partitions": partitions, "moves": moves}
+    return {**view, **_INSTRUMENTS, "partitions": partitions, "moves": moves}

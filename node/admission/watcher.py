@@ -45,7 +45,7 @@ class _Stamp(NamedTuple):
 _UNREAD = _Stamp(0, 0, 0)
 
 
-class UsersKeeper:
+class UsersWatcher:
     """See the module's page. `user_proof.KnownUsers` for handshakes. Making one reads the file: it raises
     `ConfigFault`, for a node that does not know who may do what serves nobody."""
 

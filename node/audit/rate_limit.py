@@ -13,7 +13,7 @@ EVERY_S = 30.0
 """After so long there may be one more."""
 
 
-class Allowance:
+class RecordLimiter:
     """That of one kind. Times are seconds of any clock that never goes back."""
 
     __slots__ = ("_whole_at_s",)

@@ -15,10 +15,10 @@ from contextlib import suppress
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, AppendResult
-from allsource.node.audit.rate_limit import Allowance
+from allsource.node.audit.rate_limit import RecordLimiter
 from allsource.node.audit.record import Record, fitting
 from allsource.node.observe.audit import KINDS
-from allsource.node.observe.log_backoff import Reminder
+from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.internal import SubmitOwn, asked
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import AllsourceError, NoOwner, OutcomeUnknown, Unavailable
@@ -29,7 +29,7 @@ WAITING_MAX = 500
 """Records in memory; with 4 KiB each, 2 MB."""
 PAUSE_S = 0.5
 """Between two attempts."""
-PATIENCE_US = 10_000_000
+TIMEOUTS_US = 10_000_000
 """The log tells of records that have waited for so long."""
 
 
@@ -51,13 +51,13 @@ class AuditTrail:
         self._log = log
         self._steady_us = steady_us
         self._wall_us = wall_us
-        self._allowances = {kind: Allowance() for kind in KINDS}
+        self._allowances = {kind: RecordLimiter() for kind in KINDS}
         self._waiting: asyncio.Queue[Record] = asyncio.Queue(WAITING_MAX)
         self._missing = 0
         """Records that are left out, and of which no later one will tell yet."""
         self._untold = 0
         """Records that were taken, and of which the stream does not tell yet, one way or the other."""
-        self._left_out, self._held_up = Reminder(steady_us), Reminder(steady_us)
+        self._left_out, self._held_up = LogBackoff(steady_us), LogBackoff(steady_us)
         self._task: asyncio.Task[None] | None = None
 
     def take(self, kind: str, facts: Mapping[str, object]) -> None:
@@ -135,7 +135,7 @@ class AuditTrail:
         await asked(submit, request, AppendResult)
 
     def _tell_of_waiting(self, since_us: int, error: AllsourceError) -> None:
-        if self._steady_us() - since_us >= PATIENCE_US and self._held_up.holds():
+        if self._steady_us() - since_us >= TIMEOUTS_US and self._held_up.holds():
             self._log.warning(
                 f"records for {AUDIT_STREAM} wait in memory until they can be stored",
                 records=1 + self._waiting.qsize(),

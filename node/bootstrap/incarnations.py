@@ -1,6 +1,6 @@
 """What this node remembers for its handshakes, and what it does when a peer takes it for an older copy.
 
-`Formation` keeps it durably; consensus knows what peers acknowledged. A start that is new is compared with
+`Bootstrap` keeps it durably; consensus knows what peers acknowledged. A start that is new is compared with
 the latter, then written down, and only then counts: nothing of that peer has been acted on before. Where
 something cannot be written down, the process ends (RULES.md rule 16), and so it does when a peer that
 has proved who it is shows that our own data directory is an older copy.
@@ -22,17 +22,17 @@ from allsource.cluster.protocol.incarnations import (
     lost_acknowledgement,
     outpaced,
 )
-from allsource.node.bootstrap.join_state import Formation
+from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.replica.exit import EXIT_STORAGE, end_for_failed_sync, end_process
 from allsource.storage.model.errors import DiskFull
 
 
-class Acquaintances:
+class IncarnationCheck:
     """See the module's page. It is the `Memory` of `cluster.protocol.incarnations`."""
 
     def __init__(
         self,
-        formation: Formation,
+        bootstrap: Bootstrap,
         log: FilteringBoundLogger,
         *,
         log_ends: Callable[[], Sequence[LogEnd]],
@@ -44,24 +44,24 @@ class Acquaintances:
         far our logs went when this process started. `acknowledged_by`: what a peer's
         replica acknowledged to this node as a leader. `takes_part`: whether this node is a member, which
         could break a promise."""
-        self._formation = formation
+        self._bootstrap = bootstrap
         self._log = log
         self._acknowledged_by = acknowledged_by
         self._takes_part = takes_part
         self._removed = removed
         self.log_ends = log_ends
-        self.nonce_of = formation.nonce_of
-        self.refusal_of = formation.refusal_of
-        self.remembered: Callable[[], Mapping[str, Start]] = formation.remembered
+        self.nonce_of = bootstrap.nonce_of
+        self.refusal_of = bootstrap.refusal_of
+        self.remembered: Callable[[], Mapping[str, Start]] = bootstrap.remembered
 
     def meet(
         self, peer: str, start: Start, log_ends: Sequence[LogEnd], asked: Start | None
     ) -> ProtocolError | None:
         """See `Memory.meet`."""
-        foreign = self._formation.refusal_of(peer, start.replica_id)
+        foreign = self._bootstrap.refusal_of(peer, start.replica_id)
         if foreign is not None:
             return foreign
-        remembered = self._formation.remembered().get(peer)
+        remembered = self._bootstrap.remembered().get(peer)
         if start == remembered:
             return None
         refusal = outpaced(peer, start, asked, remembered) or lost_acknowledgement(
@@ -70,7 +70,7 @@ class Acquaintances:
         if refusal is not None:
             return refusal
         try:
-            self._formation.remember(peer, start)
+            self._bootstrap.remember(peer, start)
         except DiskFull as full:
             return ProtocolError("disk_full", f"a new start cannot be written down now: {full.message}")
         except Exception as error:
@@ -81,7 +81,7 @@ class Acquaintances:
     def greeted(self, peer: str) -> bool:
         """Our own connections to a peer were accepted. True if this node may take part from now on."""
         try:
-            return self._formation.greeted(peer)
+            return self._bootstrap.greeted(peer)
         except Exception as error:
             end_for_failed_sync(self._log, error)
             raise
@@ -89,7 +89,7 @@ class Acquaintances:
     def found_if_agreed(self) -> None:
         """Found the cluster, if this node has met all other founders or is the only one."""
         try:
-            self._formation.found_if_agreed()
+            self._bootstrap.found_if_agreed()
         except Exception as error:
             end_for_failed_sync(self._log, error)
             raise
@@ -97,7 +97,7 @@ class Acquaintances:
     def joins(self) -> None:
         """This node is about to ask a cluster to take it in."""
         try:
-            self._formation.join()
+            self._bootstrap.join()
         except Exception as error:
             end_for_failed_sync(self._log, error)
             raise
@@ -105,7 +105,7 @@ class Acquaintances:
     def taken_in(self, by_map: ClusterMap) -> None:
         """The cluster has made this node a member, which may take part from now on."""
         try:
-            self._formation.taken_in(by_map)
+            self._bootstrap.taken_in(by_map)
         except Exception as error:
             end_for_failed_sync(self._log, error)
             raise
@@ -117,7 +117,7 @@ class Acquaintances:
         if error.code != REGRESSED:
             return
         try:
-            self._formation.doubt(peer, error.message)
+            self._bootstrap.doubt(peer, error.message)
         except Exception as failure:
             end_for_failed_sync(self._log, failure)
             raise

@@ -89,7 +89,7 @@ class Meta(Protocol):
     def put_meta(self, values: Mapping[str, bytes]) -> None: ...
 
 
-class Standing(Enum):
+class JoinState(Enum):
     """Whether a node may take part, by what it durably knows."""
 
     FORMING = "it has not met every founder yet, nor was it taken in"
@@ -98,7 +98,7 @@ class Standing(Enum):
     REMOVED = "the cluster map has taken it out"
 
 
-class Formation:
+class Bootstrap:
     """See the module's page.
 
     Whatever writes here raises what the storage raises, and has then changed nothing that is answered here:
@@ -182,13 +182,13 @@ class Formation:
     # -- ourselves
 
     @property
-    def standing(self) -> Standing:
+    def standing(self) -> JoinState:
         """Whether this node may take part."""
         if self._is_formed and self._is_out():
-            return Standing.REMOVED
+            return JoinState.REMOVED
         if self._doubts:
-            return Standing.DOUBTED
-        return Standing.ADMITTED if self._is_formed else Standing.FORMING
+            return JoinState.DOUBTED
+        return JoinState.ADMITTED if self._is_formed else JoinState.FORMING
 
     def _is_out(self) -> bool:
         return self._replica_id in self.map.removed or self._node_id not in self.addresses
@@ -315,7 +315,7 @@ class Formation:
             self._meta.put_meta({_AGREED + peer: self._agreement()})
             if not self._waits:
                 self.found_if_agreed()
-        return self.standing is Standing.ADMITTED and before is not Standing.ADMITTED
+        return self.standing is JoinState.ADMITTED and before is not JoinState.ADMITTED
 
     def _unmet(self) -> list[str]:
         return [peer for peer in self._peers if self._meta.get_meta(_AGREED + peer) != self._agreement()]

@@ -28,7 +28,7 @@ def founding_copies(partitions: Iterable[int], number: int = 0) -> dict[str, byt
     return {f"{_COPY}{partition}": b"%d" % number for partition in partitions}
 
 
-class Copies:
+class LocalReplicas:
     """See the module's page. `kept`: by partition, the number of the copy that is here."""
 
     def __init__(self, store: Store, partitions: int) -> None:

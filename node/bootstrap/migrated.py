@@ -18,7 +18,7 @@ from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import StorageFault
 
 _MAP = "map"
-"""Where `Formation` stores the map, from the first start after the migration."""
+"""Where `Bootstrap` stores the map, from the first start after the migration."""
 _SHAPE = "formed"
 """In format 1: JSON with the members in file order, the partitions and the replication factor."""
 

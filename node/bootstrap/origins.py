@@ -30,7 +30,7 @@ from allsource.cluster.protocol.incarnations import FOUNDERS_DIFFER, NOT_A_MEMBE
 from allsource.cluster.protocol.origin import WRONG_CLUSTER, Origin
 from allsource.cluster.protocol.requests import ReadStream, StreamPage
 from allsource.config.values import written_address
-from allsource.node.bootstrap.join_state import Formation, Standing
+from allsource.node.bootstrap.join_state import Bootstrap, JoinState
 from allsource.node.reconcile.reconciler import map_in
 from allsource.node.replica.exit import end_for_failed_sync
 from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
@@ -57,7 +57,7 @@ class Origins:
 
     def __init__(
         self,
-        formation: Formation,
+        bootstrap: Bootstrap,
         identity: Identity,
         log: FilteringBoundLogger,
         *,
@@ -67,35 +67,35 @@ class Origins:
     ) -> None:
         """`join` asks to join the cluster, at these HTTP addresses too. `stop` stops the node, with a
         reason. `close_clients` closes all client connections, so that clients repeat their handshake."""
-        self._formation = formation
+        self._bootstrap = bootstrap
         self._me = identity
         self._log = log
         self._join = join
         self._stop = stop
         self._close_clients = close_clients
-        self._told_clients = formation.founding_id
+        self._told_clients = bootstrap.founding_id
 
     # -- what this node says
 
     def origin(self, dialled: str = "") -> Origin:
         """See `OriginCheck.origin`."""
-        formation = self._formation
-        origin = Origin(formation.founding_id, formation.terms)
-        member = formation.map.member(dialled)
+        bootstrap = self._bootstrap
+        origin = Origin(bootstrap.founding_id, bootstrap.terms)
+        member = bootstrap.map.member(dialled)
         if member is None:
             return origin
-        met = formation.remembered().get(dialled)
+        met = bootstrap.remembered().get(dialled)
         origin = origin._replace(expects=met.replica_id if met is not None else member.replica_id)
-        if formation.standing is Standing.FORMING:
+        if bootstrap.standing is JoinState.FORMING:
             return origin
-        others = [one for one in formation.map.members if one is not member]
+        others = [one for one in bootstrap.map.members if one is not member]
         return origin._replace(members=tuple(written_address(one.host, one.http_port) for one in others))
 
     def welcome_client(self) -> str:
         """See `OriginCheck.welcome_client`. A wiped node would show a client a cluster of its own."""
-        if self._formation.conflict:
-            raise ProtocolError(_WIPED, self._formation.conflict)
-        return self._formation.founding_id
+        if self._bootstrap.conflict:
+            raise ProtocolError(_WIPED, self._bootstrap.conflict)
+        return self._bootstrap.founding_id
 
     # -- what peers say
 
@@ -107,26 +107,26 @@ class Origins:
 
     def check_dialler(self, node_id: str, origin: Origin | None, *, has_logs: bool) -> None:
         """See `OriginCheck.check_dialler`."""
-        formation, me = self._formation, self._me
+        bootstrap, me = self._bootstrap, self._me
         if origin is None:
             # A node of 103af6a has logs only as a member, and dials only the members of its cluster.
-            if has_logs and formation.may_found and len(formation.map.members) == 1:
+            if has_logs and bootstrap.may_found and len(bootstrap.map.members) == 1:
                 self._conflict(f"node {node_id}", _UNKNOWN)
             return
-        if origin.members and origin.expects == me.replica_id and not formation.may_found:
+        if origin.members and origin.expects == me.replica_id and not bootstrap.may_found:
             self._learn(origin.founding_id)  # its cluster has this very directory as a member
-        if origin.members and formation.standing is Standing.FORMING:
+        if origin.members and bootstrap.standing is JoinState.FORMING:
             self._dialled_by_member(node_id, origin)
         elif origin.members and self._is_of_another_founding(origin):
             # If this cluster has its own directory for the dialler, the dialler is the one left over.
-            known = formation.map.member(node_id)
+            known = bootstrap.map.member(node_id)
             if known is None or not known.replica_id:
                 self._conflict(f"node {node_id}", origin.founding_id)
         self._check_same_founding(node_id, origin)
         if origin.expects:
             check_replica(me.node_id, me.replica_id, Start(origin.expects, 0, b""))
-        if formation.conflict and not origin.members:  # other wiped founders must not count on this one
-            raise ProtocolError(WRONG_CLUSTER, formation.conflict)
+        if bootstrap.conflict and not origin.members:  # other wiped founders must not count on this one
+            raise ProtocolError(WRONG_CLUSTER, bootstrap.conflict)
 
     def _dialled_by_member(self, node_id: str, origin: Origin) -> None:
         """A member has dialled this node, which is not a member yet."""
@@ -135,18 +135,18 @@ class Origins:
             raise ProtocolError(NOT_A_MEMBER, f"node {self._me.node_id} has not joined the cluster yet")
         if origin.expects != self._me.replica_id:
             self._conflict(f"node {node_id}", origin.founding_id or _UNKNOWN)
-        elif self._formation.joins:  # the cluster has added this node, and the answer was lost
+        elif self._bootstrap.joins:  # the cluster has added this node, and the answer was lost
             self._join(origin.members)
 
     def check_founder(self, node_id: str, origin: Origin | None) -> None:
         """See `OriginCheck.check_founder`."""
-        is_forming = self._formation.standing is Standing.FORMING
+        is_forming = self._bootstrap.standing is JoinState.FORMING
         theirs, peer_id = ({}, "") if origin is None else (origin.terms, origin.founding_id)
         if peer_id and not is_forming:  # the founding ids have been compared
             return
         if not theirs and (peer_id or not is_forming):  # the peer is not a founder
             return
-        reason = disagreement(self._me.node_id, self._formation.terms, node_id, theirs)
+        reason = disagreement(self._me.node_id, self._bootstrap.terms, node_id, theirs)
         if reason:
             if is_forming:
                 self._stop(reason)
@@ -158,14 +158,14 @@ class Origins:
         Such a node says the same about a replacement that it has not heard of yet. So the report counts
         only against a node that could found a cluster, or has founded one and is its only member.
         """
-        formation = self._formation
+        bootstrap = self._bootstrap
         if code == _WIPED and message.startswith(f"node {self._me.node_id} was replica "):
-            is_alone = bool(formation.terms) and len(formation.map.members) == 1
-            if formation.may_found or is_alone:
+            is_alone = bool(bootstrap.terms) and len(bootstrap.map.members) == 1
+            if bootstrap.may_found or is_alone:
                 self._conflict("a peer", _UNKNOWN)
 
     def _is_of_another_founding(self, origin: Origin) -> bool:
-        ours = self._formation.founding_id
+        ours = self._bootstrap.founding_id
         return bool(ours and origin.founding_id and ours != origin.founding_id)
 
     def _check_same_founding(self, node_id: str, origin: Origin) -> None:
@@ -173,20 +173,20 @@ class Origins:
             raise ProtocolError(
                 WRONG_CLUSTER,
                 f"nodes {self._me.node_id} and {node_id} belong to two clusters that were founded "
-                f"separately (founding ids {self._formation.founding_id} and {origin.founding_id}). Stop "
+                f"separately (founding ids {self._bootstrap.founding_id} and {origin.founding_id}). Stop "
                 "the nodes of the obsolete cluster; each can return with an empty data directory after "
                 "`allsource cluster replace`",
             )
 
     def _conflict(self, who: str, theirs: str) -> None:
         """Another cluster has a member with this node's name and address."""
-        formation = self._formation
-        if formation.conflict or formation.ignores(theirs):
+        bootstrap = self._bootstrap
+        if bootstrap.conflict or bootstrap.ignores(theirs):
             return
-        has_founded = formation.standing is not Standing.FORMING
+        has_founded = bootstrap.standing is not JoinState.FORMING
         reason = _advice(self._me.node_id, who, theirs, has_founded=has_founded)
         try:
-            formation.record_conflict(theirs, reason)
+            bootstrap.record_conflict(theirs, reason)
         except Exception as error:
             end_for_failed_sync(self._log, error)
             raise
@@ -204,20 +204,20 @@ class Origins:
         A node that is not a founder usually learns the founding id from a peer. In a cluster from 103af6a
         whose founders are all gone, no peer knows it, and each node computes it from the first map.
         """
-        formation = self._formation
-        if not formation.founding_id:
+        bootstrap = self._bootstrap
+        if not bootstrap.founding_id:
             with suppress(NotFound, Corrupt):  # the next call tries again
-                first = map_in(pages.read_stream(_FIRST_MAP, formation.map.control, commit))
+                first = map_in(pages.read_stream(_FIRST_MAP, bootstrap.map.control, commit))
                 if not first.copy_offset:  # a forced recovery may have written a later map in its place
                     self._learn(founding_id(first))
-        if formation.founding_id != self._told_clients:
-            self._told_clients = formation.founding_id
+        if bootstrap.founding_id != self._told_clients:
+            self._told_clients = bootstrap.founding_id
             self._close_clients()
 
     def _learn(self, found: str) -> None:
-        if found and not self._formation.founding_id:
+        if found and not self._bootstrap.founding_id:
             try:
-                self._formation.learn_founding_id(found)
+                self._bootstrap.learn_founding_id(found)
             except DiskFull:
                 pass  # the next handshake or `look` tries again
             except Exception as error:

@@ -13,23 +13,23 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Welcome
 from allsource.cluster.protocol.incarnations import FOUNDERS_DIFFER, NOT_A_MEMBER, REGRESSED, REMOVED
-from allsource.node.bootstrap.incarnations import Acquaintances
-from allsource.node.bootstrap.join_state import Formation, Standing
-from allsource.node.participation import Part
-from allsource.node.replica.member import Member
+from allsource.node.bootstrap.incarnations import IncarnationCheck
+from allsource.node.bootstrap.join_state import Bootstrap, JoinState
+from allsource.node.participation import Participation
+from allsource.node.replica.member import ServingNode
 
 _LOOK_S = 0.05
 
 
-class Encounters:
+class PeerEvents:
     """See the module's page. It is the `Listener` of `PeerLinks`."""
 
     def __init__(
         self,
-        formation: Formation,
-        acquaintances: Acquaintances,
-        part: Part,
-        make_member: Callable[[], Member],
+        bootstrap: Bootstrap,
+        incarnation_check: IncarnationCheck,
+        part: Participation,
+        make_member: Callable[[], ServingNode],
         log: FilteringBoundLogger,
         *,
         asks_to_join: Callable[[], None],
@@ -38,8 +38,8 @@ class Encounters:
         """`make_member` is called once, when this node begins to take part. `asks_to_join` is called when
         the others belong to a cluster that this node is no member of yet; perhaps many times. `stop`
         stops the node, with a reason."""
-        self._formation = formation
-        self._acquaintances = acquaintances
+        self._bootstrap = bootstrap
+        self._incarnation_check = incarnation_check
         self._part = part
         self._make_member = make_member
         self._log = log
@@ -51,7 +51,7 @@ class Encounters:
     @property
     def may_found(self) -> bool:
         """Whether this node has yet to found a cluster, and knows no reason against it."""
-        return self._formation.may_found
+        return self._bootstrap.may_found
 
     async def listen_first(self, wait_s: float) -> None:
         """Before this node founds a cluster, give the members of an existing one time to dial it."""
@@ -64,39 +64,39 @@ class Encounters:
         """Take part now, if this node may; else say what it waits for."""
         if self._part.member is not None:  # a cluster has added it while it listened
             return
-        self._acquaintances.found_if_agreed()
-        match self._formation.standing:
-            case Standing.ADMITTED:
+        self._incarnation_check.found_if_agreed()
+        match self._bootstrap.standing:
+            case JoinState.ADMITTED:
                 self._take_part()
-            case Standing.DOUBTED:
-                doubts = self._formation.doubts()
+            case JoinState.DOUBTED:
+                doubts = self._bootstrap.doubts()
                 self._part.complaints.update({peer: f"{REGRESSED}: {why}" for peer, why in doubts.items()})
                 self._log.error(
                     "takes no part until its peers accept it: they found that its data directory is an "
                     "older copy",
                     doubts=dict(doubts),
                 )
-            case Standing.FORMING if self._formation.joins:
+            case JoinState.FORMING if self._bootstrap.joins:
                 self.ask_to_join()
-            case Standing.FORMING if self._formation.conflict:
-                self._log.error("this node does not found a cluster", reason=self._formation.conflict)
-            case Standing.FORMING:
+            case JoinState.FORMING if self._bootstrap.conflict:
+                self._log.error("this node does not found a cluster", reason=self._bootstrap.conflict)
+            case JoinState.FORMING:
                 self._log.info(
-                    "first start of this node: meeting the others", missing=self._formation.missing()
+                    "first start of this node: meeting the others", missing=self._bootstrap.missing()
                 )
-            case Standing.REMOVED:
+            case JoinState.REMOVED:
                 pass  # it is not started (`node.daemon`)
 
     def ask_to_join(self) -> None:
         """A cluster exists, and this node is not a member of it."""
-        if self._formation.is_restored:  # its logs would be taken for empty replicas
+        if self._bootstrap.is_restored:  # its logs would be taken for empty replicas
             self._stop(
                 "this data directory was restored, so it can only found a new cluster with the nodes that "
                 "were restored with it, but its peers belong to another cluster or have another file. To "
                 "join their cluster, start this node with an empty directory"
             )
             return
-        self._acquaintances.joins()
+        self._incarnation_check.joins()
         self._asks_to_join()
 
     def _take_part(self) -> None:
@@ -116,7 +116,7 @@ class Encounters:
         self._part.view.met(peer, incarnation)
         if self._founds_otherwise(peer, welcome):
             return
-        if self._acquaintances.greeted(peer):
+        if self._incarnation_check.greeted(peer):
             self._take_part()
             self._log.info("met all members, and is doubted by none")
         else:
@@ -125,10 +125,10 @@ class Encounters:
     def _founds_otherwise(self, peer: str, welcome: Welcome) -> bool:
         """Whether this node and the peer are founders with different lists of founders: each would begin a
         cluster of its own."""
-        ours = self._formation.addresses.keys()
-        if self._formation.standing is not Standing.FORMING or welcome.addresses.keys() == ours:
+        ours = self._bootstrap.addresses.keys()
+        if self._bootstrap.standing is not JoinState.FORMING or welcome.addresses.keys() == ours:
             return False
-        if self._formation.joins:  # and the answer that says so is on its way
+        if self._bootstrap.joins:  # and the answer that says so is on its way
             return True
         theirs = ", ".join(sorted(welcome.addresses))
         self._complain(
@@ -146,15 +146,15 @@ class Encounters:
     def refused(self, peer: str, error: Exception) -> None:
         """A peer cannot be reached, or will not have us."""
         if isinstance(error, ProtocolError) and error.by_peer:
-            self._acquaintances.refused_by(peer, error)
+            self._incarnation_check.refused_by(peer, error)
         self._part.now.refused(peer)
         if isinstance(error, ProtocolError):
             if error.code == NOT_A_MEMBER:  # of two maps, one is older
-                if error.by_peer and self._formation.standing is Standing.FORMING:
+                if error.by_peer and self._bootstrap.standing is JoinState.FORMING:
                     self.ask_to_join()
             elif error.code != REMOVED:  # that one is told once, when the node stops for it
                 self._complain(peer, str(error))
-            if error.code == FOUNDERS_DIFFER and self._formation.standing is Standing.FORMING:
+            if error.code == FOUNDERS_DIFFER and self._bootstrap.standing is JoinState.FORMING:
                 self._stop(error.message)
 
     def _complain(self, peer: str, reason: str) -> None:

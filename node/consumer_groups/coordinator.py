@@ -29,7 +29,7 @@ MEMBERS_MAX = 1024
 GROUPS_MAX = 4096
 
 
-class Share(NamedTuple):
+class Assignment(NamedTuple):
     """What a member is told."""
 
     partitions: tuple[int, ...]
@@ -38,7 +38,7 @@ class Share(NamedTuple):
     """Each partition that somebody has, and who."""
 
 
-class GroupFigures(NamedTuple):
+class GroupMetrics(NamedTuple):
     """A group, for the metrics."""
 
     members: int
@@ -57,7 +57,7 @@ class _Member:
         """What it was told to have: it may hold that, whatever it said before."""
 
 
-class Group:
+class GroupCoordinator:
     """One group, from the moment in which this node began to coordinate it."""
 
     def __init__(self, partitions: int, now: int, *, is_new: bool) -> None:
@@ -78,7 +78,7 @@ class Group:
         behind: int = 0,
         leaves: bool = False,
         rests: bool = False,
-    ) -> Share:
+    ) -> Assignment:
         """A member says what it holds; what it is to have. `behind`: positions that are in front of it.
         `leaves`: it goes, and takes up nothing more; it has gone when it holds nothing. `rests`: the group
         is paused, and nobody is to have anything."""
@@ -109,7 +109,7 @@ class Group:
         ]
         self._holders |= dict.fromkeys(share, name)
         member.told = frozenset(share)
-        return Share(tuple(share), self._all_holders())
+        return Assignment(tuple(share), self._all_holders())
 
     def has_room_for(self, name: str) -> bool:
         """Whether a member of this name may beat."""
@@ -124,15 +124,15 @@ class Group:
         """Whether no member is heard any more."""
         return all(_is_silent(member, now) for member in self._members.values())
 
-    def figures(self, now: int) -> GroupFigures:
+    def figures(self, now: int) -> GroupMetrics:
         """How many there are, and how much is in front of them."""
         living = [member for member in self._members.values() if not _is_silent(member, now)]
-        return GroupFigures(len(living), sum(member.behind for member in living))
+        return GroupMetrics(len(living), sum(member.behind for member in living))
 
-    def look(self, now: int) -> Share:
+    def look(self, now: int) -> Assignment:
         """Who holds what, for somebody who is no member."""
         silent = {name for name, member in self._members.items() if _is_silent(member, now)}
-        return Share((), tuple([held for held in self._all_holders() if held[1] not in silent]))
+        return Assignment((), tuple([held for held in self._all_holders() if held[1] not in silent]))
 
     def _all_holders(self) -> tuple[tuple[int, str], ...]:
         return tuple(sorted(self._holders.items()))

@@ -22,8 +22,8 @@ from allsource.node.consumer_groups.coordinator import (
     GROUPS_MAX,
     MEMBERS_MAX,
     SESSION_US,
-    Group,
-    GroupFigures,
+    GroupCoordinator,
+    GroupMetrics,
 )
 from allsource.storage.model.errors import NotFound, Overloaded
 from allsource.storage.model.groups import PAUSED, stream_of_group
@@ -39,11 +39,11 @@ class _Kept(NamedTuple):
     """A group, the term of its partition in which this node coordinates it, and the user who came first."""
 
     term: int
-    group: Group
+    group: GroupCoordinator
     user: str
 
 
-class GroupDesk:
+class GroupHost:
     """See the module's page. `partitions`: those of the cluster. `term_of`: the term of a partition."""
 
     def __init__(
@@ -72,7 +72,9 @@ class GroupDesk:
             holders = kept.group.look(now).holders if kept is not None and kept.term == term else ()
             return MemberShare(beat.group, rests, version, (), holders)
         if kept is None or kept.term != term:
-            group = self._begin(beat.group, term, Group(self._partitions, now, is_new=not version), user)
+            group = self._begin(
+                beat.group, term, GroupCoordinator(self._partitions, now, is_new=not version), user
+            )
         else:
             group = kept.group
         if not group.has_room_for(beat.member):
@@ -82,7 +84,7 @@ class GroupDesk:
         )
         return MemberShare(beat.group, rests, version, share.partitions, share.holders)
 
-    def figures(self) -> dict[str, GroupFigures]:
+    def figures(self) -> dict[str, GroupMetrics]:
         """The groups that have members, as far as this node coordinates them."""
         now = self._now_us()
         self._forget_silent(now)
@@ -98,7 +100,7 @@ class GroupDesk:
             return 0, ""
         return page.current_version, page.events()[0].type
 
-    def _begin(self, name: str, term: int, group: Group, user: str) -> Group:
+    def _begin(self, name: str, term: int, group: GroupCoordinator, user: str) -> GroupCoordinator:
         """Coordinate a group from now on, in place of the one of this name in another term."""
         before = self._kept.get(name)
         if before is None:

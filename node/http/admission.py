@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
-from allsource.cluster.budgets.fair_share import Share, Shares
+from allsource.cluster.budgets.fair_share import FairShares, UserWindow
 from allsource.cluster.protocol.requests import Request, Result
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import refusal
@@ -22,13 +22,13 @@ from allsource.node.admission.users import User
 from allsource.storage.model.errors import AllsourceError, Overloaded
 
 
-class Turnstile:
+class Admission:
     """What users have under way at this node, and used of it. `now_us`: a monotonic clock. `refused` hears
     of each request that does not get through."""
 
     def __init__(
         self,
-        shares: Shares,
+        shares: FairShares,
         accounts: Accounts,
         now_us: Callable[[], int],
         refused: Callable[[AllsourceError], None] = lambda error: None,
@@ -55,14 +55,14 @@ class Entry(NamedTuple):
     user: str = ""
 
 
-class Gate:
-    """The way of one user's requests to the service. Without a `turnstile` nobody waits."""
+class UserAdmission:
+    """The way of one user's requests to the service. Without a `admission` nobody waits."""
 
-    def __init__(self, user: User, turnstile: Turnstile | None) -> None:
+    def __init__(self, user: User, admission: Admission | None) -> None:
         self._user = user
         self._name = "" if user.has_key else user.name
-        self._turnstile = turnstile
-        self._queue = None if turnstile is None else turnstile.queue_of(self._name)
+        self._admission = admission
+        self._queue = None if admission is None else admission.queue_of(self._name)
 
     def allows(self, request: Request) -> bool:
         """Whether the user may ask this."""
@@ -71,8 +71,8 @@ class Gate:
     def check(self, request: Request) -> None:
         """Raise `AccessDenied` unless the user may ask this."""
         if (refused := refusal(self._user, request)) is not None:
-            if self._turnstile is not None:
-                self._turnstile.refused(refused)
+            if self._admission is not None:
+                self._admission.refused(refused)
             raise refused
 
     async def enter(self, request: Request, timeout_ms: int, reply: Reply) -> Entry:
@@ -80,15 +80,15 @@ class Gate:
         `Overloaded` if the user has used too much, or its turn does not come in time."""
         self.check(request)
         reply = veiled(self._user, request, reply)
-        turnstile, queue = self._turnstile, self._queue
-        if turnstile is None or queue is None:
+        admission, queue = self._admission, self._queue
+        if admission is None or queue is None:
             return Entry(timeout_ms, reply, self._name)
         try:
             left_ms = await queue.turn(request, timeout_ms)
             if not self._user.has_key:
-                reply = self._admitted(request, reply, turnstile.accounts, queue)
+                reply = self._admitted(request, reply, admission.accounts, queue)
         except Overloaded as error:
-            turnstile.refused(error)
+            admission.refused(error)
             raise
 
         def answered(outcome: Result | AllsourceError) -> None:
@@ -115,7 +115,7 @@ class _Queue:
     """One user's requests over HTTP that wait for their turn (`shares.Waiter`). Who came first goes first,
     and is given the place itself: one that was only promised would go to whoever asks just then."""
 
-    def __init__(self, share: Share, now_us: Callable[[], int]) -> None:
+    def __init__(self, share: UserWindow, now_us: Callable[[], int]) -> None:
         self.share = share
         self._now_us = now_us
         self._turns: deque[tuple[Request, asyncio.Future[None]]] = deque()

@@ -14,12 +14,12 @@ from aiohttp.typedefs import Handler, Middleware
 
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
-from allsource.node.http.admission import Turnstile
+from allsource.node.http.admission import Admission
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import Checkpoints, checkpoint_routes
-from allsource.node.http.cluster import Steward, cluster_routes
-from allsource.node.http.connection_context import holder_of
-from allsource.node.http.error_log import Complaints, default_complaints
+from allsource.node.http.cluster import Controller, cluster_routes
+from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.error_log import ClientErrorLog, default_complaints
 from allsource.node.http.errors import RETRY_AFTER_S, error_response, http_error, internal_error
 from allsource.node.http.guards import Hosts, check_founding, check_source
 from allsource.node.http.openapi import asyncapi
@@ -51,31 +51,31 @@ def make_app(
     answered: Callable[[int], None] = lambda status: None,
     checkpoints: Checkpoints | None = None,
     secrets: Sequence[str] = (),
-    steward: Callable[[], Steward | None] = lambda: None,
+    controller: Callable[[], Controller | None] = lambda: None,
     partitions: int = PARTITION_COUNT,
     hosts: Hosts | None = None,
     callers: Callers | None = None,
     audit: Audit | None = None,
-    turnstile: Turnstile | None = None,
+    admission: Admission | None = None,
     founding_id: Callable[[], str] = str,
 ) -> web.Application:
     """The application. `metrics_render` gives a body and its content type; `readiness` names, one sentence
     each, what this node still waits for (nothing: it is ready). `answered` is told the status of each
-    answer. Without `checkpoints` there is no `/v1/checkpoints`. `steward` changes the members for who
+    answer. Without `checkpoints` there is no `/v1/checkpoints`. `controller` changes the members for who
     signs with one of `secrets`, the nodes' keys; without one nobody can. `hosts` are the names under which
     a browser may ask. `callers` finds out who asks; without it nobody is asked for a name.
-    With a `turnstile` users have limits, and wait for each other. `founding_id` gives the cluster's, or
+    With a `admission` users have limits, and wait for each other. `founding_id` gives the cluster's, or
     an empty string while this node has none."""
     every_answer = _every_answer(answered, default_complaints(), hosts or Hosts(), callers, founding_id)
     audit = audit or default_audit()
     app = web.Application(middlewares=[every_answer], client_max_size=0)
-    subscriptions = Subscriptions(service, partitions, callers, turnstile)
+    subscriptions = Subscriptions(service, partitions, callers, admission)
     app.on_shutdown.append(subscriptions.close)
-    routes = [*Streams(service, limits, partitions, turnstile).routes(), *subscriptions.routes()]
+    routes = [*Streams(service, limits, partitions, admission).routes(), *subscriptions.routes()]
     if checkpoints is not None:
         routes += checkpoint_routes(checkpoints, audit)
     if secrets:
-        routes += cluster_routes(secrets, steward, audit)
+        routes += cluster_routes(secrets, controller, audit)
     routes += _own_routes(metrics_render, readiness)
     told = [f"{route.method} {_PATTERN.sub('}', route.path)}" for route in routes]
     routes += _described(told, limits, partitions, asks_who=callers is not None)
@@ -99,7 +99,7 @@ def _own_routes(
         return respond(request, body, 503, {"Retry-After": str(RETRY_AFTER_S)})
 
     async def metrics(request: web.Request) -> web.Response:
-        await holder_of(request).turn(METRICS_EFFORT)
+        await connection_context_of(request).turn(METRICS_EFFORT)
         body, content_type = metrics_render()
         return Answer(body=body, headers={"Content-Type": content_type})
 
@@ -142,7 +142,7 @@ def _described(
 
 def _every_answer(
     answered: Callable[[int], None],
-    complaints: Complaints,
+    complaints: ClientErrorLog,
     hosts: Hosts,
     callers: Callers | None,
     founding_id: Callable[[], str],
@@ -167,7 +167,7 @@ def _every_answer(
 
     @web.middleware
     async def every_answer(request: web.Request, handler: Handler) -> web.StreamResponse:
-        holder_of(request).begun(request.can_read_body)
+        connection_context_of(request).begun(request.can_read_body)
         response = await answer_to(request, handler)
         if not request.content.is_eof():  # the next request would begin in the middle of this one's body
             response.force_close()

@@ -13,7 +13,7 @@ import msgspec
 from aiohttp import web
 
 from allsource.config.schema import Limits
-from allsource.node.http.connection_context import holder_of
+from allsource.node.http.connection_context import connection_context_of
 from allsource.storage.model.errors import InvalidRequest, Overloaded, TooLarge
 
 MSGPACK = "application/msgpack"
@@ -77,7 +77,7 @@ async def read_bytes(request: web.Request, most: int) -> bytes:
     length = request.content_length or 0
     if length > most:
         raise _too_large(most, length)
-    holder = holder_of(request)
+    holder = connection_context_of(request)
     if not holder.room_for(length):
         raise Overloaded("this node holds as many bytes for HTTP requests as it may; try again later")
     chunks, size = [], 0

@@ -23,12 +23,12 @@ from allsource.cluster.protocol.access_token import digest_of, read_access_token
 from allsource.cluster.protocol.user_proof import CERTIFICATE
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
 from allsource.node.admission.accounts import Accounts
-from allsource.node.admission.authorization import Lack, denied
+from allsource.node.admission.authorization import MissingGrant, denied
 from allsource.node.admission.grants import Grant, Role
 from allsource.node.admission.users import WITH_CLIENTS_KEY, WITH_NODES_KEY, User, Users
-from allsource.node.admission.watcher import UsersKeeper
+from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.http.bodies import read_ahead
-from allsource.node.http.connection_context import holder_of
+from allsource.node.http.connection_context import connection_context_of
 from allsource.node.observe.audit import Audit
 from allsource.storage.model.errors import Rejected
 
@@ -78,7 +78,7 @@ class Caller(NamedTuple):
 
     user: User
     credential: str = ""
-    users: UsersKeeper | None = None
+    users: UsersWatcher | None = None
     """Those of whom it was one; None where nobody is known by name."""
 
     def counts(self, now: Users) -> bool:
@@ -109,7 +109,7 @@ class Callers:
 
     def __init__(
         self,
-        users: UsersKeeper,
+        users: UsersWatcher,
         client_secrets: Sequence[str],
         secrets: Sequence[str],
         audit: Audit,
@@ -133,14 +133,14 @@ class Callers:
         if role is not None and not caller.user.has(role):
             origin = origin_of((request.remote,))
             self._audit.turned_away(caller.user.name, origin, route, f"lacks the role {role}")
-            raise denied(caller.user, Lack(role))
+            raise denied(caller.user, MissingGrant(role))
         if not caller.user.has_key and self._accounts is not None:
             self._count(request, caller.user.name, self._accounts)
         request[_CALLER] = caller
 
     def _count(self, request: web.Request, user: str, accounts: Accounts) -> None:
         """The connection speaks for this user; raises `Overloaded` if it has too many."""
-        holder = holder_of(request)
+        holder = connection_context_of(request)
         is_new = accounts.user_behind(holder) is None
         if (refused := accounts.connected(holder, user)) is not None:
             raise refused
@@ -159,7 +159,7 @@ class Callers:
             return Caller(WITH_NODES_KEY)
         if "Authorization" in request.headers:
             return self._with_token(_bearer_in(request))
-        certified = holder_of(request).certified
+        certified = connection_context_of(request).certified
         if self.users.is_certified(certified) and (user := self.users.named(certified)) is not None:
             return Caller(user, CERTIFICATE, self.users)
         return None

@@ -28,7 +28,7 @@ from aiohttp import web
 
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
-from allsource.config.fields import knobs_of
+from allsource.config.fields import fields_of
 from allsource.config.schema import NODES_MAX, NodeSettings
 from allsource.node.admission.users import WITH_NODES_KEY
 from allsource.node.http.auditing import written_down
@@ -46,7 +46,7 @@ CHANGE_BYTES_MAX = 64 << 10
 Change = Callable[[ClusterMap], ClusterMap]
 
 
-class Steward(Protocol):
+class Controller(Protocol):
     """What the door needs of the node; `node.reconcile.controller` is it."""
 
     @property
@@ -123,13 +123,13 @@ _Wish = TypeVar("_Wish", bound=msgspec.Struct)
 
 
 def cluster_routes(
-    secrets: Sequence[str], steward: Callable[[], Steward | None], audit: Audit
+    secrets: Sequence[str], controller: Callable[[], Controller | None], audit: Audit
 ) -> list[web.RouteDef]:
-    """The five rows. `secrets`: the nodes' key, and the one before while it is changed. `steward` gives
+    """The five rows. `secrets`: the nodes' key, and the one before while it is changed. `controller` gives
     None while this node takes no part."""
 
-    def present() -> Steward:
-        found = steward()
+    def present() -> Controller:
+        found = controller()
         if found is None:
             raise NoOwner("this node takes no part in the cluster yet; ask another one")
         return found
@@ -138,7 +138,9 @@ def cluster_routes(
         Query(request)
         return _answer(request, present().map)
 
-    def post(name: str, kind: type[_Wish], act: Callable[[Steward, _Wish], Awaitable[ClusterMap]]) -> Any:
+    def post(
+        name: str, kind: type[_Wish], act: Callable[[Controller, _Wish], Awaitable[ClusterMap]]
+    ) -> Any:
         async def handle(request: web.Request) -> web.Response:
             Query(request)
             body = await read_body(request, CHANGE_BYTES_MAX)
@@ -168,38 +170,38 @@ def cluster_routes(
     ]
 
 
-async def _apply(steward: Steward, wish: ApplyMembers) -> ClusterMap:
+async def _apply(controller: Controller, wish: ApplyMembers) -> ClusterMap:
     members = [_member(one) for one in wish.members]
     make = partial(changes.apply, wanted=members, replication_factor=wish.replication_factor)
-    return await steward.change(make, wish.map_version)
+    return await controller.change(make, wish.map_version)
 
 
 _ASKED: changes.Voters = {}
 """No partition is left to check: `do_without` has had an answer from a quorum of each one's real voters."""
 
 
-async def _remove(steward: Steward, wish: RemoveMember) -> ClusterMap:
+async def _remove(controller: Controller, wish: RemoveMember) -> ClusterMap:
     make: Change = partial(changes.leave, node=wish.node)
     if wish.dead:
-        await steward.do_without(wish.node)
-        make = partial(changes.take_out, node=wish.node, living=steward.living(), voters=_ASKED)
-    return await steward.change(make, wish.map_version)
+        await controller.do_without(wish.node)
+        make = partial(changes.take_out, node=wish.node, living=controller.living(), voters=_ASKED)
+    return await controller.change(make, wish.map_version)
 
 
-async def _replace(steward: Steward, wish: ReplaceMember) -> ClusterMap:
-    await steward.do_without(wish.node)
-    make = partial(changes.replace, node=wish.node, living=steward.living(), voters=_ASKED)
-    return await steward.change(make, wish.map_version)
+async def _replace(controller: Controller, wish: ReplaceMember) -> ClusterMap:
+    await controller.do_without(wish.node)
+    make = partial(changes.replace, node=wish.node, living=controller.living(), voters=_ASKED)
+    return await controller.change(make, wish.map_version)
 
 
-async def _join(steward: Steward, wish: Newcomer) -> ClusterMap:
-    if wish.partitions != steward.map.partitions:
+async def _join(controller: Controller, wish: Newcomer) -> ClusterMap:
+    if wish.partitions != controller.map.partitions:
         raise InvalidRequest(
-            f"this cluster has {steward.map.partitions} partitions for its life, not {wish.partitions}:"
+            f"this cluster has {controller.map.partitions} partitions for its life, not {wish.partitions}:"
             f" change the file of {wish.id}"
         )
     newcomer = _member(wish, wish.replica_id)
-    return await steward.change(
+    return await controller.change(
         partial(changes.join, node=newcomer, replication_factor=wish.replication_factor)
     )
 
@@ -212,7 +214,7 @@ def _whom(wish: msgspec.Struct) -> str:
 
 def _member(one: ListedMember, replica_id: str = "") -> Member:
     """The member that a body describes, if its values are such as a cluster's file may have."""
-    for key, knob in knobs_of(NodeSettings).items():
+    for key, knob in fields_of(NodeSettings).items():
         if text := str(getattr(one, key, "")):
             try:
                 knob.kind.parse(text)

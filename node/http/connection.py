@@ -3,7 +3,7 @@
 Three things are done here that aiohttp leaves open:
 
 * **Time and bytes.** What the connection is doing is a `Phase`; the door looks at all connections once
-  a second and drops those that are overdue (`patience`). Every byte that arrived and is not answered
+  a second and drops those that are overdue (`timeouts`). Every byte that arrived and is not answered
   yet, and every byte of an answer that was not read yet, is counted against the door's budget.
 * **Turns.** What a socket brings is handed to aiohttp in this turn of the loop or a later one (`Ration`).
 * **Errors.** aiohttp answers what it cannot parse by itself, without the application: a page that
@@ -23,11 +23,11 @@ from aiohttp import web
 from aiohttp.http_websocket import WebSocketReader
 
 from allsource.cluster.transport.certificates import NodeCertificates
-from allsource.node.http.connection_context import Holder
+from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.errors import http_error, internal_error
-from allsource.node.http.listener import PACKET_BYTES, PACKETS_PER_TURN, Door
+from allsource.node.http.listener import PACKET_BYTES, PACKETS_PER_TURN, HttpListener
 from allsource.node.http.responses import respond
-from allsource.node.http.timeouts import Phase, Watch
+from allsource.node.http.timeouts import Phase, TimeoutWatch
 
 _T = TypeVar("_T")
 
@@ -60,13 +60,13 @@ _NO_ROOM = (
 )
 
 
-class HttpConnection(web.RequestHandler, Holder):
+class HttpConnection(web.RequestHandler, ConnectionContext):
     """See the module's page."""
 
     def __init__(
         self,
         server: web.Server,
-        door: Door,
+        door: HttpListener,
         loop: asyncio.AbstractEventLoop,
         certificates: NodeCertificates | None = None,
     ) -> None:
@@ -75,14 +75,14 @@ class HttpConnection(web.RequestHandler, Holder):
             loop=loop,
             logger=door.logger,
             access_log=None,  # type: ignore[arg-type]  # None turns it off; aiohttp's annotation forgets that
-            keepalive_timeout=10 * door.patience.idle_s,  # ours is shorter
+            keepalive_timeout=10 * door.timeouts.idle_s,  # ours is shorter
             lingering_time=LINGER_S,
             auto_decompress=False,  # 16 KiB can become 16 MiB: `bodies` refuses what is compressed
         )
         self._door = door
         self._certificates = certificates
         self._clock = loop.time
-        self._watch = Watch(door.patience, loop.time())
+        self._watch = TimeoutWatch(door.timeouts, loop.time())
         self._held = 0
         self._ahead = 0
         self._unsent = 0
@@ -290,7 +290,7 @@ class HttpConnection(web.RequestHandler, Holder):
         wait_s = TAKEN_S
         while self.transport is not None and self.transport.get_write_buffer_size() > UNTAKEN_BYTES:
             await asyncio.sleep(wait_s)
-            wait_s = min(1.25 * wait_s, self._door.patience.look_s)
+            wait_s = min(1.25 * wait_s, self._door.timeouts.look_s)
 
     def answered(self, *, is_last: bool) -> None:
         if self.transport is None:

@@ -11,7 +11,7 @@ from aiohttp import web
 _T = TypeVar("_T")
 
 
-class Holder:
+class ConnectionContext:
     """The connection of a request. This base keeps no account; a test's server has such connections."""
 
     __slots__ = ()
@@ -66,10 +66,10 @@ class Holder:
         """The answer was written, as far as the socket took it; the last one if `is_last`."""
 
 
-_NOBODY = Holder()
+_NOBODY = ConnectionContext()
 
 
-def holder_of(request: web.BaseRequest) -> Holder:
+def connection_context_of(request: web.BaseRequest) -> ConnectionContext:
     """Who holds a request."""
     protocol = request.protocol
-    return protocol if isinstance(protocol, Holder) else _NOBODY
+    return protocol if isinstance(protocol, ConnectionContext) else _NOBODY

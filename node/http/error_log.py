@@ -23,7 +23,7 @@ _REASON_MAX = 200
 _FRAMES_MAX = 3
 
 
-class Complaints:
+class ClientErrorLog:
     """A log that says each kind of thing at most once in `QUIET_S`. `clock` gives monotonic seconds."""
 
     def __init__(self, log: FilteringBoundLogger, clock: Callable[[], float] = time.monotonic) -> None:
@@ -72,7 +72,7 @@ class _Handler(logging.Handler):
     """Takes what aiohttp logs. It logs only what it could not handle: with the request's repr as an
     argument and a traceback, both of which a client can make long."""
 
-    def __init__(self, complaints: Complaints) -> None:
+    def __init__(self, complaints: ClientErrorLog) -> None:
         super().__init__()
         self._complaints = complaints
 
@@ -84,13 +84,13 @@ class _Handler(logging.Handler):
             self._complaints.defect("HTTP: a connection went wrong", error)
 
 
-def aiohttp_logger(complaints: Complaints) -> logging.Logger:
+def aiohttp_logger(complaints: ClientErrorLog) -> logging.Logger:
     """A logger for aiohttp that complains and does nothing else; it is in no hierarchy."""
     logger = logging.Logger("allsource.http", logging.WARNING)
     logger.addHandler(_Handler(complaints))
     return logger
 
 
-def default_complaints() -> Complaints:
+def default_complaints() -> ClientErrorLog:
     """Complaints to the process's log."""
-    return Complaints(structlog.get_logger("allsource.http"))
+    return ClientErrorLog(structlog.get_logger("allsource.http"))

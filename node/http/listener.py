@@ -10,11 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple, Protocol, TypeVar
 
 from allsource.cluster.budgets.unauthenticated import origin_of
-from allsource.cluster.transport.accept_budget import Ration
-from allsource.cluster.transport.listener import Guest
+from allsource.cluster.transport.accept_budget import AcceptBudget
+from allsource.cluster.transport.listener import PendingHandshake
 from allsource.node.http.byte_budget import ByteBudget
-from allsource.node.http.error_log import Complaints, aiohttp_logger
-from allsource.node.http.timeouts import Patience
+from allsource.node.http.error_log import ClientErrorLog, aiohttp_logger
+from allsource.node.http.timeouts import Timeouts
 
 _T = TypeVar("_T")
 
@@ -34,12 +34,12 @@ BYTES_PER_TURN = 64 << 10
 """What is parsed, or made answers of, on the loop in one of its turns: a few milliseconds at most."""
 
 
-class DoorLimits(NamedTuple):
+class ListenerLimits(NamedTuple):
     """What a door may have at one time."""
 
     connections_max: int = 1024
     held_bytes_max: int = 256 << 20
-    patience: Patience = Patience()
+    timeouts: Timeouts = Timeouts()
 
 
 class Occupant(Protocol):
@@ -52,15 +52,15 @@ class Occupant(Protocol):
         """End at once, whatever is under way."""
 
 
-class Door:
+class HttpListener:
     """The open connections of a door and what they may have."""
 
-    def __init__(self, limits: DoorLimits, complaints: Complaints, loop: AbstractEventLoop) -> None:
+    def __init__(self, limits: ListenerLimits, complaints: ClientErrorLog, loop: AbstractEventLoop) -> None:
         self.connections_max = limits.connections_max
-        self.patience = limits.patience
+        self.timeouts = limits.timeouts
         self.budget = ByteBudget(limits.held_bytes_max)
-        self.packets = Ration(PACKETS_PER_TURN, loop)
-        self.bytes = Ration(BYTES_PER_TURN, loop)
+        self.packets = AcceptBudget(PACKETS_PER_TURN, loop)
+        self.bytes = AcceptBudget(BYTES_PER_TURN, loop)
         self.complaints = complaints
         self.logger: logging.Logger = aiohttp_logger(complaints)
         self.connections: set[Occupant] = set()
@@ -74,7 +74,7 @@ class Door:
         self._places_taken = 0
         self._loop = loop
         self._thread = ThreadPoolExecutor(1, "http-parser")
-        self._timer: TimerHandle | None = loop.call_later(limits.patience.look_s, self._look)
+        self._timer: TimerHandle | None = loop.call_later(limits.timeouts.look_s, self._look)
 
     async def work(self, size: int, run: Callable[[], _T]) -> _T:
         """What `run` returns or raises, which takes longer for a larger `size`: here when this loop has a
@@ -119,11 +119,11 @@ class Door:
         """The system refused to accept a connection."""
         self.complaints.defect("HTTP: a connection could not be accepted", error)
 
-    def greet(self, guest: Guest) -> None:
+    def greet(self, guest: PendingHandshake) -> None:
         """A TLS handshake begins. It makes room like one that waits for a request."""
         self.opened(guest)
 
-    def greeted(self, guest: Guest, refusal: str) -> None:
+    def greeted(self, guest: PendingHandshake, refusal: str) -> None:
         """It is over."""
         self.connections.discard(guest)
         self._waiting.pop(guest, None)
@@ -148,7 +148,7 @@ class Door:
         self.give_place()
 
     def _look(self) -> None:
-        self._timer = self._loop.call_later(self.patience.look_s, self._look)
+        self._timer = self._loop.call_later(self.timeouts.look_s, self._look)
         now = self._loop.time()
         for connection in tuple(self.connections):
             connection.look(now)

@@ -34,7 +34,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.node.http.bodies import MSGPACK, MSGPACK_VALUES
 from allsource.node.http.cloudevents.attributes import BATCH as CLOUD_EVENTS
 from allsource.node.http.cloudevents.outgoing import batch
-from allsource.node.http.connection_context import holder_of
+from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.rawjson import is_json
 from allsource.node.http.shapes import (
     Appended,
@@ -59,7 +59,7 @@ class Answer(web.Response):
     """An answer that tells its connection when it begins and ends to be written."""
 
     async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
-        self._holder = holder_of(request)
+        self._holder = connection_context_of(request)
         self._holder.answering(self.content_length or 0)
         return await super().prepare(request)
 

@@ -10,8 +10,8 @@ from aiohttp import web
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.cluster.transport.listener import Encryption, Listener
 from allsource.node.http.connection import HttpConnection
-from allsource.node.http.error_log import Complaints, default_complaints
-from allsource.node.http.listener import Door, DoorLimits
+from allsource.node.http.error_log import ClientErrorLog, default_complaints
+from allsource.node.http.listener import HttpListener, ListenerLimits
 from allsource.storage.model.errors import AllsourceError
 
 BACKLOG = 256
@@ -36,18 +36,18 @@ class HttpServer:
         host: str,
         port: int,
         *,
-        limits: DoorLimits | None = None,
-        complaints: Complaints | None = None,
+        limits: ListenerLimits | None = None,
+        complaints: ClientErrorLog | None = None,
         certificates: NodeCertificates | None = None,
     ) -> None:
         """`port` 0 lets the system choose. Without `certificates` nothing is encrypted."""
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT_S)
         self._host = host
         self._port = port
-        self._limits = limits or DoorLimits()
+        self._limits = limits or ListenerLimits()
         self._complaints = complaints or default_complaints()
         self._certificates = certificates
-        self._door: Door | None = None
+        self._door: HttpListener | None = None
         self._listener: Listener | None = None
 
     @property
@@ -72,7 +72,7 @@ class HttpServer:
         await self._runner.setup()
         loop, server = asyncio.get_running_loop(), self._runner.server
         assert server is not None
-        door = self._door = Door(self._limits, self._complaints, loop)
+        door = self._door = HttpListener(self._limits, self._complaints, loop)
         certificates, encryption = self._certificates, None
         if certificates is not None:
             encryption = Encryption(lambda: certificates.now.http, _PLAIN_ANSWER)

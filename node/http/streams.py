@@ -36,12 +36,12 @@ from allsource.cluster.protocol.requests import (
 from allsource.config.schema import Limits
 from allsource.node.http import json_bodies, msgpack_bodies
 from allsource.node.http import responses as answers
-from allsource.node.http.admission import Gate, Turnstile
+from allsource.node.http.admission import Admission, UserAdmission
 from allsource.node.http.appends import AppendDraft, request_of
 from allsource.node.http.bodies import MSGPACK_VALUES, body_bytes_max, read_body, read_bytes
 from allsource.node.http.callers import Unauthorized, caller_of
 from allsource.node.http.cloudevents.incoming import EFFORT, append_in, mode_of
-from allsource.node.http.connection_context import holder_of
+from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.queries import Query, mark_in, partition_in, stream_of, tag_in
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded
 from allsource.storage.model.partition import partition_of, partition_of_tag, partitions_of
@@ -86,11 +86,11 @@ class Streams:
         service: Service,
         limits: Limits,
         partitions: int,
-        turnstile: Turnstile | None = None,
+        admission: Admission | None = None,
     ) -> None:
-        """`turnstile`: as of the application."""
+        """`admission`: as of the application."""
         self._service = service
-        self._turnstile = turnstile
+        self._admission = admission
         self._limits = limits
         self._partitions = partitions
 
@@ -148,7 +148,7 @@ class Streams:
         else:
             why = "'expected_version' in the URL is for CloudEvents; this body has a key for it"
             raise InvalidRequest(why)
-        return await holder_of(request).work(
+        return await connection_context_of(request).work(
             effort, lambda: request_of(read(), limits, self._partitions, stream)
         )
 
@@ -282,7 +282,7 @@ class Streams:
         caller = caller_of(request)
         answer: asyncio.Future[Result | AllsourceError] = asyncio.get_running_loop().create_future()
 
-        holder = holder_of(request)
+        holder = connection_context_of(request)
 
         def reply(outcome: Result | AllsourceError) -> None:
             if isinstance(outcome, Page) and not holder.hold_page(size_of(outcome)):
@@ -291,7 +291,7 @@ class Streams:
                 answer.set_result(outcome)
 
         timeout_ms = within_ms or query.timeout_ms(self._limits)
-        gate = Gate(caller.user, self._turnstile)
+        gate = UserAdmission(caller.user, self._admission)
         entry = await gate.enter(asked, timeout_ms, reply)
         try:
             caller.check_again()  # a body may take minutes, and so may its turn
@@ -315,7 +315,7 @@ class Streams:
 async def _shown(request: web.Request, page: _P, make: Callable[[str, _P], bytes]) -> web.Response:
     """The answer with a page, of which `make` makes a body in the form that the caller accepts."""
     form = answers.form_of(request)
-    body = await holder_of(request).work(_effort(page), partial(make, form, page))
+    body = await connection_context_of(request).work(_effort(page), partial(make, form, page))
     return answers.answer(body, form, headers=answers.facts_beside(request, form, page.next_from))
 
 

@@ -23,7 +23,7 @@ class Phase(Enum):
     CLOSING = "has got its last answer"
 
 
-class Patience(NamedTuple):
+class Timeouts(NamedTuple):
     """Times in seconds."""
 
     head_s: float = 10.0
@@ -38,11 +38,11 @@ class Patience(NamedTuple):
     """How often connections are looked at; less than a window."""
 
 
-class Watch:
+class TimeoutWatch:
     """The clock of one connection. `now` is in monotonic seconds everywhere."""
 
-    def __init__(self, patience: Patience, now: float) -> None:
-        self._patience = patience
+    def __init__(self, timeouts: Timeouts, now: float) -> None:
+        self._timeouts = timeouts
         self.enter(Phase.HEAD, now)
 
     def enter(self, phase: Phase, now: float) -> None:
@@ -57,18 +57,18 @@ class Watch:
 
     def is_overdue(self, now: float) -> bool:
         """Whether the connection has used up our patience. To be asked more often than once in a window."""
-        waited, patience = now - self._since, self._patience
+        waited, timeouts = now - self._since, self._timeouts
         match self.phase:
             case Phase.HEAD:
-                return waited > patience.head_s
+                return waited > timeouts.head_s
             case Phase.IDLE:
-                return waited > patience.idle_s
+                return waited > timeouts.idle_s
             case Phase.CLOSING:
-                return waited > patience.closing_s
+                return waited > timeouts.closing_s
             case Phase.WORKING:
                 return False
-        if waited < patience.window_s:
+        if waited < timeouts.window_s:
             return False
-        is_slow = self._moved < waited * patience.bytes_per_s
+        is_slow = self._moved < waited * timeouts.bytes_per_s
         self._since, self._moved = now, 0
         return is_slow

@@ -13,7 +13,7 @@ from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import refusal
 from allsource.node.admission.redaction import Reply, veiled
 from allsource.node.admission.users import User, Users
-from allsource.node.participation import Part
+from allsource.node.participation import Participation
 from allsource.storage.model.errors import AllsourceError, Overloaded
 
 
@@ -43,14 +43,14 @@ class _Answer:
         self._connection.reply(self._request_id, result)
 
 
-class WireDoor:
+class NativeHandler:
     """See the room's page. What peers say of consensus before this node takes part is dropped by its
     part. `user_of`: the user of a name, as it is now. `accounts`: what users have used of this node.
     `refused` hears of each request that is refused here."""
 
     def __init__(
         self,
-        part: Part,
+        part: Participation,
         user_of: Callable[[str], User | None] = lambda name: None,
         accounts: Accounts | None = None,
         refused: Callable[[AllsourceError], None] = lambda error: None,

@@ -17,7 +17,7 @@ from allsource.storage.model.errors import (
 )
 
 
-class Measures:
+class Instruments:
     """See the module's page. Times in microseconds."""
 
     def __init__(self, metrics: LockFreeMetrics) -> None:

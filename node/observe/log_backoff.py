@@ -14,7 +14,7 @@ CALM_US = 60_000_000
 """A condition that was over for so long is news when it holds again."""
 
 
-class Reminder:
+class LogBackoff:
     """One condition. `now_us`: microseconds of a monotonic clock."""
 
     def __init__(self, now_us: Callable[[], int]) -> None:

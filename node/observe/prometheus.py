@@ -36,16 +36,16 @@ from prometheus_client.metrics_core import (
 )
 from prometheus_client.registry import Collector
 
-from allsource.cluster.consensus.leadership import FollowerFigures
+from allsource.cluster.consensus.leadership import FollowerMetrics
 from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
-from allsource.node.consumer_groups.coordinator import GroupFigures
+from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.observe import metrics as names
 from allsource.node.observe.histogram import Histogram
 from allsource.node.observe.metrics import LockFreeMetrics, MetricsSnapshot
 from allsource.storage.model import errors
 
 
-class PartitionFigures(NamedTuple):
+class PartitionMetrics(NamedTuple):
     """One hosted partition as the node sees it."""
 
     partition: int
@@ -61,11 +61,11 @@ class PartitionFigures(NamedTuple):
     """Entries between the highest commit index that a leader told and this node's own."""
     uncommitted_bytes: int
     """Bytes of the entries that this node, as the leader, proposed and no majority has yet; else 0."""
-    followers: tuple[FollowerFigures, ...]
+    followers: tuple[FollowerMetrics, ...]
     """Empty unless this node leads it."""
 
 
-class MembershipFigures(NamedTuple):
+class MembershipMetrics(NamedTuple):
     """The cluster map as the node sees it, and how far its own leaderships are from it."""
 
     map_version: int
@@ -95,7 +95,7 @@ class NodeView(Protocol):
     @property
     def queue_capacity(self) -> int: ...
 
-    def partition_figures(self) -> Iterable[PartitionFigures]: ...
+    def partition_figures(self) -> Iterable[PartitionMetrics]: ...
 
     @property
     def damaged(self) -> Mapping[int, str]:
@@ -106,12 +106,12 @@ class NodeView(Protocol):
         """`"up"`, `"suspect"` or `"down"` for each other node."""
         ...
 
-    def membership_figures(self) -> MembershipFigures: ...
+    def membership_figures(self) -> MembershipMetrics: ...
 
     @property
     def waiting_reads(self) -> int: ...
 
-    def group_figures(self) -> Mapping[str, GroupFigures]: ...
+    def group_figures(self) -> Mapping[str, GroupMetrics]: ...
 
     @property
     def refuses_appends(self) -> bool: ...
@@ -327,7 +327,7 @@ def _queue(view: NodeView) -> Iterator[Metric]:
     yield _gauge("queue_fill_ratio", "Share of the ingest queue in use.", length / capacity)
 
 
-# By the fields of `PartitionFigures`.
+# By the fields of `PartitionMetrics`.
 _PARTITION = {
     "leads": "1 if this node leads it.",
     "term": "Raft term.",
@@ -343,7 +343,7 @@ _FOLLOWER = {
 }
 
 
-def _partitions(figures: Iterable[PartitionFigures]) -> Iterator[Metric]:
+def _partitions(figures: Iterable[PartitionMetrics]) -> Iterator[Metric]:
     own = {name: _of_a_partition(name, text) for name, text in _PARTITION.items()}
     followers = {
         name: _of_a_partition(f"follower_{name}", text, "follower") for name, text in _FOLLOWER.items()
@@ -387,7 +387,7 @@ def _storage(figures: Mapping[str, int]) -> Iterator[Metric]:
     yield from families.values()
 
 
-def _membership(figures: MembershipFigures) -> Iterator[Metric]:
+def _membership(figures: MembershipMetrics) -> Iterator[Metric]:
     yield _gauge("map_version", "Version of the cluster map that this node goes by.", figures.map_version)
     family = GaugeMetricFamily(
         "allsource_members", "Members by the cluster map that this node goes by.", labels=["state"]
@@ -412,7 +412,7 @@ def _membership(figures: MembershipFigures) -> Iterator[Metric]:
     )
 
 
-def _groups(figures: Mapping[str, GroupFigures]) -> Iterator[Metric]:
+def _groups(figures: Mapping[str, GroupMetrics]) -> Iterator[Metric]:
     members = GaugeMetricFamily(
         "allsource_group_members", "Members of a consumer group, at its coordinator.", labels=["group"]
     )

@@ -37,7 +37,7 @@ from allsource.cluster.protocol.requests import (
     StreamPage,
 )
 from allsource.node.reconcile.eraser import Eraser, Peers
-from allsource.node.reconcile.reconciler import NEWEST, Keeper, map_in
+from allsource.node.reconcile.reconciler import NEWEST, Reconciler, map_in
 from allsource.node.requests.internal import SubmitOwn, asked
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import (
@@ -79,13 +79,13 @@ def _next_version(now: ClusterMap) -> ClusterMap:
     return replace(now, version=now.version + 1)
 
 
-class Steward:
+class Controller:
     """See the module's page."""
 
     def __init__(
         self,
         ask: SubmitOwn,
-        keeper: Keeper,
+        reconciler: Reconciler,
         groups: Groups,
         living: Callable[[], Collection[str]],
         node_id: str,
@@ -102,8 +102,8 @@ class Steward:
         self._locate = locate
         self._highest_copy = highest_copy
         self._ask = ask
-        self._keeper = keeper
-        self._began_with = keeper.map
+        self._reconciler = reconciler
+        self._began_with = reconciler.map
         self._groups = groups
         self.living = living
         """The members that are up, this node included."""
@@ -111,12 +111,12 @@ class Steward:
         self._log = log
         self._step: asyncio.Task[None] | None = None
         self._looked_at = loop.time()
-        self.eraser = Eraser(node_id, keeper, groups, living, ask, self.change, read_bytes_per_s, log)
+        self.eraser = Eraser(node_id, reconciler, groups, living, ask, self.change, read_bytes_per_s, log)
 
     @property
     def map(self) -> ClusterMap:
         """The map that this node goes by."""
-        return self._keeper.map
+        return self._reconciler.map
 
     # -- changes
 
@@ -143,7 +143,7 @@ class Steward:
             self._check_addresses(base, changed)
             with suppress(WrongExpectedVersion):
                 await self._append(changed, newest.version)
-                self._keeper.heard(changed)
+                self._reconciler.heard(changed)
                 return changed
         raise MapChanged("the cluster map changes all the time; nothing was changed, try again")
 
@@ -177,9 +177,9 @@ class Steward:
         try:
             page = await asked(self._ask, NEWEST, StreamPage)
         except NotFound:  # it is the founding one still, which every founder has
-            return self._keeper.map
+            return self._reconciler.map
         newest = map_in(page)
-        self._keeper.heard(newest)
+        self._reconciler.heard(newest)
         return newest
 
     async def _append(self, changed: ClusterMap, expected: int) -> None:
@@ -196,7 +196,7 @@ class Steward:
         if now - self._looked_at < STEP_EVERY_S or (self._step is not None and not self._step.done()):
             return
         self._looked_at = now
-        present = self._keeper.map
+        present = self._reconciler.map
         self.eraser.look()
         # What is due is so for this version alone: a newer one may come before the task begins.
         if (due := self._due(present)) is not None:

@@ -1,6 +1,6 @@
 """Erases damaged and released copies, when `cluster.membership.erasure` allows it.
 
-This is the only caller of `Keeper.erase`. It collects the evidence, and performs the read and the change of
+This is the only caller of `Reconciler.erase`. It collects the evidence, and performs the read and the change of
 the map that the rule asks for. It stores nothing: after a restart, the evidence is collected again.
 """
 
@@ -23,7 +23,7 @@ from allsource.cluster.protocol.requests import (
     StreamPage,
     read_from,
 )
-from allsource.node.reconcile.reconciler import Keeper
+from allsource.node.reconcile.reconciler import Reconciler
 from allsource.node.requests.internal import SubmitOwn, asked
 from allsource.storage.model.errors import AllsourceError, NotFound, Overloaded
 from allsource.storage.model.partition import AUDIT_STREAM, CONTROL_STREAM
@@ -46,7 +46,7 @@ class Eraser:
     def __init__(
         self,
         node_id: str,
-        keeper: Keeper,
+        reconciler: Reconciler,
         peers: Peers,
         living: Callable[[], Collection[str]],
         ask: SubmitOwn,
@@ -56,7 +56,7 @@ class Eraser:
     ) -> None:
         """`change` commits a change of the map. `bytes_per_s` limits the reads."""
         self._node_id = node_id
-        self._keeper = keeper
+        self._reconciler = reconciler
         self._peers = peers
         self._living = living
         self._ask = ask
@@ -68,8 +68,10 @@ class Eraser:
 
     def look(self) -> None:
         """Erase what may be erased, in one write, and start the reads that are due."""
-        verdicts = {partition: self._verdict(partition) for partition in self._keeper.unused()}
-        self._keeper.erase([partition for partition in verdicts if verdicts[partition] is Verdict.ERASE])
+        verdicts = {partition: self._verdict(partition) for partition in self._reconciler.unused()}
+        self._reconciler.erase(
+            [partition for partition in verdicts if verdicts[partition] is Verdict.ERASE]
+        )
         unread = [partition for partition in verdicts if verdicts[partition] is Verdict.READ]
         if unread and (self.reading is None or self.reading.done()):
             self.reading = asyncio.create_task(self._verify_all(unread), name="verify other copies")
@@ -80,8 +82,8 @@ class Eraser:
             self.reading.cancel()
 
     def _verdict(self, partition: int, *, was_read: bool = False) -> Verdict:
-        keeper, me = self._keeper, self._node_id
-        successors = keeper.unused().get(partition)
+        reconciler, me = self._reconciler, self._node_id
+        successors = reconciler.unused().get(partition)
         if successors is None:
             return Verdict.KEEP
         healthy = {node for node in self._living() if partition not in self._peers.damaged.get(node, ())}
@@ -89,9 +91,9 @@ class Eraser:
             Evidence(
                 leader=self._peers.leader_of(partition),
                 healthy=healthy - {me},
-                wanted=set(keeper.map.nodes_of(partition)) - {me},
+                wanted=set(reconciler.map.nodes_of(partition)) - {me},
                 successors=set(successors) - {me},
-                is_named=keeper.map.copy_at(partition, me) == keeper.copy_of(partition),
+                is_named=reconciler.map.copy_at(partition, me) == reconciler.copy_of(partition),
                 was_read=was_read,
             )
         )
@@ -108,14 +110,14 @@ class Eraser:
                 )
 
     async def _verify_and_erase(self, partition: int) -> None:
-        copy = self._keeper.copy_of(partition)
+        copy = self._reconciler.copy_of(partition)
         if copy is None or self._verdict(partition) is not Verdict.READ:
             return
         await self._read_all(partition)
 
         def verdict() -> Verdict:
             """The read counts only for the copy that was unused when it began."""
-            return self._verdict(partition, was_read=self._keeper.copy_of(partition) == copy)
+            return self._verdict(partition, was_read=self._reconciler.copy_of(partition) == copy)
 
         def renew(now: ClusterMap) -> ClusterMap:
             return changes.renew(now, partition, self._node_id, copy) if verdict() is Verdict.RENEW else now
@@ -123,11 +125,11 @@ class Eraser:
         if verdict() is Verdict.RENEW:
             await self._change(renew)
         if verdict() is Verdict.ERASE:
-            self._keeper.erase([partition])
+            self._reconciler.erase([partition])
 
     async def _read_all(self, partition: int) -> None:
         """Read every event of the partition. The leader verifies each one that it returns."""
-        if partition != self._keeper.map.control:
+        if partition != self._reconciler.map.control:
             await self._read_to_end(ReadPartition(partition, limit=PAGE_EVENTS))
             return
         for stream in (CONTROL_STREAM, AUDIT_STREAM):

@@ -6,7 +6,7 @@ sealed with the nodes' key), until one has: the answer is the cluster map that n
 harmless, for a member that is known is given the same map.
 
 What a node must not do is found a cluster of its own meanwhile: it takes no part before it has met all
-founders or was taken in (`formation`).
+founders or was taken in (`bootstrap`).
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cluster.consensus.validation import SURPLUS
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM, ClusterMap
 from allsource.cluster.protocol.requests import ReadStream, StreamPage
-from allsource.node.bootstrap.local_replicas import Copies
+from allsource.node.bootstrap.local_replicas import LocalReplicas
 from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
 from allsource.storage.model.log import PartitionState
 
@@ -63,14 +63,14 @@ class Damage(Protocol):
     def mended(self, partition: int) -> None: ...
 
 
-class Keeper:
+class Reconciler:
     """See the module's page."""
 
     def __init__(
         self,
         node_id: str,
         present: ClusterMap,
-        copies: Copies,
+        copies: LocalReplicas,
         store: Store,
         host: Host,
         pages: Pages,

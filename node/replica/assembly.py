@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 
 from structlog.typing import FilteringBoundLogger
 
-from allsource.cluster.budgets.time_slices import Turns
+from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.clocks import ClusterClock
@@ -24,18 +24,18 @@ from allsource.cluster.membership.router import RequestRouter
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.shell.replica import Links
 from allsource.config.schema import Settings
-from allsource.node.bootstrap.local_replicas import Copies
-from allsource.node.consumer_groups.host import GroupDesk
-from allsource.node.observe.instruments import Measures
+from allsource.node.bootstrap.local_replicas import LocalReplicas
+from allsource.node.consumer_groups.host import GroupHost
+from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipNews
-from allsource.node.reconcile.controller import Steward
-from allsource.node.reconcile.reconciler import Keeper
+from allsource.node.reconcile.controller import Controller
+from allsource.node.reconcile.reconciler import Reconciler
 from allsource.node.replica.driver import Driver
-from allsource.node.replica.member import Member
+from allsource.node.replica.member import ServingNode
 from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Rounds
 from allsource.node.replica.quarantine import DamagedPartitions
 from allsource.node.replica.scrub import Scrub
-from allsource.node.requests.context import Ticket
+from allsource.node.requests.context import RequestContext
 from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.faults import Faults
 from allsource.node.requests.queue import LockFreeEventQueue
@@ -44,7 +44,7 @@ from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding, Peers
 from allsource.node.requests.routing.parking import Parking
 from allsource.node.requests.service import Service
-from allsource.node.requests.write.batcher import Ingest
+from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.interface import Storage
 from allsource.storage.model.forced import RESTORED, start_history
 from allsource.storage.model.history import history_id
@@ -79,7 +79,7 @@ class Clocks(NamedTuple):
     """Microseconds since 1970."""
 
 
-class Charter(NamedTuple):
+class MapStore(NamedTuple):
     """What a node durably knows of the cluster that it belongs to, and whom to tell of changes."""
 
     map: Callable[[], ClusterMap]
@@ -94,18 +94,18 @@ class Charter(NamedTuple):
     """Where a member listens, which may differ from its address in the map."""
 
 
-class Ground(NamedTuple):
+class ReplicaContext(NamedTuple):
     """What a member stands on."""
 
     settings: Settings
     node_id: str
     storage: Storage
     network: PeerNetwork
-    charter: Charter
-    queue: LockFreeEventQueue[Ticket]
+    map_store: MapStore
+    queue: LockFreeEventQueue[RequestContext]
     describe: Callable[[], dict[str, Any]]
     """What `GET /v1/cluster` shows."""
-    measures: Measures
+    instruments: Instruments
     log: FilteringBoundLogger
     loop: asyncio.AbstractEventLoop
     clocks: Clocks
@@ -116,17 +116,17 @@ class Ground(NamedTuple):
     tag_bytes_of: Callable[[str], int | None] = lambda user: None
     """How many bytes a user may store under one tag."""
 
-    def turns(self, budget_us: int) -> Turns:
+    def turns(self, budget_us: int) -> TimeSlices:
         """A budget for each turn of the loop."""
-        return Turns(self.loop.call_soon, self.clocks.steady, budget_us, self.are_shared)
+        return TimeSlices(self.loop.call_soon, self.clocks.steady, budget_us, self.are_shared)
 
 
-def build_member(ground: Ground) -> Member:
+def build_member(ground: ReplicaContext) -> ServingNode:
     """A member, which has to be started."""
     settings, storage, clocks, log = ground.settings, ground.storage, ground.clocks, ground.log
-    charter = ground.charter
-    present = charter.map()
-    copies = Copies(storage, present.partitions + 1)
+    map_store = ground.map_store
+    present = map_store.map()
+    copies = LocalReplicas(storage, present.partitions + 1)
     damage = DamagedPartitions(storage, sorted(copies.kept))
     if present.version == 0 and storage.get_meta(RESTORED):
         _start_history(storage, present, damage.states())
@@ -134,13 +134,13 @@ def build_member(ground: Ground) -> Member:
     core = _build_core(ground, present, copies.kept, states)
     cluster_clock = ClusterClock()
 
-    def work(driver: Driver[Member]) -> Member:
+    def work(driver: Driver[ServingNode]) -> ServingNode:
         entries = RecentEntries(storage)
         pages = Pages(storage, entries, settings.limits)
-        service, ingest = _build_requests(ground, driver, entries, pages, cluster_clock)
+        service, batcher = _build_requests(ground, driver, entries, pages, cluster_clock)
         disk = DiskWatch(storage, core, driver.yield_leadership, clocks.steady, log)
         clock = ClockWatch(cluster_clock, clocks.steady, clocks.wall, log)
-        keeper = Keeper(
+        reconciler = Reconciler(
             ground.node_id,
             present,
             copies,
@@ -151,12 +151,12 @@ def build_member(ground: Ground) -> Member:
             log,
             ahead=core.peer_ahead,
             ask=lambda peer, question, reply: ground.network.request(peer, question, MAP_TIMEOUT_MS, reply),
-            remember=charter.remember,
-            left=charter.left,
+            remember=map_store.remember,
+            left=map_store.left,
         )
-        steward = Steward(
+        controller = Controller(
             service.submit,
-            keeper,
+            reconciler,
             core,
             lambda: [node.id for node in core.registry.healthy_nodes()],
             ground.node_id,
@@ -164,26 +164,26 @@ def build_member(ground: Ground) -> Member:
             log,
             highest_copy(state for partition, state in states.items() if partition != present.control),
             read_bytes_per_s=settings.storage.catch_up_bytes_per_s,
-            locate=charter.locate,
+            locate=map_store.locate,
         )
-        return Member(
+        return ServingNode(
             driver,
             service,
-            ingest,
+            batcher,
             pages,
             damage,
-            keeper,
-            steward,
+            reconciler,
+            controller,
             log_ends=log_ends_of(states),
             promises_last=settings.durability == "fsync",
-            peers=PeerWatch(core, ground.network.renew, ground.measures, log),
+            peers=PeerWatch(core, ground.network.renew, ground.instruments, log),
             rounds=Rounds(
                 (
                     disk.look,
                     clock.look,
-                    keeper.look,
-                    steward.look,
-                    lambda: charter.look(pages, driver.replica.commit_index(present.control)),
+                    reconciler.look,
+                    controller.look,
+                    lambda: map_store.look(pages, driver.replica.commit_index(present.control)),
                 ),
                 settings.heartbeat_interval_ms / 1000,
                 ground.loop,
@@ -201,7 +201,7 @@ def build_member(ground: Ground) -> Member:
             news=LeadershipNews(log.info, ground.loop.call_later),
             cluster_clock=cluster_clock,
             clock=clocks.steady,
-            measures=ground.measures,
+            instruments=ground.instruments,
             log=log,
         )
 
@@ -231,7 +231,10 @@ def _start_history(storage: Storage, founding: ClusterMap, states: Mapping[int, 
 
 
 def _build_core(
-    ground: Ground, present: ClusterMap, copies: Mapping[int, int], states: Mapping[int, PartitionState]
+    ground: ReplicaContext,
+    present: ClusterMap,
+    copies: Mapping[int, int],
+    states: Mapping[int, PartitionState],
 ) -> MultiRaft:
     settings = ground.settings
     return MultiRaft(
@@ -258,15 +261,15 @@ def _build_core(
 
 
 def _build_requests(
-    ground: Ground,
-    driver: Driver[Member],
+    ground: ReplicaContext,
+    driver: Driver[ServingNode],
     entries: RecentEntries,
     pages: Pages,
     cluster_clock: ClusterClock,
-) -> tuple[Service, Ingest]:
+) -> tuple[Service, Batcher]:
     """The way of a request through this node: service, write path, reads."""
-    settings, measures, clocks = ground.settings, ground.measures, ground.clocks
-    faults = Faults(ground.log, measures, clocks.steady)
+    settings, instruments, clocks = ground.settings, ground.instruments, ground.clocks
+    faults = Faults(ground.log, instruments, clocks.steady)
     router = RequestRouter(
         driver.replica.registry,
         ground.node_id,
@@ -274,15 +277,15 @@ def _build_requests(
         hosts=driver.hosts,
         hands_over=driver.is_handing_over,
     )
-    parking = Parking(driver.leader_of, measures, min(settings.limits.queue_capacity, PARKED_MAX))
-    forwarding = Forwarding(ground.network, router, measures, clocks.steady, parking.retry)
-    ingest = Ingest(
+    parking = Parking(driver.leader_of, instruments, min(settings.limits.queue_capacity, PARKED_MAX))
+    forwarding = Forwarding(ground.network, router, instruments, clocks.steady, parking.retry)
+    batcher = Batcher(
         driver,
         ground.storage,
         entries,
         ground.queue,
         settings.limits,
-        measures,
+        instruments,
         retry=parking.retry,
         now_us=clocks.steady,
         wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
@@ -294,8 +297,8 @@ def _build_requests(
     reads = Reads(
         driver,
         pages,
-        GroupDesk(pages, settings.partitions, driver.replica.term_of, clocks.steady),
-        measures,
+        GroupHost(pages, settings.partitions, driver.replica.term_of, clocks.steady),
+        instruments,
         retry=parking.retry,
         now_us=clocks.steady,
         turns=ground.turns(READS_US),
@@ -304,7 +307,7 @@ def _build_requests(
     )
     service = Service(
         router,
-        ingest,
+        batcher,
         reads,
         forwarding,
         parking,
@@ -312,12 +315,12 @@ def _build_requests(
         now_us=clocks.steady,
         partition_count=settings.partitions,
         describe=ground.describe,
-        measures=measures,
+        instruments=instruments,
         turns=ground.turns(AGAIN_US),
         under_way_max=max(settings.limits.queue_capacity, UNDER_WAY_MAX),
         held_bytes_max=settings.limits.held_bytes_max,
     )
-    return service, ingest
+    return service, batcher
 
 
 def log_ends_of(states: Mapping[int, PartitionState]) -> list[LogEnd]:

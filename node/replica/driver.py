@@ -20,7 +20,7 @@ from typing import Generic, ParamSpec, Protocol, TypeVar
 
 from allsource.cluster.consensus.messages import Beat, Message, ReadResult, ReadRound, ReadRoundReply
 from allsource.cluster.consensus.multiraft import MultiRaft
-from allsource.cluster.consensus.validation import PeerNonsense
+from allsource.cluster.consensus.validation import ProtocolViolation
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.shell.replica import Links, Outcome, Replica, SyncFailed
 from allsource.storage.files.sync_thread import SyncThread
@@ -150,12 +150,12 @@ class Driver(Generic[_W]):
     # -- what happened (called by the transport)
 
     def messages(self, peer: str, messages: list[Message]) -> None:
-        """Messages of a peer's data connection. Raises `PeerNonsense`, which ends it."""
+        """Messages of a peer's data connection. Raises `ProtocolViolation`, which ends it."""
         if self._stopped:
             return
         try:
             self.replica.messages(peer, messages)
-        except PeerNonsense:  # it broke no rule of ours: it is for the connection that brought it
+        except ProtocolViolation:  # it broke no rule of ours: it is for the connection that brought it
             self.schedule()
             raise
         except Exception as error:
@@ -171,7 +171,7 @@ class Driver(Generic[_W]):
             self.schedule()
 
     def beat(self, peer: str, beat: Beat) -> None:
-        """A peer's heartbeat. Raises `PeerNonsense`, which ends its connection."""
+        """A peer's heartbeat. Raises `ProtocolViolation`, which ends its connection."""
         self._feed(self.replica.beat, peer, beat)
 
     def connected(self, peer: str) -> None:
@@ -188,15 +188,15 @@ class Driver(Generic[_W]):
 
     # -- what the node asks
 
-    def read(self, partition: int, ticket: object, min_index: int) -> None:
+    def read(self, partition: int, context: object, min_index: int) -> None:
         """Ask for a read barrier; the answer is among the `reads` of an outcome."""
         if self._stopped:
             return
         if self.replica.stuck is not None:
-            self.work.act(Outcome(reads=(ReadResult(ticket, partition, 0, ok=False),)))
+            self.work.act(Outcome(reads=(ReadResult(context, partition, 0, ok=False),)))
             return
         try:
-            self.replica.read(partition, ticket, min_index)
+            self.replica.read(partition, context, min_index)
         except Exception as error:
             self._break(error)
             raise
@@ -241,12 +241,12 @@ class Driver(Generic[_W]):
 
     def _guard(self, fact: Callable[_P, _R], *args: _P.args, **kwargs: _P.kwargs) -> _R | None:
         """Tell the replica something; if that finds a rule broken, go no further. What a peer said against
-        the rules (`PeerNonsense`) broke none of ours: it is for the connection that brought it."""
+        the rules (`ProtocolViolation`) broke none of ours: it is for the connection that brought it."""
         if self._stopped:
             return None
         try:
             return fact(*args, **kwargs)
-        except PeerNonsense:
+        except ProtocolViolation:
             raise
         except Exception as error:
             self._break(error)

@@ -16,11 +16,11 @@ from allsource.cluster.consensus.messages import Beat, Role, RoleChange
 from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.shell.replica import Outcome
-from allsource.node.observe.instruments import Measures
+from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipNews
-from allsource.node.observe.log_backoff import Reminder
-from allsource.node.reconcile.controller import Steward
-from allsource.node.reconcile.reconciler import Keeper
+from allsource.node.observe.log_backoff import LogBackoff
+from allsource.node.reconcile.controller import Controller
+from allsource.node.reconcile.reconciler import Reconciler
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.exit import end_for_broken_state, end_for_failed_sync
 from allsource.node.replica.monitors import PeerWatch, Rounds
@@ -28,24 +28,24 @@ from allsource.node.replica.quarantine import ADVICE, DamagedPartitions
 from allsource.node.replica.scrub import Scrub
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.service import Service
-from allsource.node.requests.write.batcher import Ingest
+from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.model.errors import DiskFull
 
 _LEAVING_STEP_S = 0.005
 
 
-class Member:
+class ServingNode:
     """See the module's page. It is its driver's `Work`."""
 
     def __init__(
         self,
-        driver: Driver[Member],
+        driver: Driver[ServingNode],
         service: Service,
-        ingest: Ingest,
+        batcher: Batcher,
         pages: Pages,
         damage: DamagedPartitions,
-        keeper: Keeper,
-        steward: Steward,
+        reconciler: Reconciler,
+        controller: Controller,
         *,
         log_ends: Sequence[LogEnd],
         promises_last: bool,
@@ -55,7 +55,7 @@ class Member:
         news: LeadershipNews,
         cluster_clock: ClusterClock,
         clock: Callable[[], int],
-        measures: Measures,
+        instruments: Instruments,
         log: FilteringBoundLogger,
     ) -> None:
         """`log_ends`: how far the logs went, durably, when they were opened. `promises_last`: what was
@@ -64,11 +64,11 @@ class Member:
         self.replica = driver.replica
         self.core = driver.replica.core
         self.service = service
-        self.ingest = ingest
+        self.batcher = batcher
         self.pages = pages
         self.damage = damage
-        self.keeper = keeper
-        self.steward = steward
+        self.reconciler = reconciler
+        self.controller = controller
         self._log_ends = log_ends
         self._promises_last = promises_last
         self._peers = peers
@@ -77,17 +77,17 @@ class Member:
         self._news = news
         self._cluster_clock = cluster_clock
         self._clock = clock
-        self._measures = measures
+        self._instruments = instruments
         self._log = log
-        self._stuck = Reminder(clock)
+        self._stuck = LogBackoff(clock)
         self._told_stuck = False
         self._led: set[int] = set()
         self.submit = service.submit
         self.eased = service.eased
         self.messages = driver.messages
         self.save_commits = driver.save_commits
-        self.pump = ingest.pump
-        self.synced = measures.synced
+        self.pump = batcher.pump
+        self.synced = instruments.synced
 
     # -- life
 
@@ -106,7 +106,7 @@ class Member:
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
         # Looking now and then costs less than every answer telling us: this happens once.
-        while self.ingest.under_way() and loop.time() < end - timeout_s / 2:  # noqa: ASYNC110
+        while self.batcher.under_way() and loop.time() < end - timeout_s / 2:  # noqa: ASYNC110
             await asyncio.sleep(_LEAVING_STEP_S)
         while loop.time() < end:
             if self.driver.hand_over() and not self.service.under_way():
@@ -117,7 +117,7 @@ class Member:
         """The end: answer what is left, and let the sync thread finish."""
         self._rounds.stop()
         self.scrub.stop()
-        self.steward.stop()
+        self.controller.stop()
         self.service.close()
         self.driver.stop()
         self._news.tell()
@@ -141,7 +141,7 @@ class Member:
         self.driver.beat(peer, beat)
         if beat.wall_us:
             self._cluster_clock.heard(peer, beat.wall_us, self._clock())
-        self._measures.beat_received()
+        self._instruments.beat_received()
         self._peers.look()
 
     def connected(self, peer: str, incarnation: int) -> None:
@@ -180,33 +180,33 @@ class Member:
         for partition, reason in damaged:
             self._remember_damage(partition, reason)
         if released:
-            self.keeper.released(released)
+            self.reconciler.released(released)
         for partition, commit in committed:
-            if partition == self.keeper.map.control:
-                self.keeper.committed(commit)
+            if partition == self.reconciler.map.control:
+                self.reconciler.committed(commit)
         for change in changes:
-            if change.partition != self.keeper.map.control:  # people count those of their events
+            if change.partition != self.reconciler.map.control:  # people count those of their events
                 self._tell_leadership(change)
         if outcome.beats:
-            self._measures.beats_sent(outcome.beats)
+            self._instruments.beats_sent(outcome.beats)
             self._peers.look()
         if outcome.sync_us is not None:
-            self._measures.synced(outcome.sync_us)
+            self._instruments.synced(outcome.sync_us)
 
     def _remember_damage(self, partition: int, reason: str) -> None:
         with suppress(DiskFull):  # then the next start has to find it again
             self.damage.add(partition, reason)
-        self._measures.failed()
+        self._instruments.failed()
         self._log.error("a partition is damaged: " + ADVICE, partition=partition, found=reason)
 
     def _tell_leadership(self, change: RoleChange) -> None:
         if change.role == Role.LEADER:
             self._led.add(change.partition)
-            self._measures.leadership("gained")
+            self._instruments.leadership("gained")
             self._news.changed(change.partition, change.term, gained=True)
         elif change.partition in self._led:
             self._led.discard(change.partition)
-            self._measures.leadership("lost")
+            self._instruments.leadership("lost")
             self._news.changed(change.partition, change.term, gained=False)
         elif change.role == Role.FOLLOWER and change.leader is not None:
             self._log.debug("follows", partition=change.partition, term=change.term, leader=change.leader)
@@ -219,7 +219,7 @@ class Member:
                 self._log.info("the log is written again")
         elif self._stuck.holds():
             self._told_stuck = True
-            self._measures.failed()
+            self._instruments.failed()
             self._log.error("the log cannot be written; this node waits for room", reason=error.message)
 
     def sync_failed(self, error: BaseException) -> None:

@@ -12,8 +12,8 @@ from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.cluster.membership.clocks import DIFFERENCE_MAX_US, ClusterClock
 from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
 from allsource.cluster.membership.registry import Readiness
-from allsource.node.observe.instruments import Measures
-from allsource.node.observe.log_backoff import Reminder
+from allsource.node.observe.instruments import Instruments
+from allsource.node.observe.log_backoff import LogBackoff
 from allsource.storage.interface import Refusal
 from allsource.storage.model.errors import DiskFull
 
@@ -29,13 +29,13 @@ class PeerWatch:
         self,
         core: MultiRaft,
         renew: Callable[[str], None],
-        measures: Measures,
+        instruments: Instruments,
         log: FilteringBoundLogger,
     ) -> None:
         """`renew` dials a peer afresh; of no effect on what is being dialled anyway."""
         self._core = core
         self._renew = renew
-        self._measures = measures
+        self._instruments = instruments
         self._log = log
         self._states: dict[str, str] = {}
 
@@ -57,7 +57,7 @@ class PeerWatch:
         if before is None and state == SUSPECT:
             return  # it was never heard of yet: no news
         if before is not None and state != UP:
-            self._measures.suspected(state)
+            self._instruments.suspected(state)
         say = self._log.info if state == UP else self._log.warning
         say("peer is " + state, peer=peer)
 
@@ -121,7 +121,7 @@ class ClockWatch:
         self._clock = clock
         self._wall_us = wall_us
         self._log = log
-        self._differs = Reminder(clock)
+        self._differs = LogBackoff(clock)
 
     def look(self) -> None:
         """Compare the two."""

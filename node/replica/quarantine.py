@@ -3,7 +3,7 @@
 A record that fails its checksum makes the whole copy of its partition suspect: the node takes no part in
 that partition any more, and its peers serve it (RULES.md rule 17). A restart must not forget that, for
 the damage may lie where no start looks. So it is written down when it is found, until the node has begun a
-new copy (`keeping.steward`, `formation.copies`). If it is started before that, the partition is verified in
+new copy (`keeping.controller`, `bootstrap.copies`). If it is started before that, the partition is verified in
 full, every record and every index; if all of it is whole (a cable or the memory was the cause, and is
 another one now), the node takes part in it again, as a replica that was away.
 """
@@ -85,7 +85,7 @@ class DamagedPartitions:
         self._store.put_meta({_key(partition): reason.encode()})
 
     def mended(self, partition: int) -> None:
-        """A new copy has begun in the place of the damaged one (`formation.copies` has written it down)."""
+        """A new copy has begun in the place of the damaged one (`bootstrap.copies` has written it down)."""
         self.found.pop(partition, None)
 
     def verify_again(self) -> list[int]:

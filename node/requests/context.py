@@ -80,7 +80,7 @@ class Stage(Enum):
     """For the entry that its token names, at a replica which has not received it."""
 
 
-class Ticket:
+class RequestContext:
     """One request for one partition. `reply` is called exactly once, by `finish`.
 
     `passes_on`: a peer asked for it to be passed on to the leader. `waits`: a read that is answered when
@@ -149,7 +149,7 @@ class Ticket:
         self.user = user
         self.stage = Stage.OWNER
         self.checked: list[CheckedEvents] | None = None
-        self.bucket: dict[Ticket, None] | None = None
+        self.bucket: dict[RequestContext, None] | None = None
         self.deadlines: Deadlines | None = None
         self.size = REQUEST_OVERHEAD_BYTES
         self.waits = False
@@ -269,22 +269,22 @@ class Deadlines:
         """Tickets under way."""
         self.size = 0
         """Bytes of their requests, about."""
-        self._buckets: dict[int, dict[Ticket, None]] = {}
+        self._buckets: dict[int, dict[RequestContext, None]] = {}
         self._order: list[int] = []
         """A heap of the buckets' keys: the first is due first."""
 
-    def add(self, ticket: Ticket) -> None:
+    def add(self, context: RequestContext) -> None:
         """Watch the ticket until it is finished."""
-        key = ticket.deadline_us >> _BUCKET_SHIFT
+        key = context.deadline_us >> _BUCKET_SHIFT
         bucket = self._buckets.get(key)
         if bucket is None:
             bucket = self._buckets[key] = {}
             heapq.heappush(self._order, key)
-        bucket[ticket] = None
-        ticket.bucket = bucket
-        ticket.deadlines = self
+        bucket[context] = None
+        context.bucket = bucket
+        context.deadlines = self
         self.count += 1
-        self.size += ticket.size
+        self.size += context.size
 
     def expire(self, now: int, at_most: int = EXPIRED_AT_ONCE) -> list[AllsourceError]:
         """Answer tickets whose deadline has passed (16 ms late if not many are); the answers.
@@ -296,15 +296,15 @@ class Deadlines:
         errors: list[AllsourceError] = []
         while order and order[0] < due:
             bucket = self._buckets[order[0]]
-            errors += [ticket.expire() for ticket in list(islice(bucket, at_most - len(errors)))]
+            errors += [context.expire() for context in list(islice(bucket, at_most - len(errors)))]
             if bucket:
                 return errors
             del self._buckets[heapq.heappop(order)]
         return errors
 
-    def tickets(self) -> list[Ticket]:
+    def contexts(self) -> list[RequestContext]:
         """All tickets under way."""
-        return [ticket for bucket in self._buckets.values() for ticket in bucket]
+        return [context for bucket in self._buckets.values() for context in bucket]
 
     def __len__(self) -> int:
         return self.count

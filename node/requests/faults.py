@@ -14,30 +14,32 @@ from typing import NamedTuple
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.protocol.frames import ProtocolError
-from allsource.node.observe.instruments import Measures
+from allsource.node.observe.instruments import Instruments
 from allsource.storage.model.errors import AllsourceError
 
 OnFault = Callable[[Exception], AllsourceError]
 """What `Faults.met` is to the paths that call it."""
 
 EVERY_US = 1_000_000
-NONSENSE_EVERY_US = 10_000_000
+VIOLATION_EVERY_US = 10_000_000
 _SHOWN_CHARS = 200
 
 
 class Faults:
     """See the module's page. `now_us`: microseconds of a monotonic clock."""
 
-    def __init__(self, log: FilteringBoundLogger, measures: Measures, now_us: Callable[[], int]) -> None:
+    def __init__(
+        self, log: FilteringBoundLogger, instruments: Instruments, now_us: Callable[[], int]
+    ) -> None:
         self._log = log
-        self._measures = measures
+        self._instruments = instruments
         self._now_us = now_us
         self._count = 0
         self._told_us = -EVERY_US
 
     def met(self, error: Exception) -> AllsourceError:
         """Count the error, log it now and then, and give what its caller is told."""
-        self._measures.failed()
+        self._instruments.failed()
         self._count += 1
         now = self._now_us()
         if now - self._told_us >= EVERY_US:
@@ -59,26 +61,28 @@ class _Told(NamedTuple):
     times: int
 
 
-_NEVER = _Told(-NONSENSE_EVERY_US, 0)
+_NEVER = _Told(-VIOLATION_EVERY_US, 0)
 
 
-class Nonsense:
+class ProtocolViolations:
     """Peers that said what no healthy peer says (RULES.md rule 38). Each such peer loses its connection,
     and has one line in the log in ten seconds."""
 
-    def __init__(self, log: FilteringBoundLogger, measures: Measures, now_us: Callable[[], int]) -> None:
+    def __init__(
+        self, log: FilteringBoundLogger, instruments: Instruments, now_us: Callable[[], int]
+    ) -> None:
         self._log = log
-        self._measures = measures
+        self._instruments = instruments
         self._now_us = now_us
         self._told: dict[str, _Told] = {}
 
     def heard(self, peer: str, error: ProtocolError) -> None:
         """Count it, and log it now and then."""
-        self._measures.failed()
+        self._instruments.failed()
         now = self._now_us()
         told_us, times = self._told.get(peer, _NEVER)
         times += 1
-        if now - told_us >= NONSENSE_EVERY_US:
+        if now - told_us >= VIOLATION_EVERY_US:
             self._log.error(
                 "a peer said what no node in order says, and its connection was ended. Is it of another "
                 "version, is its data an old copy, or does somebody else know the secret?",

@@ -3,7 +3,7 @@
 Doors call `submit` and get exactly one answer, by callback. For each attempt the `RequestRouter` decides,
 and its word is final; this module obeys. All of it ends by the deadline:
 
-    Here         this node serves it: the write path (`ingest`) or the `reads`
+    Here         this node serves it: the write path (`batcher`) or the `reads`
     Forward      a peer has it (`forwarding`), and it is taken back when another node is to be asked
     SendBack     it came from a peer, which is told to route it anew
     Unroutable   wait for an owner (`parking`), if there may be one soon; what is parked is tried again when
@@ -19,7 +19,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from allsource.cluster.budgets.time_slices import AtOnce
+from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.consensus.messages import ReadResult, RoleChange
 from allsource.cluster.membership.router import HERE, SEND_BACK, Forward, RequestRouter, Unroutable
 from allsource.cluster.protocol.requests import (
@@ -43,15 +43,15 @@ from allsource.cluster.protocol.requests import (
     Request,
     parse_token,
 )
-from allsource.node.consumer_groups.host import GroupDesk
-from allsource.node.observe.instruments import Measures
-from allsource.node.requests.context import Deadlines, Reply, Source, Ticket
-from allsource.node.requests.read.long_polls import Watchers
+from allsource.node.consumer_groups.host import GroupHost
+from allsource.node.observe.instruments import Instruments
+from allsource.node.requests.context import Deadlines, Reply, RequestContext, Source
+from allsource.node.requests.read.long_polls import LongPolls
 from allsource.node.requests.read.reads import Barrier, Reads
 from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.node.requests.routing.parking import Parking, leaving
-from allsource.node.requests.routing.retries import Again
-from allsource.node.requests.write.batcher import Ingest
+from allsource.node.requests.routing.retries import RetryQueue
+from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.model.append import partition_of_append
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded, QueueFull
 from allsource.storage.model.events import check_event_type
@@ -82,7 +82,7 @@ class Service:
     def __init__(
         self,
         router: RequestRouter,
-        ingest: Ingest,
+        batcher: Batcher,
         reads: Reads,
         forwarding: Forwarding,
         parking: Parking,
@@ -91,8 +91,8 @@ class Service:
         now_us: Callable[[], int],
         partition_count: int,
         describe: Callable[[], dict[str, Any]],
-        measures: Measures,
-        turns: AtOnce,
+        instruments: Instruments,
+        turns: Scheduler,
         under_way_max: int,
         held_bytes_max: int,
     ) -> None:
@@ -101,12 +101,12 @@ class Service:
         `held_bytes_max` bytes."""
         self._router = router
         self._decide = router.decide
-        self._ingest = ingest
+        self._batcher = batcher
         self._reads = reads
         self._forwarding = forwarding
         self._parking = parking
-        self._measures = measures
-        self._again = Again(turns, self._start)
+        self._instruments = instruments
+        self._again = RetryQueue(turns, self._start)
         self._under_way_max = under_way_max
         self._held_bytes_max = held_bytes_max
         self._loop = loop
@@ -171,13 +171,13 @@ class Service:
             return
         now = self._now_us()
         deadline = now + min(timeout_ms, TIMEOUT_MS_MAX) * 1000
-        ticket = Ticket(
+        context = RequestContext(
             request, partition, now, deadline, forwarded, reply, min_index, source, passes_on, user
         )
-        self._deadlines.add(ticket)
+        self._deadlines.add(context)
         if self._timer is None:
             self._timer = self._loop.call_later(SWEEP_S, self._sweep)
-        self._start(ticket)
+        self._start(context)
 
     def _is_full(self, request: AppendRequest | ReadRequest, reply: Reply) -> bool:
         """Refuse what would be too much, before anything is done for it."""
@@ -198,26 +198,26 @@ class Service:
 
     # -- attempts
 
-    def _start(self, ticket: Ticket) -> None:
+    def _start(self, context: RequestContext) -> None:
         """Begin an attempt: do what the router says."""
-        decision = self._decide(ticket)
+        decision = self._decide(context)
         if decision is HERE:
-            if ticket.local:
-                self._reads.local(ticket)
-            elif isinstance(ticket.request, AppendRequest):
-                self._ingest.submit(ticket)
+            if context.local:
+                self._reads.local(context)
+            elif isinstance(context.request, AppendRequest):
+                self._batcher.submit(context)
             else:
-                self._reads.linearizable(ticket)
+                self._reads.linearizable(context)
         elif isinstance(decision, Forward):
-            self._forwarding.send(ticket, decision)
+            self._forwarding.send(context, decision)
         elif decision is SEND_BACK:
-            self._parking.send_back(ticket)
+            self._parking.send_back(context)
         else:
             assert isinstance(decision, Unroutable)
-            if decision.is_worth_a_wait or ticket.in_doubt:
-                self._parking.retry(ticket)
+            if decision.is_worth_a_wait or context.in_doubt:
+                self._parking.retry(context)
             else:
-                self._measures.refused(ticket.refuse(decision.error))
+                self._instruments.refused(context.refuse(decision.error))
 
     def eased(self, source: Source) -> None:
         """A connection takes answers again, or has ended."""
@@ -239,7 +239,7 @@ class Service:
                 parking.refuse(partition, decision.error)
 
     def _refuse_at_once(self, error: AllsourceError, reply: Reply) -> None:
-        self._measures.refused(error)
+        self._instruments.refused(error)
         reply(error)
 
     def _sweep(self) -> None:
@@ -259,19 +259,19 @@ class Service:
         if late:
             self._reads.forget_finished()
             for error in late:
-                self._measures.refused(error)
+                self._instruments.refused(error)
 
     # -- what came of the replica's turns (`Member.act`)
 
     def changed(self, change: RoleChange) -> None:
         """A group's role, term or leader changed."""
-        self._ingest.changed(change)
+        self._batcher.changed(change)
         if change.leader is not None:
             self._again.add(self._parking.take(change.partition))
 
     def committed(self, partition: int, commit: int) -> None:
         """Everything up to `commit` is committed."""
-        self._ingest.committed(partition, commit)
+        self._batcher.committed(partition, commit)
         self._reads.committed(partition, commit)
 
     def damaged(self, partition: int) -> None:
@@ -280,16 +280,16 @@ class Service:
 
     def read_ended(self, result: ReadResult) -> None:
         """A read barrier ended."""
-        waiting: Barrier = result.ticket  # type: ignore[assignment]  # the core hands back what it was given
+        waiting: Barrier = result.context  # type: ignore[assignment]  # the core hands back what it was given
         waiting.confirmed(result.index, ok=result.ok)
 
     @property
-    def groups(self) -> GroupDesk:
+    def groups(self) -> GroupHost:
         """The consumer groups that this node coordinates."""
         return self._reads.groups
 
     @property
-    def watchers(self) -> Watchers:
+    def watchers(self) -> LongPolls:
         """The reads that wait for news."""
         return self._reads.watchers
 
@@ -305,9 +305,9 @@ class Service:
         other nodes have it too."""
         self._parking.close()
         self._reads.watchers.close()
-        for ticket in self._deadlines.tickets():
-            if ticket.waits:  # at another node, for this one
-                ticket.refuse(leaving())
+        for context in self._deadlines.contexts():
+            if context.waits:  # at another node, for this one
+                context.refuse(leaving())
 
     def under_way(self) -> int:
         """How many requests have no answer yet."""
@@ -318,9 +318,9 @@ class Service:
         self._parking.close()
         if self._timer is not None:
             self._timer.cancel()
-        for ticket in self._deadlines.tickets():
-            ticket.lost()
-            ticket.refuse(leaving())
+        for context in self._deadlines.contexts():
+            context.lost()
+            context.refuse(leaving())
 
 
 def partition_of_read(request: ReadRequest, partition_count: int) -> int:

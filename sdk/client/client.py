@@ -32,7 +32,7 @@ from allsource.client.consuming.tables import Table
 from allsource.client.dispatch import Dispatcher
 from allsource.client.feed import ClientFeed
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
-from allsource.client.statistics import ClientFacts
+from allsource.client.statistics import ClientStatistics
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
@@ -64,7 +64,7 @@ _REQUEST_ROOM = 256
 _H = TypeVar("_H", bound=Callable[..., Any])
 
 
-class Client(ClientFacts):
+class Client(ClientStatistics):
     """A connection to a cluster, for one event loop. Use it as an async context manager.
 
     `addresses`: one or more nodes as `"host:port"` (the peer port); the others are learned. `secret`: what

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 from allsource.client.cluster_map import Address
 from allsource.client.connection import AlreadyConnected, Listener, NodeConnection
 from allsource.cluster.protocol.handshake import DiallerConfig
-from allsource.cluster.sockets.dialling import Dialling, Manner
+from allsource.cluster.sockets.dialling import Dialling, DialOptions
 
 CONNECT_TIMEOUT_S = 5.0
 
@@ -34,7 +34,7 @@ class Dialler:
         self.config = config
         self.listener = listener
         self._on_failure = on_failure
-        self.manner = Manner(random.random, CONNECT_TIMEOUT_S, None if tls is None else lambda: tls)
+        self.manner = DialOptions(random.random, CONNECT_TIMEOUT_S, None if tls is None else lambda: tls)
         self._lines: dict[Address, _Line] = {}
         self.failures: dict[Address, Exception] = {}
 

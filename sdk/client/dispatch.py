@@ -16,8 +16,8 @@ from allsource.client.calls import Call, Next, asked_to_wait_s, error_at_deadlin
 from allsource.client.cluster_map import Address, ClusterMap
 from allsource.client.connection import AlreadyConnected, NodeConnection
 from allsource.client.errors import ClientClosed, ConnectionRefused
-from allsource.client.inflight import Gate
-from allsource.client.monitor import Watch
+from allsource.client.inflight import InflightLimit
+from allsource.client.monitor import ClusterMonitor
 from allsource.client.routes import Routes
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import Welcome
@@ -39,7 +39,7 @@ class Dispatcher:
 
     def __init__(
         self,
-        gate: Gate,
+        gate: InflightLimit,
         on_members: Callable[[Mapping[str, Address]], None],
         shut_out: Callable[[], AllsourceError | None] = lambda: None,
     ) -> None:
@@ -50,7 +50,7 @@ class Dispatcher:
         """Set while at least one node is connected."""
         self._on_members = on_members
         self._shut_out = shut_out
-        self._watch = Watch(self.routes, self)
+        self._watch = ClusterMonitor(self.routes, self)
         self._loop = asyncio.get_running_loop()
         self._waiting: list[Call] = []
         self._ids = 0
@@ -135,9 +135,9 @@ class Dispatcher:
         if call.waits and not call.attempts:
             connection = self._teller(call)
         elif call.local:
-            connection = self.routes.keeper(call.partition)
+            connection = self.routes.reconciler(call.partition)
         else:
-            connection = self.routes.leader(call.partition) or self.routes.keeper(call.partition)
+            connection = self.routes.leader(call.partition) or self.routes.reconciler(call.partition)
         if connection is None:
             self._wait(call)
         else:
@@ -153,7 +153,7 @@ class Dispatcher:
         last, keepers = self._news_from.get(partition), self.routes.keepers
         if last is not None and partition < len(keepers) and last in keepers[partition]:
             return last
-        return self.routes.keeper(partition)
+        return self.routes.reconciler(partition)
 
     @staticmethod
     def _hand_to(connection: NodeConnection, call: Call) -> None:

@@ -21,7 +21,7 @@ class _Place(NamedTuple):
     deadline: float
 
 
-class Gate:
+class InflightLimit:
     """Lets calls in while there is room, then in the order in which they came."""
 
     def __init__(self, calls_max: int, bytes_max: int) -> None:

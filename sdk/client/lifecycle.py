@@ -18,7 +18,7 @@ from allsource.client.cluster_map import Address
 from allsource.client.dialler import Dialler
 from allsource.client.dispatch import Dispatcher
 from allsource.client.errors import ClientClosed
-from allsource.client.inflight import Gate
+from allsource.client.inflight import InflightLimit
 from allsource.client.opening import compare_seeds, connect_to_one, shut_out, two_clusters
 from allsource.client.same_cluster import SameCluster
 from allsource.cluster.protocol.handshake import DiallerConfig
@@ -55,7 +55,7 @@ class ClientLife:
         )
         self._config = replace(config, origins=self._cluster)
         self._timeout_s = seconds("timeout_s", timeout_s, arguments.TIMEOUT_S_MAX)
-        self._gate = Gate(
+        self._gate = InflightLimit(
             whole_number("inflight_max", inflight_max),
             whole_number("inflight_bytes_max", inflight_bytes_max),
         )

@@ -31,7 +31,7 @@ _LOOK_SOON_S = 0.05
 _LOOK_TIMEOUT_S = 0.5
 
 
-class Desk(Protocol):
+class Dispatching(Protocol):
     """What the watch needs of the dispatcher."""
 
     def ask(self, connection: NodeConnection, request: Request, timeout_s: float) -> Call: ...
@@ -39,10 +39,10 @@ class Desk(Protocol):
     def learn_view(self, view: ClusterView) -> None: ...
 
 
-class Watch:
+class ClusterMonitor:
     """See the module's page. `tick` comes every few hundredths of a second while calls are under way."""
 
-    def __init__(self, routes: Routes, desk: Desk) -> None:
+    def __init__(self, routes: Routes, desk: Dispatching) -> None:
         self._routes = routes
         self._desk = desk
         self._loop = asyncio.get_running_loop()

@@ -38,7 +38,7 @@ class Routes:
         """The owner's connection, if the owner is known and connected."""
         return self.leaders[partition] if 0 <= partition < len(self.leaders) else None
 
-    def keeper(self, partition: int) -> NodeConnection | None:
+    def reconciler(self, partition: int) -> NodeConnection | None:
         """A replica's connection, each in turn; any node's if no replica is at hand."""
         keepers = self.keepers[partition] if 0 <= partition < len(self.keepers) else []
         return self._next(keepers) if keepers else self.other()

@@ -1,4 +1,4 @@
-"""`ClientFacts`: which streams there are, and figures over them."""
+"""`ClientStatistics`: which streams there are, and figures over them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from allsource.storage.model.answers import PartitionStats, StreamInfo
 from allsource.storage.model.partition import partitions_of
 
 
-class ClientFacts(ClientLife):
+class ClientStatistics(ClientLife):
     """The calls of a `Client` that take several pages and answer with one thing."""
 
     async def list_streams(

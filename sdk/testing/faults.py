@@ -21,7 +21,7 @@ from allsource.cluster.protocol.requests import (
     parse_token,
 )
 from allsource.node.participation import Submit
-from allsource.node.replica.member import Member
+from allsource.node.replica.member import ServingNode
 from allsource.node.requests.context import Reply, Source
 from allsource.node.requests.service import partition_of_read
 from allsource.storage.model.chunks import unpack_chunks
@@ -66,11 +66,11 @@ class Faults:
         """By partition, up to which log index local reads see; None: everything."""
         self._held: list[Callable[[], None]] = []
         """Reads of subscriptions that came meanwhile."""
-        self._member: Member
+        self._member: ServingNode
         self._submit: Submit
         self._loop: asyncio.AbstractEventLoop
 
-    def stand_before(self, member: Member) -> None:
+    def stand_before(self, member: ServingNode) -> None:
         """Take the member's requests from now on."""
         self._loop = asyncio.get_running_loop()
         self._member, self._submit = member, member.submit

@@ -121,14 +121,14 @@ class SyncThread:
             wait_us = 0 if self._is_urgent() else self._took_us
             self._gather(self._synced, QUIET_ITERATIONS, self._clock() + wait_us)
 
-    def _gather(self, seen: int, patience: int, until_us: int) -> None:
+    def _gather(self, seen: int, timeouts: int, until_us: int) -> None:
         """Order the next sync, if one is wanted, when the loop has written nothing behind `seen` for
-        `patience` more iterations, or at that time."""
+        `timeouts` more iterations, or at that time."""
         if self._thread is None:
             return
-        patience = patience - 1 if self._wanted == seen else QUIET_ITERATIONS
-        if self._wanted > self._synced and patience and self._clock() < until_us:
-            self._loop.call_soon(self._gather, self._wanted, patience, until_us)
+        timeouts = timeouts - 1 if self._wanted == seen else QUIET_ITERATIONS
+        if self._wanted > self._synced and timeouts and self._clock() < until_us:
+            self._loop.call_soon(self._gather, self._wanted, timeouts, until_us)
         else:
             self._order_next()
 

@@ -1,4 +1,4 @@
-"""`Seen`: what is surely not in the database, known without asking it.
+"""`KeyFilter`: what is surely not in the database, known without asking it.
 
 A round trip costs fifty times what an append may cost, and the answer to "has this event id been appended
 before?", which every append asks, is nearly always no. A Bloom filter over all ids, streams and tags of the
@@ -49,7 +49,7 @@ def tag_key(tag: str) -> str:
     return f"{{{tag}}}"
 
 
-class Seen:
+class KeyFilter:
     """Whether a stream, a tag or an event id can be in the database at all.
 
     What was there when the process started is read in the background; until `complete`, the answer is

@@ -24,7 +24,7 @@ from allsource.storage.postgres.driver import Target, quoted
 
 REPOSITORY, NODE = "repository", "node"
 SERVER_VERSION_MIN = 14
-LOCK_PATIENCE_S = 10.0
+LOCK_TIMEOUTS_S = 10.0
 """How long a start waits until the connection of a process that was just killed is gone."""
 
 _LOCK = "SELECT pg_advisory_xact_lock(hashtextextended('allsource migrations ' || $1, 0))"
@@ -74,7 +74,7 @@ def migrations() -> list[Migration]:
 
 
 async def prepare(
-    connection: Any, target: Target, wanted: Wanted, *, lock_patience_s: float = LOCK_PATIENCE_S
+    connection: Any, target: Target, wanted: Wanted, *, lock_timeouts_s: float = LOCK_TIMEOUTS_S
 ) -> Identity:
     """Make the schema or bring it up to date, check whose it is, and return that.
 
@@ -91,7 +91,7 @@ async def prepare(
             owner = await connection.fetchrow("SELECT kind, partitions, cluster_id, node_id FROM store")
             _check_owner(owner, target, wanted)
             if wanted.kind == NODE:
-                await take_schema(connection, target, lock_patience_s)
+                await take_schema(connection, target, lock_timeouts_s)
             progress = await format1.alter_schema(connection, target.shown)
         await _migrate(connection, wanted.partitions)
         if progress is not None:

@@ -8,7 +8,7 @@ replaced once if it breaks.
 
 Also started here, on connections of their own: the copying to the tables that people query
 (`projection`), deleting what was dropped (`erasing`), and reading at the start which streams, tags and
-event ids there are (`seen.Seen`).
+event ids there are (`seen.KeyFilter`).
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from allsource.storage.postgres.driver import (
     is_passing,
 )
 from allsource.storage.postgres.erasing import STRIDE, Erasing, named, partition_of, read_log_ids
-from allsource.storage.postgres.key_filter import BloomFilter, Seen, tag_key
-from allsource.storage.postgres.migrate import LOCK_PATIENCE_S as LOCK_PATIENCE_S
+from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter, tag_key
+from allsource.storage.postgres.migrate import LOCK_TIMEOUTS_S as LOCK_TIMEOUTS_S
 from allsource.storage.postgres.migrate import Wanted, prepare, take_schema
 from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.projection import Projection
@@ -64,11 +64,11 @@ class Session:
     projection: Projection
 
     def __init__(
-        self, target: Target, wanted: Wanted, *, fsync: bool, lock_patience_s: float = LOCK_PATIENCE_S
+        self, target: Target, wanted: Wanted, *, fsync: bool, lock_timeouts_s: float = LOCK_TIMEOUTS_S
     ) -> None:
         """Make or update the schema and take it; raises `StorageFault` and its kinds, or `Unavailable`."""
         self.target = target
-        self.seen = Seen()
+        self.seen = KeyFilter()
         self.full: str | None = None
         """Why the sync that is running does not end: the server's disk is full."""
         self.flushes = self.reads = 0
@@ -78,14 +78,14 @@ class Session:
         self._tasks: list[asyncio.Task[None]] = []
         self._bridge = Bridge()
         try:
-            self._call(self._open(wanted, "on" if fsync else "off", lock_patience_s))
+            self._call(self._open(wanted, "on" if fsync else "off", lock_timeouts_s))
         except BaseException:
             self.close()
             raise
 
     async def _open(self, wanted: Wanted, commit: str, patience_s: float) -> None:
         self._writer = await connect(self.target, synchronous_commit=commit)
-        identity = await prepare(self._writer, self.target, wanted, lock_patience_s=patience_s)
+        identity = await prepare(self._writer, self.target, wanted, lock_timeouts_s=patience_s)
         await take_schema(self._writer, self.target, patience_s)
         incarnation = await self._writer.fetchval(_NEXT_INCARNATION)
         self.identity = identity._replace(incarnation=incarnation)

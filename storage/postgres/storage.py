@@ -38,7 +38,7 @@ from allsource.storage.postgres.migrate import NODE, Wanted
 from allsource.storage.postgres.overlay import Layer, PartitionLayer
 from allsource.storage.postgres.partition_log import PartitionLog
 from allsource.storage.postgres.reading import PostgresReads
-from allsource.storage.postgres.session import LOCK_PATIENCE_S, Session
+from allsource.storage.postgres.session import LOCK_TIMEOUTS_S, Session
 
 UNSYNCED_BYTES_MAX = 64 << 20
 """Beyond this much that waits for a sync, new appends are refused."""
@@ -59,14 +59,14 @@ class PostgresStorage(PostgresReads):
         node_id: str,
         partition_count: int = PARTITION_COUNT,
         durability: str = "fsync",
-        lock_patience_s: float = LOCK_PATIENCE_S,
+        lock_timeouts_s: float = LOCK_TIMEOUTS_S,
     ) -> None:
         """Connect, make or update the schema and take it; raises `StorageFault` and its kinds."""
         session = Session(
             target,
             Wanted(NODE, partition_count, cluster_id, node_id),
             fsync=durability == "fsync",
-            lock_patience_s=lock_patience_s,
+            lock_timeouts_s=lock_timeouts_s,
         )
         super().__init__(target, session)
         self.partition_count = partition_count

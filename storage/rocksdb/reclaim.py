@@ -59,7 +59,7 @@ def files_to_collect(files: Sequence[BlobFile], free: int) -> int:
     return sum(size <= free // 2 for size in copied) or sum(size <= free * 0.9 for size in copied[:1])
 
 
-class Tidying:
+class Reclaimer:
     """The thread that reclaims space, and its queue of work."""
 
     def __init__(self, database: Database, damage: Damage) -> None:

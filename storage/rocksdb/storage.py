@@ -40,7 +40,7 @@ from allsource.storage.rocksdb.opening import open_database
 from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
 from allsource.storage.rocksdb.reading import RocksReads
-from allsource.storage.rocksdb.reclaim import Tidying
+from allsource.storage.rocksdb.reclaim import Reclaimer
 from allsource.storage.rocksdb.repair import Damage
 
 FSYNC = "fsync"
@@ -74,7 +74,7 @@ class RocksStorage(RocksReads):
         self._disk_free_bytes_min = disk_free_bytes_min
         self._checkpointing = Lock()
         self._damage: Damage | None = None
-        self._tidying: Tidying | None = None
+        self._tidying: Reclaimer | None = None
         options = replace(options or RocksOptions(), compacts=not directory.is_suspect)
         try:
             self._directory = migrated(directory, options, read_only=read_only)
@@ -86,7 +86,7 @@ class RocksStorage(RocksReads):
         if not read_only:
             self._damage = Damage(self._database, directory, self, self.partition_count + 1)
             self._pressure.uncompacted = self._damage.families
-            self._tidying = Tidying(self._database, self._damage)
+            self._tidying = Reclaimer(self._database, self._damage)
             self._tidying.dropped(self._survey(self.partition_count + 1))
         else:
             self._fault = StorageFault("this storage was opened to be checked; nothing is written")

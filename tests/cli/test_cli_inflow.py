@@ -9,7 +9,7 @@ import pytest
 import zstandard
 
 from allsource.cli.transfer import line_reader as inflow
-from allsource.cli.transfer.line_reader import Inflow, Source, unpacked
+from allsource.cli.transfer.line_reader import LineReader, Source, unpacked
 from allsource.client import InvalidRequest
 
 PATIENCE_S = 60.0
@@ -17,7 +17,7 @@ PATIENCE_S = 60.0
 
 def lines_of(source: Source) -> list[bytes]:
     news = threading.Event()
-    flow = Inflow(source, news.set)
+    flow = LineReader(source, news.set)
     found: list[bytes] = []
     while (lines := flow.take()) is not None:
         found += lines

@@ -16,7 +16,7 @@ import pytest
 from aiohttp import web
 
 from allsource.cli.control.processes import NodeProcess, until
-from allsource.cli.control.status import ClusterPicture
+from allsource.cli.control.status import ClusterStatus
 from allsource.cli.launch import supervisor as supervising
 from allsource.cli.launch.lines import (
     JsonDisplay,
@@ -340,7 +340,7 @@ def test_what_to_do_about_members_names_the_file_they_belong_to() -> None:
     ]
     addresses = {"address": "127.0.0.1:7101", "http_address": "127.0.0.1:8101"}
     facts = dict.fromkeys(("node", "cluster", "storage", "durability", "durability_means"), "x")
-    here.picture = ClusterPicture.read(
+    here.picture = ClusterStatus.read(
         {**facts, "pid": 1, "nodes": [{**node, **addresses} for node in nodes], "partitions": []}
     )
     assert unlaunched([here], file).endswith("cluster remove n4 --config 'my clusters/one.yaml'")

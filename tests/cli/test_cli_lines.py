@@ -12,7 +12,7 @@ import pytest
 from allsource.cli.show import event_json
 from allsource.cli.transfer.lines import (
     Header,
-    Mark,
+    SectionEnd,
     event_bytes,
     event_in,
     header_in,
@@ -103,7 +103,7 @@ def test_a_torn_file_is_whole_up_to_its_last_section(tmp_path: Path, name: str) 
     ends = []
     for number in range(4):
         sink.write(event_bytes(stored(b'{"cursor": "\\n{\\"cursor\\"", "n": %d}' % number)) * number)
-        sink.end_section(Mark(cursor=f"c{number}", count=sum(range(number + 1))))
+        sink.end_section(SectionEnd(cursor=f"c{number}", count=sum(range(number + 1))))
         ends.append(file.tell())
     text = file.getvalue()
     assert what_is_in(path, io.BytesIO()) is None
@@ -111,14 +111,18 @@ def test_a_torn_file_is_whole_up_to_its_last_section(tmp_path: Path, name: str) 
         found = what_is_in(path, io.BytesIO(text[:size]))
         assert found is not None
         whole = sum(1 for end in ends if end <= size)
-        assert found == (header(), Mark(cursor=f"c{whole - 1}", count=sum(range(whole))), ends[whole - 1])
+        assert found == (
+            header(),
+            SectionEnd(cursor=f"c{whole - 1}", count=sum(range(whole))),
+            ends[whole - 1],
+        )
 
 
 def test_the_last_section_is_found_however_long_it_was(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is looked for from the end, block by block; a mark may lie across two of them."""
-    text = other_bytes(header()) + other_bytes(Mark(cursor="c", count=0))
+    text = other_bytes(header()) + other_bytes(SectionEnd(cursor="c", count=0))
     for block in range(9, 60):
         monkeypatch.setattr("allsource.cli.transfer.sections._BLOCK", block)
         found = what_is_in(tmp_path / "x", io.BytesIO(text + b"-" * 100))
@@ -134,7 +138,7 @@ def test_nothing_else_is_written_over(tmp_path: Path, name: str) -> None:
 
 
 def test_marks_are_told_from_events() -> None:
-    lines = [other_bytes(header()), other_bytes(Mark(cursor="c", count=1)), event_bytes(stored(b"1"))]
+    lines = [other_bytes(header()), other_bytes(SectionEnd(cursor="c", count=1)), event_bytes(stored(b"1"))]
     assert [header_in(line) is not None for line in lines] == [True, False, False]
     assert [mark_in(line) is not None for line in lines] == [False, True, False]
     assert list(accumulate(map(len, lines)))[-1] == len(b"".join(lines))

@@ -19,9 +19,9 @@ import structlog
 
 from allsource.cli import basic as ask
 from allsource.cli.app import run
-from allsource.cli.control.status import ClusterPicture
+from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members import screen
-from allsource.cli.members.api import ClusterDoor
+from allsource.cli.members.api import ClusterApi
 from allsource.cli.members.progress import Pace, living, progress
 from allsource.cli.members.report import going, head, short_of_copies, sizes_in, status_json
 from allsource.cli.targets import DEFAULT_CONFIG
@@ -170,7 +170,7 @@ def file(toy: ToyCluster, tmp_path: Path) -> Iterator[Path]:
             metrics_render=lambda: (b"", "text/plain"),
             readiness=list,
             secrets=["the nodes' own"],
-            steward=lambda: toy,
+            controller=lambda: toy,
             audit=Audit(structlog.wrap_logger(structlog.ReturnLogger())),
         )
         server = HttpServer(app, "127.0.0.1", 0)
@@ -350,7 +350,7 @@ async def test_watching_outlasts_an_outage(
     monkeypatch.setattr(screen, "LOOK_EVERY_S", 0.0)
     monkeypatch.setattr(screen, "LINE_EVERY_S", 0.0)
 
-    class Door(ClusterDoor):
+    class Door(ClusterApi):
         looks = 0
 
         async def _ask_all(self, path: str) -> list[bytes]:
@@ -377,13 +377,13 @@ def test_who_is_up_is_said_by_those_who_take_part(three: ClusterMap) -> None:
     """A node with an empty directory answers too, and knows only itself."""
     wiped = describe(three, {"n1", "n3"}, node="n2")
     wiped["partitions"] = [{**one, "owner": None, "term": 0} for one in wiped["partitions"]]
-    pictures = [ClusterPicture.read(one) for one in (wiped, describe(three, {"n2"}))]
+    pictures = [ClusterStatus.read(one) for one in (wiped, describe(three, {"n2"}))]
     assert living(pictures) == {"n1", "n3"}
 
 
 def test_a_change_is_done_when_all_know_it_and_lead_as_planned(three: ClusterMap) -> None:
     newer = changes.renew(three, 5, "n2", 0)
-    pictures = [ClusterPicture.read(describe(newer)), ClusterPicture.read(describe(three, node="n2"))]
+    pictures = [ClusterStatus.read(describe(newer)), ClusterStatus.read(describe(three, node="n2"))]
     assert progress(pictures, newer.version + 1) is None, "nobody knows that version"
     late = progress(pictures)
     assert late is not None
@@ -393,14 +393,14 @@ def test_a_change_is_done_when_all_know_it_and_lead_as_planned(three: ClusterMap
 
     strayed = describe(three)
     strayed["partitions"][7]["owner"] = "n3"
-    found = progress([ClusterPicture.read(strayed)])
+    found = progress([ClusterStatus.read(strayed)])
     assert found is not None
     assert going(found, None) == "1 partitions go to their owners"
     strayed["nodes"][1]["state"] = "suspect"  # for a moment: it will lead
-    found = progress([ClusterPicture.read(strayed)])
+    found = progress([ClusterStatus.read(strayed)])
     assert found is not None
     assert not found.is_done
-    found = progress([ClusterPicture.read(describe(three, {"n2"}))])  # which cannot lead what it should
+    found = progress([ClusterStatus.read(describe(three, {"n2"}))])  # which cannot lead what it should
     assert found is not None
     assert found.is_done
     assert short_of_copies(found) == ["n2 is down for 3m10s: a copy less of 32 partitions (0-31)"]
@@ -411,7 +411,7 @@ def test_an_outage_comes_before_all_else(three: ClusterMap) -> None:
     for one in lost["partitions"]:
         one["owner"] = None if one["partition"] < 30 else "n2"  # the last that was heard of
     lost["nodes"][0]["damaged"] = [4]
-    found = progress([ClusterPicture.read(lost)])
+    found = progress([ClusterStatus.read(lost)])
     assert found is not None
     said = head(found).partition("; ")[2]
     assert said == (
@@ -449,7 +449,7 @@ def test_how_long_it_takes_is_told_from_what_was_done() -> None:
 def test_a_partition_is_as_large_as_its_share_of_the_events(three: ClusterMap) -> None:
     value = describe(three)
     value["partitions"][0]["last_position"] = 330
-    sizes = sizes_in([ClusterPicture.read(value)])
+    sizes = sizes_in([ClusterStatus.read(value)])
     assert sizes[0] == (32 << 20) * 330 // 640
     assert sizes[1] == (32 << 20) * 10 // 640
 
@@ -474,6 +474,6 @@ def test_a_partition_whose_replicas_are_all_new_and_leaderless_has_no_copy(three
     view = describe(changes.lose(changes.lose(three, "n2"), "n3"))
     view["partitions"][4].update(owner=None, wanted=["n2", "n3"])
     view["partitions"][5].update(owner=None)
-    now = progress([ClusterPicture.read(view)])
+    now = progress([ClusterStatus.read(view)])
     assert now is not None
     assert (now.without_copy, now.is_done) == ([4], False)

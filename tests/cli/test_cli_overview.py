@@ -12,10 +12,10 @@ import pytest
 from rich.console import Console
 
 from allsource.cli.control.status import (
-    ClusterPicture,
-    MovePicture,
-    NodePicture,
-    PartitionPicture,
+    ClusterStatus,
+    MoveStatus,
+    NodeStatus,
+    PartitionStatus,
     together,
 )
 from allsource.cli.launch.layout import COMPLAINT_S, brief, lines
@@ -36,14 +36,14 @@ def picture(
     position: int = 10,
     states: dict[str, str] | None = None,
     damaged: Mapping[str, tuple[int, ...]] = MappingProxyType({}),
-) -> ClusterPicture:
+) -> ClusterStatus:
     """The cluster as a node sees it; each partition is on the first three nodes after its number."""
     nodes = tuple(
-        NodePicture(id_, (states or {}).get(id_, "up"), False, damaged.get(id_, ()), 1, "a", "h")
+        NodeStatus(id_, (states or {}).get(id_, "up"), False, damaged.get(id_, ()), 1, "a", "h")
         for id_ in ids
     )
     partitions = tuple(
-        PartitionPicture(
+        PartitionStatus(
             number,
             owner,
             term,
@@ -53,7 +53,7 @@ def picture(
         )
         for number, owner in enumerate(owners)
     )
-    return ClusterPicture(of, 1, "c", "rocksdb", "fsync", "on disks", nodes, partitions)
+    return ClusterStatus(of, 1, "c", "rocksdb", "fsync", "on disks", nodes, partitions)
 
 
 def seen(number: int, **changed: Any) -> NodeSeen:
@@ -290,7 +290,7 @@ def test_times_and_sizes_are_short() -> None:
 def test_moves_and_who_joins_are_shown() -> None:
     old = picture("n1", ["n1"] * 32)
     joining = (*old.nodes[:2], replace(old.nodes[2], membership="joining"))
-    moves = (MovePicture(3, ("n1", "n2"), ("n1", "n3"), {"n3": 1234}),)
+    moves = (MoveStatus(3, ("n1", "n2"), ("n1", "n3"), {"n3": 1234}),)
     newest = replace(old, nodes=joining, moves=moves, map_version=1)
     overview = Overview([seen(1, picture=newest), seen(2), seen(3), seen(4)])
     assert "ready, joining" in row(overview, "n3")

@@ -14,14 +14,14 @@ import structlog
 from allsource.cli import recover
 from allsource.cli.app import run
 from allsource.cluster.consensus.messages import AppendReply
-from allsource.cluster.consensus.validation import SURPLUS, PeerNonsense
+from allsource.cluster.consensus.validation import SURPLUS, ProtocolViolation
 from allsource.cluster.membership.changes import acquainted, founding_map, is_awaited, lose
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM
 from allsource.cluster.membership.recovery import MISSED_VERSIONS_MAX
 from allsource.config.load import load_settings
 from allsource.node import daemon
 from allsource.node.assembly import open_node_storage
-from allsource.node.bootstrap.local_replicas import Copies, founding_copies
+from allsource.node.bootstrap.local_replicas import LocalReplicas, founding_copies
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import CONFIG
 from allsource.storage.model.errors import Corrupt
@@ -249,7 +249,7 @@ def test_a_partition_without_a_copy_is_offered_and_restarts_empty_only_when_it_i
     assert run([*command, "3"]) == 0, "the node remembers which nodes are lost"
     assert "--partitions 0 --lost" in capsys.readouterr().out
     storage = opened(file)
-    state, copy = storage.load(3), Copies(storage, CONTROL + 1).kept[3]
+    state, copy = storage.load(3), LocalReplicas(storage, CONTROL + 1).kept[3]
     assert (state.last_index, state.hard.commit, state.next_position) == (1, 1, 1)
     assert state.configurations[0].configuration.voters == (f"n2@{copy}",)
     assert state.configurations[0].configuration.fork
@@ -290,7 +290,7 @@ def test_a_replica_whose_committed_events_were_given_up_stands_still_and_can_be_
         survivor = Bench([3, 3, 3], hard=HardState(3, "", 4))
         survivor.append("b", term, (2, 3), [entry(3, term)], commit=3)
 
-    with pytest.raises(PeerNonsense):
+    with pytest.raises(ProtocolViolation):
         overwrite(4)
     with pytest.raises(Corrupt, match=SURPLUS) as found:
         overwrite(4 + recover.MISSED_TERMS_MAX)

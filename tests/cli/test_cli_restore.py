@@ -12,8 +12,8 @@ import pytest
 from allsource.cli.app import run
 from allsource.cluster.membership.changes import founding_map
 from allsource.config.load import load_settings
-from allsource.node.bootstrap.join_state import Formation
-from allsource.node.bootstrap.local_replicas import Copies
+from allsource.node.bootstrap.join_state import Bootstrap
+from allsource.node.bootstrap.local_replicas import LocalReplicas
 from allsource.storage.files.cut import Cut, write_cut
 from allsource.storage.files.directory import RESTORING, claim_directory, claim_existing
 from allsource.storage.files.format import read_format
@@ -305,14 +305,14 @@ def test_founders_of_a_restored_cluster_have_names_that_its_logs_never_had(tmp_p
         founding = founding_map(load_settings(file))
         node = min(set(founding.nodes_of(0)) & set(founding.nodes_of(1)))
         storage = opened(file, node)
-        formation = Formation(storage, node, storage.identity.replica_id, founding, incarnation=1)
-        for peer in formation.missing():
-            formation.greeted(peer)
+        bootstrap = Bootstrap(storage, node, storage.identity.replica_id, founding, incarnation=1)
+        for peer in bootstrap.missing():
+            bootstrap.greeted(peer)
         for partition in range(PARTITIONS):
             *before, now = (set(one.configuration.voters) for one in storage.load(partition).configurations)
-            assert now == set(formation.map.replicas[partition])
+            assert now == set(bootstrap.map.replicas[partition])
             assert now.isdisjoint(set().union(*before))
-            assert f"{node}@{Copies(storage, PARTITIONS).kept[partition]}" in now
+            assert f"{node}@{LocalReplicas(storage, PARTITIONS).kept[partition]}" in now
         source = tmp_path / f"{name}-checkpoint"
         storage.checkpoint(source)
         storage.close()

@@ -11,7 +11,7 @@ import structlog
 
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.newest import newest_events
-from allsource.cli.transfer.selection import Horizon
+from allsource.cli.transfer.selection import EndPositions
 from allsource.cli.transfer.storing import Occupied, Storing, appends_of
 from allsource.client import Client, EventIdConflict, NewEvent
 from allsource.storage.model.subscriptions import selection_of
@@ -136,7 +136,7 @@ async def test_the_newest_events_of_all_partitions(client: Client) -> None:
         event = NewEvent.json("Rare" if number % 10 == 0 else "T", number)
         appended.append((await client.append(f"s{number % 7}", event)) and event.id)
     everything = selection_of(None, None, None, None, (), ())
-    now = await Horizon.of(client, everything)
+    now = await EndPositions.of(client, everything)
     await client.append("s1", NewEvent.json("T", "later"))
     found = await newest_events(client, everything, now, 12)
     assert [event.id for event in found] == appended[-12:]

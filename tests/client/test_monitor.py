@@ -9,7 +9,7 @@ import pytest
 
 from allsource.client.calls import Call
 from allsource.client.cluster_map import ClusterMap
-from allsource.client.monitor import DEAD_S, QUIET_S, SILENT_S, Watch
+from allsource.client.monitor import DEAD_S, QUIET_S, SILENT_S, ClusterMonitor
 from allsource.client.routes import Routes
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Ping, Pong, Request
 from allsource.storage.model.errors import Unavailable
@@ -66,7 +66,7 @@ class Scene:
         self.nodes = {name: FakeConnection(name) for name in ("n1", "n2", "n3")}
         self.routes.open.update(self.nodes)  # type: ignore[arg-type]
         self.own("n1")
-        self.watch = Watch(self.routes, self.desk)
+        self.watch = ClusterMonitor(self.routes, self.desk)
 
     def own(self, owner: str | None) -> None:
         self.map.owners = [owner] * 32

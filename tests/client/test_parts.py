@@ -9,7 +9,7 @@ import pytest
 
 from allsource.client.calls import Call, Next, error_at_deadline, judge
 from allsource.client.cluster_map import ClusterMap
-from allsource.client.inflight import Gate
+from allsource.client.inflight import InflightLimit
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, ReadStream, Request
 from allsource.storage.model import errors
 from allsource.storage.model.entry import Mark
@@ -179,7 +179,7 @@ def test_another_number_of_partitions_starts_the_map_anew() -> None:
 
 
 async def test_the_gate_counts_calls_and_bytes() -> None:
-    gate = Gate(3, 100)
+    gate = InflightLimit(3, 100)
     assert gate.try_enter(60)
     assert not gate.try_enter(41)
     assert gate.try_enter(40)
@@ -191,7 +191,7 @@ async def test_the_gate_counts_calls_and_bytes() -> None:
 
 
 async def test_a_small_call_does_not_overtake_a_large_one_that_waits() -> None:
-    gate = Gate(10, 100)
+    gate = InflightLimit(10, 100)
     assert gate.try_enter(80)
     large = asyncio.create_task(gate.enter(50, 1e9))
     await asyncio.sleep(0)
@@ -202,7 +202,7 @@ async def test_a_small_call_does_not_overtake_a_large_one_that_waits() -> None:
 
 
 async def test_the_gate_lets_in_first_come_first_served() -> None:
-    gate = Gate(1, 100)
+    gate = InflightLimit(1, 100)
     order: list[int] = []
 
     async def enter(n: int) -> None:
@@ -225,7 +225,7 @@ async def test_the_gate_lets_in_first_come_first_served() -> None:
 
 
 async def test_who_is_let_in_and_cancelled_at_once_gives_the_room_back() -> None:
-    gate = Gate(1, 100)
+    gate = InflightLimit(1, 100)
     assert gate.try_enter(1)
     waiting = asyncio.create_task(gate.enter(1, 1e9))
     await asyncio.sleep(0)
@@ -237,7 +237,7 @@ async def test_who_is_let_in_and_cancelled_at_once_gives_the_room_back() -> None
 
 
 async def test_the_gate_refuses_at_the_deadline() -> None:
-    gate = Gate(1, 100)
+    gate = InflightLimit(1, 100)
     assert gate.try_enter(1)
     late = asyncio.create_task(gate.enter(1, 10.0))
     later = asyncio.create_task(gate.enter(1, 20.0))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from allsource.config.fields import Knob, all_knobs, knobs_of
+from allsource.config.fields import SettingField, all_knobs, fields_of
 from allsource.config.schema import NodeSettings
 from allsource.config.values import Count, Duration, File, Name, Secret, Size, Uuid
 from tests.examples import page
@@ -27,11 +27,11 @@ COMPUTED = {
 
 
 def expected_rows() -> list[tuple[str, str, str]]:
-    knobs = [*all_knobs(), *((f"nodes[].{key}", knob) for key, knob in knobs_of(NodeSettings).items())]
+    knobs = [*all_knobs(), *((f"nodes[].{key}", knob) for key, knob in fields_of(NodeSettings).items())]
     return [(key, default(key, knob), allowed(knob)) for key, knob in knobs]
 
 
-def default(key: str, knob: Knob) -> str:
+def default(key: str, knob: SettingField) -> str:
     if key in COMPUTED:
         return COMPUTED[key]
     if isinstance(knob.kind, File):
@@ -39,7 +39,7 @@ def default(key: str, knob: Knob) -> str:
     return "required" if knob.default is None else f"`{knob.kind.show(knob.default)}`"
 
 
-def allowed(knob: Knob) -> str:
+def allowed(knob: SettingField) -> str:
     """The same as the faults say, in a table's shortness."""
     match knob.kind:
         case Size(least, most):

@@ -10,7 +10,7 @@ from structlog.typing import EventDict
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.schema import Limits
 from allsource.node.http.app import make_app
-from allsource.node.http.listener import DoorLimits
+from allsource.node.http.listener import ListenerLimits
 from allsource.node.http.server import HttpServer
 from tests.toy_service import ToyService
 
@@ -20,7 +20,7 @@ class Door:
 
     def __init__(
         self,
-        door_limits: DoorLimits | None = None,
+        door_limits: ListenerLimits | None = None,
         limits: Limits | None = None,
         certificates: NodeCertificates | None = None,
     ) -> None:

@@ -31,12 +31,12 @@ from allsource.cluster.protocol.payload import batch_prefix, unpack
 from allsource.cluster.protocol.requests import Request, Result
 from allsource.config.schema import Limits, NodeSettings, Settings, StorageSettings
 from allsource.node.bootstrap.local_replicas import founding_copies
-from allsource.node.observe.instruments import Measures
+from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.replica.assembly import Charter, Clocks, Ground, build_member
-from allsource.node.replica.member import Member
+from allsource.node.replica.assembly import Clocks, MapStore, ReplicaContext, build_member
+from allsource.node.replica.member import ServingNode
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.node.status import View
+from allsource.node.status import NodeStatus
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, NoOwner, OutcomeUnknown
 from allsource.storage.model.partition import partition_of
@@ -137,7 +137,7 @@ class Link:
     def _is_cut(self, peer: str) -> bool:
         return frozenset((self.node_id, peer)) in self.cluster.cuts
 
-    def _deliver(self, peer: str, action: Callable[[Member], None]) -> None:
+    def _deliver(self, peer: str, action: Callable[[ServingNode], None]) -> None:
         sender = self.cluster.members.get(self.node_id)
 
         def arrive() -> None:
@@ -170,10 +170,10 @@ class Cluster:
         self.settings = settings_for(nodes, limits=limits, **others)
         self.map = founding_map(self.settings)
         self.storages: dict[str, MemoryStorage] = {}
-        self.members: dict[str, Member] = {}
+        self.members: dict[str, ServingNode] = {}
         self.metrics: dict[str, LockFreeMetrics] = {}
         self.queues: dict[str, LockFreeEventQueue[Any]] = {}
-        self.views: dict[str, View] = {}
+        self.views: dict[str, NodeStatus] = {}
         self.cuts: set[frozenset[str]] = set()
         self.calls: list[_Call] = []
         self.ahead_us: dict[str, int] = {}
@@ -206,12 +206,12 @@ class Cluster:
         kept = [p for p, row in enumerate(self.map.replicas) if node_id in row or p == self.map.control]
         storage.put_meta(founding_copies(kept))
 
-    def start(self, node_id: str) -> Member:
+    def start(self, node_id: str) -> ServingNode:
         """Start a member, and connect it with those that run."""
         self.metrics[node_id] = LockFreeMetrics()
         queue = self.queues[node_id] = LockFreeEventQueue(self.settings.limits.queue_capacity)
         storage = self.storages[node_id]
-        view = View(self.settings, node_id, storage, queue, lambda: member, lambda: self.map)
+        view = NodeStatus(self.settings, node_id, storage, queue, lambda: member, lambda: self.map)
         self.views[node_id] = view
         loop = asyncio.get_running_loop()
         clocks = Clocks(
@@ -219,19 +219,19 @@ class Cluster:
             lambda: wall_us() + self.ahead_us.get(node_id, 0),
         )
         member = build_member(
-            Ground(
+            ReplicaContext(
                 self.settings,
                 node_id,
                 storage,
                 Link(self, node_id),
-                Charter(
+                MapStore(
                     lambda: self.map,  # it names no directories, so nothing is appended unasked
                     remember=lambda newest: None,
                     left=lambda reason: None,
                 ),
                 queue,
                 view.describe,
-                Measures(self.metrics[node_id]),
+                Instruments(self.metrics[node_id]),
                 self.logs.get(node_id, self.log),
                 loop,
                 clocks,
@@ -265,7 +265,7 @@ class Cluster:
         """Who believes to lead a partition."""
         return [node for node, member in self.members.items() if member.replica.is_leader(partition)]
 
-    def leader(self, partition: int) -> Member:
+    def leader(self, partition: int) -> ServingNode:
         (node_id,) = self.leaders(partition)
         return self.members[node_id]
 

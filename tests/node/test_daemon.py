@@ -31,7 +31,7 @@ from allsource.cluster.membership.addresses import AddressBook
 from allsource.cluster.membership.changes import apply, founding_map, members_of
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings, Settings, StorageSettings
-from allsource.node.bootstrap.join_state import Formation
+from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.daemon import (
     EXIT_OK,
     EXIT_SETTINGS,
@@ -312,7 +312,7 @@ async def test_a_file_with_more_nodes_changes_no_cluster_that_exists(tmp_path: P
     node = await start_node(settings_in(tmp_path, 2), "n1", structlog.get_logger())
     member = node.parts.part.member
     assert member is not None, "it waits for nobody"
-    assert [one.id for one in member.keeper.map.members] == ["n1"]
+    assert [one.id for one in member.reconciler.map.members] == ["n1"]
     await node.stop()
 
 
@@ -333,7 +333,7 @@ async def test_a_founder_that_comes_late_begins_as_the_others_did(
     await nodes.shows("n1", lambda view: view["map_version"] == 1)
     first = nodes.running["n1"].parts.part.member
     assert first is not None
-    await first.steward.change(partial(apply, wanted=members_of(more), replication_factor=3))
+    await first.controller.change(partial(apply, wanted=members_of(more), replication_factor=3))
     await nodes.shows("n2", lambda view: len(view["nodes"]) == 4)
 
     await nodes.stop("n3")
@@ -356,7 +356,7 @@ def test_a_node_that_was_taken_out_does_not_start_again(
     async def take_out() -> None:
         node = await start_node(settings, "n1", structlog.get_logger())
         storage = node.parts.storage
-        known = Formation(storage, "n1", storage.identity.replica_id, founding_map(settings), incarnation=9)
+        known = Bootstrap(storage, "n1", storage.identity.replica_id, founding_map(settings), incarnation=9)
         known.adopt(replace(known.map, version=5, members=()))
         await node.stop()
 

@@ -10,7 +10,7 @@ import click
 import pytest
 import structlog
 
-from allsource.cli.members.api import ClusterDoor
+from allsource.cli.members.api import ClusterApi
 from allsource.client import NewEvent
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.addresses import Endpoint
@@ -64,7 +64,7 @@ async def apply(settings):
         {"id": node.id, "host": node.host, "port": node.port, "http_port": node.http_port}
         for node in settings.nodes
     ]
-    async with ClusterDoor(settings) as door:
+    async with ClusterApi(settings) as door:
         version = (await door.map()).version
         wish = {
             "map_version": version,
@@ -90,7 +90,7 @@ async def check_met(nodes):
         await until(lambda: len(client._dispatcher.routes.open) == len(listed), "all connections")
         assert len((await client.read_stream("before")).events) == 1
         await asyncio.gather(*[client.append(f"s-{i}", [NewEvent.json("T", i)]) for i in range(16)])
-    async with ClusterDoor(replace(nodes.settings, nodes=listed[:1])) as door:
+    async with ClusterApi(replace(nodes.settings, nodes=listed[:1])) as door:
         await door.map()
         assert {one.node for one in await door.pictures()} == {one.id for one in listed}
 

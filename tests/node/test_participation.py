@@ -11,11 +11,11 @@ import structlog
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import NOT_A_MEMBER, REGRESSED, START_NONCE_BYTES, Start
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster
-from allsource.node.bootstrap.incarnations import Acquaintances
-from allsource.node.bootstrap.join_state import Formation, Standing
-from allsource.node.bootstrap.peer_events import Encounters
-from allsource.node.participation import Part
-from allsource.node.replica.member import Member
+from allsource.node.bootstrap.incarnations import IncarnationCheck
+from allsource.node.bootstrap.join_state import Bootstrap, JoinState
+from allsource.node.bootstrap.peer_events import PeerEvents
+from allsource.node.participation import Participation
+from allsource.node.replica.member import ServingNode
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.errors import NoOwner
@@ -26,7 +26,7 @@ from tests.node.members import settings_for
 pytestmark = pytest.mark.pure
 
 
-class Watched(Member):
+class Watched(ServingNode):
     """A member without its parts that takes down what it is told."""
 
     def __init__(self) -> None:
@@ -60,22 +60,22 @@ class Case:
 
     def __init__(self, storage: MemoryStorage | None = None) -> None:
         self.storage = storage or MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
-        self.formation = Formation(self.storage, "n1", "r1", founded_by("n1", "n2", "n3"), incarnation=1)
+        self.bootstrap = Bootstrap(self.storage, "n1", "r1", founded_by("n1", "n2", "n3"), incarnation=1)
         self.asked = 0
-        self.part = Part(
+        self.part = Participation(
             settings_for(3),
             "n1",
             self.storage,
             LockFreeEventQueue(1),
-            newest_map=lambda: self.formation.map,
-            missing=self.formation.missing,
+            newest_map=lambda: self.bootstrap.map,
+            missing=self.bootstrap.missing,
             log_ends=list,
         )
         self.member = Watched()
-        self.encounters = Encounters(
-            self.formation,
-            Acquaintances(
-                self.formation,
+        self.peer_events = PeerEvents(
+            self.bootstrap,
+            IncarnationCheck(
+                self.bootstrap,
                 structlog.get_logger(),
                 log_ends=list,
                 acknowledged_by=lambda peer: [],
@@ -92,8 +92,8 @@ class Case:
 
     def meet(self, peer: str, incarnation: int = 1) -> None:
         welcome: Any = Welcome(incarnation)
-        self.formation.remember(peer, Start(peer, incarnation, os.urandom(START_NONCE_BYTES)))
-        self.encounters.connected(peer, welcome)
+        self.bootstrap.remember(peer, Start(peer, incarnation, os.urandom(START_NONCE_BYTES)))
+        self.peer_events.connected(peer, welcome)
 
     def ask(self, request: Any) -> Any:
         answers: list[Any] = []
@@ -103,20 +103,20 @@ class Case:
 
 def test_an_outsider_refuses_with_the_reason_and_shows_its_view() -> None:
     case = Case()
-    case.encounters.join()
+    case.peer_events.join()
     refusal = case.ask(append(("a", events())))
     assert isinstance(refusal, NoOwner)
     assert "has not met n2 yet" in refusal.message
     assert isinstance(case.ask(DescribeCluster()), ClusterView)
     case.part.now.messages("n2", [])
     case.part.now.save_commits()
-    assert (case.part.member, case.formation.standing) == (None, Standing.FORMING)
+    assert (case.part.member, case.bootstrap.standing) == (None, JoinState.FORMING)
     assert len(case.part.waits_for()) == 2
 
 
 def test_the_last_peer_that_is_met_makes_it_a_member_and_it_hears_of_all() -> None:
     case = Case()
-    case.encounters.join()
+    case.peer_events.join()
     case.meet("n2", 7)
     assert case.part.member is None
     case.meet("n3", 9)
@@ -124,14 +124,14 @@ def test_the_last_peer_that_is_met_makes_it_a_member_and_it_hears_of_all() -> No
     assert case.member.told == ["start", ("connected", "n2", 7), ("connected", "n3", 9)]
     case.part.submit(DescribeCluster(), timeout_ms=1, forwarded=False, reply=lambda _: None)
     assert isinstance(case.member.told[-1], DescribeCluster), "requests go to the member from then on"
-    case.encounters.lost("n2")
+    case.peer_events.lost("n2")
     assert case.member.told[-1] == ("lost", "n2")
 
 
 def test_a_peer_that_was_lost_before_is_not_told_as_connected() -> None:
     case = Case()
     case.meet("n2")
-    case.encounters.lost("n2")
+    case.peer_events.lost("n2")
     case.meet("n3")
     assert case.member.told == ["start", ("connected", "n3", 1)]
 
@@ -153,9 +153,9 @@ def test_one_that_is_doubted_says_why_until_that_very_peer_accepts_it() -> None:
     formed.meet("n3")
     doubted = Case(storage)
     refusal = ProtocolError(REGRESSED, "an older copy", by_peer=True)
-    doubted.encounters.refused("n2", refusal)
-    assert doubted.formation.standing is Standing.DOUBTED
-    doubted.encounters.join()
+    doubted.peer_events.refused("n2", refusal)
+    assert doubted.bootstrap.standing is JoinState.DOUBTED
+    doubted.peer_events.join()
     assert doubted.part.member is None
     [why] = doubted.part.waits_for()
     assert why.startswith(f"no agreement with n2: {REGRESSED}")
@@ -169,24 +169,24 @@ def test_founders_with_other_founders_in_their_file_do_not_begin() -> None:
     case = Case()
     case.meet("n2")
     other: Any = Welcome(1, "n1", "n2", "n3", "n4")
-    case.formation.remember("n3", Start("r3", 1, bytes(START_NONCE_BYTES)))
-    case.encounters.connected("n3", other)
+    case.bootstrap.remember("n3", Start("r3", 1, bytes(START_NONCE_BYTES)))
+    case.peer_events.connected("n3", other)
     assert case.part.member is None
     assert any("give all nodes the same" in why for why in case.part.waits_for())
 
 
 def test_a_node_that_the_others_do_not_know_asks_to_join_and_takes_part_when_it_may() -> None:
     case = Case()
-    case.encounters.refused("n2", ProtocolError(NOT_A_MEMBER, "n1 is not a member", by_peer=True))
+    case.peer_events.refused("n2", ProtocolError(NOT_A_MEMBER, "n1 is not a member", by_peer=True))
     assert case.asked == 1
     assert case.part.member is None
     grown: Any = Welcome(1, "n1", "n2", "n3", "n4")
-    case.encounters.connected("n3", grown)
+    case.peer_events.connected("n3", grown)
     assert case.part.complaints == {}, "n3 knows already that n1 was taken in"
-    case.formation.taken_in(case.formation.map)
-    case.encounters.joined()
+    case.bootstrap.taken_in(case.bootstrap.map)
+    case.peer_events.joined()
     assert case.part.member is case.member
-    case.encounters.refused("n2", ProtocolError(NOT_A_MEMBER, "not known there yet", by_peer=True))
+    case.peer_events.refused("n2", ProtocolError(NOT_A_MEMBER, "not known there yet", by_peer=True))
     assert case.asked == 1, "n2 has an older map"
 
 
@@ -194,15 +194,15 @@ def test_a_node_that_replaces_another_one_does_not_begin_as_the_founder_that_is_
     """Its peers accept it as soon as it is taken in. It began then, before it heard so, with the copies of
     the lost directory: it had their names, and votes, and none of their promises."""
     case = Case()
-    case.encounters.refused("n2", ProtocolError(NOT_A_MEMBER, "n1 has to join", by_peer=True))
+    case.peer_events.refused("n2", ProtocolError(NOT_A_MEMBER, "n1 has to join", by_peer=True))
     case.meet("n2")
     case.meet("n3")
     assert case.part.member is None
     again = Case(case.storage)
-    again.encounters.join()
+    again.peer_events.join()
     again.meet("n2")
     again.meet("n3")
     assert (again.part.member, again.asked) == (None, 1)
-    again.formation.taken_in(again.formation.map)
-    again.encounters.joined()
+    again.bootstrap.taken_in(again.bootstrap.map)
+    again.peer_events.joined()
     assert again.part.member is again.member

@@ -11,8 +11,8 @@ from allsource.cluster.membership.cluster_map import Member
 from allsource.cluster.protocol.requests import AppendResult, MemberBeat
 from allsource.node import status as module
 from allsource.node.consumer_groups import idle
-from allsource.node.consumer_groups.coordinator import GroupFigures
-from allsource.node.status import PICTURE_US, View, shared
+from allsource.node.consumer_groups.coordinator import GroupMetrics
+from allsource.node.status import PICTURE_US, NodeStatus, shared
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.events import NewEvent
@@ -30,7 +30,7 @@ async def test_a_copy_that_is_awaited_is_shown() -> None:
         await until(lambda: n1.core.is_leader(0))
         n1.core.adopt([one.id for one in newest.members], newest.replicas, 99, 0)
         storage = MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
-        view = View(cluster.settings, "n1", storage, cluster.queues["n1"], lambda: n1, lambda: newest)
+        view = NodeStatus(cluster.settings, "n1", storage, cluster.queues["n1"], lambda: n1, lambda: newest)
         moves = view.describe()["moves"]
         assert moves
         assert all("n4" in move["wanted"] and "n4" not in move["voters"] for move in moves)
@@ -44,7 +44,7 @@ async def test_a_copy_that_is_awaited_is_shown() -> None:
 async def test_storage_is_weighed_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1) as cluster:
         storage = MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
-        view = View(
+        view = NodeStatus(
             cluster.settings, "n1", storage, cluster.queues["n1"], lambda: None, lambda: cluster.map
         )
         sizes, times = iter([7, 9]), iter([10.0, 10.9, 11.0])
@@ -59,7 +59,7 @@ async def test_a_group_without_members_is_shown_with_what_is_in_front_of_it(
     """Its members told that, and so nobody did when the last one had gone."""
     monkeypatch.setattr(idle, "LOOK_S", 0.1)
 
-    def shown() -> dict[str, GroupFigures]:
+    def shown() -> dict[str, GroupMetrics]:
         return {name: one for view in cluster.views.values() for name, one in view.group_figures().items()}
 
     async with Cluster(3) as cluster:
@@ -67,12 +67,12 @@ async def test_a_group_without_members_is_shown_with_what_is_in_front_of_it(
             await cluster.ask("n1", append((stream_of_group(name), [NewEvent.json(kind)])))
         for partition in range(8):
             await cluster.ask("n1", append((streams_in(partition, 1)[0], events(2))))
-        await until(lambda: shown() == {"billing": GroupFigures(0, 18)})
+        await until(lambda: shown() == {"billing": GroupMetrics(0, 18)})
         handled = [Mark(mark_of_group("billing"), 2, 1)]
         await cluster.ask("n1", marks_alone(*handled, partition=5))
-        await until(lambda: shown() == {"billing": GroupFigures(0, 16)})
+        await until(lambda: shown() == {"billing": GroupMetrics(0, 16)})
         await cluster.ask("n1", MemberBeat("billing", "a worker", behind=7))
-        assert shown() == {"billing": GroupFigures(1, 7)}
+        assert shown() == {"billing": GroupMetrics(1, 7)}
 
 
 def test_a_crowd_is_shown_one_picture() -> None:
@@ -93,7 +93,9 @@ async def test_whoever_was_acknowledged_an_event_is_shown_its_commit() -> None:
         member = cluster.members[owner]
         newest = founding_map(cluster.settings)
         storage = MemoryStorage(cluster_id="test", node_id=owner, partition_count=8)
-        view = View(cluster.settings, owner, storage, cluster.queues[owner], lambda: member, lambda: newest)
+        view = NodeStatus(
+            cluster.settings, owner, storage, cluster.queues[owner], lambda: member, lambda: newest
+        )
         picture = shared(view.describe, view.stamp, lambda: 0)
         for version in range(1, 4):
             before = picture()["partitions"][0]["commit_index"]

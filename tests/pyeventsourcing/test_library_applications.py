@@ -132,10 +132,10 @@ class Patient(places.Place):
 
     def setUp(self) -> None:
         super().setUp()
-        patience = [patch.object(BaseProjectionRunner.wait, "__defaults__", (places.PATIENCE_S,))]
+        timeouts = [patch.object(BaseProjectionRunner.wait, "__defaults__", (places.PATIENCE_S,))]
         if self._testMethodName != "test_run_forever_raises_projection_error":  # which waits in vain
-            patience.append(patch.object(TrackingRecorder.wait, "__defaults__", (places.PATIENCE_S, None)))
-        for one in patience:
+            timeouts.append(patch.object(TrackingRecorder.wait, "__defaults__", (places.PATIENCE_S, None)))
+        for one in timeouts:
             one.start()
             self.addCleanup(one.stop)
 

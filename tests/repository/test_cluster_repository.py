@@ -33,7 +33,7 @@ class LimitedNode(MemoryNode):
             assert self._node is not None
             member = self._node.parts.part.member
             assert member is not None
-            member.service._ingest._wall_us = self._clock
+            member.service._batcher._wall_us = self._clock
 
 
 class ClusterBackend:

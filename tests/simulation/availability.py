@@ -76,8 +76,8 @@ class Availability:
         for name, node in self._nodes.items():
             waiting = list(_waiting_reads(node)) if node.alive else []
             before = self._reads.get(name, set())
-            self._old_reads[name] = {partition for partition, ticket in waiting if ticket in before}
-            self._reads[name] = {ticket for _, ticket in waiting}
+            self._old_reads[name] = {partition for partition, context in waiting if context in before}
+            self._reads[name] = {context for _, context in waiting}
 
     def _look_at(self, partition: int, well: list[str], needed: int) -> None:
         majority = self._majorities[partition]
@@ -126,10 +126,10 @@ def _waiting_reads(node: SimNode) -> Iterator[tuple[int, object]]:
     """`(partition, ticket)` of each read that no majority has confirmed yet."""
     rounds = node.core._rounds
     for partition, reads in rounds._waiting.items():
-        yield from [(partition, (node.incarnation, read.ticket)) for read in reads]
+        yield from [(partition, (node.incarnation, read.context)) for read in reads]
     for round_ in rounds._rounds.values():
         for partition, share in round_.shares.items():
-            yield from [(partition, (node.incarnation, read.ticket)) for read in share.reads]
+            yield from [(partition, (node.incarnation, read.context)) for read in share.reads]
 
 
 def _is_well(node: SimNode) -> bool:

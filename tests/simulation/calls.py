@@ -18,7 +18,7 @@ import msgpack
 from allsource.client.calls import Call, Next, error_at_deadline, judge
 from allsource.client.cluster_map import ClusterMap
 from allsource.client.errors import ClientClosed
-from allsource.client.inflight import Gate
+from allsource.client.inflight import InflightLimit
 from allsource.cluster.protocol.requests import AppendRequest, Request, Result
 from allsource.storage.model.errors import AllsourceError
 from tests.simulation.history import AppendOperation, History, Intent
@@ -42,7 +42,7 @@ class Calls:
         nodes: Sequence[SimNode],
         history: History,
         loop: asyncio.AbstractEventLoop,
-        gate: Gate,
+        gate: InflightLimit,
     ) -> None:
         self.map = ClusterMap()
         self.map.learn_cluster(plan.partitions, {})

@@ -8,13 +8,13 @@ from unittest import mock
 
 from allsource.cluster.protocol.requests import PartitionPage, ReadMark, ReadRequest
 from allsource.cluster.shell.replica import Replica
-from allsource.node.requests.context import Ticket
-from allsource.node.requests.read.long_polls import Watchers
+from allsource.node.requests.context import RequestContext
+from allsource.node.requests.read.long_polls import LongPolls
 from allsource.node.requests.read.reads import Reads
 
 _read = Reads._read
 _local = Reads.local
-_wait = Watchers.wait
+_wait = LongPolls.wait
 
 
 def _waits(request: ReadRequest) -> bool:
@@ -52,11 +52,11 @@ def _tell_the_end_of_the_log(
     )
 
 
-def _show_what_was_received(self: Reads, ticket: Ticket) -> None:
-    if ticket.waits:
-        self._ready(ticket, _received(self, ticket.partition))
+def _show_what_was_received(self: Reads, context: RequestContext) -> None:
+    if context.waits:
+        self._ready(context, _received(self, context.partition))
     else:
-        _local(self, ticket)
+        _local(self, context)
 
 
 def _received(self: Reads, partition: int) -> int:
@@ -65,9 +65,11 @@ def _received(self: Reads, partition: int) -> int:
     return len(log._node.disk.view[partition].entries)
 
 
-def _wait_without_a_look(self: Watchers, ticket: Ticket, bound: int, *, passed_over: bool = False) -> None:
+def _wait_without_a_look(
+    self: LongPolls, context: RequestContext, bound: int, *, passed_over: bool = False
+) -> None:
     with mock.patch.object(self._core, "commit_index", return_value=bound):
-        _wait(self, ticket, bound, passed_over=passed_over)
+        _wait(self, context, bound, passed_over=passed_over)
 
 
 def _patched(owner: type, name: str, replacement: object) -> AbstractContextManager[object]:
@@ -89,7 +91,7 @@ FOLLOWING_MUTANTS = {
     ),
     "follow-missed": (
         "What is committed between the read and the wait wakes nobody",
-        lambda: _patched(Watchers, "wait", _wait_without_a_look),
+        lambda: _patched(LongPolls, "wait", _wait_without_a_look),
     ),
     "follow-cut-off": (
         "A replica that hears nothing keeps those who wait for news",

@@ -19,7 +19,7 @@ from allsource.cluster.consensus.balance import Balance
 from allsource.cluster.consensus.candidacy import Candidacy
 from allsource.cluster.consensus.group import Group
 from allsource.cluster.consensus.leadership import Leadership
-from allsource.cluster.consensus.link_health import Lanes
+from allsource.cluster.consensus.link_health import LinkHealth
 from allsource.cluster.consensus.log import RaftLog
 from allsource.cluster.consensus.messages import (
     Append,
@@ -283,7 +283,7 @@ def _no_read_counts(_self: Leadership, _now: int) -> bool:
     return False
 
 
-def _no_echo(_self: Lanes, _peer: str, _now: int) -> None:
+def _no_echo(_self: LinkHealth, _peer: str, _now: int) -> None:
     return None
 
 
@@ -291,7 +291,7 @@ def _no_echo(_self: Lanes, _peer: str, _now: int) -> None:
 def _deaf_to_reads() -> Iterator[None]:
     with (
         mock.patch.object(Leadership, "_reads_wait_in_vain", _no_read_counts),
-        mock.patch.object(Lanes, "echo_due", _no_echo),
+        mock.patch.object(LinkHealth, "echo_due", _no_echo),
     ):
         yield
 
@@ -410,7 +410,7 @@ MUTANTS: dict[str, Mutant] = {
     ),
     "rule-35-no-echoes": Mutant(
         "Nobody asks whether an idle connection carries",
-        broken=_patched(Lanes, "echo_due", _no_echo),
+        broken=_patched(LinkHealth, "echo_due", _no_echo),
         theme="idle",
     ),
     "rule-36-polite": Mutant(

@@ -1,6 +1,6 @@
 """What `node/` has around the core, inside the simulation: routing, the pump, appends, answers, reads.
 
-The real `Service`, `Ingest` and `Reads` run in virtual time over the simulated core and disk. Clients ask
+The real `Service`, `Batcher` and `Reads` run in virtual time over the simulated core and disk. Clients ask
 any node; a request that is not served here is forwarded over the simulated network, encoded as on the
 wire, parked, taken back and tried again, as in a real process. What the clients were told is judged by the
 same checkers as ever. The few things that are not the real ones stand here: the shell's turn
@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from itertools import count
 from typing import TYPE_CHECKING
 
-from allsource.cluster.budgets.time_slices import AtOnce, Turns
+from allsource.cluster.budgets.time_slices import Scheduler, TimeSlices
 from allsource.cluster.consensus.messages import ReadResult, RoleChange
 from allsource.cluster.membership.router import RequestRouter
 from allsource.cluster.protocol.codec import (
@@ -41,8 +41,8 @@ from allsource.cluster.protocol.requests import (
     make_token,
 )
 from allsource.config.schema import Limits
-from allsource.node.consumer_groups.host import GroupDesk
-from allsource.node.observe.instruments import Measures
+from allsource.node.consumer_groups.host import GroupHost
+from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.requests.context import Source
 from allsource.node.requests.entries import RecentEntries
@@ -52,7 +52,7 @@ from allsource.node.requests.read.reads import Reads
 from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.node.requests.routing.parking import Parking
 from allsource.node.requests.service import Service as NodeService
-from allsource.node.requests.write.batcher import Ingest
+from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.model.errors import (
     AllsourceError,
     EventIdConflict,
@@ -105,7 +105,7 @@ class NodeCode(Door):
         self._asked = 0
         log, limits = NodeLog(node), Limits()
         entries = RecentEntries(log)
-        measures = Measures(LockFreeMetrics(clock=lambda: node.clock() / 1e6))
+        instruments = Instruments(LockFreeMetrics(clock=lambda: node.clock() / 1e6))
         shell = self._shell
         router = RequestRouter(
             node.core.registry,
@@ -114,42 +114,42 @@ class NodeCode(Door):
             hosts=shell.hosts,
             hands_over=shell.is_handing_over,
         )
-        parking = Parking(shell.leader_of, measures, PARKED_MAX)
-        self._ingest = Ingest(
+        parking = Parking(shell.leader_of, instruments, PARKED_MAX)
+        self._batcher = Batcher(
             shell,
             log,
             entries,
             LockFreeEventQueue(QUEUE_CAPACITY),
             limits,
-            measures,
+            instruments,
             retry=parking.retry,
             now_us=node.clock,
             wall_us=node.clock,
-            turns=AtOnce(),
+            turns=Scheduler(),
         )
         pages, loop = Pages(log, entries, limits), Loop(node)
         reads = Reads(
             shell,
             pages,
-            GroupDesk(pages, node.plan.partitions, shell.replica.term_of, node.clock),
-            measures,
+            GroupHost(pages, node.plan.partitions, shell.replica.term_of, node.clock),
+            instruments,
             retry=parking.retry,
             now_us=node.clock,
             # No time passes within a turn: each look at the clock stands for a microsecond of work.
-            turns=Turns(loop.call_soon, count().__next__, node.plan.reads_in_turn),
+            turns=TimeSlices(loop.call_soon, count().__next__, node.plan.reads_in_turn),
         )
         self._real = NodeService(
             router,
-            self._ingest,
+            self._batcher,
             reads,
-            Forwarding(self._links, router, measures, node.clock, parking.retry),
+            Forwarding(self._links, router, instruments, node.clock, parking.retry),
             parking,
             loop=loop,  # type: ignore[arg-type]  # it asks a loop for timers alone
             now_us=node.clock,
             partition_count=node.plan.partitions,
             describe=dict,
-            measures=measures,
-            turns=AtOnce(),
+            instruments=instruments,
+            turns=Scheduler(),
             under_way_max=Limits().queue_capacity,
             held_bytes_max=Limits().held_bytes_max,
         )
@@ -271,7 +271,7 @@ class NodeCode(Door):
         self._real.close_intake()
 
     def pump(self) -> bool:
-        return self._ingest.pump()
+        return self._batcher.pump()
 
     def role_changed(self, change: RoleChange) -> None:
         self._real.changed(change)
@@ -292,7 +292,7 @@ class NodeCode(Door):
 
     def waiting(self) -> int:
         """Reads that wait for news aside: where a peer has one, nobody tells it that the caller is gone."""
-        return sum([not ticket.waits for ticket in self._real._deadlines.tickets()])
+        return sum([not context.waits for context in self._real._deadlines.contexts()])
 
 
 def door_of(node: SimNode) -> NodeCode:

@@ -9,13 +9,13 @@ from unittest import mock
 from allsource.cluster.consensus.messages import RoleChange
 from allsource.cluster.protocol.requests import ReadRequest
 from allsource.node.replica.driver import Driver
-from allsource.node.requests import context as tickets
-from allsource.node.requests.context import Ticket
+from allsource.node.requests import context as contexts
+from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read.reads import Barrier, Reads, _Read
-from allsource.node.requests.write.batcher import Ingest, _Rejection
+from allsource.node.requests.write.batcher import Batcher, _Rejection
 from allsource.node.requests.write.log_view import LogView
-from allsource.node.requests.write.pending import Lane, Proposed
-from allsource.node.requests.write.responder import Answering
+from allsource.node.requests.write.pending import PendingAppends, Proposed
+from allsource.node.requests.write.responder import Responder
 from allsource.storage.model import append
 from allsource.storage.model.append import AppendRequest, answer_again, result_of
 from allsource.storage.model.entry import Place, StoredAppend
@@ -32,25 +32,25 @@ _read = Driver.read
 _serve = Reads.serve
 
 
-def _reject_at_once(self: Driver[Any], partition: int, ticket: Barrier, min_index: int) -> None:
-    if isinstance(ticket, _Rejection):
-        ticket.confirmed(min_index, ok=True)
+def _reject_at_once(self: Driver[Any], partition: int, context: Barrier, min_index: int) -> None:
+    if isinstance(context, _Rejection):
+        context.confirmed(min_index, ok=True)
     else:
-        _read(self, partition, ticket, min_index)
+        _read(self, partition, context, min_index)
 
 
-def _read_at_once(self: Driver[Any], partition: int, ticket: Barrier, min_index: int) -> None:
-    if isinstance(ticket, _Read):
-        ticket.confirmed(self.commit_index(partition), ok=True)
+def _read_at_once(self: Driver[Any], partition: int, context: Barrier, min_index: int) -> None:
+    if isinstance(context, _Read):
+        context.confirmed(self.commit_index(partition), ok=True)
     else:
-        _read(self, partition, ticket, min_index)
+        _read(self, partition, context, min_index)
 
 
-def _serve_everything(self: Reads, ticket: Ticket, bound: int) -> None:
-    _serve(self, ticket, 1 << 60)
+def _serve_everything(self: Reads, context: RequestContext, bound: int) -> None:
+    _serve(self, context, 1 << 60)
 
 
-def _keep_answers(self: Ingest, change: RoleChange) -> None:
+def _keep_answers(self: Batcher, change: RoleChange) -> None:
     lane = self._lanes.get(change.partition)
     if lane is not None:
         lane.view.forget()
@@ -84,7 +84,7 @@ def _every_mark_settles(error: AllsourceError, request: AppendRequest | ReadRequ
     return isinstance(error, MarkRefused) or _settles(error, request)
 
 
-_settles = tickets._settles
+_settles = contexts._settles
 
 
 # -- grouping: each append of an entry is one of its own
@@ -92,25 +92,25 @@ _settles = tickets._settles
 
 def _answer_neighbours(self: Proposed, most: int) -> Any:
     if not self._answered:
-        self._tickets = self._tickets[1:] + self._tickets[:1]
+        self._contexts = self._contexts[1:] + self._contexts[:1]
     return _answers(self, most)
 
 
 _answers = Proposed.answers
 
 
-def _answer_again_for_all(self: Answering, place: Place, ticket: Ticket) -> None:
-    (entry,) = self._entries.at(ticket.partition, [place.index])
-    assert isinstance(ticket.request, AppendRequest)
-    answer = answer_again(ticket.request, entry.stored(place.ordinal), entry.content(place.ordinal))
+def _answer_again_for_all(self: Responder, place: Place, context: RequestContext) -> None:
+    (entry,) = self._entries.at(context.partition, [place.index])
+    assert isinstance(context.request, AppendRequest)
+    answer = answer_again(context.request, entry.stored(place.ordinal), entry.content(place.ordinal))
     if isinstance(answer, EventIdConflict):
-        self.refuse(ticket, answer)
+        self.refuse(context, answer)
     else:
         whole = StoredAppend(entry.partition, entry.index, entry.first_position, entry.parts)
-        ticket.finish(result_of(whole, duplicate=True))
+        context.finish(result_of(whole, duplicate=True))
 
 
-def _drop_the_group(self: Ingest, lane: Lane, index: int) -> bool:
+def _drop_the_group(self: Batcher, lane: PendingAppends, index: int) -> bool:
     """Who met a conflict in the open group takes the rest of it with him."""
     if lane.is_open and index >= lane.index:
         lane.close()
@@ -121,7 +121,7 @@ def _heed_positions_alone(before: MarkAt, position: int, generation: int) -> boo
     return position > before.position
 
 
-def _never_in_doubt(self: Ticket) -> None:
+def _never_in_doubt(self: RequestContext) -> None:
     self.out = False
 
 
@@ -145,7 +145,7 @@ NODE_MUTANTS = {
     ),
     "node-keeps-answers": (
         "Answers survive the leadership that they wait on, and go to whatever is committed in their place",
-        lambda: _patched(Ingest, "changed", _keep_answers),
+        lambda: _patched(Batcher, "changed", _keep_answers),
     ),
     "node-stale-heads": (
         "Heads are remembered over a change of leadership",
@@ -162,11 +162,11 @@ NODE_MUTANTS = {
     ),
     "node-answers-for-all": (
         "A retry is answered for the whole entry",
-        lambda: _patched(Answering, "_answer_again", _answer_again_for_all),
+        lambda: _patched(Responder, "_answer_again", _answer_again_for_all),
     ),
     "node-conflict-drops": (
         "A conflict drops the rest of the entry",
-        lambda: _patched(Ingest, "_is_proposed", _drop_the_group),
+        lambda: _patched(Batcher, "_is_proposed", _drop_the_group),
     ),
     "node-unfenced": (
         "A mark obeys an older generation",
@@ -178,15 +178,15 @@ NODE_MUTANTS = {
     ),
     "node-conflicts-settle": (
         "Any version conflict of a retry rules out its earlier attempts",
-        lambda: mock.patch.object(tickets, "_settles", _every_conflict_settles),
+        lambda: mock.patch.object(contexts, "_settles", _every_conflict_settles),
     ),
     "node-marks-settle": (
         "A mark that has moved on is taken for a proof that a retry never moved it",
-        lambda: mock.patch.object(tickets, "_settles", _every_mark_settles),
+        lambda: mock.patch.object(contexts, "_settles", _every_mark_settles),
     ),
     "node-never-in-doubt": (
         "An attempt that may have happened is forgotten",
-        lambda: _patched(Ticket, "lost", _never_in_doubt),
+        lambda: _patched(RequestContext, "lost", _never_in_doubt),
     ),
 }
 """By name: what is broken, and how to break it for a while."""

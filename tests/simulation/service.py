@@ -143,14 +143,14 @@ class Service(Door):
         """Appends of this turn."""
         self._refused: list[tuple[int, int, _Rejection]] = []
         """Partition, index that it rests on, rejection: of this turn."""
-        self._tickets: list[Reply] = []
+        self._contexts: list[Reply] = []
         self._open_reads: dict[int, tuple[_Rejection | _Read, object]] = {}
         """By ticket, with the group that was asked."""
         self._applied: dict[int, int] = {}
         """Committed, and on the disk where reads see it."""
         self._behind: dict[int, list[tuple[ReadOperation, Reply]]] = {}
         """Token reads that wait for their entry."""
-        self._next_ticket = 0
+        self._next_context = 0
         for partition in node.hosted:
             self.hosts(partition)
 
@@ -256,9 +256,9 @@ class Service(Door):
         return look
 
     def _after_barrier(self, partition: int, index: int, waiting: _Rejection | _Read) -> None:
-        self._next_ticket += 1
-        self._open_reads[self._next_ticket] = waiting, self._node.core.groups.get(partition)
-        self._node.core.read(partition, self._next_ticket, index, self._node.clock())
+        self._next_context += 1
+        self._open_reads[self._next_context] = waiting, self._node.core.groups.get(partition)
+        self._node.core.read(partition, self._next_context, index, self._node.clock())
 
     def _entry(self, partition: int, index: int) -> Entry:
         entry = self._node.disk.view[partition].at(index)
@@ -306,8 +306,8 @@ class Service(Door):
 
     def read_confirmed(self, result: ReadResult) -> None:
         """Serve or refuse a read, or give a rejection that waited for it."""
-        assert isinstance(result.ticket, int)
-        waiting, asked = self._open_reads.pop(result.ticket)
+        assert isinstance(result.context, int)
+        waiting, asked = self._open_reads.pop(result.context)
         # The copy may have been given up in the same turn, and another begun (as in `Reads.serve_next`).
         if not result.ok or self._node.core.groups.get(result.partition) is not asked:
             waiting.reply(NotHere(None))

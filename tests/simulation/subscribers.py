@@ -40,7 +40,7 @@ STUCK_US = max(SILENCE_US, CUT_OFF_US + 2 * LOOK_US, PASSED_OVER_US + LOOK_US) +
 
 
 class Connection:
-    """What a node knows of who asks (`tickets.Source`)."""
+    """What a node knows of who asks (`contexts.Source`)."""
 
     def __init__(self) -> None:
         self.closing = False

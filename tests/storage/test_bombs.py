@@ -10,7 +10,7 @@ import msgpack
 import pytest
 import zstandard
 
-from allsource.config.fields import knobs_of
+from allsource.config.fields import fields_of
 from allsource.config.schema import Limits
 from allsource.config.values import Count
 from allsource.storage.model.chunks import (
@@ -176,7 +176,7 @@ def test_chunks_that_claim_to_lie_behind_the_record_take_no_time() -> None:
 
 
 def test_as_many_appends_as_the_settings_allow_events() -> None:
-    kind = knobs_of(Limits)["append_events_max"].kind
+    kind = fields_of(Limits)["append_events_max"].kind
     assert isinstance(kind, Count)
     assert kind.most == APPENDS_MAX
     one = make_entry(

@@ -17,9 +17,9 @@ import yaml
 
 from allsource.cli.control.cluster import ClusterFault
 from allsource.cli.control.processes import NodeProcess, node_command
-from allsource.cli.control.status import NodePicture
+from allsource.cli.control.status import NodeStatus
 from allsource.cli.drill.readback import DirectReader
-from allsource.cli.members.api import ClusterDoor
+from allsource.cli.members.api import ClusterApi
 from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 from allsource.node.replica.exit import EXIT_DAMAGED, EXIT_STORAGE
 from allsource.storage.model.errors import AllsourceError
@@ -35,7 +35,7 @@ CHECKPOINT_TIMEOUT_S = 30
 CUTS = ("isolate", "mute", "deaf", "bridge", "one link one way", "flapping")
 
 
-def _is_in_order(node: NodePicture) -> bool:
+def _is_in_order(node: NodeStatus) -> bool:
     return node.membership == MemberState.MEMBER and node.state == "up" and not node.damaged
 
 
@@ -230,7 +230,7 @@ class Steps:
         return [one["partition"] for one in found.get("partitions", ()) if one["faults"]]
 
     async def _map(self) -> ClusterMap:
-        async with ClusterDoor(self._cluster.settings) as door:
+        async with ClusterApi(self._cluster.settings) as door:
             return await door.map()
 
     async def _are_renewed(self, node_id: str, damaged: list[int], before: ClusterMap) -> bool:
@@ -254,7 +254,7 @@ class Steps:
         refusal: AllsourceError | None = None
         for _ in range(int(PATIENCE_S)):
             try:
-                async with ClusterDoor(self._cluster.settings) as door:
+                async with ClusterApi(self._cluster.settings) as door:
                     now = await door.map()
                     await door.change(name, {"map_version": now.version, **wish})
                     return

@@ -22,8 +22,8 @@ from allsource.cluster.protocol.subscriptions import (
     read_of,
     span_of,
 )
-from allsource.node.http.admission import Gate
-from allsource.node.http.connection_context import Holder
+from allsource.node.http.admission import UserAdmission
+from allsource.node.http.connection_context import ConnectionContext
 from allsource.node.http.streams import size_of
 from allsource.node.requests.context import Source
 from allsource.storage.model.arguments import NUMBER_MAX
@@ -67,7 +67,12 @@ class ServiceFeed:
     when the client is gone, they wait no longer."""
 
     def __init__(
-        self, service: Service, partitions: int, holder: Holder, gate: Gate, prefix: str = ""
+        self,
+        service: Service,
+        partitions: int,
+        holder: ConnectionContext,
+        gate: UserAdmission,
+        prefix: str = "",
     ) -> None:
         """`gate`: of the user who is to be shown the spans. `prefix`: of the streams that are followed."""
         self.partition_count = partitions

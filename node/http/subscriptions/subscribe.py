@@ -11,14 +11,19 @@ from aiohttp import web
 
 from allsource.cluster.protocol.subscriptions import read_of
 from allsource.node.admission.users import Users
-from allsource.node.http.admission import Gate, Turnstile
+from allsource.node.http.admission import Admission, UserAdmission
 from allsource.node.http.callers import Caller, Callers, caller_of
-from allsource.node.http.connection_context import Holder, holder_of
+from allsource.node.http.connection_context import ConnectionContext, connection_context_of
 from allsource.node.http.errors import error_body
 from allsource.node.http.queries import Query
 from allsource.node.http.streams import EVENT_ROOM
 from allsource.node.http.subscriptions.feed import Service, ServiceFeed
-from allsource.node.http.subscriptions.transports import GRANT_MAX, EventStream, Outlet, WebSocket
+from allsource.node.http.subscriptions.transports import (
+    GRANT_MAX,
+    EventStream,
+    SubscriptionTransport,
+    WebSocket,
+)
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import PARTITION_COUNT
@@ -41,9 +46,9 @@ class Subscriptions:
         service: Service,
         partitions: int = PARTITION_COUNT,
         callers: Callers | None = None,
-        turnstile: Turnstile | None = None,
+        admission: Admission | None = None,
     ) -> None:
-        self._turnstile = turnstile
+        self._admission = admission
         self._service = service
         self._partitions = partitions
         if callers is not None:
@@ -68,10 +73,10 @@ class Subscriptions:
             "grant",
             repeated=["type", "not_type"],
         )
-        holder, caller = holder_of(request), caller_of(request)
+        holder, caller = connection_context_of(request), caller_of(request)
         selection = _selection_in(query)
         first, *_ = selection.tracks(self._partitions)
-        gate = Gate(caller.user, self._turnstile)
+        gate = UserAdmission(caller.user, self._admission)
         gate.check(read_of(first, 1, selection, PAGE_EVENTS))
         after = request.headers.get("Last-Event-ID") or query.text("after")
         feed = ServiceFeed(self._service, self._partitions, holder, gate, selection.prefix)
@@ -112,7 +117,7 @@ class Subscriptions:
             task.cancel()
 
 
-def _outlet_for(request: web.Request, query: Query) -> Outlet:
+def _outlet_for(request: web.Request, query: Query) -> SubscriptionTransport:
     grant = query.number("grant", 0, GRANT_MAX) or None
     if request.headers.get("Upgrade", "").lower() == "websocket":
         socket = WebSocket(grant)
@@ -130,7 +135,11 @@ def _outlet_for(request: web.Request, query: Query) -> Outlet:
 
 
 async def _send(
-    request: web.Request, outlet: Outlet, events: Subscription, feed: ServiceFeed, holder: Holder
+    request: web.Request,
+    outlet: SubscriptionTransport,
+    events: Subscription,
+    feed: ServiceFeed,
+    holder: ConnectionContext,
 ) -> None:
     """Write what the subscription brings, for as long as the client reads."""
     try:
@@ -143,7 +152,11 @@ async def _send(
 
 
 async def _send_all(
-    outlet: Outlet, events: Subscription, feed: ServiceFeed, holder: Holder, request: web.Request
+    outlet: SubscriptionTransport,
+    events: Subscription,
+    feed: ServiceFeed,
+    holder: ConnectionContext,
+    request: web.Request,
 ) -> None:
     """Raises `ConnectionError` when the client has gone, and `TimeoutError` when it takes nothing."""
     was_caught_up = False
@@ -173,7 +186,7 @@ async def _send_all(
 
 
 async def _send_events(
-    outlet: Outlet, events: Subscription, track: Track, span: Span, holder: Holder
+    outlet: SubscriptionTransport, events: Subscription, track: Track, span: Span, holder: ConnectionContext
 ) -> bool:
     """Whether they were all sent; if not, the client has granted no more for `UNWANTED_S`."""
     at = 0

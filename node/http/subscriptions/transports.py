@@ -20,7 +20,7 @@ from typing import Any, Protocol
 from aiohttp import WSMsgType, web
 
 from allsource.node.http.responses import event_json
-from allsource.node.http.timeouts import Patience
+from allsource.node.http.timeouts import Timeouts
 from allsource.storage.model.events import Event
 
 EVENT_STREAM = "text/event-stream"
@@ -28,7 +28,7 @@ RETRY_MS = 500
 """After this a browser connects again."""
 UNREAD_S = 30.0
 """So long a client may take nothing of what is written to it."""
-LEAST_BYTES_PER_S = Patience().bytes_per_s
+LEAST_BYTES_PER_S = Timeouts().bytes_per_s
 """A client that takes less than this has that time once, and not again with every byte."""
 LOOK_S = 1.0
 """So often it is looked how much was taken."""
@@ -43,7 +43,7 @@ Said = Sequence[tuple[Event, str]]
 """Events, each with the cursor behind it."""
 
 
-class Outlet(Protocol):
+class SubscriptionTransport(Protocol):
     """Where a subscription goes. What it sends raises `ConnectionError` or `TimeoutError` when nobody
     reads."""
 
@@ -88,14 +88,14 @@ class Reader:
         may have megabytes, which a slow network carries for longer than `UNREAD_S`."""
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
-        async with asyncio.timeout(UNREAD_S) as patience:
+        async with asyncio.timeout(UNREAD_S) as timeouts:
 
             def look(before: int) -> None:
                 nonlocal timer
-                unsent, end = self._transport.get_write_buffer_size(), patience.when()
-                if end is not None and unsent < before and not patience.expired():
+                unsent, end = self._transport.get_write_buffer_size(), timeouts.when()
+                if end is not None and unsent < before and not timeouts.expired():
                     more_s = (before - unsent) / LEAST_BYTES_PER_S
-                    patience.reschedule(min(end + more_s, loop.time() + UNREAD_S))
+                    timeouts.reschedule(min(end + more_s, loop.time() + UNREAD_S))
                 timer = loop.call_later(LOOK_S, look, unsent)
 
             timer = loop.call_later(LOOK_S, look, sys.maxsize)

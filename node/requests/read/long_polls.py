@@ -19,8 +19,8 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Protocol, TypeVar
 
 from allsource.cluster.protocol.requests import ReadPartition, ReadStream, ReadTag
-from allsource.node.requests.context import Source, Ticket
-from allsource.node.requests.read.waiter_limit import Crowd
+from allsource.node.requests.context import RequestContext, Source
+from allsource.node.requests.read.waiter_limit import WaiterLimit
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import AllsourceError, Corrupt, Overloaded, ShuttingDown, Unavailable
 from allsource.storage.model.partition import tag_of
@@ -66,7 +66,7 @@ class Pages(Protocol):
     def committed(self, partition: int, first: int, last: int) -> Sequence[Entry]: ...
 
 
-class Watchers:
+class LongPolls:
     """See the module's page. `ready` is given each read that is to be answered, with the log index up to
     which it may see."""
 
@@ -75,19 +75,19 @@ class Watchers:
         core: Core,
         pages: Pages,
         *,
-        ready: Callable[[Ticket, int], None],
+        ready: Callable[[RequestContext, int], None],
         now_us: Callable[[], int],
         bytes_max: int = BYTES_MAX,
     ) -> None:
-        self._crowd = Crowd(WATCHERS_MAX, bytes_max)
+        self._crowd = WaiterLimit(WATCHERS_MAX, bytes_max)
         self._core = core
         self._pages = pages
         self._ready = ready
         self._now_us = now_us
         self._partitions: dict[int, _Watched] = {}
-        self._due: dict[int, dict[Ticket, None]] = {}
+        self._due: dict[int, dict[RequestContext, None]] = {}
         """By the time at which they are answered whatever there is, in units of `LOOK_US`."""
-        self._of_source: dict[Source, dict[Ticket, None]] = {}
+        self._of_source: dict[Source, dict[RequestContext, None]] = {}
         self._left_behind: set[int] = set()
         """Partitions whose watchers were sent away, until this replica has caught up."""
         self._look = 0
@@ -98,42 +98,42 @@ class Watchers:
         """How many wait."""
         return self._crowd.count
 
-    def may_wait(self, ticket: Ticket) -> bool:
+    def may_wait(self, context: RequestContext) -> bool:
         """Whether its time is not nearly over."""
-        return self._now_us() // LOOK_US < _due_at(ticket)
+        return self._now_us() // LOOK_US < _due_at(context)
 
-    def wait(self, ticket: Ticket, bound: int, *, passed_over: bool = False) -> None:
+    def wait(self, context: RequestContext, bound: int, *, passed_over: bool = False) -> None:
         """Keep a read that found nothing up to log index `bound`, until there is something. `passed_over`:
         there was news that it does not want; it is told how far that goes soon, and not for each."""
-        partition, source = ticket.partition, ticket.source
+        partition, source = context.partition, context.source
         commit = self._core.commit_index(partition)
         if commit > bound:  # while it waited for its turn
-            self._ready(ticket, commit)
+            self._ready(context, commit)
             return
         if partition in self._left_behind:
             told = self._core.told_commit(partition)
             if told > commit:
-                ticket.refuse(_no_news(partition))
+                context.refuse(_no_news(partition))
                 return
             if told >= 0:
                 self._left_behind.discard(partition)
-        while (leaves := self._crowd.gives_way(ticket)) is not None:
-            if leaves is not ticket:
+        while (leaves := self._crowd.gives_way(context)) is not None:
+            if leaves is not context:
                 self._let_go(leaves)
             leaves.finish(Overloaded("too many reads wait for news at this node; ask another one"))
-            if leaves is ticket:
+            if leaves is context:
                 return
-        ticket.has_waited = True
-        if passed_over and not ticket.passed_over_us:
-            ticket.passed_over_us = self._now_us()
+        context.has_waited = True
+        if passed_over and not context.passed_over_us:
+            context.passed_over_us = self._now_us()
         watched = self._partitions.get(partition)
         if watched is None:
             watched = self._partitions[partition] = _Watched(bound, self._now_us())
-        watched.by_interest.setdefault(_interest_of(ticket), {})[ticket] = None
-        self._due.setdefault(_due_at(ticket), {})[ticket] = None
-        self._crowd.add(ticket)
+        watched.by_interest.setdefault(_interest_of(context), {})[context] = None
+        self._due.setdefault(_due_at(context), {})[context] = None
+        self._crowd.add(context)
         if source is not None:
-            self._of_source.setdefault(source, {})[ticket] = None
+            self._of_source.setdefault(source, {})[context] = None
             source.rests(1)
 
     def committed(self, partition: int, commit: int) -> None:
@@ -151,9 +151,9 @@ class Watchers:
                 return
             woken = _touched(watched.by_interest, entries)
         for interest in woken:
-            for ticket in list(watched.by_interest.get(interest, ())):
-                if self._let_go(ticket):
-                    self._ready(ticket, commit)
+            for context in list(watched.by_interest.get(interest, ())):
+                if self._let_go(context):
+                    self._ready(context, commit)
 
     def damaged(self, partition: int) -> None:
         """This replica will have no more news: others have."""
@@ -166,9 +166,9 @@ class Watchers:
 
     def forget(self, source: Source) -> None:
         """Nobody hears the answers any more."""
-        for ticket in list(self._of_source.get(source, ())):
-            self._let_go(ticket)
-            ticket.finish(Unavailable("the connection has ended"))
+        for context in list(self._of_source.get(source, ())):
+            self._let_go(context)
+            context.finish(Unavailable("the connection has ended"))
 
     def look(self) -> None:
         """Answer those whose time is nearly over, and send away those who would wait for nothing."""
@@ -178,9 +178,9 @@ class Watchers:
             return
         self._look = look
         for moment in [moment for moment in self._due if moment <= look]:
-            for ticket in list(self._due.get(moment, ())):
-                if self._let_go(ticket):
-                    self._ready(ticket, self._core.commit_index(ticket.partition))
+            for context in list(self._due.get(moment, ())):
+                if self._let_go(context):
+                    self._ready(context, self._core.commit_index(context.partition))
         for partition, watched in list(self._partitions.items()):
             told = self._core.told_commit(partition)
             if told >= 0 and self._core.commit_index(partition) >= watched.told:
@@ -194,23 +194,23 @@ class Watchers:
         watched = self._partitions.get(partition)
         if watched is None:
             return
-        for ticket in [ticket for waiting in watched.by_interest.values() for ticket in waiting]:
-            if self._let_go(ticket):
-                ticket.refuse(error)
+        for context in [context for waiting in watched.by_interest.values() for context in waiting]:
+            if self._let_go(context):
+                context.refuse(error)
 
-    def _let_go(self, ticket: Ticket) -> bool:
+    def _let_go(self, context: RequestContext) -> bool:
         """It waits no longer. False if it did not any more: whoever was answered before it may have asked
         again, and it had to make room."""
-        if not self._crowd.remove(ticket):
+        if not self._crowd.remove(context):
             return False
-        partition, source = ticket.partition, ticket.source
+        partition, source = context.partition, context.source
         by_interest = self._partitions[partition].by_interest
-        _remove(by_interest, _interest_of(ticket), ticket)
+        _remove(by_interest, _interest_of(context), context)
         if not by_interest:
             del self._partitions[partition]
-        _remove(self._due, _due_at(ticket), ticket)
+        _remove(self._due, _due_at(context), context)
         if source is not None:
-            _remove(self._of_source, source, ticket)
+            _remove(self._of_source, source, context)
             source.rests(-1)
         return True
 
@@ -221,7 +221,7 @@ class _Watched:
     __slots__ = ("by_interest", "current_at", "seen", "told")
 
     def __init__(self, seen: int, now: int) -> None:
-        self.by_interest: dict[Interest, dict[Ticket, None]] = {}
+        self.by_interest: dict[Interest, dict[RequestContext, None]] = {}
         self.seen = seen
         """Log index up to which those who wait know that there is nothing for them."""
         self.told = 0
@@ -238,24 +238,24 @@ def _named(partition: int) -> str:
     return f"partition {partition}; ask another one"
 
 
-def _remove(table: dict[_K, dict[Ticket, None]], key: _K, ticket: Ticket) -> None:
-    del table[key][ticket]
+def _remove(table: dict[_K, dict[RequestContext, None]], key: _K, context: RequestContext) -> None:
+    del table[key][context]
     if not table[key]:
         del table[key]
 
 
-def _due_at(ticket: Ticket) -> int:
+def _due_at(context: RequestContext) -> int:
     """At which look it is answered with whatever there is: before its deadline, so that the answer is in
     time."""
-    allowed = ticket.deadline_us - ticket.started_us
-    answer_at = ticket.deadline_us - min(allowed // _ANSWER_SHARE, ANSWER_US_MAX)
-    if ticket.passed_over_us:
-        answer_at = min(answer_at, ticket.passed_over_us + PASSED_OVER_US)
+    allowed = context.deadline_us - context.started_us
+    answer_at = context.deadline_us - min(allowed // _ANSWER_SHARE, ANSWER_US_MAX)
+    if context.passed_over_us:
+        answer_at = min(answer_at, context.passed_over_us + PASSED_OVER_US)
     return answer_at // LOOK_US
 
 
-def _interest_of(ticket: Ticket) -> Interest:
-    request = ticket.request
+def _interest_of(context: RequestContext) -> Interest:
+    request = context.request
     if isinstance(request, ReadStream):
         return _STREAM, request.stream
     if isinstance(request, ReadTag):

@@ -25,7 +25,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple, Protocol, TypeGuard
 
-from allsource.cluster.budgets.time_slices import AtOnce
+from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     MarkState,
@@ -40,11 +40,11 @@ from allsource.cluster.protocol.requests import (
     read_from,
 )
 from allsource.cluster.protocol.subscriptions import Page, newest_of
-from allsource.node.consumer_groups.host import GroupDesk
-from allsource.node.observe.instruments import Measures
-from allsource.node.requests.context import Source, Stage, Ticket
+from allsource.node.consumer_groups.host import GroupHost
+from allsource.node.observe.instruments import Instruments
+from allsource.node.requests.context import RequestContext, Source, Stage
 from allsource.node.requests.faults import OnFault, not_expected
-from allsource.node.requests.read.long_polls import BYTES_MAX, Watchers
+from allsource.node.requests.read.long_polls import BYTES_MAX, LongPolls
 from allsource.node.requests.read.pages import Found, Pages
 from allsource.storage.interface import INDEX_MAX
 from allsource.storage.model.errors import (
@@ -71,7 +71,7 @@ BEHIND_MAX = 8192
 class Confirmer(Protocol):
     """The part of the core that reads use."""
 
-    def read(self, partition: int, ticket: object, min_index: int) -> None: ...
+    def read(self, partition: int, context: object, min_index: int) -> None: ...
 
     def commit_index(self, partition: int) -> int: ...
 
@@ -83,7 +83,7 @@ class Confirmer(Protocol):
 
 
 class Barrier(Protocol):
-    """What the core's `ReadResult.ticket` is at this node: somebody who waits for a read barrier."""
+    """What the core's `ReadResult.context` is at this node: somebody who waits for a read barrier."""
 
     def confirmed(self, index: int, *, ok: bool) -> None:
         """`ok`: everything up to `index` is committed, and this node led when it was asked. Else it did
@@ -96,7 +96,7 @@ class _Behind(NamedTuple):
     log_index: int
     order: int
     """Of its arrival: tickets are not compared."""
-    ticket: Ticket
+    context: RequestContext
 
 
 class Reads:
@@ -107,17 +107,19 @@ class Reads:
         self,
         core: Confirmer,
         pages: Pages,
-        groups: GroupDesk,
-        measures: Measures,
+        groups: GroupHost,
+        instruments: Instruments,
         *,
-        retry: Callable[[Ticket], None],
+        retry: Callable[[RequestContext], None],
         now_us: Callable[[], int],
-        turns: AtOnce,
+        turns: Scheduler,
         on_fault: OnFault = not_expected,
         waiting_bytes_max: int = BYTES_MAX,
     ) -> None:
-        self.watchers = Watchers(core, pages, ready=self._ready, now_us=now_us, bytes_max=waiting_bytes_max)
-        self._measures = measures
+        self.watchers = LongPolls(
+            core, pages, ready=self._ready, now_us=now_us, bytes_max=waiting_bytes_max
+        )
+        self._instruments = instruments
         self._on_fault = on_fault
         self._now_us = now_us
         self._core = core
@@ -125,7 +127,7 @@ class Reads:
         self.groups = groups
         self._retry = retry
         self._turns = turns
-        self._lanes: dict[Source | str, _Lane] = {}
+        self._lanes: dict[Source | str, _ReadQueue] = {}
         """By caller; by user for those who have one request at a time."""
         self._ready_count = 0
         self._waiting: dict[int, list[_Behind]] = {}
@@ -134,33 +136,33 @@ class Reads:
 
     # -- in
 
-    def linearizable(self, ticket: Ticket) -> None:
+    def linearizable(self, context: RequestContext) -> None:
         """Serve a read at the owner, once its leadership is confirmed."""
-        self._core.read(ticket.partition, _Read(self, ticket), ticket.min_index)
+        self._core.read(context.partition, _Read(self, context), context.min_index)
 
-    def local(self, ticket: Ticket) -> None:
+    def local(self, context: RequestContext) -> None:
         """Serve a read from what this replica has, perhaps after waiting for the token's entry.
 
         An entry that never comes costs nothing until the deadline: a replica cannot tell it from one
         that is on its way.
         """
-        partition = ticket.partition
+        partition = context.partition
         commit = self._core.commit_index(partition)
-        if ticket.min_index <= commit or self._is_lost(ticket):
-            self._ready(ticket, commit)
+        if context.min_index <= commit or self._is_lost(context):
+            self._ready(context, commit)
         elif self._waiting_count >= BEHIND_MAX:
             error = Overloaded(
                 f"{BEHIND_MAX} reads wait for entries that this replica has not received; ask another one",
                 partition=partition,
             )
-            self._measures.refused(error)
-            ticket.finish(error)
+            self._instruments.refused(error)
+            context.finish(error)
         else:
             self._order += 1
             self._waiting_count += 1
-            ticket.stage = Stage.TOKEN
+            context.stage = Stage.TOKEN
             waiting = self._waiting.setdefault(partition, [])
-            heapq.heappush(waiting, _Behind(ticket.min_index, self._order, ticket))
+            heapq.heappush(waiting, _Behind(context.min_index, self._order, context))
 
     def committed(self, partition: int, commit: int) -> None:
         """This replica's commit index moved: serve the local reads that waited for it."""
@@ -170,7 +172,7 @@ class Reads:
             return
         while waiting and waiting[0].log_index <= commit:
             self._waiting_count -= 1
-            self._ready(heapq.heappop(waiting).ticket, commit)
+            self._ready(heapq.heappop(waiting).context, commit)
         if not waiting:
             del self._waiting[partition]
 
@@ -180,16 +182,16 @@ class Reads:
         waiting = self._waiting.pop(partition, [])
         self._waiting_count -= len(waiting)
         for behind in waiting:
-            self._retry(behind.ticket)
+            self._retry(behind.context)
 
     def forget_finished(self) -> None:
         """Drop waiting reads whose deadline has passed."""
         for caller, lane in list(self._lanes.items()):
             self._ready_count -= lane.forget_finished()
-            if not lane.tickets:
+            if not lane.contexts:
                 del self._lanes[caller]
         for partition, waiting in list(self._waiting.items()):
-            kept = [behind for behind in waiting if behind.ticket.reply is not None]
+            kept = [behind for behind in waiting if behind.context.reply is not None]
             self._waiting_count -= len(waiting) - len(kept)
             if kept:
                 heapq.heapify(kept)
@@ -199,34 +201,34 @@ class Reads:
 
     # -- out
 
-    def barrier_ended(self, ticket: Ticket, index: int, *, ok: bool) -> None:
+    def barrier_ended(self, context: RequestContext, index: int, *, ok: bool) -> None:
         """The read barrier of a linearizable read ended."""
         if not ok:
-            self._retry(ticket)
-        elif index < ticket.min_index and not self._is_lost(ticket):
-            error = _from_the_future(ticket)
-            self._measures.refused(error)
-            ticket.finish(error)
+            self._retry(context)
+        elif index < context.min_index and not self._is_lost(context):
+            error = _from_the_future(context)
+            self._instruments.refused(error)
+            context.finish(error)
         else:
-            self._ready(ticket, index)
+            self._ready(context, index)
 
-    def _is_lost(self, ticket: Ticket) -> bool:
+    def _is_lost(self, context: RequestContext) -> bool:
         """Whether the token's history ended before the token's entry, so that waiting is pointless."""
-        end = end_of(self._core.lineage(ticket.partition), ticket.history)
-        return end is not None and ticket.min_index > end
+        end = end_of(self._core.lineage(context.partition), context.history)
+        return end is not None and context.min_index > end
 
     @property
     def is_full(self) -> bool:
         """Whether so many reads wait for their turn that a new one is to be refused."""
         return self._ready_count >= READY_MAX
 
-    def _ready(self, ticket: Ticket, bound: int) -> None:
+    def _ready(self, context: RequestContext, bound: int) -> None:
         """The read may be served with what is committed up to `bound`, when it is its turn."""
-        caller = ticket.user if ticket.source is None else ticket.source
+        caller = context.user if context.source is None else context.source
         lane = self._lanes.get(caller)
         if lane is None:
-            lane = self._lanes[caller] = _Lane(self, ticket.source, ticket.user)
-        lane.tickets.append((ticket, bound))
+            lane = self._lanes[caller] = _ReadQueue(self, context.source, context.user)
+        lane.contexts.append((context, bound))
         self._ready_count += 1
         self._turns.add(lane, lane.user)
 
@@ -238,63 +240,63 @@ class Reads:
         if lane is not None:
             self._turns.add(lane, lane.user)
 
-    def serve_next(self, lane: _Lane) -> bool:
+    def serve_next(self, lane: _ReadQueue) -> bool:
         """Serve the first read of a lane, if its caller takes answers. True if more can be served."""
-        source, tickets = lane.source, lane.tickets
-        if tickets and source is not None and not source.may_be_given_answers():
+        source, contexts = lane.source, lane.contexts
+        if contexts and source is not None and not source.may_be_given_answers():
             return False
-        if tickets:
+        if contexts:
             self._ready_count -= 1
-            ticket, bound = tickets.popleft()
-            if self._core.commit_index(ticket.partition) >= bound:
-                self.serve(ticket, bound)
+            context, bound = contexts.popleft()
+            if self._core.commit_index(context.partition) >= bound:
+                self.serve(context, bound)
             else:  # this copy was given up while the read waited for its turn, and perhaps begun anew
-                self._retry(ticket)
+                self._retry(context)
         caller = lane.user if source is None else source
-        if not tickets and self._lanes.get(caller) is lane:
+        if not contexts and self._lanes.get(caller) is lane:
             del self._lanes[caller]
-        return bool(tickets)
+        return bool(contexts)
 
-    def serve(self, ticket: Ticket, bound: int) -> None:
+    def serve(self, context: RequestContext, bound: int) -> None:
         """Answer a read with what is committed up to log index `bound`."""
-        request = ticket.request
-        if ticket.source is not None and ticket.source.closing:
-            ticket.finish(ShuttingDown("the connection has ended"))  # nobody hears it
-        if ticket.reply is None:
+        request = context.request
+        if context.source is not None and context.source.closing:
+            context.finish(ShuttingDown("the connection has ended"))  # nobody hears it
+        if context.reply is None:
             return
         assert not isinstance(request, AppendRequest)
         answer: Answer | AllsourceError
         try:
-            if request.token and (changed := self._check_history(ticket, request)) is not None:
-                ticket.finish(changed)
+            if request.token and (changed := self._check_history(context, request)) is not None:
+                context.finish(changed)
                 return
-            answer = self._read(request, ticket.partition, bound, ticket.user)
+            answer = self._read(request, context.partition, bound, context.user)
         except Corrupt as damage:  # another replica has it whole
-            self._core.quarantine(ticket.partition, damage)
-            self._retry(ticket)
+            self._core.quarantine(context.partition, damage)
+            self._retry(context)
             return
         except AllsourceError as refusal:
             answer = refusal
-            self._measures.refused(refusal)
+            self._instruments.refused(refusal)
         except Exception as error:  # a read changes nothing, so a bug in it costs this read alone
             answer = self._on_fault(error)
-        if not ticket.waits:
-            self._measures.read_took(self._now_us() - ticket.started_us)
-        elif _says_nothing(answer) and self.watchers.may_wait(ticket):
+        if not context.waits:
+            self._instruments.read_took(self._now_us() - context.started_us)
+        elif _says_nothing(answer) and self.watchers.may_wait(context):
             behind = _behind(request, answer)
-            if behind == request or ticket.has_waited:  # else there is something, and none of it is wanted
-                ticket.request = behind
-                self.watchers.wait(ticket, bound, passed_over=behind != request)
+            if behind == request or context.has_waited:  # else there is something, and none of it is wanted
+                context.request = behind
+                self.watchers.wait(context, bound, passed_over=behind != request)
                 return
-        if ticket.source is None and isinstance(answer, Page):
+        if context.source is None and isinstance(answer, Page):
             self._turns.charge(RENDERING_US_PER_EVENT * sum(run.take for run in answer.runs))
-        ticket.finish(answer)
+        context.finish(answer)
 
-    def _check_history(self, ticket: Ticket, request: ReadRequest) -> HistoryChanged | None:
+    def _check_history(self, context: RequestContext, request: ReadRequest) -> HistoryChanged | None:
         """The refusal of a token of another history; None if the token is valid. Raises `Corrupt`."""
-        partition = ticket.partition
+        partition = context.partition
         lineage = self._core.lineage(partition)
-        if ticket.history == history_at(lineage, ticket.min_index or INDEX_MAX):
+        if context.history == history_at(lineage, context.min_index or INDEX_MAX):
             return None
         error = HistoryChanged(
             f"token {request.token!r} belongs to another history of partition {partition}: a restore or a "
@@ -302,9 +304,9 @@ class Reads:
             "append if it is still wanted",
             partition=partition,
         )
-        if ticket.min_index:
-            self._measures.refused(error)
-        elif isinstance(request, PageRead) and not ticket.local:
+        if context.min_index:
+            self._instruments.refused(error)
+        elif isinstance(request, PageRead) and not context.local:
             error.details["forks"] = [
                 [self._pages.newest(request, partition, fork.after), fork.history] for fork in lineage
             ]
@@ -325,16 +327,16 @@ class Reads:
         return found
 
 
-class _Lane:
+class _ReadQueue:
     """The reads of one caller that may be served, in order, one in each step."""
 
-    __slots__ = ("_reads", "source", "tickets", "user")
+    __slots__ = ("_reads", "contexts", "source", "user")
 
     def __init__(self, reads: Reads, source: Source | None, user: str) -> None:
         self._reads = reads
         self.source = source
         self.user = user
-        self.tickets: deque[tuple[Ticket, int]] = deque()
+        self.contexts: deque[tuple[RequestContext, int]] = deque()
 
     def step(self) -> bool:
         """Serve one (`turns.Worker`)."""
@@ -342,23 +344,23 @@ class _Lane:
 
     def forget_finished(self) -> int:
         """Drop those whose deadline has passed; how many they were."""
-        before = len(self.tickets)
-        self.tickets = deque([item for item in self.tickets if item[0].reply is not None])
-        return before - len(self.tickets)
+        before = len(self.contexts)
+        self.contexts = deque([item for item in self.contexts if item[0].reply is not None])
+        return before - len(self.contexts)
 
 
 class _Read:
     """The ticket that a linearizable read takes through the core."""
 
-    __slots__ = ("_reads", "_ticket")
+    __slots__ = ("_context", "_reads")
 
-    def __init__(self, reads: Reads, ticket: Ticket) -> None:
+    def __init__(self, reads: Reads, context: RequestContext) -> None:
         self._reads = reads
-        self._ticket = ticket
+        self._context = context
 
     def confirmed(self, index: int, *, ok: bool) -> None:
         """The core's answer."""
-        self._reads.barrier_ended(self._ticket, index, ok=ok)
+        self._reads.barrier_ended(self._context, index, ok=ok)
 
 
 def _behind(request: ReadRequest, page: Page) -> ReadRequest:
@@ -375,12 +377,12 @@ def _says_nothing(answer: Answer | AllsourceError) -> TypeGuard[Page]:
     return isinstance(answer, StreamPage | TagPage) and not answer.runs and not answer.next_from
 
 
-def _from_the_future(ticket: Ticket) -> InvalidRequest:
-    request = ticket.request
+def _from_the_future(context: RequestContext) -> InvalidRequest:
+    request = context.request
     assert not isinstance(request, AppendRequest)
     return InvalidRequest(
-        f"token {request.token!r} names an entry that partition {ticket.partition} does not have: no "
+        f"token {request.token!r} names an entry that partition {context.partition} does not have: no "
         "append to this cluster returned it",
-        partition=ticket.partition,
+        partition=context.partition,
         reason="token_from_the_future",
     )

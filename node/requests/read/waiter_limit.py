@@ -6,10 +6,10 @@ room of all others. When there is no more, whoever has taken most of it gives wa
 
 from __future__ import annotations
 
-from allsource.node.requests.context import Ticket
+from allsource.node.requests.context import RequestContext
 
 
-class Crowd:
+class WaiterLimit:
     """See the module's page. `count_max` reads may wait, and their requests have `bytes_max` bytes."""
 
     def __init__(self, count_max: int, bytes_max: int) -> None:
@@ -17,16 +17,16 @@ class Crowd:
         self.size = 0
         self._count_max = count_max
         self._bytes_max = bytes_max
-        self._of_user: dict[str, dict[Ticket, None]] = {}
+        self._of_user: dict[str, dict[RequestContext, None]] = {}
         self._size_of_user: dict[str, int] = {}
 
-    def gives_way(self, ticket: Ticket) -> Ticket | None:
+    def gives_way(self, context: RequestContext) -> RequestContext | None:
         """Which read has to go before this one can be added; None if there is room. It may be this one."""
-        if self.count < self._count_max and self.size + ticket.size <= self._bytes_max:
+        if self.count < self._count_max and self.size + context.size <= self._bytes_max:
             return None
-        largest = max(self._of_user, key=self._share_of, default=ticket.user)
-        if self._share_of(largest) <= self._share_of(ticket.user, 1, ticket.size):
-            return ticket
+        largest = max(self._of_user, key=self._share_of, default=context.user)
+        if self._share_of(largest) <= self._share_of(context.user, 1, context.size):
+            return context
         return next(iter(self._of_user[largest]))
 
     def _share_of(self, user: str, more: int = 0, more_bytes: int = 0) -> float:
@@ -35,22 +35,22 @@ class Crowd:
         size = self._size_of_user.get(user, 0) + more_bytes
         return max(count / self._count_max, size / self._bytes_max)
 
-    def add(self, ticket: Ticket) -> None:
+    def add(self, context: RequestContext) -> None:
         """It waits."""
-        self._of_user.setdefault(ticket.user, {})[ticket] = None
-        self._size_of_user[ticket.user] = self._size_of_user.get(ticket.user, 0) + ticket.size
+        self._of_user.setdefault(context.user, {})[context] = None
+        self._size_of_user[context.user] = self._size_of_user.get(context.user, 0) + context.size
         self.count += 1
-        self.size += ticket.size
+        self.size += context.size
 
-    def remove(self, ticket: Ticket) -> bool:
+    def remove(self, context: RequestContext) -> bool:
         """It waits no longer; False if it did not."""
-        user = ticket.user
-        if ticket not in self._of_user.get(user, ()):
+        user = context.user
+        if context not in self._of_user.get(user, ()):
             return False
-        del self._of_user[user][ticket]
-        self._size_of_user[user] -= ticket.size
+        del self._of_user[user][context]
+        self._size_of_user[user] -= context.size
         self.count -= 1
-        self.size -= ticket.size
+        self.size -= context.size
         if not self._of_user[user]:
             del self._of_user[user], self._size_of_user[user]
         return True

@@ -16,9 +16,9 @@ from typing import Protocol, TypeVar
 
 from allsource.cluster.membership.router import HERE, Decision, Forward
 from allsource.cluster.protocol.requests import OnBehalf, PassOn, Request, Result
-from allsource.node.observe.instruments import Measures
-from allsource.node.requests.context import Ticket
-from allsource.node.requests.write.service_rate import Pace
+from allsource.node.observe.instruments import Instruments
+from allsource.node.requests.context import RequestContext
+from allsource.node.requests.write.service_rate import ServiceRate
 from allsource.storage.model.errors import (
     AllsourceError,
     NoOwner,
@@ -72,98 +72,100 @@ class Forwarding:
         self,
         peers: Peers,
         router: Router,
-        measures: Measures,
+        instruments: Instruments,
         now_us: Callable[[], int],
-        retry: Callable[[Ticket], None],
+        retry: Callable[[RequestContext], None],
     ) -> None:
         self._peers = peers
         self._router = router
-        self._measures = measures
+        self._instruments = instruments
         self._now_us = now_us
         self._retry = retry
-        self._tickets: dict[tuple[int, str], dict[Ticket, None]] = {}
+        self._contexts: dict[tuple[int, str], dict[RequestContext, None]] = {}
         """Requests for a partition's leader, by partition and the peer that has them."""
-        self._local: dict[str, dict[Ticket, None]] = {}
+        self._local: dict[str, dict[RequestContext, None]] = {}
         """Local reads, by the peer that has them."""
         self._ways: dict[str, _Way] = {}
 
-    def send(self, ticket: Ticket, decision: Forward) -> None:
+    def send(self, context: RequestContext, decision: Forward) -> None:
         """Have that peer serve it, or pass it on; refuse it if the peer has too many to answer in time."""
         peer = decision.node_id
-        left_ms = (ticket.deadline_us - self._now_us()) // 1000
+        left_ms = (context.deadline_us - self._now_us()) // 1000
         left_ms -= min(left_ms // ANSWER_SHARE, ANSWER_MS_MAX)
         if left_ms <= 0:
-            self._measures.refused(ticket.expire())
+            self._instruments.refused(context.expire())
             return
         way = self._ways.get(peer)
         if way is None:
             way = self._ways[peer] = _Way()
-        wait_us = 0 if ticket.waits else way.pace.wait_us(way.under_way)
+        wait_us = 0 if context.waits else way.pace.wait_us(way.under_way)
         if way.under_way >= FORWARDED_MAX or wait_us > left_ms * 500:
-            error = _too_many(ticket, peer, way.under_way)
-            self._measures.refused(ticket.refuse(error))
+            error = _too_many(context, peer, way.under_way)
+            self._instruments.refused(context.refuse(error))
             return
-        if not ticket.waits:  # that is no work for the peer, and says nothing of how fast it answers
+        if not context.waits:  # that is no work for the peer, and says nothing of how fast it answers
             way.under_way += 1
-        ticket.out = True
-        self._measures.forwarded()
-        if ticket.local:
-            self._local.setdefault(peer, {})[ticket] = None
+        context.out = True
+        self._instruments.forwarded()
+        if context.local:
+            self._local.setdefault(peer, {})[context] = None
         else:
-            self._tickets.setdefault((ticket.partition, peer), {})[ticket] = None
+            self._contexts.setdefault((context.partition, peer), {})[context] = None
         self._peers.request(
             peer,
-            _as_forwarded(ticket, decision),
+            _as_forwarded(context, decision),
             left_ms,
-            partial(self._answered, ticket, decision),
+            partial(self._answered, context, decision),
         )
 
-    def take_back(self) -> list[Ticket]:
+    def take_back(self) -> list[RequestContext]:
         """The requests for which another node is to be asked by now; they are in doubt."""
-        found: list[Ticket] = []
-        for key in list(self._tickets):
+        found: list[RequestContext] = []
+        for key in list(self._contexts):
             partition, peer = key
             decision = self._router.route(partition)
             if decision is HERE or (isinstance(decision, Forward) and decision.node_id != peer):
-                found += self._tickets.pop(key)
+                found += self._contexts.pop(key)
         for peer in [peer for peer in self._local if not self._router.may_answer(peer)]:
             found += self._local.pop(peer)
-        for ticket in found:
-            ticket.lost()
+        for context in found:
+            context.lost()
         return found
 
-    def _answered(self, ticket: Ticket, decision: Forward, result: Result | AllsourceError) -> None:
-        if not ticket.waits:
+    def _answered(
+        self, context: RequestContext, decision: Forward, result: Result | AllsourceError
+    ) -> None:
+        if not context.waits:
             way = self._ways[decision.node_id]
             way.under_way -= 1
             way.pace.served(1, way.under_way, self._now_us())
-        waits_for_it = self._forget(ticket, decision.node_id)
+        waits_for_it = self._forget(context, decision.node_id)
         if not isinstance(result, AllsourceError):
-            ticket.finish(result)  # also from a peer that it was taken back from: done is done
+            context.finish(result)  # also from a peer that it was taken back from: done is done
         elif not waits_for_it:
             return  # another attempt is under way and will answer
         elif isinstance(result, OutcomeUnknown):
-            ticket.lost()
-            self._retry(ticket)
-        elif type(result) in _TRY_ANOTHER and not (ticket.waits and type(result) is Unavailable):
-            ticket.out = False
+            context.lost()
+            self._retry(context)
+        elif type(result) in _TRY_ANOTHER and not (context.waits and type(result) is Unavailable):
+            context.out = False
             if decision.passes_on:
-                self._router.could_not_pass_on(ticket.partition, decision.node_id)
-            self._retry(ticket)
-        elif isinstance(answer := ticket.refuse(result), OutcomeUnknown):
-            self._measures.refused(answer)  # a refusal was counted by the peer
+                self._router.could_not_pass_on(context.partition, decision.node_id)
+            self._retry(context)
+        elif isinstance(answer := context.refuse(result), OutcomeUnknown):
+            self._instruments.refused(answer)  # a refusal was counted by the peer
 
-    def _forget(self, ticket: Ticket, peer: str) -> bool:
+    def _forget(self, context: RequestContext, peer: str) -> bool:
         """The peer has answered; False if the ticket had been taken back from it."""
-        if ticket.local:
-            return _take_out(self._local, peer, ticket)
-        return _take_out(self._tickets, (ticket.partition, peer), ticket)
+        if context.local:
+            return _take_out(self._local, peer, context)
+        return _take_out(self._contexts, (context.partition, peer), context)
 
 
-def _as_forwarded(ticket: Ticket, decision: Forward) -> Request:
+def _as_forwarded(context: RequestContext, decision: Forward) -> Request:
     """What the peer is asked."""
-    request = PassOn(ticket.request) if decision.passes_on else ticket.request
-    return OnBehalf(ticket.user, request) if ticket.user else request
+    request = PassOn(context.request) if decision.passes_on else context.request
+    return OnBehalf(context.user, request) if context.user else request
 
 
 class _Way:
@@ -173,24 +175,24 @@ class _Way:
 
     def __init__(self) -> None:
         self.under_way = 0
-        self.pace = Pace()
+        self.pace = ServiceRate()
 
 
-def _take_out(table: dict[_K, dict[Ticket, None]], key: _K, ticket: Ticket) -> bool:
+def _take_out(table: dict[_K, dict[RequestContext, None]], key: _K, context: RequestContext) -> bool:
     """Whether it was there."""
-    tickets = table.get(key)
-    if tickets is None or ticket not in tickets:
+    contexts = table.get(key)
+    if contexts is None or context not in contexts:
         return False
-    del tickets[ticket]
-    if not tickets:
+    del contexts[context]
+    if not contexts:
         del table[key]
     return True
 
 
-def _too_many(ticket: Ticket, peer: str, under_way: int) -> Overloaded:
+def _too_many(context: RequestContext, peer: str, under_way: int) -> Overloaded:
     return Overloaded(
         f"{under_way} requests are under way to node {peer}, more than it answers in the time that this "
         "one has; it was not sent, try again later or wait longer",
-        partition=ticket.partition,
+        partition=context.partition,
         node=peer,
     )

@@ -10,31 +10,31 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 
-from allsource.cluster.budgets.time_slices import AtOnce
-from allsource.node.requests.context import Ticket
+from allsource.cluster.budgets.time_slices import Scheduler
+from allsource.node.requests.context import RequestContext
 
 _AT_ONCE = 32
 
 
-class Again:
+class RetryQueue:
     """See the module's page. `start` begins an attempt of one ticket."""
 
-    def __init__(self, turns: AtOnce, start: Callable[[Ticket], None]) -> None:
+    def __init__(self, turns: Scheduler, start: Callable[[RequestContext], None]) -> None:
         self._turns = turns
         self._start = start
-        self._tickets: deque[Ticket] = deque()
+        self._contexts: deque[RequestContext] = deque()
 
-    def add(self, tickets: Iterable[Ticket]) -> None:
+    def add(self, contexts: Iterable[RequestContext]) -> None:
         """Have attempts of these begin when it is their turn; at once, if there is time."""
-        self._tickets.extend(tickets)
-        if self._tickets:
+        self._contexts.extend(contexts)
+        if self._contexts:
             self._turns.add(self)
 
     def step(self) -> bool:
         """Begin a few (`turns.Worker`)."""
-        tickets = self._tickets
-        for _ in range(min(len(tickets), _AT_ONCE)):
-            ticket = tickets.popleft()
-            if ticket.reply is not None:
-                self._start(ticket)
-        return bool(tickets)
+        contexts = self._contexts
+        for _ in range(min(len(contexts), _AT_ONCE)):
+            context = contexts.popleft()
+            if context.reply is not None:
+                self._start(context)
+        return bool(contexts)

@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from allsource.node.requests.context import Ticket
+from allsource.node.requests.context import RequestContext
 from allsource.node.requests.write.log_view import LogView
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import result_of
@@ -33,53 +33,53 @@ class WaitingRetry(NamedTuple):
     term: int | None
     """Of the entry, when the retry came."""
     place: Place
-    ticket: Ticket
+    context: RequestContext
 
 
 class Proposed:
     """An entry that waits for a majority, and who waits for its appends, in the order of them."""
 
-    __slots__ = ("_answered", "_position", "_tickets", "entry")
+    __slots__ = ("_answered", "_contexts", "_position", "entry")
 
-    def __init__(self, entry: Entry, tickets: list[Ticket]) -> None:
+    def __init__(self, entry: Entry, contexts: list[RequestContext]) -> None:
         self.entry = entry
-        self._tickets = tickets
+        self._contexts = contexts
         self._answered = 0
         self._position = entry.first_position
 
     def __len__(self) -> int:
         """How many wait."""
-        return len(self._tickets) - self._answered
+        return len(self._contexts) - self._answered
 
-    def unanswered(self) -> list[Ticket]:
+    def unanswered(self) -> list[RequestContext]:
         """Those who wait."""
-        return self._tickets[self._answered :]
+        return self._contexts[self._answered :]
 
-    def answers(self, most: int, history: int = ORIGIN) -> list[tuple[Ticket, AppendResult]]:
+    def answers(self, most: int, history: int = ORIGIN) -> list[tuple[RequestContext, AppendResult]]:
         """The answers of the next `most` appends, each its own; they do not wait any more.
         `history`: that of the entry."""
         entry, position = self.entry, self._position
         index = stamped(entry.index, history)
         first = self._answered
-        end = min(first + most, len(self._tickets))
+        end = min(first + most, len(self._contexts))
         found = []
         for ordinal in range(first, end):
             stored = StoredAppend(entry.partition, index, position, entry.appends[ordinal].parts)
             result = result_of(stored, duplicate=False)
             position = result.last_position + 1
-            found.append((self._tickets[ordinal], result))
+            found.append((self._contexts[ordinal], result))
         self._answered, self._position = end, position
         return found
 
 
-class Lane:
+class PendingAppends:
     """See the module's page. `answer` gives some of the answers, and says whether more can be given."""
 
     __slots__ = (
         "_answer",
         "_appends",
+        "_contexts",
         "_size",
-        "_tickets",
         "commit",
         "index",
         "is_open",
@@ -88,7 +88,7 @@ class Lane:
         "waiting",
     )
 
-    def __init__(self, view: LogView, answer: Callable[[Lane], bool]) -> None:
+    def __init__(self, view: LogView, answer: Callable[[PendingAppends], bool]) -> None:
         self.view = view
         self._answer = answer
         self.commit = 0
@@ -101,7 +101,7 @@ class Lane:
         self.index = 0
         """The index that the open group will have."""
         self._appends: list[NewAppend] = []
-        self._tickets: list[Ticket] = []
+        self._contexts: list[RequestContext] = []
         self._size = 0
 
     def step(self) -> bool:
@@ -114,34 +114,34 @@ class Lane:
         """Whether an append of this size still fits into the open group."""
         return self._size + size <= GROUP_BYTES_MAX and len(self._appends) < GROUP_APPENDS_MAX
 
-    def join(self, new: NewAppend, ticket: Ticket, size: int) -> None:
+    def join(self, new: NewAppend, context: RequestContext, size: int) -> None:
         """Add an append that was decided, to be proposed at `index`."""
         self.view.decided(new, new_tuple(Place, (self.index, len(self._appends))))
         self._appends.append(new)
-        self._tickets.append(ticket)
+        self._contexts.append(context)
         self._size += size
         self.is_open = True
 
-    def close(self) -> tuple[list[NewAppend], list[Ticket]]:
+    def close(self) -> tuple[list[NewAppend], list[RequestContext]]:
         """The group as it is; from now on there is none."""
-        group = self._appends, self._tickets
-        self._appends, self._tickets, self._size = [], [], 0
+        group = self._appends, self._contexts
+        self._appends, self._contexts, self._size = [], [], 0
         self.is_open = False
         return group
 
-    def drop(self, term_at: Callable[[int, int], int | None]) -> list[Ticket]:
+    def drop(self, term_at: Callable[[int, int], int | None]) -> list[RequestContext]:
         """Give the open group up, with what the view knows of it; those who waited for it. `term_at`: the
         term of a partition's entry in this node's log."""
-        _, tickets = self.close()
+        _, contexts = self.close()
         self.view.forget()
         for proposed in self.pending:  # of this turn perhaps, and then storage does not have it
             if term_at(self.view.partition, proposed.entry.index) == proposed.entry.term:
                 self.view.proposed(proposed.entry)
-        return tickets
+        return contexts
 
     def under_way(self) -> int:
         """How many wait here."""
-        return sum(map(len, self.pending)) + len(self.waiting) + len(self._tickets)
+        return sum(map(len, self.pending)) + len(self.waiting) + len(self._contexts)
 
 
 def size_in_record(new: NewAppend) -> int:

@@ -13,15 +13,15 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-from allsource.cluster.budgets.time_slices import AtOnce
+from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.consensus.messages import Role, RoleChange
 from allsource.cluster.protocol.requests import AppendRequest
-from allsource.node.observe.instruments import Measures
-from allsource.node.requests.context import Ticket
+from allsource.node.observe.instruments import Instruments
+from allsource.node.requests.context import RequestContext
 from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.node.requests.write.pending import Lane, WaitingRetry
-from allsource.node.requests.write.service_rate import Pace
+from allsource.node.requests.write.pending import PendingAppends, WaitingRetry
+from allsource.node.requests.write.service_rate import ServiceRate
 from allsource.storage.model.append import answer_again
 from allsource.storage.model.entry import Place
 from allsource.storage.model.errors import AllsourceError, Corrupt
@@ -45,7 +45,7 @@ class Confirmer(Protocol):
     def schedule(self) -> None: ...
 
 
-class Answering:
+class Responder:
     """See the module's page. `retry` is given tickets whose attempt here has ended without an answer;
     `turns` is the budget for giving answers, of which one commit may allow tens of thousands."""
 
@@ -53,19 +53,19 @@ class Answering:
         self,
         core: Confirmer,
         entries: RecentEntries,
-        queue: LockFreeEventQueue[Ticket],
-        pace: Pace,
-        measures: Measures,
+        queue: LockFreeEventQueue[RequestContext],
+        pace: ServiceRate,
+        instruments: Instruments,
         *,
-        retry: Callable[[Ticket], None],
+        retry: Callable[[RequestContext], None],
         now_us: Callable[[], int],
-        turns: AtOnce,
+        turns: Scheduler,
     ) -> None:
         self._core = core
         self._entries = entries
         self._queue = queue
         self._pace = pace
-        self._measures = measures
+        self._instruments = instruments
         self._retry = retry
         self._now_us = now_us
         self._turns = turns
@@ -76,13 +76,13 @@ class Answering:
         """How many appends are in the queue, or wait for a majority."""
         return len(self._queue) + self.pending_count
 
-    def committed(self, lane: Lane, commit: int) -> None:
+    def committed(self, lane: PendingAppends, commit: int) -> None:
         """Everything up to `commit` is committed: answer what waited for it, when it is its turn."""
         lane.commit = commit
         if lane.pending or lane.waiting:
             self._turns.add(lane)
 
-    def answer(self, lane: Lane) -> bool:
+    def answer(self, lane: PendingAppends) -> bool:
         """Answer some of what is committed, oldest first. True if more of it is left."""
         if lane.pending and lane.pending[0].entry.index <= lane.commit:
             self._answer_pending(lane)
@@ -92,10 +92,10 @@ class Answering:
             self._answer_waiting(lane)
         return False
 
-    def _answer_pending(self, lane: Lane) -> None:
+    def _answer_pending(self, lane: PendingAppends) -> None:
         pending, partition, commit = lane.pending, lane.view.partition, lane.commit
         now = self._now_us()
-        waited = self._measures.append_waited
+        waited = self._instruments.append_waited
         term_at = self._core.entry_term
         term = term_at(partition, commit)
         history = current_history(self._core.lineage(partition))
@@ -118,33 +118,33 @@ class Answering:
                 self._entries.offer(entry)
             taken += len(answers)
             appends += len(answers)
-            for ticket, result in answers:
-                ticket.finish(result)
-                waited(now - ticket.started_us)
+            for context, result in answers:
+                context.finish(result)
+                waited(now - context.started_us)
         self.pending_count -= taken
         if len(self._queue):
             self._core.schedule()
-        self._measures.appended(appends, events, size)
+        self._instruments.appended(appends, events, size)
         self._pace.served(taken, self.unanswered(), now)
 
-    def _answer_waiting(self, lane: Lane) -> None:
+    def _answer_waiting(self, lane: PendingAppends) -> None:
         waiting, lane.waiting = lane.waiting, []
         for retry in waiting:
             if retry.place.index > lane.commit:
                 lane.waiting.append(retry)
             elif self._core.entry_term(lane.view.partition, retry.place.index) == retry.term:
-                self._answer_again(retry.place, retry.ticket)
+                self._answer_again(retry.place, retry.context)
             else:
-                self._lose([retry.ticket])
+                self._lose([retry.context])
 
-    def changed(self, lane: Lane, change: RoleChange) -> None:
+    def changed(self, lane: PendingAppends, change: RoleChange) -> None:
         """The group's role, term or leader changed. Answers that wait on an older leadership are in doubt
         now; what the lane remembers of the log may be truncated by others."""
         while self.answer(lane):  # what is committed is so whoever leads
             pass
         leads_in = change.term if change.role == Role.LEADER else None
         pending, lane.pending = lane.pending, deque()
-        lost: list[Ticket] = []
+        lost: list[RequestContext] = []
         for proposed in pending:  # the pump may have proposed in a new term before its beginning is told
             if proposed.entry.term == leads_in:
                 lane.pending.append(proposed)
@@ -155,44 +155,44 @@ class Answering:
         self.pending_count -= len(lost)
         self._core.schedule()
         waiting, lane.waiting = lane.waiting, []
-        self._lose(lost + [retry.ticket for retry in waiting])
+        self._lose(lost + [retry.context for retry in waiting])
 
-    def _lose(self, tickets: list[Ticket]) -> None:
+    def _lose(self, contexts: list[RequestContext]) -> None:
         """Their attempts here have ended without an answer: they are in doubt, and routed anew."""
-        for ticket in tickets:
-            ticket.lost()
-            self._retry(ticket)
+        for context in contexts:
+            context.lost()
+            self._retry(context)
 
-    def again(self, lane: Lane, place: Place, ticket: Ticket) -> None:
+    def again(self, lane: PendingAppends, place: Place, context: RequestContext) -> None:
         """Answer a retry from the entry that holds its append, as soon as that is committed."""
-        partition = ticket.partition
+        partition = context.partition
         if place.index > self._core.commit_index(partition):
-            ticket.out = True
-            lane.waiting.append(WaitingRetry(self._core.entry_term(partition, place.index), place, ticket))
+            context.out = True
+            lane.waiting.append(WaitingRetry(self._core.entry_term(partition, place.index), place, context))
         else:
-            self._answer_again(place, ticket)
+            self._answer_again(place, context)
 
-    def _answer_again(self, place: Place, ticket: Ticket) -> None:
+    def _answer_again(self, place: Place, context: RequestContext) -> None:
         """Answer for the one append at `place`, whatever else its entry holds."""
-        if ticket.reply is not None:
-            request = ticket.request
+        if context.reply is not None:
+            request = context.request
             assert isinstance(request, AppendRequest)
             try:
-                (entry,) = self._entries.at(ticket.partition, [place.index])
-                history = history_at(self._core.lineage(ticket.partition), place.index)
+                (entry,) = self._entries.at(context.partition, [place.index])
+                history = history_at(self._core.lineage(context.partition), place.index)
                 stored = entry.stored(place.ordinal, history)
                 answer = answer_again(request, stored, entry.content(place.ordinal))
             except Corrupt as error:
-                self._core.quarantine(ticket.partition, error)
-                self._lose([ticket])
+                self._core.quarantine(context.partition, error)
+                self._lose([context])
                 return
             if isinstance(answer, AllsourceError):
-                self.refuse(ticket, answer)
+                self.refuse(context, answer)
             else:
-                self._measures.duplicate()
-                ticket.finish(answer)
+                self._instruments.duplicate()
+                context.finish(answer)
 
-    def refuse(self, ticket: Ticket, error: AllsourceError) -> None:
+    def refuse(self, context: RequestContext, error: AllsourceError) -> None:
         """Answer with an error of the present attempt."""
-        if ticket.reply is not None:  # or it was told at its deadline
-            self._measures.refused(ticket.refuse(error))
+        if context.reply is not None:  # or it was told at its deadline
+            self._instruments.refused(context.refuse(error))

@@ -17,7 +17,7 @@ WINDOW_US = 50_000
 """Over how long it is measured. Waits shorter than this are of no interest."""
 
 
-class Pace:
+class ServiceRate:
     """See the module's page. Times in microseconds of one monotonic clock."""
 
     __slots__ = ("_before", "_began_us", "_lowest", "_served", "per_us")

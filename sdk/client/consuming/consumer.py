@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar
 from allsource.client.consuming.errors import HandlerFailed
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.outputs import batch_handler
-from allsource.client.consuming.partition_worker import Holding
+from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.retry import GivenUp, persist
 from allsource.client.consuming.store import Access
 from allsource.client.errors import ClientClosed
@@ -60,7 +60,7 @@ class Consumer(Generic[_H]):
         self._access = access
         self._options = options
         self._holdings: dict[int, asyncio.Task[None]] = {}
-        self._held: dict[int, Holding] = {}
+        self._held: dict[int, PartitionWorker] = {}
         self._stop = asyncio.Event()
         self._news = asyncio.Event()
         self._failure: HandlerFailed | None = None
@@ -167,7 +167,7 @@ class Consumer(Generic[_H]):
         """Claim what is new, and give up what is this member's no longer."""
         for partition in share.partitions:
             if partition not in self._holdings:
-                holding = Holding(self._access, self._options, self._handle, partition)
+                holding = PartitionWorker(self._access, self._options, self._handle, partition)
                 task = asyncio.create_task(holding.run())
                 task.add_done_callback(lambda _: self._news.set())
                 self._holdings[partition], self._held[partition] = task, holding

@@ -1,4 +1,4 @@
-"""`Holding`: one partition that this member has, from its claim to its release.
+"""`PartitionWorker`: one partition that this member has, from its claim to its release.
 
 Events go to the handler in order: one after another, or with `concurrency` in lanes, one for each stream.
 The partition's mark follows behind whatever is handled without a gap, a few times a second and at the end.
@@ -31,7 +31,7 @@ from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.progress import Progress
 from allsource.client.consuming.retry import GivenUp, persist
 from allsource.client.consuming.store import Access
-from allsource.client.consuming.tables import PatientTable, ahead_of_store
+from allsource.client.consuming.tables import RetryingTable, ahead_of_store
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import HistoryChanged, MarkRefused
 from allsource.storage.model.events import Event
@@ -50,7 +50,7 @@ AHEAD = 8
 _log = logging.getLogger("allsource.consumer")
 
 
-class Holding:
+class PartitionWorker:
     """See the module's page."""
 
     def __init__(
@@ -135,7 +135,7 @@ class Holding:
         self._lineage = await persist(lambda: self._feed.lineage(self._track), self._given_up)
         table = options.table
         if table is not None:
-            table = PatientTable(table, options.retry, self._given_up, self._lineage)
+            table = RetryingTable(table, options.retry, self._given_up, self._lineage)
 
         async def begin() -> int:
             return await first_of(self._feed, self._track, options.start) - 1

@@ -80,7 +80,7 @@ class LineageTable(Protocol):
         ...
 
 
-class PatientTable:
+class RetryingTable:
     """A table whose database may fail as often as a handler, with the same waits between. Raises
     `HandlerFailed` then, and `GivenUp` if nobody waits for the partition any more."""
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from allsource.cli.users.edit import Book
+from allsource.cli.users.edit import UsersDocument
 from allsource.config.document import Fault
 from allsource.node.admission.file import users_in
 from allsource.node.admission.users import User
@@ -34,27 +34,27 @@ BLOCK = f"""\
 """
 
 
-def book(text: str) -> Book:
+def book(text: str) -> UsersDocument:
     faults: list[Fault] = []
     users = tuple(users_in(text, faults))
     assert faults == []
-    return Book(text, users)
+    return UsersDocument(text, users)
 
 
-def says(changed: Book) -> bool:
+def says(changed: UsersDocument) -> bool:
     """Whether the text of a changed book says what the book says."""
     return book(changed.text).users == changed.users
 
 
-def tokens(name: str, *listed: str) -> Callable[[Book], Book]:
-    def change(before: Book) -> Book:
+def tokens(name: str, *listed: str) -> Callable[[UsersDocument], UsersDocument]:
+    def change(before: UsersDocument) -> UsersDocument:
         user = next(one for one in before.users if one.name == name)
         return before.with_tokens(user, tuple(one.removeprefix("sha256:") for one in listed))
 
     return change
 
 
-def without(name: str) -> Callable[[Book], Book]:
+def without(name: str) -> Callable[[UsersDocument], UsersDocument]:
     return lambda before: before.without(next(one for one in before.users if one.name == name))
 
 
@@ -64,7 +64,7 @@ def replaced(old: str, new: str) -> str:
 
 
 LISTED = f"    # laptop\n    - {ONE}  # since May\n"
-CHANGES: dict[str, tuple[Callable[[Book], Book], str]] = {
+CHANGES: dict[str, tuple[Callable[[UsersDocument], UsersDocument], str]] = {
     "more tokens": (
         tokens("a", ONE, NEW),
         replaced(f"  tokens:\n{LISTED}", f"  tokens: ['{ONE}', '{NEW}']\n"),

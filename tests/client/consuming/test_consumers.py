@@ -32,7 +32,7 @@ from allsource.client.consuming import consumer as consumer_module
 from allsource.client.consuming.claim import claim
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.parking import Parking
-from allsource.client.consuming.partition_worker import AHEAD, Holding
+from allsource.client.consuming.partition_worker import AHEAD, PartitionWorker
 from allsource.node.consumer_groups import coordinator
 from allsource.storage.model.groups import PARKED, REPLAYED, parked_stream
 from allsource.storage.model.partition import partition_of
@@ -404,10 +404,10 @@ async def test_an_event_that_ends_its_process_is_found_and_set_aside(
 ) -> None:
     """Each member ends in the middle of it, without a last word; its successor is careful."""
 
-    async def nothing(self: Holding) -> None:
+    async def nothing(self: PartitionWorker) -> None:
         """Killed."""
 
-    monkeypatch.setattr(Holding, "_say_last", nothing)
+    monkeypatch.setattr(PartitionWorker, "_say_last", nothing)
     handled: list[int] = []
     died = asyncio.Event()
 

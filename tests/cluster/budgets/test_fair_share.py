@@ -9,9 +9,9 @@ from itertools import count as numbers_from
 from hypothesis import given
 from hypothesis import strategies as st
 
-from allsource.cluster.budgets.fair_share import FIRST, LEAST, MEMORY_US, WORK_US, Share, Shares
-from allsource.cluster.budgets.request_inbox import Intake, Payload
-from allsource.cluster.budgets.time_slices import Turns
+from allsource.cluster.budgets.fair_share import FIRST, LEAST, MEMORY_US, WORK_US, FairShares, UserWindow
+from allsource.cluster.budgets.request_inbox import Payload, RequestInbox
+from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.codec import RequestItem
 from allsource.cluster.protocol.requests import DescribeCluster, ReadStream, Request
 from tests.cluster.budgets.test_request_inbox import Connection, frame
@@ -24,10 +24,10 @@ class Node:
         self.now_us = self.idle_us = 0
         self.soon: list[Callable[[], None]] = []
         self.limit = limit
-        self.shares = Shares(
+        self.shares = FairShares(
             lambda: self.now_us, lambda: self.now_us - self.idle_us, lambda user: self.limit
         )
-        self.turns = Turns(self.soon.append, lambda: self.now_us, 10_000)
+        self.turns = TimeSlices(self.soon.append, lambda: self.now_us, 10_000)
         self.begun: deque[Asker] = deque()
 
     def goes_round(self, cost_us: int = 0, idle_us: int = 0) -> int:
@@ -55,13 +55,13 @@ class Asker(Connection):
     def __init__(self, node: Node, user: str = "", requests: int = 0) -> None:
         super().__init__()
         self.node = node
-        self.intake = Intake(self, node.turns, under_way_max=4096)
+        self.intake = RequestInbox(self, node.turns, under_way_max=4096)
         self.intake.share = node.shares.of(user or f"user {next(NUMBERS)}")
         if requests:
             self.ask(requests)
 
     @property
-    def share(self) -> Share:
+    def share(self) -> UserWindow:
         assert self.intake.share is not None
         return self.intake.share
 

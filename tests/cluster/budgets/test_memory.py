@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from allsource.cluster.budgets.memory import Holdings
+from allsource.cluster.budgets.memory import MemoryAccount
 
 
 class Caller:
-    def __init__(self, holdings: Holdings, size: int) -> None:
+    def __init__(self, holdings: MemoryAccount, size: int) -> None:
         self.holdings, self.size, self.dropped = holdings, size, False
         holdings.note(self, size)
 
@@ -19,7 +19,7 @@ class Caller:
 
 
 def test_the_sum_is_bounded_and_the_worst_pay() -> None:
-    holdings = Holdings(100)
+    holdings = MemoryAccount(100)
     callers = [Caller(holdings, size) for size in (10, 60, 20, 5)]
     assert [caller.dropped for caller in callers] == [False] * 4
     assert holdings.is_tight
@@ -30,7 +30,7 @@ def test_the_sum_is_bounded_and_the_worst_pay() -> None:
 
 def test_before_anybody_pays_all_are_asked() -> None:
     """What a transport has sent since is noted late."""
-    holdings = Holdings(100)
+    holdings = MemoryAccount(100)
     first = Caller(holdings, 90)
     first.size = 0
     second = Caller(holdings, 90)
@@ -40,7 +40,7 @@ def test_before_anybody_pays_all_are_asked() -> None:
 
 
 def test_who_has_left_or_taken_what_was_held_is_not_counted() -> None:
-    holdings = Holdings(100)
+    holdings = MemoryAccount(100)
     one, other = Caller(holdings, 40), Caller(holdings, 40)
     holdings.note(one, 0)
     holdings.forget(other)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from allsource.cluster.budgets.peer_inbox import SHORT_BYTES, TURN_S, Deliveries
+from allsource.cluster.budgets.peer_inbox import SHORT_BYTES, TURN_S, PeerInbox
 from allsource.cluster.protocol.frames import ProtocolError
 
 pytestmark = pytest.mark.pure
@@ -61,10 +61,10 @@ class Connection:
         self.reads = reads
 
 
-def begin() -> tuple[Loop, Connection, Deliveries]:
+def begin() -> tuple[Loop, Connection, PeerInbox]:
     loop = Loop()
     connection = Connection(loop)
-    return loop, connection, Deliveries(connection, loop)
+    return loop, connection, PeerInbox(connection, loop)
 
 
 def test_what_fits_into_a_turn_is_taken_at_once() -> None:

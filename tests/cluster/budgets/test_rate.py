@@ -5,13 +5,13 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from allsource.cluster.budgets.rate import COST_US_MAX, SAVED_US, WAIT_US_MAX, Rate
+from allsource.cluster.budgets.rate import COST_US_MAX, SAVED_US, WAIT_US_MAX, TokenBucket
 
 SECOND = 1_000_000
 
 
 def test_a_second_is_saved_up_and_no_more() -> None:
-    rate = Rate(100, 0)
+    rate = TokenBucket(100, 0)
     rate.charge(100, 0)
     assert rate.debt_us(0) == 0
     rate.charge(1, 0)
@@ -22,7 +22,7 @@ def test_a_second_is_saved_up_and_no_more() -> None:
 
 
 def test_those_who_are_refused_come_again_one_after_the_other() -> None:
-    rate = Rate(10, 0)
+    rate = TokenBucket(10, 0)
     rate.charge(20, 0)
     told = [rate.come_again_us(1, 0) for _ in range(5)]
     assert told == [SECOND + n * SECOND // 10 for n in range(5)]
@@ -31,13 +31,13 @@ def test_those_who_are_refused_come_again_one_after_the_other() -> None:
 
 
 def test_no_one_request_shuts_a_user_out_for_long() -> None:
-    rate = Rate(1, SAVED_US)
+    rate = TokenBucket(1, SAVED_US)
     rate.charge(1 << 62, SAVED_US)
     assert rate.debt_us(SAVED_US) == COST_US_MAX - SAVED_US
 
 
 def test_what_was_asked_for_at_once_is_paid_for_one_by_one() -> None:
-    rate = Rate(10, SAVED_US)
+    rate = TokenBucket(10, SAVED_US)
     for _ in range(100):
         rate.charge(100, SAVED_US)
     assert rate.debt_us(SAVED_US) == 1000 * SECOND - SAVED_US
@@ -49,7 +49,7 @@ def test_what_was_asked_for_at_once_is_paid_for_one_by_one() -> None:
 )
 def test_no_more_is_given_than_the_rate_allows(per_s: int, asked: list[tuple[int, int]]) -> None:
     """Over any time: what was saved, the rate, and the one request that made the debt."""
-    rate, now, used, largest = Rate(per_s, 0), 0, 0, 0
+    rate, now, used, largest = TokenBucket(per_s, 0), 0, 0, 0
     for pause_us, amount in asked:
         now += pause_us
         if rate.debt_us(now) <= 0:

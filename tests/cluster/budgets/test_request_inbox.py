@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import count
 
-from allsource.cluster.budgets.request_inbox import Intake, Payload
-from allsource.cluster.budgets.time_slices import Turns
+from allsource.cluster.budgets.request_inbox import Payload, RequestInbox
+from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.codec import RequestItem
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.requests import DescribeCluster
@@ -46,7 +46,7 @@ class Loop:
 
     def __init__(self) -> None:
         self.callbacks: list[Callable[[], None]] = []
-        self.turns = Turns(self.callbacks.append, lambda: 0, BUDGET_US)
+        self.turns = TimeSlices(self.callbacks.append, lambda: 0, BUDGET_US)
 
     def run(self) -> None:
         while self.callbacks:
@@ -61,7 +61,7 @@ def frame(requests: int) -> bytes:
 
 def test_no_more_are_handed_over_than_may_be_under_way() -> None:
     connection, loop = Connection(), Loop()
-    intake = Intake(connection, loop.turns, under_way_max=2)
+    intake = RequestInbox(connection, loop.turns, under_way_max=2)
     intake.take_frames([frame(5)])
     loop.run()
     assert connection.handed_over == [1, 2]
@@ -75,7 +75,7 @@ def test_no_more_are_handed_over_than_may_be_under_way() -> None:
 
 def test_frames_that_wait_are_gone_on_with_when_the_limit_fell_on_the_end_of_one() -> None:
     connection, loop = Connection(), Loop()
-    intake = Intake(connection, loop.turns, under_way_max=2)
+    intake = RequestInbox(connection, loop.turns, under_way_max=2)
     intake.take_frames([frame(2), frame(2), frame(1)])
     loop.run()
     for _ in range(5):
@@ -90,7 +90,7 @@ def test_frames_that_wait_are_gone_on_with_when_the_limit_fell_on_the_end_of_one
 def test_a_connection_that_takes_no_answers_is_given_no_work_until_it_does() -> None:
     connection, loop = Connection(), Loop()
     connection.takes_answers = False
-    intake = Intake(connection, loop.turns, under_way_max=2)
+    intake = RequestInbox(connection, loop.turns, under_way_max=2)
     intake.take_frames([frame(1)])
     loop.run()
     assert connection.handed_over == []
@@ -103,7 +103,7 @@ def test_a_connection_that_takes_no_answers_is_given_no_work_until_it_does() -> 
 def test_a_peer_has_no_limit_here() -> None:
     connection, loop = Connection(), Loop()
     connection.takes_answers = False
-    intake = Intake(connection, loop.turns, under_way_max=None)
+    intake = RequestInbox(connection, loop.turns, under_way_max=None)
     intake.take_requests([(number, TIMEOUT_MS, DescribeCluster()) for number in range(40)])
     loop.run()
     assert connection.handed_over == list(range(40))

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from allsource.cluster.budgets.time_slices import MEMORY_US, SHARED_US, Turns
+from allsource.cluster.budgets.time_slices import MEMORY_US, SHARED_US, TimeSlices
 
 BUDGET_US = 100
 
@@ -17,7 +17,7 @@ class Loop:
     def __init__(self) -> None:
         self.now = 0
         self.soon: list[Callable[[], None]] = []
-        self.turns = Turns(self.soon.append, lambda: self.now, BUDGET_US)
+        self.turns = TimeSlices(self.soon.append, lambda: self.now, BUDGET_US)
         self.done: list[str] = []
 
     def goes_round(self) -> list[str]:
@@ -115,7 +115,7 @@ def test_work_that_causes_work_does_not_nest() -> None:
 
 def test_turns_are_shorter_while_several_users_ask() -> None:
     now, are_shared, soon = [0], [False], []
-    turns = Turns(soon.append, lambda: now[0], 10 * SHARED_US, lambda: are_shared[0])
+    turns = TimeSlices(soon.append, lambda: now[0], 10 * SHARED_US, lambda: are_shared[0])
 
     class Endless:
         def step(self) -> bool:
@@ -139,7 +139,7 @@ def test_turns_are_shorter_while_several_users_ask() -> None:
 def test_a_read_that_is_confirmed_between_two_turns_is_served_in_the_next() -> None:
     """It waited for a whole turn of a flood before the core was asked, and for another one afterwards."""
     loop = Loop()
-    loop.turns = Turns(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
+    loop.turns = TimeSlices(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
     loop.turns.add(Work(loop, "flood", 1000, BUDGET_US), "greedy")
     loop.goes_round()
     loop.goes_round()
@@ -152,7 +152,7 @@ def test_a_read_that_is_confirmed_between_two_turns_is_served_in_the_next() -> N
 def test_who_always_has_work_waits_for_the_next_turn_while_several_users_ask() -> None:
     """Else what one exchange confirms is served in its order: a flood's page before another's only read."""
     loop = Loop()
-    loop.turns = Turns(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
+    loop.turns = TimeSlices(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
     loop.turns.add(Work(loop, "page", 1, BUDGET_US), "greedy")
     loop.turns.add(Work(loop, "page", 1, BUDGET_US), "greedy")
     while loop.soon:
@@ -166,7 +166,7 @@ def test_who_always_has_work_waits_for_the_next_turn_while_several_users_ask() -
 @pytest.mark.parametrize(("user", "pause_us"), [("greedy", MEMORY_US + BUDGET_US + 1), ("", 0)])
 def test_a_pause_ends_that_and_work_for_several_users_never_waits_so(user: str, pause_us: int) -> None:
     loop = Loop()
-    loop.turns = Turns(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
+    loop.turns = TimeSlices(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
     for _ in range(2):
         loop.turns.add(Work(loop, "page", 1, BUDGET_US), user)
     while loop.soon:

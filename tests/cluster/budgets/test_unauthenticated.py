@@ -6,17 +6,17 @@ import random
 
 import pytest
 
-from allsource.cluster.budgets.unauthenticated import Strangers, origin_of
+from allsource.cluster.budgets.unauthenticated import UnauthenticatedConnections, origin_of
 
 
 def test_the_oldest_goes_when_there_is_one_address() -> None:
-    strangers: Strangers[int] = Strangers(3)
+    strangers: UnauthenticatedConnections[int] = UnauthenticatedConnections(3)
     assert [strangers.add(number, "a") for number in range(6)] == [None, None, None, 0, 1, 2]
     assert len(strangers) == 3
 
 
 def test_the_address_that_has_most_loses_one() -> None:
-    strangers: Strangers[str] = Strangers(4)
+    strangers: UnauthenticatedConnections[str] = UnauthenticatedConnections(4)
     for name in ("b1", "a1", "a2", "a3"):
         assert strangers.add(name, name[0]) is None
     assert strangers.add("c1", "c") == "a1"
@@ -24,7 +24,7 @@ def test_the_address_that_has_most_loses_one() -> None:
 
 
 def test_a_flood_puts_out_its_own_only() -> None:
-    strangers: Strangers[str] = Strangers(8)
+    strangers: UnauthenticatedConnections[str] = UnauthenticatedConnections(8)
     for name in ("x1", "y1", "y2"):
         strangers.add(name, name[0])
     gone = [strangers.add(f"a{number}", "a") for number in range(1000)]
@@ -32,7 +32,7 @@ def test_a_flood_puts_out_its_own_only() -> None:
 
 
 def test_who_left_is_not_put_out() -> None:
-    strangers: Strangers[int] = Strangers(2)
+    strangers: UnauthenticatedConnections[int] = UnauthenticatedConnections(2)
     strangers.add(1, "a")
     strangers.add(2, "a")
     strangers.remove(1)
@@ -44,7 +44,7 @@ def test_who_left_is_not_put_out() -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_there_are_never_more_than_allowed_and_none_is_forgotten(seed: int) -> None:
     chance = random.Random(seed)
-    strangers: Strangers[int] = Strangers(10)
+    strangers: UnauthenticatedConnections[int] = UnauthenticatedConnections(10)
     inside: set[int] = set()
     for number in range(2000):
         if inside and chance.random() < 0.4:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from allsource.cluster.consensus.environment import ConsensusConfig
 from allsource.cluster.consensus.group import Group
-from allsource.cluster.consensus.link_health import Lanes
+from allsource.cluster.consensus.link_health import LinkHealth
 from allsource.cluster.consensus.messages import Append, AppendReply, Message, RequestVote, VoteReply
 from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.storage.model.entry import CONFIG, EVENTS, NOOP, Configuration, Entry, make_entry
@@ -30,7 +30,7 @@ class FakeNode:
         self.sync = 0
         self.place: int | None = 0
         self.disk_budget = True
-        self.lanes = Lanes("abcdefg", self.config.suspicion_us, 0)
+        self.lanes = LinkHealth("abcdefg", self.config.suspicion_us, 0)
 
     def touch(self, partition: int) -> None:
         self.touched += 1

@@ -6,9 +6,9 @@ from itertools import pairwise
 
 import pytest
 
-from allsource.cluster.consensus.link_health import Lanes, Traffic
+from allsource.cluster.consensus.link_health import LinkHealth, Traffic
 from allsource.cluster.consensus.messages import Append, Echo, EchoReply, Message
-from allsource.cluster.consensus.validation import PeerNonsense
+from allsource.cluster.consensus.validation import ProtocolViolation
 from tests.cluster.consensus.lab import core_of, entry
 from tests.simulation.disk import SimDisk
 
@@ -18,25 +18,25 @@ MEBIBYTE = 1 << 20
 
 
 @pytest.fixture
-def lanes() -> Lanes:
-    found = Lanes(("b", "c"), SUSPICION, 1 << 32)
+def lanes() -> LinkHealth:
+    found = LinkHealth(("b", "c"), SUSPICION, 1 << 32)
     for peer in ("b", "c"):
         found.connected(peer, 0)
     return found
 
 
-def carries(lanes: Lanes, now: int, inflight_bytes: int = 0) -> bool:
+def carries(lanes: LinkHealth, now: int, inflight_bytes: int = 0) -> bool:
     return lanes.carries("b", inflight_bytes, now)
 
 
-def test_a_lane_that_moves_is_not_asked(lanes: Lanes) -> None:
+def test_a_lane_that_moves_is_not_asked(lanes: LinkHealth) -> None:
     for now in range(0, 10 * SUSPICION, QUARTER):
         lanes.moved("b", now)
         assert lanes.echo_due("b", now + QUARTER) is None
         assert carries(lanes, now + QUARTER)
 
 
-def test_an_idle_lane_is_asked_twice_in_a_suspicion_time(lanes: Lanes) -> None:
+def test_an_idle_lane_is_asked_twice_in_a_suspicion_time(lanes: LinkHealth) -> None:
     asked = 0
     for now in range(0, 100 * SUSPICION, 10_000):
         number = lanes.echo_due("b", now)
@@ -47,7 +47,7 @@ def test_an_idle_lane_is_asked_twice_in_a_suspicion_time(lanes: Lanes) -> None:
     assert asked == 199
 
 
-def test_a_silent_lane_is_asked_again_and_then_called_dead(lanes: Lanes) -> None:
+def test_a_silent_lane_is_asked_again_and_then_called_dead(lanes: LinkHealth) -> None:
     numbers = [lanes.echo_due("b", now) for now in range(0, SUSPICION + HALF, 10_000)]
     assert [n for n in numbers if n is not None] == [(1 << 32) + i for i in range(1, 5)]
     assert carries(lanes, SUSPICION + HALF - 1)
@@ -57,7 +57,7 @@ def test_a_silent_lane_is_asked_again_and_then_called_dead(lanes: Lanes) -> None
     assert carries(lanes, SUSPICION + HALF), "whatever arrives there shows that it carries"
 
 
-def test_any_echo_that_waits_may_be_answered_and_an_older_one_says_nothing(lanes: Lanes) -> None:
+def test_any_echo_that_waits_may_be_answered_and_an_older_one_says_nothing(lanes: LinkHealth) -> None:
     old = lanes.echo_due("b", HALF)
     assert old is not None
     assert lanes.echoed("b", old, HALF)
@@ -73,7 +73,7 @@ def test_any_echo_that_waits_may_be_answered_and_an_older_one_says_nothing(lanes
     assert carries(lanes, late)
 
 
-def test_a_lane_has_the_time_that_a_slow_link_needs(lanes: Lanes) -> None:
+def test_a_lane_has_the_time_that_a_slow_link_needs(lanes: LinkHealth) -> None:
     lanes.echo_due("b", HALF)
     dead = HALF + SUSPICION
     assert not carries(lanes, dead)
@@ -90,7 +90,7 @@ def test_a_lane_has_the_time_that_a_slow_link_needs(lanes: Lanes) -> None:
     assert not carries(lanes, dead + 4_000_000)
 
 
-def test_answers_to_requests_show_that_their_connection_carries(lanes: Lanes) -> None:
+def test_answers_to_requests_show_that_their_connection_carries(lanes: LinkHealth) -> None:
     lanes.echo_due("b", HALF)
     lanes.traffic("b", Traffic(1, 0), HALF + SUSPICION)
     assert carries(lanes, HALF + SUSPICION)
@@ -100,21 +100,21 @@ def test_answers_to_requests_show_that_their_connection_carries(lanes: Lanes) ->
     assert not carries(lanes, 3 * SUSPICION), "none came since"
 
 
-def test_a_process_that_slept_blames_no_lane(lanes: Lanes) -> None:
+def test_a_process_that_slept_blames_no_lane(lanes: LinkHealth) -> None:
     lanes.echo_due("b", HALF)
     lanes.forgive(10 * SUSPICION, 11 * SUSPICION)
     assert carries(lanes, 11 * SUSPICION)
     assert not carries(lanes, 12 * SUSPICION)
 
 
-def test_a_new_connection_owes_no_old_echo(lanes: Lanes) -> None:
+def test_a_new_connection_owes_no_old_echo(lanes: LinkHealth) -> None:
     lanes.echo_due("b", HALF)
     lanes.connected("b", 2 * SUSPICION)
     assert carries(lanes, 2 * SUSPICION)
     assert lanes.echo_due("b", 2 * SUSPICION + HALF - 1) is None
 
 
-def test_a_lane_is_renewed_at_once_and_then_ever_more_seldom(lanes: Lanes) -> None:
+def test_a_lane_is_renewed_at_once_and_then_ever_more_seldom(lanes: LinkHealth) -> None:
     times = [n for n in range(100 * 4) if lanes.renewal_due("b", n * QUARTER)]
     assert times[0] == 0
     assert [later - one for one, later in pairwise(times)] == [4, 8, 16, 32, *[64] * 5]
@@ -190,7 +190,7 @@ def test_an_answer_to_an_echo_that_was_never_sent_is_nonsense() -> None:
     node.live(300_000)
     newest = node.core._lanes.newest
     node.core.receive("b", [EchoReply(newest), EchoReply(2 << 32)], node.now)
-    with pytest.raises(PeerNonsense, match=f"answers echo {newest + 1}"):
+    with pytest.raises(ProtocolViolation, match=f"answers echo {newest + 1}"):
         node.core.receive("b", [EchoReply(newest + 1)], node.now)
 
 

@@ -54,7 +54,7 @@ def test_a_read_that_comes_after_the_question_needs_the_next_one() -> None:
     list(reads.begin(0))
     reads.ask(0, "late", 0)
     reads.on_reply("b", answer(1), 0)
-    assert [r.ticket for r in reads.take_results()] == ["early"]
+    assert [r.context for r in reads.take_results()] == ["early"]
 
 
 def test_no_read_before_an_entry_of_the_own_term_is_committed() -> None:
@@ -113,7 +113,7 @@ def test_lost_leadership_refuses_waiting_asked_and_early_reads() -> None:
     bench.group.beat("b", GroupBeat(0, 9, "b", 0), 0)
     reads.lost(0)
     results = reads.take_results()
-    assert {r.ticket for r in results} == {"early", "asked", "waiting"}
+    assert {r.context for r in results} == {"early", "asked", "waiting"}
     assert not any(r.ok for r in results)
     reads.ask(0, "too late", 0)
     assert [r.ok for r in reads.take_results()] == [False]
@@ -148,17 +148,17 @@ def test_a_read_of_what_the_log_does_not_hold_ends_with_the_proof_that_it_does_n
 def test_a_commit_serves_the_early_reads_that_it_covers_in_order_of_their_index() -> None:
     bench, reads = leader()
     first, second = propose(bench), propose(bench)
-    for ticket, index in (("late", second), ("soon", first), ("late too", second)):
-        reads.ask(0, ticket, index)
+    for context, index in (("late", second), ("soon", first), ("late too", second)):
+        reads.ask(0, context, index)
     list(reads.begin(0))
     (number,) = reads._rounds
     reads.on_reply("b", ReadRoundReply(number, [(0, bench.group.term, 0)]), 0)
     bench.step("b", AppendReply(0, bench.group.term, True, first, 0))
     reads.committed(0)
-    assert [r.ticket for r in reads.take_results()] == ["soon"]
+    assert [r.context for r in reads.take_results()] == ["soon"]
     bench.step("b", AppendReply(0, bench.group.term, True, second, 0))
     reads.committed(0)
-    assert [r.ticket for r in reads.take_results()] == ["late", "late too"]
+    assert [r.context for r in reads.take_results()] == ["late", "late too"]
 
 
 def followed_for(bench: Bench, reads: ReadRounds, beats: int, *, delay: int = 0) -> None:
@@ -203,7 +203,7 @@ def test_rule_35_reads_that_are_answered_now_and_then_depose_nobody() -> None:
         reads.ask(0, number, 0)
         followed_for(bench, reads, 4)
         assert reads.on_reply("b", ReadRoundReply(max(reads._rounds), [(0, 1, 0)]), bench.now)
-        assert [r.ticket for r in reads.take_results()] == [number]
+        assert [r.context for r in reads.take_results()] == [number]
     followed_for(bench, reads, 50)
     assert bench.group.leadership is not None
 
@@ -224,17 +224,17 @@ def test_answers_that_take_longer_than_a_first_attempt_waits_are_not_in_vain() -
     for number in range(10):
         reads.ask(0, number, 0)
         followed_for(bench, reads, 8, delay=150_000)
-        assert [r.ticket for r in reads.take_results()] == [number]
+        assert [r.context for r in reads.take_results()] == [number]
     assert bench.group.leadership is not None
 
 
 def test_an_answer_confirms_the_rounds_before_its_own_too() -> None:
     bench, reads = leader()
-    for ticket in ("lost", "answered"):
-        reads.ask(0, ticket, 0)
+    for context in ("lost", "answered"):
+        reads.ask(0, context, 0)
         list(reads.begin(0))
     reads.on_reply("b", answer(2), 0)
-    assert [r.ticket for r in reads.take_results()] == ["lost", "answered"]
+    assert [r.context for r in reads.take_results()] == ["lost", "answered"]
     leadership = bench.group.leadership
     assert leadership is not None
     # Nothing is owed any more. With the first round's reads still asked for, it was deposed (seed 509494).
@@ -260,7 +260,7 @@ def test_rounds_are_few_and_shared() -> None:
     reads.on_reply("b", answer(2), 0)
     list(reads.begin(0))
     reads.on_reply("c", answer(3), 0)
-    assert [r.ticket for r in reads.take_results()] == list(range(10))
+    assert [r.context for r in reads.take_results()] == list(range(10))
 
 
 def test_a_single_voter_confirms_itself() -> None:

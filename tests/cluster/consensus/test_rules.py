@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from allsource.cluster.consensus.environment import ConsensusConfig
-from allsource.cluster.consensus.link_health import Lanes
+from allsource.cluster.consensus.link_health import LinkHealth
 from allsource.cluster.consensus.messages import (
     Append,
     AppendReply,
@@ -713,7 +713,7 @@ def test_rule_35_entries_that_wait_for_a_followers_disk_have_arrived() -> None:
 
 
 def test_rule_35_a_large_entry_has_the_time_that_a_slow_link_needs() -> None:
-    lanes = Lanes("bc", 500_000, 0)
+    lanes = LinkHealth("bc", 500_000, 0)
     lanes.moved("b", 0)
     assert not lanes.moves("b", 0, 500_000)
     assert lanes.moves("b", 8 << 20, 2_400_000)

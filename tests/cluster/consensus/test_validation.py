@@ -1,4 +1,4 @@
-"""What no peer in order can say costs its connection (rule 38): `PeerNonsense`, and nothing is changed.
+"""What no peer in order can say costs its connection (rule 38): `ProtocolViolation`, and nothing is changed.
 
 Never an `AssertionError`, which would end the process on a peer's word.
 """
@@ -22,7 +22,7 @@ from allsource.cluster.consensus.messages import (
     VoteReply,
 )
 from allsource.cluster.consensus.multiraft import MultiRaft
-from allsource.cluster.consensus.validation import INDEX_MAX, TERM_JUMP_MAX, TERM_MAX, PeerNonsense
+from allsource.cluster.consensus.validation import INDEX_MAX, TERM_JUMP_MAX, TERM_MAX, ProtocolViolation
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.message_codec import decode_messages, encode_message
 from allsource.storage.model.entry import CONFIG, EVENTS, Entry, Mark, NewAppend, make_entry
@@ -91,7 +91,7 @@ def test_a_follower_refuses(said: str) -> None:
     before = (bench.group.term, bench.group.vote, bench.group.commit, bench.group.leader)
     length = bench.group.log.last_index
     sender, message = OF_A_FOLLOWER[said]
-    with pytest.raises(PeerNonsense):
+    with pytest.raises(ProtocolViolation):
         bench.step(sender, message)
     assert (bench.group.term, bench.group.vote, bench.group.commit, bench.group.leader) == before
     assert bench.group.log.last_index == length
@@ -113,7 +113,7 @@ OF_A_LEADER: dict[str, tuple[str, Message]] = {
 @pytest.mark.parametrize("said", OF_A_LEADER)
 def test_a_leader_refuses(said: str) -> None:
     bench = leader()
-    with pytest.raises(PeerNonsense):
+    with pytest.raises(ProtocolViolation):
         bench.step(*OF_A_LEADER[said])
     assert bench.group.role == Role.LEADER
     assert bench.group.commit == 1
@@ -131,14 +131,14 @@ def test_a_leader_refuses(said: str) -> None:
 )
 def test_a_beats_line_is_input_too(line: GroupBeat) -> None:
     bench = follower()
-    with pytest.raises(PeerNonsense):
+    with pytest.raises(ProtocolViolation):
         bench.group.beat("c", line, bench.now)
     assert (bench.group.term, bench.group.leader, bench.group.leader_commit) == (2, "b", 2)
 
 
 def test_terms_end_long_before_the_numbers_do() -> None:
     bench = Bench(hard=HardState(TERM_MAX, "", 1))
-    with pytest.raises(PeerNonsense):
+    with pytest.raises(ProtocolViolation):
         bench.append("b", TERM_MAX + 1, (1, 0), [])
 
 
@@ -151,7 +151,7 @@ def test_the_largest_jump_that_is_believed() -> None:
 def test_a_leader_that_was_forgotten_is_still_the_only_one_of_its_term() -> None:
     bench = follower()
     bench.group.leader_down("b", bench.now)
-    with pytest.raises(PeerNonsense):
+    with pytest.raises(ProtocolViolation):
         bench.step("c", append((3, 1), []))
     bench.append("b", 2, (3, 1), [])
     assert bench.group.leader == "b"
@@ -172,7 +172,7 @@ def core() -> MultiRaft:
 @pytest.mark.parametrize("line", [GroupBeat(2, 1, "b", 0), GroupBeat(1, LAST, "b", 0)])
 def test_beats_about_partitions_that_are_not_hosted_are_bounded(line: GroupBeat) -> None:
     node = core()
-    with pytest.raises(PeerNonsense):
+    with pytest.raises(ProtocolViolation):
         node.receive_beat("b", Beat(1, [line]), 0)
     assert node.registry.leader_of(1) is None
 
@@ -197,7 +197,7 @@ def test_beats_are_numbered_for_each_start_of_a_node() -> None:
 
 def test_what_came_before_the_nonsense_counts() -> None:
     node = core()
-    with pytest.raises(PeerNonsense):
+    with pytest.raises(ProtocolViolation):
         node.receive("b", [append((1, 0), [], term=1), append((1, 0), [], term=LAST)], 0)
     assert node.leader_of(0) == "b"
     assert node.ready() is not None

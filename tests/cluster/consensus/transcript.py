@@ -345,7 +345,7 @@ class Interpreter:
             self._say(node.name, f"commits p{partition} up to {commit}")
         for result in ready.reads:
             verdict = f"up to {result.index}" if result.ok else "refused"
-            self._say(node.name, f"answers {result.ticket}: {verdict}")
+            self._say(node.name, f"answers {result.context}: {verdict}")
         if node.number and not node.held:
             self._finish_sync(node)
 

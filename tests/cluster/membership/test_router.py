@@ -58,7 +58,7 @@ def test_no_leader_known_is_an_election(registry: NodeRegistry) -> None:
 
 
 def heard(registry: NodeRegistry, peer: str, leader: str, term: int = 3) -> None:
-    registry.hearsay.heard(peer, P, leader, term)
+    registry.leader_hints.heard(peer, P, leader, term)
 
 
 def test_a_leader_that_is_out_of_reach_is_asked_through_a_peer_that_follows_it(
@@ -174,7 +174,7 @@ def test_no_majority_names_who_is_down(registry: NodeRegistry) -> None:
 
 
 def test_a_leader_serves_whatever_it_sees_of_the_others(registry: NodeRegistry) -> None:
-    """Retries have answers here still; what is new it refuses itself (`ingest`)."""
+    """Retries have answers here still; what is new it refuses itself (`batcher`)."""
     registry.record_leader(P, "a", 3)
     down(registry, "b", "c")
     assert RequestRouter(registry, "a").route(P) is HERE

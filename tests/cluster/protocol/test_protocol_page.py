@@ -12,7 +12,7 @@ import pytest
 from allsource.client import unpacking
 from allsource.cluster.budgets import unauthenticated as strangers
 from allsource.cluster.consensus.messages import Message
-from allsource.cluster.consensus.validation import PeerNonsense
+from allsource.cluster.consensus.validation import ProtocolViolation
 from allsource.cluster.protocol import (
     codec,
     frames,
@@ -105,7 +105,7 @@ def test_refusals() -> None:
     raised = set()
     for path in (*(ROOT / "cluster").rglob("*.py"), *(ROOT / "node").rglob("*.py")):
         raised |= set(re.findall(r'ProtocolError\(\s*"(\w+)"', path.read_text()))
-    assert raised | JUDGEMENTS | {PeerNonsense("").code} == listed
+    assert raised | JUDGEMENTS | {ProtocolViolation("").code} == listed
 
 
 @pytest.mark.parametrize(

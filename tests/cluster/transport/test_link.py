@@ -60,7 +60,7 @@ async def linked(handler: Recorder, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
     original = dialling.connect
 
     async def connect(
-        loop: Any, make: Callable[[], Any], found: Any, address: Any, manner: dialling.Manner
+        loop: Any, make: Callable[[], Any], found: Any, address: Any, manner: dialling.DialOptions
     ) -> None:
         cut.dialled += 1
         if route.is_cut:

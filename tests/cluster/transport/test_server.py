@@ -10,7 +10,7 @@ import msgpack
 import pytest
 
 from allsource.cluster.budgets.fair_share import FIRST
-from allsource.cluster.consensus.validation import PeerNonsense
+from allsource.cluster.consensus.validation import ProtocolViolation
 from allsource.cluster.protocol.codec import encode_request
 from allsource.cluster.protocol.frames import ProtocolError, encode_frame
 from allsource.cluster.protocol.handshake import DiallerConfig, WireLimits
@@ -208,10 +208,10 @@ async def test_a_peers_nonsense_costs_its_connection_and_is_told(handler: Record
     told: list[tuple[str, str]] = []
 
     def senseless(peer: str, _messages: list[object]) -> None:
-        raise PeerNonsense("partition 0: term 9223372036854775807 follows 3 by no number of elections")
+        raise ProtocolViolation("partition 0: term 9223372036854775807 follows 3 by no number of elections")
 
     handler.messages = senseless  # type: ignore[method-assign]
-    server = await serve(handler, on_nonsense=lambda peer, error: told.append((peer, error.code)))
+    server = await serve(handler, on_violation=lambda peer, error: told.append((peer, error.code)))
     peer = await Caller(dialler()).connect(server.port)
     beats = await Caller(dialler(channel="beat")).connect(server.port)
     peer.session.messages(MESSAGES)

@@ -15,7 +15,7 @@ import uvloop
 
 from allsource.cluster.protocol.certificate_names import Certified
 from allsource.cluster.sockets.tls import trusting
-from allsource.cluster.transport.accept_budget import Ration
+from allsource.cluster.transport.accept_budget import AcceptBudget
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.cluster.transport.tls_throttle import FULL_BYTES, PIECE_BYTES, Records, Turns, encrypt
 from tests.cluster.certificates import CLUSTER, Office
@@ -39,7 +39,7 @@ def test_records_are_counted_wherever_the_bytes_are_cut() -> None:
 
 
 def turns() -> Turns:
-    return Turns(*[Ration(1, asyncio.get_running_loop()) for _ in range(2)])
+    return Turns(*[AcceptBudget(1, asyncio.get_running_loop()) for _ in range(2)])
 
 
 class Reader(asyncio.Protocol):

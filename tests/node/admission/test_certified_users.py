@@ -12,7 +12,7 @@ import click
 import pytest
 import structlog
 
-from allsource.cli.targets import Papers, find_target
+from allsource.cli.targets import TlsFiles, find_target
 from allsource.client import AccessDenied, Client, ConnectionRefused, NewEvent, tls_context
 from allsource.cluster.protocol.certificate_names import Certified
 from allsource.config.schema import AuthSettings, NodeSettings, TlsSettings
@@ -85,7 +85,7 @@ async def test_the_command_line_shows_a_certificate(node: NodeSettings, office: 
         _, told = await process.communicate()
         assert (process.returncode, told.decode()[: len(expected[1])]) == expected, told
     with pytest.raises(click.UsageError, match="--cert needs --ca"):
-        find_target(None, ("a:1",), None, 1.0, Papers(cert=cert))
+        find_target(None, ("a:1",), None, 1.0, TlsFiles(cert=cert))
 
 
 async def test_a_certificate_of_somebody_unknown_opens_nothing(node: NodeSettings, office: Office) -> None:

@@ -22,7 +22,7 @@ from allsource.client import (
     OutcomeUnknown,
 )
 from allsource.client.consuming import consumer as consumer_module
-from allsource.node.admission import watcher as keeper
+from allsource.node.admission import watcher as watcher
 from allsource.node.consumer_groups import coordinator
 from allsource.testing.node import MemoryNode
 from tests.node.users import grant, listed, token_of, write_users
@@ -41,7 +41,7 @@ def file(tmp_path: Path) -> Path:
 async def node(file: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[MemoryNode]:
     monkeypatch.setattr(consumer_module, "BEAT_S", 0.05)
     monkeypatch.setattr(coordinator, "SETTLING_US", 100_000)
-    monkeypatch.setattr(keeper, "LOOK_S", 0.05)
+    monkeypatch.setattr(watcher, "LOOK_S", 0.05)
     with MemoryNode(users_file=file, partitions=4) as node:
         yield node
 

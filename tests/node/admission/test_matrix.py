@@ -13,20 +13,20 @@ import pytest
 import structlog
 from aiohttp.test_utils import TestClient, TestServer
 
-from allsource.cluster.budgets.fair_share import Shares
+from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.protocol.requests import Pong, Request, Result
 from allsource.config.admin_key import COUNTS_S, signed_headers
 from allsource.config.schema import Limits
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import LACKS
 from allsource.node.admission.users import User, Users
-from allsource.node.admission.watcher import UsersKeeper
-from allsource.node.http.admission import Turnstile
+from allsource.node.admission.watcher import UsersWatcher
+from allsource.node.http.admission import Admission
 from allsource.node.http.app import make_app
 from allsource.node.http.callers import PROBES, ROLE_OF, Callers
-from allsource.node.native.handler import WireDoor
+from allsource.node.native.handler import NativeHandler
 from allsource.node.observe.audit import Audit
-from allsource.node.participation import Part
+from allsource.node.participation import Participation
 from allsource.storage.model.errors import AccessDenied, AllsourceError
 from tests.node.admission.matrix import REQUESTS, ROUTES, USERS, Route, Row
 from tests.node.http.test_http_reference import _Checkpoints
@@ -97,7 +97,7 @@ def test_a_request(row: Row) -> None:
     served = set()
     for name in users:
         behind, connection, counted = Served(), Connection(name), list[AllsourceError]()
-        entrance = WireDoor(cast(Part, behind), users.get, refused=counted.append)
+        entrance = NativeHandler(cast(Participation, behind), users.get, refused=counted.append)
         entrance.request(connection, 1, 100, row.asked, False)
         [answer] = connection.told
         assert counted == ([answer] if isinstance(answer, AccessDenied) else [])
@@ -109,14 +109,16 @@ def test_a_request(row: Row) -> None:
 @pytest.mark.parametrize("row", REQUESTS, ids=lambda row: str(row.asked)[:80])
 def test_who_has_the_clients_key_asks_what_it_always_could(row: Row) -> None:
     behind = Served()
-    WireDoor(cast(Part, behind)).request(Connection(""), 1, 100, row.asked, False)
+    NativeHandler(cast(Participation, behind)).request(Connection(""), 1, 100, row.asked, False)
     assert behind.seen == [row.asked]
 
 
 def test_a_user_who_is_gone_may_do_nothing() -> None:
     """Its connection ends; what had come on it before is not served any more."""
     behind, connection = Served(), Connection("reader")
-    WireDoor(cast(Part, behind), lambda name: None).request(connection, 1, 100, REQUESTS[0].asked, False)
+    NativeHandler(cast(Participation, behind), lambda name: None).request(
+        connection, 1, 100, REQUESTS[0].asked, False
+    )
     assert isinstance(connection.told[0], AccessDenied)
     assert behind.seen == []
 
@@ -124,17 +126,17 @@ def test_a_user_who_is_gone_may_do_nothing() -> None:
 # -- HTTP
 
 
-def keeper(directory: Path) -> UsersKeeper:
+def watcher(directory: Path) -> UsersWatcher:
     """Of all these users."""
     file = write_users(directory / "users.yaml", *(listed(name, grants) for name, grants in USERS.items()))
-    return UsersKeeper(file, Audit(structlog.get_logger()))
+    return UsersWatcher(file, Audit(structlog.get_logger()))
 
 
 def door(
     directory: Path,
-    users: UsersKeeper | None = None,
+    users: UsersWatcher | None = None,
     service: ToyService | None = None,
-    turnstile: Turnstile | None = None,
+    admission: Admission | None = None,
 ) -> Any:
     """The application of a node that knows all these users, or others."""
     audit, service = Audit(structlog.get_logger()), service or ToyService()
@@ -147,8 +149,8 @@ def door(
         readiness=list,
         checkpoints=_Checkpoints(),
         secrets=(KEY,),
-        callers=Callers(users or keeper(directory), (CLIENT_KEY, ""), (KEY,), audit),
-        turnstile=turnstile,
+        callers=Callers(users or watcher(directory), (CLIENT_KEY, ""), (KEY,), audit),
+        admission=admission,
     )
 
 
@@ -231,7 +233,7 @@ async def test_a_token_that_is_taken_out_does_nothing_more(
     tmp_path: Path, user: str, path: str, body: bytes
 ) -> None:
     """Not even with a request that had begun before."""
-    users, is_known = keeper(tmp_path), asyncio.Event()
+    users, is_known = watcher(tmp_path), asyncio.Event()
 
     class Watched(Users):
         def with_token(self, text: str) -> User | None:
@@ -253,7 +255,7 @@ async def test_a_token_that_is_taken_out_does_nothing_more(
 
 async def test_a_token_that_is_taken_out_is_shown_no_answer_that_it_waits_for(tmp_path: Path) -> None:
     """An append that has happened is told as what it is."""
-    users, service = keeper(tmp_path), ToyService()
+    users, service = watcher(tmp_path), ToyService()
     known = users.now
 
     def lately(asked: Request, _reply: object) -> object:
@@ -272,11 +274,11 @@ async def test_a_token_that_is_taken_out_is_shown_no_answer_that_it_waits_for(tm
 
 async def test_a_token_that_is_taken_out_before_its_turn_does_nothing(tmp_path: Path) -> None:
     """And the next one has its place."""
-    users, service = keeper(tmp_path), ToyService()
-    shares = Shares(lambda: 0, lambda: 0, lambda name: 1)
-    turnstile = Turnstile(shares, Accounts(users.named, lambda: 0, lambda limit: None), lambda: 0)
+    users, service = watcher(tmp_path), ToyService()
+    shares = FairShares(lambda: 0, lambda: 0, lambda name: 1)
+    admission = Admission(shares, Accounts(users.named, lambda: 0, lambda limit: None), lambda: 0)
     share = shares.of("writer")
-    async with TestClient(TestServer(door(tmp_path, users, service, turnstile))) as http:
+    async with TestClient(TestServer(door(tmp_path, users, service, admission))) as http:
         share.ended(-1)  # a request is under way
         url, body = "/v1/streams/order-1/events", {"events": [{"type": "T", "data": 1}]}
         asking = asyncio.create_task(http.post(url, json=body, headers=bearer(token_of("writer").text)))

@@ -13,7 +13,7 @@ from structlog.testing import LogCapture
 from allsource.config.document import ConfigFault, Fault
 from allsource.node.admission import watcher as module
 from allsource.node.admission.users import Users
-from allsource.node.admission.watcher import UsersKeeper
+from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.observe.audit import Audit
 from tests.node.users import write_users
 from tests.waiting import until
@@ -30,55 +30,55 @@ def heard() -> LogCapture:
 
 
 @pytest.fixture
-async def keeper(
+async def watcher(
     file: Path, heard: LogCapture, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[UsersKeeper]:
+) -> AsyncIterator[UsersWatcher]:
     """One that looks when it is told to."""
     monkeypatch.setattr(module, "LOOK_S", 3600.0)
-    found = UsersKeeper(file, Audit(structlog.wrap_logger(None, processors=[heard])))
+    found = UsersWatcher(file, Audit(structlog.wrap_logger(None, processors=[heard])))
     found.start()
     yield found
     await found.stop()
 
 
-def names(keeper: UsersKeeper) -> list[str]:
-    return [user.name for user in keeper.now]
+def names(watcher: UsersWatcher) -> list[str]:
+    return [user.name for user in watcher.now]
 
 
-async def test_a_changed_file_is_taken_up(keeper: UsersKeeper, file: Path, heard: LogCapture) -> None:
+async def test_a_changed_file_is_taken_up(watcher: UsersWatcher, file: Path, heard: LogCapture) -> None:
     told: list[tuple[int, int]] = []
-    keeper.on_change.append(lambda before, after: told.append((len(before), len(after))))
+    watcher.on_change.append(lambda before, after: told.append((len(before), len(after))))
     write_users(file, {"name": "orders"}, {"name": "billing"})
-    keeper.hurry()
+    watcher.hurry()
     await until(lambda: told)
-    assert names(keeper) == ["orders", "billing"]
+    assert names(watcher) == ["orders", "billing"]
     assert told == [(1, 2)]
     (line,) = heard.entries
     assert (line["what"], line["result"], line["users"]) == ("reload users", "done", "added billing")
 
 
 async def test_a_faulty_file_changes_nothing_and_is_told_once(
-    keeper: UsersKeeper, file: Path, heard: LogCapture
+    watcher: UsersWatcher, file: Path, heard: LogCapture
 ) -> None:
     write_users(file, {"name": "a b"})
-    keeper.hurry()
+    watcher.hurry()
     await until(lambda: heard.entries)
     assert "found 'a b'" in heard.entries[0]["fault"]
-    assert names(keeper) == ["orders"]
+    assert names(watcher) == ["orders"]
     for _ in range(3):
-        assert keeper._read_anew() is None
+        assert watcher._read_anew() is None
     os.unlink(file)
-    keeper.hurry()
+    watcher.hurry()
     await until(lambda: len(heard.entries) == 2)
     assert "cannot be read" in heard.entries[1]["fault"]
-    assert names(keeper) == ["orders"]
+    assert names(watcher) == ["orders"]
     write_users(file, {"name": "billing"})
-    keeper.hurry()
-    await until(lambda: names(keeper) == ["billing"])
+    watcher.hurry()
+    await until(lambda: names(watcher) == ["billing"])
 
 
 async def test_a_file_that_could_not_be_read_is_taken_up_once_it_can_be(
-    keeper: UsersKeeper, file: Path, monkeypatch: pytest.MonkeyPatch
+    watcher: UsersWatcher, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Root puts it there, and then gives it to the user that the node runs as: only its owner changes."""
 
@@ -89,28 +89,28 @@ async def test_a_file_that_could_not_be_read_is_taken_up_once_it_can_be(
     with monkeypatch.context() as patch:
         patch.setattr(module, "read_users", refused)
         with pytest.raises(ConfigFault, match="Permission denied"):
-            keeper._read_anew()
-    assert keeper._read_anew() is None, "told once"
+            watcher._read_anew()
+    assert watcher._read_anew() is None, "told once"
     os.chmod(file, 0o600)
-    assert [user.name for user in keeper._read_anew() or ()] == ["billing"]
+    assert [user.name for user in watcher._read_anew() or ()] == ["billing"]
 
 
 async def test_who_asks_for_a_look_hears_what_came_of_it(
-    keeper: UsersKeeper, file: Path, heard: LogCapture
+    watcher: UsersWatcher, file: Path, heard: LogCapture
 ) -> None:
     """With SIGHUP, also if nothing has changed, or is as faulty as before."""
-    keeper.hurry()
+    watcher.hurry()
     await until(lambda: len(heard.entries) == 1)
     assert (heard.entries[0]["result"], heard.entries[0]["users"]) == ("done", "as before")
     write_users(file, {"name": "a b"})
     for told in (2, 3):
-        keeper.hurry()
+        watcher.hurry()
         await until(lambda told=told: len(heard.entries) == told)
         assert "found 'a b'" in heard.entries[-1]["fault"]
 
 
 async def test_a_look_without_a_thread_is_not_the_last(
-    keeper: UsersKeeper, file: Path, heard: LogCapture, monkeypatch: pytest.MonkeyPatch
+    watcher: UsersWatcher, file: Path, heard: LogCapture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else a token that is taken out afterwards would open the node until its next start."""
 
@@ -119,24 +119,24 @@ async def test_a_look_without_a_thread_is_not_the_last(
 
     with monkeypatch.context() as patch:
         patch.setattr(module.asyncio, "to_thread", no_thread)
-        keeper.hurry()
+        watcher.hurry()
         await until(lambda: heard.entries)
     write_users(file, {"name": "billing"})
-    keeper.hurry()
-    await until(lambda: names(keeper) == ["billing"])
+    watcher.hurry()
+    await until(lambda: names(watcher) == ["billing"])
 
 
 async def test_a_file_that_is_being_written_is_left_for_later(
-    keeper: UsersKeeper, file: Path, monkeypatch: pytest.MonkeyPatch
+    watcher: UsersWatcher, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_users(file, {"name": "half"})
     monkeypatch.setattr(module.time, "sleep", lambda _: write_users(file, {"name": "whole"}, {"name": "x"}))
-    assert keeper._read_anew() is None
+    assert watcher._read_anew() is None
     monkeypatch.undo()
-    keeper.hurry()
-    await until(lambda: names(keeper) == ["whole", "x"])
+    watcher.hurry()
+    await until(lambda: names(watcher) == ["whole", "x"])
 
 
 def test_a_node_does_not_start_without_its_users(tmp_path: Path) -> None:
     with pytest.raises(ConfigFault, match="cannot be read"):
-        UsersKeeper(tmp_path / "users.yaml", Audit(structlog.get_logger()))
+        UsersWatcher(tmp_path / "users.yaml", Audit(structlog.get_logger()))

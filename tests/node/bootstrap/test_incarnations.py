@@ -10,8 +10,8 @@ import structlog
 
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.incarnations import LogEnd, Start
-from allsource.node.bootstrap.incarnations import Acquaintances
-from allsource.node.bootstrap.join_state import Formation, Standing
+from allsource.node.bootstrap.incarnations import IncarnationCheck
+from allsource.node.bootstrap.join_state import Bootstrap, JoinState
 from allsource.node.replica import exit as ending
 from allsource.node.replica.exit import EXIT_STORAGE, EXIT_SYNC_FAILED
 from allsource.storage.memory import MemoryStorage
@@ -46,23 +46,23 @@ class Case:
 
     def __init__(self, *, log: Any = None, acknowledged: list[LogEnd] | None = None) -> None:
         self.disk = Disk()
-        self.formation = self.start()
-        self.formation.remember("n2", OLD)
-        self.formation.greeted("n2")
+        self.bootstrap = self.start()
+        self.bootstrap.remember("n2", OLD)
+        self.bootstrap.greeted("n2")
         self.takes_part = True
-        self.acquaintances = Acquaintances(
-            self.formation,
+        self.incarnation_check = IncarnationCheck(
+            self.bootstrap,
             log or structlog.get_logger(),
             log_ends=list,
             acknowledged_by=lambda peer: acknowledged or [],
             takes_part=lambda: self.takes_part,
         )
 
-    def start(self) -> Formation:
-        return Formation(self.disk, "n1", "r1", founded_by("n1", "n2"), incarnation=1)
+    def start(self) -> Bootstrap:
+        return Bootstrap(self.disk, "n1", "r1", founded_by("n1", "n2"), incarnation=1)
 
     def meet(self, start: Start = NEW, *ends: LogEnd, asked: Start | None = OLD) -> str:
-        refusal = self.acquaintances.meet("n2", start, ends, asked)
+        refusal = self.incarnation_check.meet("n2", start, ends, asked)
         return refusal.code if refusal is not None else ""
 
 
@@ -82,7 +82,7 @@ def log(request: pytest.FixtureRequest) -> Any:
 def test_a_new_start_is_remembered_durably(exits: list[int]) -> None:
     case = Case()
     assert case.meet() == ""
-    assert case.formation.remembered() == case.start().remembered() == {"n2": NEW}
+    assert case.bootstrap.remembered() == case.start().remembered() == {"n2": NEW}
     assert exits == []
 
 
@@ -95,16 +95,16 @@ def test_a_start_that_is_known_is_not_written_again() -> None:
 def test_a_new_start_that_lacks_what_was_acknowledged_is_refused_and_not_remembered() -> None:
     case = Case(acknowledged=[LogEnd(0, 2, 10)])
     assert case.meet(NEW, LogEnd(0, 2, 9)) == "regressed"
-    assert case.formation.remembered() == {"n2": OLD}
+    assert case.bootstrap.remembered() == {"n2": OLD}
     assert case.meet(NEW, LogEnd(0, 2, 10)) == ""
     assert case.meet(NEW, LogEnd(0, 2, 9), asked=NEW) == "", "once met, what it shows may be old"
 
 
 def test_a_handshake_that_another_one_outpaced_is_refused() -> None:
     case = Case()
-    case.formation.remember("n2", NEW)
+    case.bootstrap.remember("n2", NEW)
     assert case.meet(Start("r2", 5, b"fifth of n2....."), asked=OLD) == "superseded"
-    assert case.formation.remembered() == {"n2": NEW}
+    assert case.bootstrap.remembered() == {"n2": NEW}
 
 
 def test_what_cannot_be_written_down_ends_the_process(exits: list[int], log: Any) -> None:
@@ -114,32 +114,32 @@ def test_what_cannot_be_written_down_ends_the_process(exits: list[int], log: Any
     with pytest.raises(StorageFault):
         case.meet()
     assert exits == [EXIT_SYNC_FAILED]
-    assert case.formation.remembered() == {"n2": OLD}
+    assert case.bootstrap.remembered() == {"n2": OLD}
 
 
 def test_forming_that_cannot_be_written_down_ends_the_process(exits: list[int], log: Any) -> None:
     case = Case(log=log)
-    case.formation.doubt("n2", "an older copy")
+    case.bootstrap.doubt("n2", "an older copy")
     case.disk.fails = StorageFault("the sync failed")
     with pytest.raises(StorageFault):
-        case.acquaintances.greeted("n2")
+        case.incarnation_check.greeted("n2")
     assert exits == [EXIT_SYNC_FAILED]
-    assert case.formation.standing is not Standing.ADMITTED
+    assert case.bootstrap.standing is not JoinState.ADMITTED
 
 
 @pytest.mark.parametrize("step", ["joins", "taken in"])
 def test_who_has_no_room_to_join_ends_with_the_reason(exits: list[int], log: Any, step: str) -> None:
     """It ended its joining alone, and without a word: the node went on, and did nothing."""
     disk = Disk()
-    formation = Formation(disk, "n1", "r1", founded_by("n1", "n2"), incarnation=1)
-    newcomer = Acquaintances(
-        formation, log, log_ends=list, acknowledged_by=lambda peer: [], takes_part=lambda: False
+    bootstrap = Bootstrap(disk, "n1", "r1", founded_by("n1", "n2"), incarnation=1)
+    newcomer = IncarnationCheck(
+        bootstrap, log, log_ends=list, acknowledged_by=lambda peer: [], takes_part=lambda: False
     )
     disk.fails = DiskRanFull("no space left")
     with pytest.raises(DiskRanFull):
-        newcomer.joins() if step == "joins" else newcomer.taken_in(formation.map)
+        newcomer.joins() if step == "joins" else newcomer.taken_in(bootstrap.map)
     assert exits == [EXIT_STORAGE]
-    assert formation.standing is Standing.FORMING
+    assert bootstrap.standing is JoinState.FORMING
 
 
 def test_a_full_disk_puts_the_meeting_off(exits: list[int]) -> None:
@@ -153,10 +153,10 @@ def test_a_full_disk_puts_the_meeting_off(exits: list[int]) -> None:
 
 def test_who_is_taken_for_an_older_copy_writes_it_down_and_ends(exits: list[int], log: Any) -> None:
     case = Case(log=log)
-    case.acquaintances.refused_by("n2", VERDICT)
+    case.incarnation_check.refused_by("n2", VERDICT)
     assert exits == [EXIT_STORAGE]
     again = case.start()
-    assert again.standing is not Standing.ADMITTED
+    assert again.standing is not JoinState.ADMITTED
     assert again.doubts() == {"n2": VERDICT.message}
 
 
@@ -164,7 +164,7 @@ def test_it_ends_also_when_it_cannot_write_that_down(exits: list[int], log: Any)
     case = Case(log=log)
     case.disk.fails = StorageFault("the sync failed")
     with pytest.raises(StorageFault):
-        case.acquaintances.refused_by("n2", VERDICT)
+        case.incarnation_check.refused_by("n2", VERDICT)
     assert exits == [EXIT_SYNC_FAILED]
 
 
@@ -172,20 +172,20 @@ def test_a_full_disk_is_no_disk_that_failed(exits: list[int], log: Any) -> None:
     case = Case(log=log)
     case.disk.fails = DiskFull("no room")
     with pytest.raises(DiskFull):
-        case.acquaintances.refused_by("n2", VERDICT)
+        case.incarnation_check.refused_by("n2", VERDICT)
     assert exits == [EXIT_STORAGE]
 
 
 def test_who_takes_no_part_breaks_no_promise_and_waits(exits: list[int]) -> None:
     case = Case()
     case.takes_part = False
-    case.acquaintances.refused_by("n2", VERDICT)
+    case.incarnation_check.refused_by("n2", VERDICT)
     assert exits == []
-    assert case.formation.standing is not Standing.ADMITTED
+    assert case.bootstrap.standing is not JoinState.ADMITTED
 
 
 def test_other_refusals_are_no_judgement(exits: list[int]) -> None:
     case = Case()
-    case.acquaintances.refused_by("n2", ProtocolError("superseded", "connected again", by_peer=True))
+    case.incarnation_check.refused_by("n2", ProtocolError("superseded", "connected again", by_peer=True))
     assert exits == []
-    assert case.formation.standing is Standing.ADMITTED
+    assert case.bootstrap.standing is JoinState.ADMITTED

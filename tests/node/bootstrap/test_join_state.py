@@ -10,8 +10,8 @@ import pytest
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
 from allsource.cluster.protocol.incarnations import NOT_A_MEMBER, REMOVED, Start
-from allsource.node.bootstrap.join_state import Formation, Standing
-from allsource.node.bootstrap.local_replicas import Copies
+from allsource.node.bootstrap.join_state import Bootstrap, JoinState
+from allsource.node.bootstrap.local_replicas import LocalReplicas
 from allsource.node.reconcile.controller import Change
 from allsource.storage.memory import MemoryStorage
 from tests.node.maps import founded_by
@@ -19,9 +19,9 @@ from tests.node.maps import founded_by
 MEMBERS = ("n1", "n2", "n3")
 
 
-def start(storage: MemoryStorage, node_id: str = "n1", members: tuple[str, ...] = MEMBERS) -> Formation:
+def start(storage: MemoryStorage, node_id: str = "n1", members: tuple[str, ...] = MEMBERS) -> Bootstrap:
     identity = storage.identity
-    return Formation(
+    return Bootstrap(
         storage, node_id, identity.replica_id, founded_by(*members), incarnation=identity.incarnation
     )
 
@@ -30,28 +30,28 @@ def of(replica_id: str, incarnation: int = 1) -> Start:
     return Start(replica_id, incarnation, replica_id.encode().ljust(16, b"."))
 
 
-def meet(formation: Formation, peer: str, start: Start) -> bool:
+def meet(bootstrap: Bootstrap, peer: str, start: Start) -> bool:
     """A whole handshake that we began. True if it let us begin."""
-    formation.remember(peer, start)
-    return formation.greeted(peer)
+    bootstrap.remember(peer, start)
+    return bootstrap.greeted(peer)
 
 
 def test_a_sole_member_is_formed_at_once() -> None:
-    assert start(MemoryStorage(), members=("n1",)).standing is Standing.ADMITTED
+    assert start(MemoryStorage(), members=("n1",)).standing is JoinState.ADMITTED
 
 
 def test_a_node_is_formed_when_it_has_met_everybody_and_stays_so() -> None:
     storage = MemoryStorage()
-    formation = start(storage)
-    assert formation.missing() == ["n2", "n3"]
-    assert not meet(formation, "n3", of("r3"))
-    assert not meet(formation, "n3", of("r3"))
-    assert formation.missing() == ["n2"]
-    assert meet(formation, "n2", of("r2")), "this meeting formed the cluster"
-    assert formation.standing is Standing.ADMITTED
-    assert not meet(formation, "n2", of("r2")), "only once"
+    bootstrap = start(storage)
+    assert bootstrap.missing() == ["n2", "n3"]
+    assert not meet(bootstrap, "n3", of("r3"))
+    assert not meet(bootstrap, "n3", of("r3"))
+    assert bootstrap.missing() == ["n2"]
+    assert meet(bootstrap, "n2", of("r2")), "this meeting formed the cluster"
+    assert bootstrap.standing is JoinState.ADMITTED
+    assert not meet(bootstrap, "n2", of("r2")), "only once"
     again = start(storage)
-    assert again.standing is Standing.ADMITTED
+    assert again.standing is JoinState.ADMITTED
     assert again.missing() == []
 
 
@@ -66,16 +66,16 @@ def test_meetings_are_remembered_over_a_restart() -> None:
 
 def test_the_newest_start_of_a_peer_is_remembered() -> None:
     storage = MemoryStorage()
-    formation = start(storage)
-    formation.remember("n2", of("r2"))
-    formation.remember("n2", of("r2", 2))
-    assert formation.remembered() == start(storage).remembered() == {"n2": of("r2", 2)}
+    bootstrap = start(storage)
+    bootstrap.remember("n2", of("r2"))
+    bootstrap.remember("n2", of("r2", 2))
+    assert bootstrap.remembered() == start(storage).remembered() == {"n2": of("r2", 2)}
 
 
 def test_strangers_are_not_met() -> None:
-    formation = start(MemoryStorage())
-    assert not meet(formation, "n9", of("r9"))
-    assert formation.remembered() == {}
+    bootstrap = start(MemoryStorage())
+    assert not meet(bootstrap, "n9", of("r9"))
+    assert bootstrap.remembered() == {}
 
 
 def test_every_start_has_a_nonce_that_its_directory_knows_for_ever() -> None:
@@ -92,40 +92,40 @@ def test_every_start_has_a_nonce_that_its_directory_knows_for_ever() -> None:
 
 def test_who_is_taken_for_an_older_copy_waits_until_that_peer_accepts_it() -> None:
     storage = MemoryStorage()
-    formation = start(storage)
-    meet(formation, "n2", of("r2"))
-    meet(formation, "n3", of("r3"))
-    formation.doubt("n2", "it is an older copy")
+    bootstrap = start(storage)
+    meet(bootstrap, "n2", of("r2"))
+    meet(bootstrap, "n3", of("r3"))
+    bootstrap.doubt("n2", "it is an older copy")
     storage.crash()
     again = start(storage)
-    assert again.standing is not Standing.ADMITTED
+    assert again.standing is not JoinState.ADMITTED
     assert again.missing() == ["n2"]
     assert again.doubts() == {"n2": "it is an older copy"}
     assert not meet(again, "n3", of("r3")), "another one's word does not count"
     assert meet(again, "n2", of("r2"))
-    assert start(storage).standing is Standing.ADMITTED
+    assert start(storage).standing is JoinState.ADMITTED
 
 
 def test_strangers_cast_no_doubts() -> None:
-    formation = start(MemoryStorage(), members=("n1",))
-    formation.doubt("n9", "it is an older copy")
-    assert formation.standing is Standing.ADMITTED
+    bootstrap = start(MemoryStorage(), members=("n1",))
+    bootstrap.doubt("n9", "it is an older copy")
+    assert bootstrap.standing is JoinState.ADMITTED
 
 
-def formed(storage: MemoryStorage) -> Formation:
+def formed(storage: MemoryStorage) -> Bootstrap:
     """n1, which has met the two others."""
-    formation = start(storage)
-    meet(formation, "n2", of("r2"))
-    meet(formation, "n3", of("r3"))
-    assert formation.standing is Standing.ADMITTED
-    return formation
+    bootstrap = start(storage)
+    meet(bootstrap, "n2", of("r2"))
+    meet(bootstrap, "n3", of("r3"))
+    assert bootstrap.standing is JoinState.ADMITTED
+    return bootstrap
 
 
 def test_a_formed_node_goes_by_the_map_and_not_by_a_file_that_has_changed() -> None:
     storage = MemoryStorage()
     founded = formed(storage).map
     again = start(storage, members=("n1", "n2", "n3", "n4"))
-    assert again.standing is Standing.ADMITTED
+    assert again.standing is JoinState.ADMITTED
     assert again.map == founded
     assert list(again.addresses) == ["n1", "n2", "n3"]
 
@@ -133,12 +133,12 @@ def test_a_formed_node_goes_by_the_map_and_not_by_a_file_that_has_changed() -> N
 def test_a_founder_keeps_what_the_founding_map_gives_it_and_the_map_itself() -> None:
     storage = MemoryStorage(node_id="n4")
     five = ("n1", "n2", "n3", "n4", "n5")
-    formation = start(storage, "n4", five)
+    bootstrap = start(storage, "n4", five)
     for peer in ("n1", "n2", "n3", "n5"):
-        meet(formation, peer, of(peer))
+        meet(bootstrap, peer, of(peer))
     given = {p: 0 for p, row in enumerate(founded_by(*five).replicas) if "n4" in row}
     assert len(given) in (5, 6)  # of 24 copies, and the map's own
-    assert Copies(storage, 9).kept == given
+    assert LocalReplicas(storage, 9).kept == given
 
 
 def without(map_: ClusterMap, node: str, replica_id: str) -> ClusterMap:
@@ -148,22 +148,22 @@ def without(map_: ClusterMap, node: str, replica_id: str) -> ClusterMap:
 
 def test_a_directory_that_was_taken_out_is_refused_and_another_may_come() -> None:
     storage = MemoryStorage()
-    formation = formed(storage)
-    assert formation.refusal_of("n2", "r2") is None
+    bootstrap = formed(storage)
+    assert bootstrap.refusal_of("n2", "r2") is None
     waits = Member("n2", "127.0.0.1", 1, 1, state=MemberState.JOINING)
-    gone = without(formation.map, "n2", "r2")
+    gone = without(bootstrap.map, "n2", "r2")
     replaced = replace(gone, members=(*gone.members, waits))
-    formation.adopt(replaced)
+    bootstrap.adopt(replaced)
     storage.crash()
-    for known in (formation, start(storage)):
+    for known in (bootstrap, start(storage)):
         assert known.remembered() == {"n3": of("r3")}
         assert refused(known, "n2", "r2") == REMOVED
         assert refused(known, "n2", "r2b") == NOT_A_MEMBER, "it has to join first"
         assert refused(known, "n9", "r9") == NOT_A_MEMBER
     joined = replace(replaced, version=2, members=(*gone.members, replace(waits, replica_id="r2b")))
-    formation.adopt(joined)
-    assert formation.refusal_of("n2", "r2b") is None
-    assert refused(formation, "n2", "r2c") == "identity_changed"
+    bootstrap.adopt(joined)
+    assert bootstrap.refusal_of("n2", "r2b") is None
+    assert refused(bootstrap, "n2", "r2c") == "identity_changed"
 
 
 @pytest.mark.parametrize(
@@ -179,12 +179,12 @@ def test_a_founder_that_goes_with_the_first_change_is_told_so(change: Change) ->
     """The map got the founders' directories a second after they had met. If a change came sooner it never
     did: who was drained did not hear that it was out, and no new directory could replace a lost one."""
     storage = MemoryStorage()
-    formation = formed(storage)
+    bootstrap = formed(storage)
     storage.crash()
-    assert start(storage).map == formation.map
-    formation.adopt(change(formation.map))
-    assert refused(formation, "n2", "r2") == REMOVED
-    assert formation.remembered() == {"n3": of("r3")}
+    assert start(storage).map == bootstrap.map
+    bootstrap.adopt(change(bootstrap.map))
+    assert refused(bootstrap, "n2", "r2") == REMOVED
+    assert bootstrap.remembered() == {"n3": of("r3")}
 
 
 def test_a_founding_map_that_an_earlier_version_wrote_down_gets_the_directories() -> None:
@@ -207,50 +207,50 @@ def test_a_directory_that_the_map_does_not_mean_is_forgotten(change: Change) -> 
     """n2 was wiped while the founders met, so n3 knows another directory of it than this node does. Only
     that one was ever taken out, and each successor was refused here."""
     storage = MemoryStorage()
-    formation = formed(storage)
-    theirs = changes.acquainted(formation.map, {"n1": storage.identity.replica_id, "n2": "r2a", "n3": "r3"})
-    formation.adopt(change(theirs))
-    assert formation.remembered() == {"n3": of("r3")}
-    formation.adopt(changes.acquainted(replace(theirs, version=5), {"n2": "r2b", "n3": "r3"}))
-    assert formation.remembered() == {"n3": of("r3")}
+    bootstrap = formed(storage)
+    theirs = changes.acquainted(bootstrap.map, {"n1": storage.identity.replica_id, "n2": "r2a", "n3": "r3"})
+    bootstrap.adopt(change(theirs))
+    assert bootstrap.remembered() == {"n3": of("r3")}
+    bootstrap.adopt(changes.acquainted(replace(theirs, version=5), {"n2": "r2b", "n3": "r3"}))
+    assert bootstrap.remembered() == {"n3": of("r3")}
 
 
 def test_the_founders_stay_who_they_were() -> None:
     storage = MemoryStorage()
-    formation = formed(storage)
-    formation.adopt(without(formation.map, "n2", "r2"))
-    assert tuple(formation.founders) == tuple(start(storage, members=("n1", "n3")).founders) == MEMBERS
+    bootstrap = formed(storage)
+    bootstrap.adopt(without(bootstrap.map, "n2", "r2"))
+    assert tuple(bootstrap.founders) == tuple(start(storage, members=("n1", "n3")).founders) == MEMBERS
 
 
-def refused(formation: Formation, peer: str, replica_id: str) -> str:
-    refusal = formation.refusal_of(peer, replica_id)
+def refused(bootstrap: Bootstrap, peer: str, replica_id: str) -> str:
+    refusal = bootstrap.refusal_of(peer, replica_id)
     return refusal.code if refusal is not None else ""
 
 
 def test_a_node_that_was_taken_out_takes_no_part_any_more() -> None:
     storage = MemoryStorage()
-    formation = formed(storage)
-    formation.adopt(without(formation.map, "n1", storage.identity.replica_id))
-    assert formation.standing is start(storage).standing is Standing.REMOVED
+    bootstrap = formed(storage)
+    bootstrap.adopt(without(bootstrap.map, "n1", storage.identity.replica_id))
+    assert bootstrap.standing is start(storage).standing is JoinState.REMOVED
 
 
 def test_a_node_that_was_taken_in_takes_part_without_having_met_anybody() -> None:
     storage = MemoryStorage(node_id="n4")
-    formation = start(storage, "n4", ("n1", "n4"))
-    assert formation.standing is Standing.FORMING
+    bootstrap = start(storage, "n4", ("n1", "n4"))
+    assert bootstrap.standing is JoinState.FORMING
     founding = founded_by(*MEMBERS)
     member = Member("n4", "127.0.0.1", 1, 1, replica_id=storage.identity.replica_id)
-    formation.taken_in(replace(founding, version=3, members=(*founding.members, member)))
-    assert formation.standing is start(storage, "n4").standing is Standing.ADMITTED
-    assert Copies(storage, 9).kept == {}, "it founded nothing"
+    bootstrap.taken_in(replace(founding, version=3, members=(*founding.members, member)))
+    assert bootstrap.standing is start(storage, "n4").standing is JoinState.ADMITTED
+    assert LocalReplicas(storage, 9).kept == {}, "it founded nothing"
 
 
 def test_who_was_told_to_join_founds_nothing() -> None:
     storage = MemoryStorage()
-    formation = Formation(
+    bootstrap = Bootstrap(
         storage, "n1", storage.identity.replica_id, founded_by("n1"), incarnation=1, joins=True
     )
-    assert formation.standing is Standing.FORMING
+    assert bootstrap.standing is JoinState.FORMING
 
 
 def test_who_has_asked_to_be_taken_in_founds_nothing_any_more() -> None:
@@ -262,7 +262,7 @@ def test_who_has_asked_to_be_taken_in_founds_nothing_any_more() -> None:
     assert again.joins
     assert not meet(again, "n2", of("r2"))
     assert not meet(again, "n3", of("r3"))
-    assert (again.standing, Copies(storage, 9).kept) == (Standing.FORMING, {})
+    assert (again.standing, LocalReplicas(storage, 9).kept) == (JoinState.FORMING, {})
 
 
 class Handshakes:
@@ -270,7 +270,7 @@ class Handshakes:
 
     def __init__(self) -> None:
         self.storages: dict[str, MemoryStorage] = {}
-        self.nodes: dict[str, Formation] = {}
+        self.nodes: dict[str, Bootstrap] = {}
         for node in MEMBERS:
             self.wipe(node)
 
@@ -300,7 +300,7 @@ def test_a_wiped_node_never_forms_again() -> None:
     cluster.dial_all()
     cluster.wipe("n2")
     cluster.dial_all()
-    assert cluster.nodes["n2"].standing is not Standing.ADMITTED
+    assert cluster.nodes["n2"].standing is not JoinState.ADMITTED
     assert cluster.nodes["n2"].missing() == ["n1", "n3"]
 
 
@@ -315,10 +315,10 @@ def test_whoever_may_have_voted_and_is_wiped_is_found_out(order: tuple[tuple[str
         for other in MEMBERS:
             if node != other:
                 cluster.dial(node, other)
-        if sum(formation.standing is Standing.ADMITTED for formation in cluster.nodes.values()) == 2:
+        if sum(bootstrap.standing is JoinState.ADMITTED for bootstrap in cluster.nodes.values()) == 2:
             break
-    able = [node for node, formation in cluster.nodes.items() if formation.standing is Standing.ADMITTED]
+    able = [node for node, bootstrap in cluster.nodes.items() if bootstrap.standing is JoinState.ADMITTED]
     assert len(able) >= 2
     cluster.wipe(able[0])
     cluster.dial_all()
-    assert cluster.nodes[able[0]].standing is not Standing.ADMITTED
+    assert cluster.nodes[able[0]].standing is not JoinState.ADMITTED

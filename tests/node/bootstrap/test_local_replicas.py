@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from allsource.node.bootstrap.local_replicas import Copies, founding_copies
+from allsource.node.bootstrap.local_replicas import LocalReplicas, founding_copies
 
 
 class Disk:
@@ -34,25 +34,25 @@ def founder() -> Disk:
 
 def test_a_first_copy_needs_nothing_erased() -> None:
     disk = founder()
-    copies = Copies(disk, 4)
+    copies = LocalReplicas(disk, 4)
     copies.begin({2: 5, 3: 5})
     assert (disk.steps, copies.kept) == (1, {0: 0, 1: 0, 2: 5, 3: 5})
-    assert Copies(disk, 4).kept == copies.kept
+    assert LocalReplicas(disk, 4).kept == copies.kept
 
 
 def test_what_is_given_up_is_erased_and_may_begin_again() -> None:
     disk = founder()
-    copies = Copies(disk, 4)
+    copies = LocalReplicas(disk, 4)
     copies.give_up([0, 3])
     assert (disk.logs, copies.kept) == ({1: "other"}, {1: 0})
     copies.begin({0: 9})
-    assert Copies(disk, 4).kept == {0: 9, 1: 0}
+    assert LocalReplicas(disk, 4).kept == {0: 9, 1: 0}
 
 
 def test_many_copies_take_one_step() -> None:
     """It is a sync, for which the whole node waits; and no old log ever has a new number."""
     disk = founder()
-    copies = Copies(disk, 4)
+    copies = LocalReplicas(disk, 4)
     copies.begin({0: 7, 1: 7})
     assert (disk.steps, disk.logs, copies.kept) == (1, {}, {0: 7, 1: 7})
     copies.give_up([0, 1])
@@ -65,5 +65,5 @@ def test_many_copies_take_one_step() -> None:
 def test_a_new_copy_takes_the_damage_of_the_old_one_away() -> None:
     disk = founder()
     disk.meta["damaged/0"] = b"a bad record"
-    Copies(disk, 4).begin({0: 7})
+    LocalReplicas(disk, 4).begin({0: 7})
     assert disk.meta["damaged/0"] == b""

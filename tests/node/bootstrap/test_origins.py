@@ -12,7 +12,7 @@ import pytest
 import structlog
 
 from allsource.cli.control.cluster import write_config
-from allsource.cli.members.api import ClusterDoor
+from allsource.cli.members.api import ClusterApi
 from allsource.client import Client, ConnectionRefused, NewEvent
 from allsource.cluster.membership import changes
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
@@ -136,7 +136,7 @@ async def test_a_wiped_single_founder_is_refused_until_it_is_replaced(grown):
     await grown.boot("n2")
     await grown.boot("n3")
     await grown.ready("n2", "n3")
-    await grown.member("n2").steward.change(lambda now: changes.replace(now, "n1", ["n2", "n3"]))
+    await grown.member("n2").controller.change(lambda now: changes.replace(now, "n1", ["n2", "n3"]))
     await grown.settled("n1", "n2", "n3")
     assert grown.founding_id("n1") == original
     assert len((await grown.http("n1", "/v1/streams/a/events"))[1]["events"]) == 1
@@ -272,7 +272,7 @@ async def test_a_restored_directory_does_not_join_a_running_cluster(site):
     site.put_meta("n2", {RESTORED: b"one"})
     await site.boot("n2", site.file("n1", "n2"))
     await until(lambda: "n2" in site.refusals)
-    assert [one.id for one in site.member("n1").steward.map.members] == ["n1"]
+    assert [one.id for one in site.member("n1").controller.map.members] == ["n1"]
 
 
 # -- clients and commands
@@ -345,9 +345,9 @@ async def test_an_http_caller_can_name_its_cluster(two):
 
 
 async def test_membership_commands_stop_at_two_clusters(two):
-    async with ClusterDoor(two.file("n1", "n2")) as door:
+    async with ClusterApi(two.file("n1", "n2")) as door:
         with pytest.raises(click.ClickException, match="wrong_cluster"):
             await door.map()
-    async with ClusterDoor(two.file("n2"), two.founding_id("n1")) as door:  # planned with the other one
+    async with ClusterApi(two.file("n2"), two.founding_id("n1")) as door:  # planned with the other one
         with pytest.raises(click.ClickException, match="wrong_cluster"):
             await door.change("remove", {"map_version": 0, "node": "n1"})

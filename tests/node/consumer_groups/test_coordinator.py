@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from allsource.cluster.protocol.requests import MemberBeat, ReadStream, StreamPage
 from allsource.node.consumer_groups import host as desk_module
-from allsource.node.consumer_groups.coordinator import SESSION_US, SETTLING_US, Group, Share
-from allsource.node.consumer_groups.host import GroupDesk
+from allsource.node.consumer_groups.coordinator import SESSION_US, SETTLING_US, Assignment, GroupCoordinator
+from allsource.node.consumer_groups.host import GroupHost
 from allsource.storage.model.errors import NotFound, Overloaded
 
 SECOND = 1_000_000
@@ -24,7 +24,7 @@ class Member:
         self.giving_up: set[int] = set()
         self.leaves = False
 
-    def beat(self, group: Group, now: int, *, rests: bool = False) -> Share:
+    def beat(self, group: GroupCoordinator, now: int, *, rests: bool = False) -> Assignment:
         share = group.beat(self.name, self.holds, now, leaves=self.leaves, rests=rests)
         self.giving_up = self.holds - set(share.partitions)
         self.holds |= set(share.partitions)
@@ -42,12 +42,12 @@ def shares(*members: Member) -> list[int]:
 
 def test_the_first_member_gets_everything_at_once() -> None:
     one = Member("a")
-    one.beat(Group(8, 0, is_new=True), 0)
+    one.beat(GroupCoordinator(8, 0, is_new=True), 0)
     assert one.holds == set(range(8))
 
 
 def test_a_newcomer_waits_for_what_is_given_up_and_the_rest_goes_on() -> None:
-    group, a, b = Group(8, 0, is_new=True), Member("a"), Member("b")
+    group, a, b = GroupCoordinator(8, 0, is_new=True), Member("a"), Member("b")
     a.beat(group, 0)
     assert b.beat(group, SECOND).partitions == ()
     a.beat(group, SECOND)
@@ -62,7 +62,7 @@ def test_a_newcomer_waits_for_what_is_given_up_and_the_rest_goes_on() -> None:
 
 
 def test_who_is_silent_loses_its_partitions_and_who_leaves_at_once() -> None:
-    group, a, b = Group(8, 0, is_new=True), Member("a"), Member("b")
+    group, a, b = GroupCoordinator(8, 0, is_new=True), Member("a"), Member("b")
     a.beat(group, 0)
     for moment in range(0, SESSION_US + 1, SECOND):
         b.beat(group, moment)
@@ -77,20 +77,20 @@ def test_who_is_silent_loses_its_partitions_and_who_leaves_at_once() -> None:
 
 
 def test_a_new_coordinator_moves_nothing() -> None:
-    old, a, b = Group(8, 0, is_new=True), Member("a"), Member("b")
+    old, a, b = GroupCoordinator(8, 0, is_new=True), Member("a"), Member("b")
     for moment in range(4):
         for member in (a, b):
             member.beat(old, moment * SECOND)
             member.finish()
     before = [set(a.holds), set(b.holds)]
     assert shares(a, b) == [4, 4]
-    new = Group(8, 10 * SECOND, is_new=False)
+    new = GroupCoordinator(8, 10 * SECOND, is_new=False)
     for moment in range(10, 20):
         for member in (a, b):
             member.beat(new, moment * SECOND)
             assert [a.holds, b.holds] == before
             assert not member.giving_up
-    lost = Group(8, 20 * SECOND, is_new=False)  # b died with the former coordinator
+    lost = GroupCoordinator(8, 20 * SECOND, is_new=False)  # b died with the former coordinator
     a.beat(lost, 20 * SECOND)
     assert shares(a) == [4]
     a.beat(lost, 20 * SECOND + SETTLING_US)
@@ -99,7 +99,7 @@ def test_a_new_coordinator_moves_nothing() -> None:
 
 def test_a_coordinator_that_heard_nobody_for_long_moves_nothing() -> None:
     """It was paused, or had no majority: the members went on."""
-    group, a, b = Group(8, 0, is_new=True), Member("a"), Member("b")
+    group, a, b = GroupCoordinator(8, 0, is_new=True), Member("a"), Member("b")
     for moment in range(4):
         for member in (a, b):
             member.beat(group, moment * SECOND)
@@ -119,7 +119,7 @@ def test_a_coordinator_that_heard_nobody_for_long_moves_nothing() -> None:
 
 
 def test_a_paused_group_holds_nothing() -> None:
-    group, a = Group(8, 0, is_new=True), Member("a")
+    group, a = GroupCoordinator(8, 0, is_new=True), Member("a")
     a.beat(group, 0)
     a.beat(group, SECOND, rests=True)
     a.finish()
@@ -129,7 +129,7 @@ def test_a_paused_group_holds_nothing() -> None:
 
 
 def test_who_goes_holds_up_only_what_it_has_still_to_finish() -> None:
-    group, a, b = Group(8, 0, is_new=True), Member("a"), Member("b")
+    group, a, b = GroupCoordinator(8, 0, is_new=True), Member("a"), Member("b")
     a.beat(group, 0)
     a.leaves = True
     a.beat(group, SECOND)
@@ -152,7 +152,7 @@ STEPS = st.lists(
 @example([("a", "finish"), ("b", "beat"), ("c", "die")])
 @given(STEPS)
 def test_no_two_that_live_hold_the_same_and_in_the_end_all_is_held(steps: list[tuple[str, str]]) -> None:
-    group, now = Group(8, 0, is_new=True), 0
+    group, now = GroupCoordinator(8, 0, is_new=True), 0
     members: dict[str, Member] = {}
     for name, step in steps:
         now += SECOND // 10
@@ -195,7 +195,7 @@ class Desk:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(desk_module, "GROUPS_MAX", 4)
         self.now, self.term = 0, 1
-        self.desk = GroupDesk(self, 8, lambda partition: self.term, lambda: self.now)
+        self.desk = GroupHost(self, 8, lambda partition: self.term, lambda: self.now)
 
     def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:
         raise NotFound("nobody has been in the group")

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from allsource.cluster.budgets.fair_share import Shares
+from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.protocol.requests import AppendRequest, Pong, ReadMark, ReadStream
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.limits import Limits
 from allsource.node.admission.users import User
-from allsource.node.http.admission import Gate, Turnstile
+from allsource.node.http.admission import Admission, UserAdmission
 from allsource.storage.model.append import AppendPart
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import AccessDenied, AllsourceError, Overloaded
@@ -23,11 +23,13 @@ ORDERS = User("orders", grants=(grant("read"),), limits=Limits(inflight=1))
 LONG_MS = 60_000
 
 
-def gate(counted: list[AllsourceError] | None = None) -> Gate:
+def gate(counted: list[AllsourceError] | None = None) -> UserAdmission:
     """`counted`: takes what is refused."""
-    shares = Shares(lambda: 0, lambda: 0, lambda name: ORDERS.limits.inflight)
+    shares = FairShares(lambda: 0, lambda: 0, lambda name: ORDERS.limits.inflight)
     accounts = Accounts(lambda name: ORDERS, lambda: 0, lambda limit: None)
-    return Gate(ORDERS, Turnstile(shares, accounts, lambda: 0, ([] if counted is None else counted).append))
+    return UserAdmission(
+        ORDERS, Admission(shares, accounts, lambda: 0, ([] if counted is None else counted).append)
+    )
 
 
 async def test_whose_turn_does_not_come_in_time_is_refused_and_the_next_one_goes_on() -> None:
@@ -82,20 +84,20 @@ async def test_who_came_first_goes_first() -> None:
 async def test_who_is_refused_for_what_was_used_gives_its_place_back() -> None:
     limits = Limits(inflight=1, events_per_s=1)
     orders = User("orders", grants=(grant("read", "append"),), limits=limits)
-    shares = Shares(lambda: 0, lambda: 0, lambda name: 1)
+    shares = FairShares(lambda: 0, lambda: 0, lambda name: 1)
     accounts = Accounts(lambda name: orders, lambda: 0, lambda limit: None)
-    turnstile = Turnstile(shares, accounts, lambda: 0)
+    admission = Admission(shares, accounts, lambda: 0)
     append = AppendRequest((AppendPart("s", 0, pack_events([NewEvent.json("T", 1)] * 3)),))
-    (await Gate(orders, turnstile).enter(append, LONG_MS, lambda _: None)).reply(Pong())
+    (await UserAdmission(orders, admission).enter(append, LONG_MS, lambda _: None)).reply(Pong())
     for _ in range(2):
         with pytest.raises(Overloaded, match="events_per_s"):
-            await Gate(orders, turnstile).enter(append, LONG_MS, lambda _: None)
+            await UserAdmission(orders, admission).enter(append, LONG_MS, lambda _: None)
 
 
 async def test_the_service_is_told_for_whom_it_works() -> None:
     assert (await gate().enter(ReadStream("s"), LONG_MS, lambda _: None)).user == "orders"
     with_key = User("", has_key=True)
-    assert (await Gate(with_key, None).enter(ReadStream("s"), LONG_MS, lambda _: None)).user == ""
+    assert (await UserAdmission(with_key, None).enter(ReadStream("s"), LONG_MS, lambda _: None)).user == ""
 
 
 async def test_a_read_that_waits_for_news_takes_no_place() -> None:

@@ -26,7 +26,7 @@ Http = TestClient[Any, Any]
 SECRET = "the nodes' key"
 
 
-class ToySteward:
+class ToyController:
     """Changes a map in memory."""
 
     def __init__(self) -> None:
@@ -49,25 +49,25 @@ class ToySteward:
 
 
 @pytest.fixture
-def steward() -> ToySteward:
-    return ToySteward()
+def controller() -> ToyController:
+    return ToyController()
 
 
-def door(steward: Callable[[], ToySteward | None], audit: Audit | None = None) -> Any:
+def door(controller: Callable[[], ToyController | None], audit: Audit | None = None) -> Any:
     return make_app(
         ToyService(),
         limits=Limits(),
         metrics_render=lambda: (b"", "text/plain"),
         readiness=list,
         secrets=(SECRET,),
-        steward=steward,
+        controller=controller,
         audit=audit,
     )
 
 
 @pytest.fixture
-async def http(steward: ToySteward) -> AsyncIterator[Http]:
-    async with TestClient(TestServer(door(lambda: steward))) as client:
+async def http(controller: ToyController) -> AsyncIterator[Http]:
+    async with TestClient(TestServer(door(lambda: controller))) as client:
         yield client
 
 
@@ -90,19 +90,19 @@ def node(number: int, **more: Any) -> dict[str, Any]:
 NEWCOMER = node(4, replica_id="disk-4", partitions=32, replication_factor=3)
 
 
-async def test_a_node_joins_and_the_map_says_so(http: Http, steward: ToySteward) -> None:
+async def test_a_node_joins_and_the_map_says_so(http: Http, controller: ToyController) -> None:
     status, body = await ask(http, "join", NEWCOMER)
     assert status == 200
-    assert ClusterMap.decode(json.dumps(body).encode()) == steward.map
-    assert steward.map.version == 1
-    joined = steward.map.member("n4")
+    assert ClusterMap.decode(json.dumps(body).encode()) == controller.map
+    assert controller.map.version == 1
+    joined = controller.map.member("n4")
     assert joined is not None
     assert joined.replica_id == "disk-4"
     assert await (await http.get("/v1/cluster/map")).json() == body
     assert await ask(http, "join", NEWCOMER) == (200, body), "to join twice changes nothing"
 
 
-async def test_members_become_those_of_a_file(http: Http, steward: ToySteward) -> None:
+async def test_members_become_those_of_a_file(http: Http, controller: ToyController) -> None:
     wish = {
         "map_version": 0,
         "members": [node(i, zone=f"z{i}") for i in (2, 3, 4)],
@@ -110,7 +110,7 @@ async def test_members_become_those_of_a_file(http: Http, steward: ToySteward) -
     }
     status, _ = await ask(http, "apply", wish)
     assert status == 200
-    states = {member.id: member.state for member in steward.map.members}
+    states = {member.id: member.state for member in controller.map.members}
     assert states == {
         "n1": MemberState.LEAVING,
         "n2": MemberState.MEMBER,
@@ -121,28 +121,32 @@ async def test_members_become_those_of_a_file(http: Http, steward: ToySteward) -
     assert (status, body["error"], body["map_version"]) == (409, "map_changed", 1), "a replay is refused"
 
 
-async def test_members_are_replaced_and_leave(http: Http, steward: ToySteward) -> None:
+async def test_members_are_replaced_and_leave(http: Http, controller: ToyController) -> None:
     status, body = await ask(http, "replace", {"map_version": 0, "node": "n2"})
     assert (status, body["message"][:8]) == (400, "n2 is up")
-    steward.down = {"n2"}
+    controller.down = {"n2"}
     assert (await ask(http, "replace", {"map_version": 0, "node": "n2"}))[0] == 200
-    assert steward.map.copy_at(0, "n2") == 1
+    assert controller.map.copy_at(0, "n2") == 1
     assert (await ask(http, "remove", {"map_version": 1, "node": "n2", "dead": True}))[0] == 200
-    assert steward.map.member("n2") is None
+    assert controller.map.member("n2") is None
     assert (await ask(http, "remove", {"map_version": 2, "node": "n3"}))[0] == 200
-    assert steward.map.nodes_of(0) == ("n1",)
+    assert controller.map.nodes_of(0) == ("n1",)
 
 
-async def test_the_data_of_a_member_that_is_needed_is_not_given_up(http: Http, steward: ToySteward) -> None:
-    steward.down = steward.needed = {"n2"}
+async def test_the_data_of_a_member_that_is_needed_is_not_given_up(
+    http: Http, controller: ToyController
+) -> None:
+    controller.down = controller.needed = {"n2"}
     for name, more in (("replace", {}), ("remove", {"dead": True})):
         status, body = await ask(http, name, {"map_version": 0, "node": "n2", **more})
         assert (status, body["message"]) == (400, "n2 is needed still")
-    assert steward.map.version == 0
+    assert controller.map.version == 0
     assert (await ask(http, "remove", {"map_version": 0, "node": "n2"}))[0] == 200, "it takes its time"
 
 
-async def test_nobody_changes_the_members_without_the_nodes_key(http: Http, steward: ToySteward) -> None:
+async def test_nobody_changes_the_members_without_the_nodes_key(
+    http: Http, controller: ToyController
+) -> None:
     path, body = "/v1/cluster/remove", b'{"map_version": 0, "node": "n3"}'
     good = signature(SECRET, "POST", path, body)
     json_type = {"Content-Type": "application/json"}
@@ -158,7 +162,7 @@ async def test_nobody_changes_the_members_without_the_nodes_key(http: Http, stew
         headers = json_type if seal is None else {**json_type, SIGNATURE_HEADER: seal}
         answer = await http.post(path, data=text, headers=headers)
         assert (answer.status, (await answer.json())["error"]) == (403, "not_signed"), seal
-    assert steward.map.version == 0
+    assert controller.map.version == 0
 
 
 @pytest.mark.parametrize(
@@ -177,15 +181,15 @@ async def test_nobody_changes_the_members_without_the_nodes_key(http: Http, stew
     ],
 )
 async def test_what_makes_no_sense_is_refused(
-    http: Http, steward: ToySteward, name: str, wish: Any, message: str
+    http: Http, controller: ToyController, name: str, wish: Any, message: str
 ) -> None:
     status, body = await ask(http, name, wish)
     assert status == 400
     assert message in body["message"]
-    assert steward.map.version == 0
+    assert controller.map.version == 0
 
 
-async def test_bodies_are_bounded_and_may_be_msgpack(http: Http, steward: ToySteward) -> None:
+async def test_bodies_are_bounded_and_may_be_msgpack(http: Http, controller: ToyController) -> None:
     status, _ = await ask(http, "remove", {"map_version": 0, "node": "n" * CHANGE_BYTES_MAX})
     assert status == 413
     path, body = "/v1/cluster/remove", msgpack.packb({"map_version": 0, "node": "n3"})
@@ -205,11 +209,11 @@ async def test_a_node_that_takes_no_part_says_so() -> None:
 
 
 async def test_each_change_is_on_record_and_a_node_that_asks_for_ever_now_and_then(
-    steward: ToySteward,
+    controller: ToyController,
 ) -> None:
     kept: list[tuple[str, Any]] = []
     audit = Audit(structlog.get_logger(), lambda kind, facts: kept.append((kind, facts["what"])))
-    async with TestClient(TestServer(door(lambda: steward, audit))) as http:
+    async with TestClient(TestServer(door(lambda: controller, audit))) as http:
         for _ in range(3):
             assert (await ask(http, "join", {**NEWCOMER, "partitions": 8}))[0] == 400
             assert (await ask(http, "remove", {"map_version": 0, "node": "n9"}))[0] == 400
@@ -218,7 +222,7 @@ async def test_each_change_is_on_record_and_a_node_that_asks_for_ever_now_and_th
     assert kept == [("TurnedAway", "join n4"), failed, failed, failed, ("ActDone", "join n4")]
 
 
-async def test_an_act_that_ends_in_an_error_of_ours_is_written_down(steward: ToySteward) -> None:
+async def test_an_act_that_ends_in_an_error_of_ours_is_written_down(controller: ToyController) -> None:
     """What it began may stand."""
     kept: list[tuple[str, object]] = []
     audit = Audit(structlog.get_logger(), lambda kind, facts: kept.append((kind, facts["result"])))
@@ -226,8 +230,8 @@ async def test_an_act_that_ends_in_an_error_of_ours_is_written_down(steward: Toy
     async def fails(make: Change, expected: int | None = None) -> ClusterMap:
         raise ValueError("a bug")
 
-    steward.change = fails  # type: ignore[method-assign]
-    async with TestClient(TestServer(door(lambda: steward, audit))) as http:
+    controller.change = fails  # type: ignore[method-assign]
+    async with TestClient(TestServer(door(lambda: controller, audit))) as http:
         status, _ = await ask(http, "remove", {"map_version": 0, "node": "n3"})
     assert status == 500
     assert kept == [("ActFailed", "internal")]

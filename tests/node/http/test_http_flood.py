@@ -24,8 +24,8 @@ from allsource.config.schema import Limits
 from allsource.node.http import json_bodies
 from allsource.node.http import responses as answers
 from allsource.node.http.connection import AHEAD_MAX, HttpConnection
-from allsource.node.http.listener import PACKETS_PER_TURN, DoorLimits
-from allsource.node.http.timeouts import Patience
+from allsource.node.http.listener import PACKETS_PER_TURN, ListenerLimits
+from allsource.node.http.timeouts import Timeouts
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.events import BINARY, NewEvent
 from tests.cluster.certificates import CLUSTER, Office
@@ -36,14 +36,14 @@ from tests.waiting import until
 KIB, MIB = 1 << 10, 1 << 20
 BODY = json.dumps({"events": [{"type": "T", "data": 1}]}).encode()
 GET = b"GET /v1/streams/s/events HTTP/1.1\r\nHost: localhost\r\n\r\n"
-HASTY = Patience(head_s=0.1, idle_s=0.1, window_s=0.05, closing_s=0.1, look_s=0.02)
+HASTY = Timeouts(head_s=0.1, idle_s=0.1, window_s=0.05, closing_s=0.1, look_s=0.02)
 """Nobody who is slow survives this; only tests that wait for the end use it."""
-CALM = Patience(*[600.0] * 3, 0, 600.0, 0.02)
+CALM = Timeouts(*[600.0] * 3, 0, 600.0, 0.02)
 
 
 @asynccontextmanager
 async def open_door(
-    limits: DoorLimits, of_appends: Limits | None = None, certificates: NodeCertificates | None = None
+    limits: ListenerLimits, of_appends: Limits | None = None, certificates: NodeCertificates | None = None
 ) -> AsyncIterator[Door]:
     with capture_logs() as logged:
         door = Door(limits, of_appends, certificates)
@@ -76,7 +76,7 @@ async def ended(door: Door, connections: Connections) -> None:
 
 @pytest.mark.parametrize("head", [b"", b"GET / HT", b"GET / HTTP/1.1\r\nX-A: "])
 async def test_a_head_that_never_ends_is_dropped_though_it_goes_on(head: bytes) -> None:
-    async with open_door(DoorLimits(patience=HASTY)) as door:
+    async with open_door(ListenerLimits(timeouts=HASTY)) as door:
         connections = [await door.send(head) for _ in range(20)]
 
         async def drip() -> None:
@@ -92,14 +92,14 @@ async def test_a_head_that_never_ends_is_dropped_though_it_goes_on(head: bytes) 
 
 
 async def test_bodies_that_stall_are_dropped_and_hold_nothing_then() -> None:
-    async with open_door(DoorLimits(patience=HASTY)) as door:
+    async with open_door(ListenerLimits(timeouts=HASTY)) as door:
         connections = [await door.send(post(b" " * 64 * KIB, length=MIB)) for _ in range(20)]
         await ended(door, connections)
         assert door.service.seen == []
 
 
 async def test_readers_that_do_not_read_are_dropped_and_hold_nothing_then() -> None:
-    async with open_door(DoorLimits(patience=HASTY)) as door:
+    async with open_door(ListenerLimits(timeouts=HASTY)) as door:
         fill(door.service, MIB, 4)
         connections = []
         for _ in range(10):
@@ -111,14 +111,14 @@ async def test_readers_that_do_not_read_are_dropped_and_hold_nothing_then() -> N
 
 
 async def test_idle_connections_are_closed_in_time() -> None:
-    async with open_door(DoorLimits(patience=HASTY)) as door:
+    async with open_door(ListenerLimits(timeouts=HASTY)) as door:
         connections = [await door.send(post(BODY, close=False)) for _ in range(5)]
         await until(lambda: door.told == [201] * 5)
         await ended(door, connections)
 
 
 async def test_a_client_that_is_quick_enough_is_left_alone() -> None:
-    async with open_door(DoorLimits(patience=CALM)) as door:
+    async with open_door(ListenerLimits(timeouts=CALM)) as door:
         reader, writer = await door.send(b"")
         for version in range(1, 4):
             for byte in post(BODY, close=False):
@@ -139,7 +139,7 @@ def fill(service: ToyService, size: int, events: int) -> None:
 
 
 async def test_bodies_beyond_the_budget_are_503_before_they_are_read() -> None:
-    async with open_door(DoorLimits(held_bytes_max=MIB, patience=CALM)) as door:
+    async with open_door(ListenerLimits(held_bytes_max=MIB, timeouts=CALM)) as door:
         stalled = await door.send(post(b" " * 900 * KIB, length=1000 * KIB))
         await until(lambda: door.server.held_bytes > 900 * KIB)
         status, headers, body = await door.answer(post(b"", length=512 * KIB, close=False))
@@ -153,7 +153,7 @@ async def test_bodies_beyond_the_budget_are_503_before_they_are_read() -> None:
 
 
 async def test_bodies_without_a_length_are_503_when_the_budget_is_used_up() -> None:
-    async with open_door(DoorLimits(held_bytes_max=MIB, patience=CALM)) as door:
+    async with open_door(ListenerLimits(held_bytes_max=MIB, timeouts=CALM)) as door:
         head = post(b"").replace(b"Content-Length: 0", b"Transfer-Encoding: chunked")
         chunk = b"10000\r\n" + b" " * 64 * KIB + b"\r\n"
         peak = 0
@@ -181,7 +181,7 @@ async def test_bodies_without_a_length_are_503_when_the_budget_is_used_up() -> N
 
 
 async def test_unread_answers_never_hold_more_than_the_budget() -> None:
-    limits = DoorLimits(held_bytes_max=8 * MIB, patience=CALM)
+    limits = ListenerLimits(held_bytes_max=8 * MIB, timeouts=CALM)
     async with open_door(limits) as door:
         fill(door.service, MIB, 4)
         connections = []
@@ -198,7 +198,7 @@ async def test_unread_answers_never_hold_more_than_the_budget() -> None:
 
 
 async def test_what_comes_ahead_of_an_answer_is_bounded() -> None:
-    async with open_door(DoorLimits(patience=CALM)) as door:
+    async with open_door(ListenerLimits(timeouts=CALM)) as door:
         door.service.meet = lambda request, reply: ToyService.SWALLOW
         reader, writer = await door.send(GET)
         await until(lambda: len(door.service.seen) == 1)
@@ -213,7 +213,7 @@ async def test_what_comes_ahead_of_an_answer_is_bounded() -> None:
 
 
 async def test_idle_connections_make_room_for_new_ones_and_are_never_more_than_allowed() -> None:
-    async with open_door(DoorLimits(connections_max=20, patience=CALM)) as door:
+    async with open_door(ListenerLimits(connections_max=20, timeouts=CALM)) as door:
         connections: Connections = []
         for number in range(100):
             connections.append(await door.send(b"G" if number % 2 else b""))
@@ -227,7 +227,7 @@ async def test_idle_connections_make_room_for_new_ones_and_are_never_more_than_a
 
 async def test_one_newcomer_costs_one_idle_connection_its_place() -> None:
     """It cost two: the second place was made before it was known that nobody waited for it."""
-    async with open_door(DoorLimits(connections_max=5, patience=CALM)) as door:
+    async with open_door(ListenerLimits(connections_max=5, timeouts=CALM)) as door:
         idle = [await door.send(post(BODY, close=False)) for _ in range(5)]
         for reader, _ in idle:
             await reader.readuntil(b"}\n")
@@ -254,7 +254,7 @@ async def test_who_does_not_say_goodbye_makes_room_for_others(tmp_path: Path) ->
         assert connection.recv(9) == b"HTTP/1.1 "
         return connection
 
-    limits = DoorLimits(connections_max=3, patience=CALM)
+    limits = ListenerLimits(connections_max=3, timeouts=CALM)
     async with open_door(limits, certificates=certificates) as door:
         for connection in [await asyncio.to_thread(ask, door.server.port) for _ in range(8)]:
             connection.close()
@@ -292,23 +292,23 @@ async def test_who_reads_its_last_answer_slowly_gets_all_of_it(
                 pass
             return answer.read(length)
 
-    patience = CALM._replace(closing_s=0.1, idle_s=0.1)
+    timeouts = CALM._replace(closing_s=0.1, idle_s=0.1)
     async with open_door(
-        DoorLimits(patience=patience), certificates=certificates if encrypted else None
+        ListenerLimits(timeouts=timeouts), certificates=certificates if encrypted else None
     ) as door:
         fill(door.service, 7 * MIB, 16)
         connection = await asyncio.to_thread(ask, door.server.port)
         await until(lambda: door.told == [200])
         sent_at = asyncio.get_running_loop().time()
         monkeypatch.setattr(HttpConnection, "look", counted)
-        await until(lambda: not door.server.connections or looks[-1:] > [sent_at + 3 * patience.closing_s])
+        await until(lambda: not door.server.connections or looks[-1:] > [sent_at + 3 * timeouts.closing_s])
         assert json.loads(await asyncio.to_thread(read, connection))["current_version"] == 16
 
 
 async def test_it_is_seen_that_a_slow_reader_gets_on() -> None:
     """The kernel took megabytes of an answer at once, and then nothing while they were read: who needed
     more than some seconds for them was taken for somebody who does not read."""
-    async with open_door(DoorLimits(patience=CALM)) as door:
+    async with open_door(ListenerLimits(timeouts=CALM)) as door:
         fill(door.service, 7 * MIB, 16)
         with socket.socket() as reader:
             reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * KIB)
@@ -328,7 +328,7 @@ async def test_it_is_seen_that_a_slow_reader_gets_on() -> None:
 
 
 async def test_requests_under_way_are_not_closed_and_new_connections_wait_for_a_place() -> None:
-    async with open_door(DoorLimits(connections_max=5, patience=CALM)) as door:
+    async with open_door(ListenerLimits(connections_max=5, timeouts=CALM)) as door:
         replies = []
 
         def later(request: object, reply: object) -> object:
@@ -350,7 +350,7 @@ async def test_requests_under_way_are_not_closed_and_new_connections_wait_for_a_
 
 async def test_a_thousand_requests_at_once_are_taken_a_few_in_each_turn() -> None:
     """Counted in turns of the loop: what is done in one of them is what a heartbeat waits for."""
-    async with open_door(DoorLimits(patience=CALM)) as door:
+    async with open_door(ListenerLimits(timeouts=CALM)) as door:
         loop, turn = asyncio.get_running_loop(), [0]
         is_over = False
 
@@ -395,7 +395,7 @@ async def test_large_bodies_are_parsed_beside_the_loop_and_small_ones_on_it(
     monkeypatch.setattr(answers, "stream_page", watched("show", answers.stream_page))
     get = GET.replace(b"/events", b"/events?limit=10000")
     get = get.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
-    async with open_door(DoorLimits(patience=CALM)) as door:
+    async with open_door(ListenerLimits(timeouts=CALM)) as door:
         for count, is_on_loop in ((1, True), (100, False)):
             threads.clear()
             events = b",".join([b'{"type":"T","data":"%b"}' % (b"x" * 300)] * count)
@@ -408,7 +408,7 @@ async def test_large_bodies_are_parsed_beside_the_loop_and_small_ones_on_it(
 async def test_a_connection_that_is_lost_when_its_request_arrives_says_nothing() -> None:
     complaints: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: complaints.append(context))
-    async with open_door(DoorLimits(patience=CALM)) as door:
+    async with open_door(ListenerLimits(timeouts=CALM)) as door:
         for _ in range(5):
             connections = [await door.send(b"") for _ in range(20)]
             await until(lambda: len(door.server.connections) == 20)
@@ -423,7 +423,7 @@ async def test_a_connection_that_is_lost_when_its_request_arrives_says_nothing()
 
 
 async def test_many_who_ask_for_metrics_wait_for_their_turns() -> None:
-    async with open_door(DoorLimits(patience=CALM)) as door:
+    async with open_door(ListenerLimits(timeouts=CALM)) as door:
         loop, turn, rendered, is_over = asyncio.get_running_loop(), [0], list[int](), False
 
         def each_turn() -> None:

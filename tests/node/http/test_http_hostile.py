@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from structlog.testing import LogCapture, capture_logs
 
-from allsource.node.http.error_log import QUIET_S, Complaints
+from allsource.node.http.error_log import QUIET_S, ClientErrorLog
 from tests.node.http_door import Door, post
 from tests.waiting import until
 
@@ -153,7 +153,7 @@ def test_each_kind_of_complaint_is_said_once_in_a_while_and_counted() -> None:
     now, heard = [100.0], LogCapture()
     import structlog
 
-    complaints = Complaints(structlog.wrap_logger(None, processors=[heard]), lambda: now[0])
+    complaints = ClientErrorLog(structlog.wrap_logger(None, processors=[heard]), lambda: now[0])
     for _ in range(5):
         complaints.client("one")
         complaints.client("other", peer="p")

@@ -231,7 +231,7 @@ async def test_who_never_reads_is_cut_off(
 ) -> None:
     door = node.running["n1"].parts.http._door
     assert door is not None
-    monkeypatch.setattr(door, "patience", door.patience._replace(closing_s=0.1))
+    monkeypatch.setattr(door, "timeouts", door.timeouts._replace(closing_s=0.1))
     monkeypatch.setattr(outlets, "UNREAD_S", 0.1)
     with socket.socket() as client:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)

@@ -6,16 +6,16 @@ import asyncio
 
 import pytest
 
-from allsource.cluster.transport.accept_budget import Ration
-from allsource.node.http.timeouts import Patience, Phase, Watch
+from allsource.cluster.transport.accept_budget import AcceptBudget
+from allsource.node.http.timeouts import Phase, Timeouts, TimeoutWatch
 from tests.waiting import until
 
-P = Patience(head_s=10, idle_s=75, window_s=5, bytes_per_s=1000, closing_s=3)
+P = Timeouts(head_s=10, idle_s=75, window_s=5, bytes_per_s=1000, closing_s=3)
 
 
 @pytest.mark.parametrize(("phase", "seconds"), [(Phase.HEAD, 10), (Phase.IDLE, 75), (Phase.CLOSING, 3)])
 def test_some_phases_end_in_time_whatever_arrives(phase: Phase, seconds: float) -> None:
-    watch = Watch(P, 0)
+    watch = TimeoutWatch(P, 0)
     watch.enter(phase, 100)
     watch.moved(1 << 30)
     assert not watch.is_overdue(100 + seconds)
@@ -23,14 +23,14 @@ def test_some_phases_end_in_time_whatever_arrives(phase: Phase, seconds: float) 
 
 
 def test_who_waits_for_us_is_never_overdue() -> None:
-    watch = Watch(P, 0)
+    watch = TimeoutWatch(P, 0)
     watch.enter(Phase.WORKING, 0)
     assert not watch.is_overdue(1e9)
 
 
 @pytest.mark.parametrize("phase", [Phase.BODY, Phase.ANSWER])
 def test_bodies_and_answers_get_on_in_each_window(phase: Phase) -> None:
-    watch = Watch(P, 0)
+    watch = TimeoutWatch(P, 0)
     watch.enter(phase, 0)
     for second in range(1, 100):
         watch.moved(1001)
@@ -40,7 +40,7 @@ def test_bodies_and_answers_get_on_in_each_window(phase: Phase) -> None:
 
 
 def test_a_burst_does_not_pay_for_the_windows_behind_it() -> None:
-    watch = Watch(P, 0)
+    watch = TimeoutWatch(P, 0)
     watch.enter(Phase.BODY, 0)
     watch.moved(1 << 30)
     assert not watch.is_overdue(5)
@@ -49,7 +49,7 @@ def test_a_burst_does_not_pay_for_the_windows_behind_it() -> None:
 
 async def test_a_turn_has_its_ration_and_the_rest_waits_in_order() -> None:
     """Counted in turns of the loop, not in time."""
-    ration, turns, done = Ration(4, asyncio.get_running_loop()), [0], list[tuple[int, int]]()
+    ration, turns, done = AcceptBudget(4, asyncio.get_running_loop()), [0], list[tuple[int, int]]()
 
     def each_turn() -> None:
         turns[0] += 1
@@ -67,7 +67,7 @@ async def test_a_turn_has_its_ration_and_the_rest_waits_in_order() -> None:
 
 
 async def test_what_is_larger_than_a_ration_has_a_turn_of_its_own() -> None:
-    ration, running, most = Ration(10, asyncio.get_running_loop()), [0], [0]
+    ration, running, most = AcceptBudget(10, asyncio.get_running_loop()), [0], [0]
 
     async def work() -> None:
         await ration.turn(1000)
@@ -82,7 +82,7 @@ async def test_what_is_larger_than_a_ration_has_a_turn_of_its_own() -> None:
 
 async def test_a_turn_that_was_given_up_is_the_next_ones() -> None:
     loop = asyncio.get_running_loop()
-    ration, turns = Ration(1, loop), 0
+    ration, turns = AcceptBudget(1, loop), 0
     await ration.turn(1)
     given_up = [ration.turn(1) for _ in range(100)]
     mine = ration.turn(1)

@@ -186,7 +186,7 @@ def signed(request: PreparedRequest) -> PreparedRequest:
 @efforts
 async def test_changes_of_the_members_keep_to_their_description(effort: Effort) -> None:
     """They are put to a map in memory: a node would go by them. Which make sense, no schema can say."""
-    steward = members.ToySteward()
-    async with TestServer(members.door(lambda: steward)) as server:
+    controller = members.ToyController()
+    async with TestServer(members.door(lambda: controller)) as server:
         url = str(server.make_url("")).rstrip("/")
         await asyncio.to_thread(ask_all, url, "^/v1/cluster/", effort, ANYTHING, auth=signed)

@@ -9,12 +9,12 @@ from typing import cast
 
 import pytest
 
-from allsource.cluster.consensus.leadership import FollowerFigures
+from allsource.cluster.consensus.leadership import FollowerMetrics
 from allsource.cluster.protocol.requests import AppendResult
-from allsource.node.consumer_groups.coordinator import GroupFigures
+from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.observe import metrics as names
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.observe.prometheus import MembershipFigures, NodeView, PartitionFigures, render
+from allsource.node.observe.prometheus import MembershipMetrics, NodeView, PartitionMetrics, render
 from allsource.storage.open import open_storage
 from allsource.storage.postgres.storage import PostgresStorage
 from tests.node.appends import append, events
@@ -36,21 +36,21 @@ class View:
     def info(self) -> Mapping[str, str]:
         return {"node": "n1", "cluster": 'a \\ "b"\n'}
 
-    def partition_figures(self) -> list[PartitionFigures]:
-        followers = (FollowerFigures("n2", 7, True), FollowerFigures("n3", None, False))
+    def partition_figures(self) -> list[PartitionMetrics]:
+        followers = (FollowerMetrics("n2", 7, True), FollowerMetrics("n3", None, False))
         return [
-            PartitionFigures(0, "n1", True, 4, 17, 24, 0, 900, followers),
-            PartitionFigures(1, None, False, 5, 0, 2, 6, 0, ()),
+            PartitionMetrics(0, "n1", True, 4, 17, 24, 0, 900, followers),
+            PartitionMetrics(1, None, False, 5, 0, 2, 6, 0, ()),
         ]
 
     def peer_states(self) -> Mapping[str, str]:
         return {"n3": "down", "n2": "up"}
 
-    def membership_figures(self) -> MembershipFigures:
-        return MembershipFigures(7, {"joining": 1, "member": 3, "leaving": 0}, 12, 3456)
+    def membership_figures(self) -> MembershipMetrics:
+        return MembershipMetrics(7, {"joining": 1, "member": 3, "leaving": 0}, 12, 3456)
 
-    def group_figures(self) -> Mapping[str, GroupFigures]:
-        return {"billing": GroupFigures(3, 1200)}
+    def group_figures(self) -> Mapping[str, GroupMetrics]:
+        return {"billing": GroupMetrics(3, 1200)}
 
     def storage_properties(self) -> Mapping[str, int]:
         return {

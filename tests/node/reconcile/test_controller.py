@@ -20,7 +20,7 @@ from allsource.cluster.protocol.requests import (
     Run,
     StreamPage,
 )
-from allsource.node.reconcile.controller import STEP_EVERY_S, Change, Steward
+from allsource.node.reconcile.controller import STEP_EVERY_S, Change, Controller
 from allsource.storage.model.chunks import pack_events, unpack_chunks
 from allsource.storage.model.errors import (
     InvalidRequest,
@@ -54,7 +54,7 @@ class Case:
         self.newest = self.map
         """That the keeper was told of."""
         self.loop = asyncio.get_running_loop()
-        self.steward = Steward(
+        self.controller = Controller(
             self.ask,
             self,  # type: ignore[arg-type]
             self,
@@ -100,7 +100,7 @@ class Case:
         self.versions.append(ClusterMap.decode(data))
         return AppendResult(8, 1, 1, 1, (), False)
 
-    # -- `Keeper`, `Groups`
+    # -- `Reconciler`, `Groups`
 
     def unused(self) -> dict[int, tuple[str, ...]]:
         return {}
@@ -123,9 +123,9 @@ class Case:
 
     async def look(self) -> None:
         """Let the time for a look come, and what it begins end."""
-        self.steward._looked_at -= STEP_EVERY_S
-        self.steward.look()
-        step = self.steward._step
+        self.controller._looked_at -= STEP_EVERY_S
+        self.controller.look()
+        step = self.controller._step
         await until(lambda: step is None or step.done())
         if self.versions:
             self.map = self.versions[-1]
@@ -137,10 +137,10 @@ def joined(now: ClusterMap) -> ClusterMap:
 
 async def test_a_change_is_appended_behind_the_version_that_it_was_made_from() -> None:
     case = Case()
-    made = await case.steward.change(joined)
+    made = await case.controller.change(joined)
     assert (made.version, made.member("n4")) == (1, case.versions[0].member("n4"))
     assert case.versions == [made]
-    assert await case.steward.change(joined) == made, "it has happened already"
+    assert await case.controller.change(joined) == made, "it has happened already"
     assert len(case.versions) == 1
 
 
@@ -148,9 +148,9 @@ async def test_the_keeper_hears_of_what_was_found_and_made() -> None:
     """Its own copy of the control partition may be the damaged one."""
     case = Case()
     case.versions = [changes.join(case.map, NEWCOMER)]
-    await case.steward.change(lambda now: now)
+    await case.controller.change(lambda now: now)
     assert case.newest == case.versions[0]
-    made = await case.steward.change(lambda now: changes.leave(now, "n4"))
+    made = await case.controller.change(lambda now: changes.leave(now, "n4"))
     assert case.newest == made
     assert made.version == 2
 
@@ -159,15 +159,15 @@ async def test_of_two_changes_at_once_the_later_is_made_anew() -> None:
     case = Case()
     other = replace(NEWCOMER, id="n5", port=7055, http_port=8055, replica_id="r5")
     case.rival = changes.join(case.map, other)
-    made = await case.steward.change(joined)
+    made = await case.controller.change(joined)
     assert (made.version, [member.id for member in made.members]) == (2, ["n1", "n2", "n3", "n4", "n5"])
 
 
 async def test_a_change_that_was_planned_for_an_older_map_is_refused() -> None:
     case = Case()
-    await case.steward.change(joined)
+    await case.controller.change(joined)
     with pytest.raises(MapChanged) as caught:
-        await case.steward.change(lambda now: changes.leave(now, "n2"), expected=0)
+        await case.controller.change(lambda now: changes.leave(now, "n2"), expected=0)
     assert caught.value.details == {"map_version": 1}
     assert len(case.versions) == 1
 
@@ -177,10 +177,10 @@ async def test_to_write_the_founding_map_down_upsets_no_plan() -> None:
     case = Case()
     await case.look()
     assert case.map.version == 1
-    made = await case.steward.change(joined, expected=0)
+    made = await case.controller.change(joined, expected=0)
     assert made.version == 2
     with pytest.raises(MapChanged):
-        await case.steward.change(lambda now: changes.leave(now, "n2"), expected=0)
+        await case.controller.change(lambda now: changes.leave(now, "n2"), expected=0)
 
 
 @pytest.mark.parametrize(
@@ -194,44 +194,44 @@ async def test_to_write_the_founding_map_down_upsets_no_plan() -> None:
 async def test_a_first_change_upsets_a_plan_although_it_makes_no_copy(first: Change) -> None:
     """It was taken for the founding map, and a second operator undid it without knowing."""
     case = Case()
-    await case.steward.change(first, expected=0)
+    await case.controller.change(first, expected=0)
     with pytest.raises(MapChanged):
-        await case.steward.change(joined, expected=0)
+        await case.controller.change(joined, expected=0)
 
 
 async def test_addresses_that_cut_off_a_majority_are_not_appended() -> None:
     case = Case()
     moved = [replace(one, port=one.port + 100) for one in case.map.members]
     with pytest.raises(InvalidRequest) as caught:
-        await case.steward.change(lambda now: changes.apply(now, [now.members[0], *moved[1:]], 3))
+        await case.controller.change(lambda now: changes.apply(now, [now.members[0], *moved[1:]], 3))
     assert caught.value.details == {"reason": "cuts_off_majority", "nodes": ["n2", "n3"]}
     assert case.versions == []
-    await case.steward.change(lambda now: changes.apply(now, [*now.members[:2], moved[2]], 3))
+    await case.controller.change(lambda now: changes.apply(now, [*now.members[:2], moved[2]], 3))
     assert len(case.versions) == 1
 
 
 async def test_what_is_wrong_with_a_change_reaches_who_asked() -> None:
     case = Case()
     with pytest.raises(InvalidRequest, match="no member"):
-        await case.steward.change(lambda now: changes.leave(now, "n9"))
+        await case.controller.change(lambda now: changes.leave(now, "n9"))
     case.fails = OutcomeUnknown("no answer")
     with pytest.raises(OutcomeUnknown):
-        await case.steward.change(joined)
+        await case.controller.change(joined)
 
 
 async def test_a_member_is_given_up_only_while_each_partition_has_a_majority_without_it() -> None:
     """One disk after the other was to be replaced, and the first new one had hardly begun to fetch. By the
     map n2 had a copy, so n3 was given up: with it went the last majority that there was, for good."""
     case = Case()
-    await case.steward.do_without("n3")
+    await case.controller.do_without("n3")
     assert case.asked == [], "it is up, and the change says so"
     case.up.discard("n3")
-    await case.steward.do_without("n3")
+    await case.controller.do_without("n3")
     case.ownerless = {5}
     with pytest.raises(InvalidRequest, match="n3 is needed still: partition 5 has no owner"):
-        await case.steward.do_without("n3")
+        await case.controller.do_without("n3")
     case.map = changes.replace(case.map, "n3", case.up)
-    await case.steward.do_without("n3")
+    await case.controller.do_without("n3")
 
 
 async def test_the_leader_writes_the_founding_map_down_when_it_names_all_directories() -> None:
@@ -250,8 +250,8 @@ async def test_the_leader_writes_the_founding_map_down_when_it_names_all_directo
 async def test_who_joined_is_a_member_and_who_leaves_is_out_when_all_is_settled() -> None:
     case = Case()
     await case.look()
-    await case.steward.change(joined)
-    await case.steward.change(lambda now: changes.leave(now, "n2"))
+    await case.controller.change(joined)
+    await case.controller.change(lambda now: changes.leave(now, "n2"))
     case.settled = False
     await case.look()
     await case.look()
@@ -271,13 +271,13 @@ async def test_what_was_settled_under_one_map_takes_nobody_out_under_the_next() 
     after the new map had come: it took them out at once, with the only majority of seventeen partitions."""
     case = Case()
     await case.look()
-    await case.steward.change(joined)
+    await case.controller.change(joined)
     case.map = case.versions[-1]
-    case.steward._looked_at -= STEP_EVERY_S
-    case.steward.look()
+    case.controller._looked_at -= STEP_EVERY_S
+    case.controller.look()
     case.versions.append(changes.leave(case.map, "n2"))  # committed before the step has begun
     case.map = case.versions[-1]
-    step = case.steward._step
+    step = case.controller._step
     assert step is not None
     await step
     assert case.versions[-1] == case.map
@@ -296,8 +296,8 @@ async def test_a_map_whose_numbers_are_in_the_logs_already_gets_an_offset_at_any
     case.leads = False
     case.map = replace(case.map, version=1)
     case.versions.append(case.map)
-    case.steward._looked_at = float("-inf")
-    case.steward.look()
+    case.controller._looked_at = float("-inf")
+    case.controller.look()
     await until(lambda: len(case.versions) == 2)
     assert case.versions[-1].copy_offset > 9
     assert case.versions[-1].replicas == case.map.replicas
@@ -305,5 +305,5 @@ async def test_a_map_whose_numbers_are_in_the_logs_already_gets_an_offset_at_any
 
 async def test_a_change_that_comes_before_that_step_has_the_offset_too() -> None:
     case = Case(highest_copy=9)
-    changed = await case.steward.change(lambda now: changes.join(now, NEWCOMER))
+    changed = await case.controller.change(lambda now: changes.join(now, NEWCOMER))
     assert min(filter(None, (changed.copy_at(p, "n4") for p in range(8)))) > 9

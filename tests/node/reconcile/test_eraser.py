@@ -32,20 +32,20 @@ class Node(Case):
         self.on_read = lambda: None
         log = structlog.wrap_logger(None, processors=[lambda *_: ""])
         self.eraser = Eraser(
-            "n1", self.keeper, self, lambda: self.up, self.submit, self.change, 1 << 30, log
+            "n1", self.reconciler, self, lambda: self.up, self.submit, self.change, 1 << 30, log
         )
 
     def deal(self, *row):
-        rows = list(self.keeper.map.replicas)
+        rows = list(self.reconciler.map.replicas)
         rows[self.partition] = row
-        self.keeper.map = replace(self.keeper.map, version=5, replicas=tuple(rows))
+        self.reconciler.map = replace(self.reconciler.map, version=5, replicas=tuple(rows))
 
     def damage(self):
         self.found[self.partition] = "a bad record"
         return self
 
     def release(self):
-        self.keeper.released([self.partition])
+        self.reconciler.released([self.partition])
         return self
 
     def leader_of(self, partition):
@@ -68,8 +68,8 @@ class Node(Case):
             reply(StreamPage(request.stream, CONTROL, EVENTS, 1, 1, behind % (EVENTS + 1), True, ()))
 
     async def change(self, make):
-        self.keeper.heard(make(self.keeper.map))
-        return self.keeper.map
+        self.reconciler.heard(make(self.reconciler.map))
+        return self.reconciler.map
 
     async def copy(self):
         """The number of the copy that is on the disk after a look; None if there is none."""
@@ -106,7 +106,7 @@ async def test_a_damaged_copy_stays_until_every_event_was_read_elsewhere(partiti
     node.up.add("n2")
     for node.readable in (0, EVENTS - 1):
         assert await node.copy() == 0
-    assert node.keeper.map.version == 5
+    assert node.reconciler.map.version == 5
 
     node.readable = EVENTS
     follows_the_map = 5 if partition == CONTROL else None
@@ -125,10 +125,10 @@ async def test_a_replica_is_renewed_only_while_all_others_are_up_and_intact():
     node.damaged.clear()
     node.on_read = lambda: node.up.discard("n3")
     assert await node.copy() == 0
-    assert node.keeper.map.version == 5
+    assert node.reconciler.map.version == 5
     node.on_read = lambda: node.up.add("n3")
     node.up.add("n3")
-    assert await node.copy() == node.keeper.map.copy_at(3, "n1") == 6
+    assert await node.copy() == node.reconciler.map.copy_at(3, "n1") == 6
 
 
 async def test_a_copy_stays_while_its_new_name_cannot_be_written_down():

@@ -12,7 +12,7 @@ import structlog
 from allsource.client import NewEvent
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import Member
-from allsource.node.reconcile import controller as steward
+from allsource.node.reconcile import controller as controller
 from allsource.storage.model.errors import Corrupt
 from tests.node.members import streams_in, until
 from tests.node.test_daemon import Nodes, free_ports, settings_in
@@ -22,7 +22,7 @@ CONTROL = 8
 
 @pytest.fixture(autouse=True)
 def _quick_and_quiet(monkeypatch):
-    monkeypatch.setattr(steward, "STEP_EVERY_S", 0.05)
+    monkeypatch.setattr(controller, "STEP_EVERY_S", 0.05)
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
 
 
@@ -60,19 +60,21 @@ async def test_the_only_copy_stays_although_the_map_has_a_new_number_for_it(tmp_
     async with running(tmp_path, 1) as nodes:
         n1, alone = member(nodes, "n1"), changes.members_of(nodes.settings)
         for wanted in ([*alone, Member("n2", "127.0.0.1", *free_ports(2))], alone):
-            await n1.steward.change(partial(changes.apply, wanted=wanted, replication_factor=1))
-        partition = next(p for p in range(CONTROL) if n1.keeper.map.copy_at(p, "n1"))
+            await n1.controller.change(partial(changes.apply, wanted=wanted, replication_factor=1))
+        partition = next(p for p in range(CONTROL) if n1.reconciler.map.copy_at(p, "n1"))
         before = entries_on_disk(nodes, "n1", partition)
         await find_damage(nodes, "n1", partition)
-        await n1.steward.change(lambda now: replace(now, version=now.version + 1))
-        n1.steward.eraser.look()
+        await n1.controller.change(lambda now: replace(now, version=now.version + 1))
+        n1.controller.eraser.look()
         assert entries_on_disk(nodes, "n1", partition) == before > 0
         assert partition in n1.damage.found
 
 
 async def test_a_damaged_copy_stays_where_the_others_have_damage_that_nobody_has_found(tmp_path):
     async with running(tmp_path, 3) as nodes:
-        partition = next(p for p in range(CONTROL) if member(nodes, "n1").keeper.map.nodes_of(p)[0] == "n2")
+        partition = next(
+            p for p in range(CONTROL) if member(nodes, "n1").reconciler.map.nodes_of(p)[0] == "n2"
+        )
         for node in ("n2", "n3"):
             storage = nodes.running[node].parts.storage
 
@@ -84,26 +86,28 @@ async def test_a_damaged_copy_stays_where_the_others_have_damage_that_nobody_has
             storage.entries = entries
         await find_damage(nodes, "n1", partition)
         await until(lambda: any(member(nodes, node).damage.found for node in ("n2", "n3")))
-        await until(member(nodes, "n1").steward.eraser.reading.done)
+        await until(member(nodes, "n1").controller.eraser.reading.done)
         for node in nodes.running:
-            assert member(nodes, node).keeper.copy_of(partition) == 0
+            assert member(nodes, node).reconciler.copy_of(partition) == 0
             assert entries_on_disk(nodes, node, partition) > 0
 
 
 async def test_damaged_copies_of_the_map_are_replaced_at_a_voter_and_at_a_follower(tmp_path):
     async with running(tmp_path, 4) as nodes:
-        voters = member(nodes, "n1").keeper.map.nodes_of(CONTROL)
+        voters = member(nodes, "n1").reconciler.map.nodes_of(CONTROL)
         for node in (*(nodes.running.keys() - voters), voters[0]):
             await find_damage(nodes, node, CONTROL)
             one = member(nodes, node)
-            await until(lambda one=one: one.keeper.copy_of(CONTROL) and one.replica.commit_index(CONTROL))
+            await until(
+                lambda one=one: one.reconciler.copy_of(CONTROL) and one.replica.commit_index(CONTROL)
+            )
             assert one.damage.found == {}
 
 
 async def test_surplus_copies_are_erased_when_one_replica_is_left(tmp_path):
     async with running(tmp_path, 2) as nodes:
         wanted = changes.members_of(nodes.settings)
-        await member(nodes, "n1").steward.change(
+        await member(nodes, "n1").controller.change(
             partial(changes.apply, wanted=wanted, replication_factor=1)
         )
 

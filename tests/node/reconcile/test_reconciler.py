@@ -11,7 +11,7 @@ from allsource.cluster.consensus.validation import SURPLUS
 from allsource.cluster.membership.cluster_map import MAP_TYPE, ClusterMap
 from allsource.cluster.membership.recovery import recovered
 from allsource.cluster.protocol.requests import ReadStream, Run, StreamPage
-from allsource.node.reconcile.reconciler import LOOKS_BEHIND, Keeper
+from allsource.node.reconcile.reconciler import LOOKS_BEHIND, Reconciler
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
 from allsource.storage.model.events import NewEvent
@@ -29,7 +29,7 @@ class Case:
         self.found: dict[int, str] = {}
         self.fault: Corrupt | None = None
         self.is_full = False
-        self.keeper = Keeper(
+        self.reconciler = Reconciler(
             "n1",
             self.founding,
             self,  # type: ignore[arg-type]
@@ -102,7 +102,7 @@ class Case:
         """What it does when the control partition commits this."""
         self.newest = newest
         self.told.clear()
-        self.keeper.committed(1)
+        self.reconciler.committed(1)
         return self.told
 
 
@@ -146,9 +146,9 @@ def test_a_partition_that_others_are_given_stays_until_it_is_released() -> None:
     again = dealt(newest, partition, "n1", "n2", "n3")
     assert case.commit(again) == [("remember", 2), ("adopt", 2)], "the old copy votes still"
     case.told.clear()
-    case.keeper.released([partition])
+    case.reconciler.released([partition])
     assert case.told == []
-    case.keeper.erase([partition])
+    case.reconciler.erase([partition])
     assert case.told == [
         ("begin", {partition: 2}),
         ("host", f"state of {partition}", 2),
@@ -161,14 +161,14 @@ def test_released_copies_stay_until_they_are_erased_together() -> None:
     one, other = [p for p in case.kept if p != 8][:2]
     case.commit(dealt(dealt(case.founding, one, "n2", "n3", "n4"), other, "n2", "n3", "n4"))
     case.told.clear()
-    case.keeper.released([one])
-    case.keeper.released([other])
-    case.keeper.look()
+    case.reconciler.released([one])
+    case.reconciler.released([other])
+    case.reconciler.look()
     assert case.told == []
-    assert case.keeper.unused() == dict.fromkeys([one, other], ("n2", "n3", "n4"))
-    case.keeper.erase([one, other])
+    assert case.reconciler.unused() == dict.fromkeys([one, other], ("n2", "n3", "n4"))
+    case.reconciler.erase([one, other])
     assert case.told == [("give up", [one, other])]
-    assert case.keeper.unused() == {}
+    assert case.reconciler.unused() == {}
 
 
 def test_a_new_number_in_the_map_does_not_erase_a_damaged_copy() -> None:
@@ -177,9 +177,9 @@ def test_a_new_number_in_the_map_does_not_erase_a_damaged_copy() -> None:
     newest = replace(case.founding, version=1, replicas=(("n1@1", "n2", "n3"), *case.founding.replicas[1:]))
     assert case.commit(newest) == [("remember", 1), ("adopt", 1)]
     case.told.clear()
-    case.keeper.look()
+    case.reconciler.look()
     assert case.told == []
-    case.keeper.erase([0])
+    case.reconciler.erase([0])
     assert case.told == [("begin", {0: 1}), ("host", "state of 0", 1)]
     assert case.found == {}
 
@@ -191,7 +191,7 @@ def test_a_damaged_copy_that_is_given_up_is_no_damage_any_more() -> None:
     case.commit(dealt(case.founding, partition, "n2", "n3", "n4"))
     case.found[partition] = "a bad record"
     case.told.clear()
-    case.keeper.erase([partition])
+    case.reconciler.erase([partition])
     assert case.told == [("give up", [partition])]
     assert case.found == {}
 
@@ -207,24 +207,24 @@ def test_a_map_that_cannot_be_written_down_is_taken_up_later() -> None:
     case.is_full = True
     newest = dealt(case.founding, 0, "n1", "n2", "n4")
     assert case.commit(newest) == []
-    case.keeper.look()
+    case.reconciler.look()
     case.is_full = False
     assert case.told == []
-    case.keeper.look()
+    case.reconciler.look()
     assert case.told == [("remember", 1), ("adopt", 1)]
 
 
 def test_copies_that_find_no_room_begin_later() -> None:
     case = Case()
     [partition] = [p for p in range(8) if p not in case.kept][:1]
-    case.keeper.map = dealt(case.founding, partition, "n1", "n2", "n3")  # as after a start
+    case.reconciler.map = dealt(case.founding, partition, "n1", "n2", "n3")  # as after a start
     case.is_full = True
-    case.keeper.look()
+    case.reconciler.look()
     assert case.told == []
     case.is_full = False
-    case.keeper.look()
+    case.reconciler.look()
     assert case.told[0] == ("begin", {partition: 1})
-    case.keeper.look()
+    case.reconciler.look()
     assert len(case.told) == 2, "once"
 
 
@@ -243,12 +243,12 @@ def test_who_missed_too_much_asks_a_peer_for_the_map() -> None:
     case = Case()
     case.newest = dealt(case.founding, 0, "n1", "n2", "n3")
     for _ in range(LOOKS_BEHIND - 1):
-        case.keeper.look()
+        case.reconciler.look()
     assert case.told == [], "it may come by itself"
-    case.keeper.look()
+    case.reconciler.look()
     assert case.told[:3] == [("ask", "n2"), ("remember", 1), ("adopt", 1)]
     for _ in range(2 * LOOKS_BEHIND):
-        case.keeper.look()
+        case.reconciler.look()
     assert [one for one in case.told if one[0] == "ask"] == [("ask", "n2")]
 
 
@@ -258,11 +258,11 @@ def test_a_damaged_copy_of_the_map_begins_anew_at_who_does_not_vote_about_it() -
     case.commit(follows)
     case.found[8] = "a bad record"
     case.told.clear()
-    case.keeper.look()
+    case.reconciler.look()
     assert case.told == [], "it may be the only voter still"
-    case.keeper.erase([8])
+    case.reconciler.erase([8])
     assert case.told == [("begin", {8: 1}), ("host", "state of 8", 1)]
-    case.keeper.look()
+    case.reconciler.look()
     assert len(case.told) == 2
 
 
@@ -280,4 +280,4 @@ def test_events_that_a_recovery_gave_up_are_not_offered_for_erasing_but_maps_are
     case = Case()
     surplus, damaged, *_, control = sorted(case.kept)
     case.found.update({surplus: SURPLUS, damaged: "a bad record", control: SURPLUS})
-    assert case.keeper.unused().keys() == {damaged, control}
+    assert case.reconciler.unused().keys() == {damaged, control}

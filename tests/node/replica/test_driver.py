@@ -19,7 +19,7 @@ from allsource.cluster.consensus.messages import (
     Role,
     RoleChange,
 )
-from allsource.cluster.consensus.validation import PeerNonsense
+from allsource.cluster.consensus.validation import ProtocolViolation
 from allsource.cluster.shell.replica import DISK_FULL_RETRY_US, Outcome
 from allsource.node.replica.driver import Driver
 from allsource.storage.files.sync_thread import SyncThread
@@ -374,12 +374,12 @@ async def test_a_peers_nonsense_is_for_its_connection_and_ends_nothing() -> None
 
     def senseless(_peer: str, _said: Any, _now: int) -> None:
         shell.core.orders.append(Ready(committed=[(0, 7)]))
-        raise PeerNonsense("two leaders in one term")
+        raise ProtocolViolation("two leaders in one term")
 
     shell.core.receive = shell.core.receive_beat = senseless  # type: ignore[method-assign]
     for hear, said in ((shell.driver.messages, []), (shell.driver.beat, BEAT)):
         shell.world.story.clear()
-        with pytest.raises(PeerNonsense):
+        with pytest.raises(ProtocolViolation):
             hear("n2", said)  # type: ignore[operator]
         await until(lambda: len(shell.world.story) >= 2)
         assert shell.world.story == ["pump", "committed 7, told 7"]

@@ -20,7 +20,7 @@ from allsource.node.replica.exit import (
     EXIT_SYNC_FAILED,
     EXIT_UNAVAILABLE,
 )
-from allsource.node.replica.member import Member
+from allsource.node.replica.member import ServingNode
 from allsource.storage.model.errors import Corrupt, DiskRanFull, StorageFault, Unavailable
 from tests.node.appends import append, events
 from tests.node.members import Cluster, Link, streams_in, until, wall_us
@@ -105,7 +105,7 @@ async def test_a_log_that_raises_loses_no_append(monkeypatch: pytest.MonkeyPatch
 def test_a_node_that_must_end_does_so_whatever_its_log_does(monkeypatch: pytest.MonkeyPatch) -> None:
     exits: list[int] = []
     monkeypatch.setattr(ending.os, "_exit", exits.append)
-    member = object.__new__(Member)
+    member = object.__new__(ServingNode)
     member._log = log = MortalLog()  # type: ignore[assignment]
     log.dead = True
     member.sync_failed(OSError(5, "Input/output error"))
@@ -121,7 +121,7 @@ def test_a_server_that_was_restarted_is_no_disk_that_failed(monkeypatch: pytest.
     """Nobody starts a node again whose disk is not to be trusted: a restart of the server ended all."""
     exits: list[int] = []
     monkeypatch.setattr(ending.os, "_exit", exits.append)
-    member = object.__new__(Member)
+    member = object.__new__(ServingNode)
     member._log = structlog.wrap_logger(None, processors=[lambda *_: ""])
     failed = StorageFault("a sync failed, and whether it was committed is unknown")
     failed.__cause__ = gone = Unavailable("the server cannot be reached, or went away")

@@ -28,7 +28,7 @@ from allsource.storage.model.log import PartitionWrite
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.node.appends import append, events
-from tests.node.members import Cluster, Member, streams_in, until
+from tests.node.members import Cluster, ServingNode, streams_in, until
 from tests.node.test_daemon import Nodes, settings_in
 
 P = 0
@@ -64,7 +64,7 @@ def damage(cluster: Cluster, node_id: str, partition: int = P) -> None:
     storage.entries = entries  # type: ignore[method-assign]
 
 
-async def cluster_with_an_event(cluster: Cluster) -> tuple[str, Member, list[str]]:
+async def cluster_with_an_event(cluster: Cluster) -> tuple[str, ServingNode, list[str]]:
     """A stream of the partition that has an event, its leader, and the other members."""
     stream = streams_in(P, 1)[0]
     leader = cluster.leader(P)

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from allsource.cluster.budgets.time_slices import AtOnce
+from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.consensus.messages import Role, RoleChange
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
-from allsource.node.observe.instruments import Measures
+from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.requests.context import Ticket
+from allsource.node.requests.context import RequestContext
 from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.node.requests.write.batcher import Ingest
+from allsource.node.requests.write.batcher import Batcher
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, make_entry
@@ -91,15 +91,15 @@ class Core:
     def schedule(self) -> None:
         self.scheduled += 1
 
-    def read(self, partition: int, ticket: object, min_index: int) -> None:
-        self.reads.append((ticket, min_index))
+    def read(self, partition: int, context: object, min_index: int) -> None:
+        self.reads.append((context, min_index))
 
 
 class Desk:
     """The write path, a loop turn at a time."""
 
     def __init__(
-        self, turns: AtOnce | None = None, limits: Limits | None = None, tag_bytes: int | None = None
+        self, turns: Scheduler | None = None, limits: Limits | None = None, tag_bytes: int | None = None
     ) -> None:
         """`tag_bytes`: what every user may store under a tag."""
         self.limits = limits or Limits()
@@ -107,16 +107,16 @@ class Desk:
         self.entries = RecentEntries(self.storage)
         self.core = Core(self.storage)
         self.metrics = LockFreeMetrics()
-        self.retried: list[Ticket] = []
+        self.retried: list[RequestContext] = []
         self.now = 0
-        self.turns = AtOnce() if turns is None else turns
-        self.ingest = Ingest(
+        self.turns = Scheduler() if turns is None else turns
+        self.batcher = Batcher(
             self.core,
             self.storage,
             self.entries,
             LockFreeEventQueue(2000),
             self.limits,
-            Measures(self.metrics),
+            Instruments(self.metrics),
             retry=self.retried.append,
             now_us=lambda: self.now,
             wall_us=lambda: 1000,
@@ -126,14 +126,16 @@ class Desk:
 
     def ask(
         self, request: AppendRequest, within_us: int = 5_000_000, user: str = ""
-    ) -> tuple[Ticket, list[Any]]:
+    ) -> tuple[RequestContext, list[Any]]:
         answers: list[Any] = []
-        ticket = Ticket(request, P, self.now, self.now + within_us, False, answers.append, user=user)
-        self.ingest.submit(ticket)
-        return ticket, answers
+        context = RequestContext(
+            request, P, self.now, self.now + within_us, False, answers.append, user=user
+        )
+        self.batcher.submit(context)
+        return context, answers
 
     def turn(self) -> bool:
-        more = self.ingest.pump()
+        more = self.batcher.pump()
         if self.core.unwritten:
             self.storage.write([PartitionWrite(P, entries=self.core.unwritten)])
             self.core.unwritten = []
@@ -141,7 +143,7 @@ class Desk:
 
     def commit(self, index: int) -> None:
         self.core.commit = index
-        self.ingest.committed(P, index)
+        self.batcher.committed(P, index)
 
     def counted(self, name: str) -> int:
         """What a counter stands at."""
@@ -157,13 +159,13 @@ class Desk:
             pass
         self.commit(len(self.core.log))
         reads, self.core.reads = self.core.reads, []
-        for ticket, index in reads:
-            ticket.confirmed(index, ok=True)
+        for context, index in reads:
+            context.confirmed(index, ok=True)
 
     def depose(self) -> None:
         self.core.leads = False
         self.core.term += 1
-        self.ingest.changed(RoleChange(P, self.core.term, Role.FOLLOWER, "n2"))
+        self.batcher.changed(RoleChange(P, self.core.term, Role.FOLLOWER, "n2"))
 
     def truncate(self, index: int) -> None:
         """The next owner overwrote what was not committed."""
@@ -178,4 +180,4 @@ class Desk:
     def lead_again(self) -> None:
         self.core.leads = True
         self.core.term += 1
-        self.ingest.changed(RoleChange(P, self.core.term, Role.LEADER, "n1"))
+        self.batcher.changed(RoleChange(P, self.core.term, Role.LEADER, "n1"))

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from allsource.cluster.budgets.time_slices import AtOnce, Turns
+from allsource.cluster.budgets.time_slices import Scheduler, TimeSlices
 from allsource.cluster.consensus.messages import Role, RoleChange
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, AppendResult
 from allsource.node.observe import metrics as names
-from allsource.node.requests.context import Ticket
-from allsource.node.requests.write import batcher as ingest_module
+from allsource.node.requests.context import RequestContext
+from allsource.node.requests.write import batcher as batcher_module
 from allsource.node.requests.write import pending as lanes_module
 from allsource.node.requests.write.batcher import (
     CHECKED_APART_BYTES,
@@ -49,7 +49,7 @@ def test_nothing_is_answered_before_it_is_committed() -> None:
     _, second = desk.ask(append(("a", events(2))))
     desk.turn()
     assert (first, second) == ([], [])
-    assert desk.ingest.under_way() == 2
+    assert desk.batcher.under_way() == 2
     desk.commit(1)
     assert isinstance(first[0], AppendResult)
     assert second == []
@@ -144,7 +144,7 @@ def test_what_was_proposed_before_the_news_of_a_new_term_does_not_save_what_is_o
     desk.truncate(1)
     new, new_answers = desk.ask(append(("b", events())))
     desk.turn()
-    desk.ingest.changed(RoleChange(P, 3, Role.LEADER, "n1"))
+    desk.batcher.changed(RoleChange(P, 3, Role.LEADER, "n1"))
     assert desk.retried == [old]
     desk.commit(1)
     assert old_answers == []
@@ -158,8 +158,8 @@ def test_a_door_that_fails_to_answer_one_caller_keeps_no_other_from_its_answer()
     def broken_door(_: Any) -> None:
         raise ValueError("no such connection")
 
-    ticket = Ticket(append(("a", events())), P, 0, 0, False, broken_door)
-    desk.ingest.submit(ticket)
+    context = RequestContext(append(("a", events())), P, 0, 0, False, broken_door)
+    desk.batcher.submit(context)
     _, answers = desk.ask(append(("b", events())))
     desk.turn()
     desk.commit(1)
@@ -171,7 +171,7 @@ def test_the_news_of_an_own_leadership_keeps_what_was_proposed_in_it() -> None:
     desk = Desk()
     _, answers = desk.ask(append(("a", events())))
     desk.turn()
-    desk.ingest.changed(RoleChange(P, 1, Role.LEADER, "n1"))
+    desk.batcher.changed(RoleChange(P, 1, Role.LEADER, "n1"))
     desk.commit(1)
     assert len(answers) == 1
 
@@ -203,12 +203,12 @@ def test_a_conflict_is_told_only_after_a_read_barrier() -> None:
 
 def test_a_conflict_of_a_deposed_owner_is_not_told() -> None:
     desk = Desk()
-    ticket, answers = desk.ask(append(("a", events()), expected=7))
+    context, answers = desk.ask(append(("a", events()), expected=7))
     desk.turn()
     desk.core.reads[0][0].confirmed(0, ok=False)
     assert answers == []
-    assert desk.retried == [ticket]
-    assert not ticket.in_doubt
+    assert desk.retried == [context]
+    assert not context.in_doubt
 
 
 def test_what_cannot_be_appended_now_says_why() -> None:
@@ -222,10 +222,10 @@ def test_what_cannot_be_appended_now_says_why() -> None:
     desk.turn()
     assert type(answers[0]) is Overloaded
     desk.core.moving = True
-    ticket, answers = desk.ask(append(("a", events())))
+    context, answers = desk.ask(append(("a", events())))
     desk.turn()
     assert answers == []
-    assert desk.retried == [ticket]
+    assert desk.retried == [context]
     assert desk.core.log == []
 
 
@@ -244,13 +244,13 @@ def test_an_obstacle_does_not_keep_a_retry_from_its_answer() -> None:
 def test_a_refusal_that_leaves_the_outcome_unknown_is_counted_as_that() -> None:
     """It stood among the rejections, of which none has happened."""
     desk = Desk()
-    ticket, answers = desk.ask(append(("a", events())))
+    context, answers = desk.ask(append(("a", events())))
     desk.turn()
     desk.depose()
     desk.truncate(1)
     desk.lead_again()
     desk.core.quorum = False
-    desk.ingest.submit(ticket)
+    desk.batcher.submit(context)
     desk.turn()
     assert [type(answer) for answer in answers] == [OutcomeUnknown]
     assert desk.counted(names.UNKNOWN_OUTCOMES) == 1
@@ -259,8 +259,8 @@ def test_a_refusal_that_leaves_the_outcome_unknown_is_counted_as_that() -> None:
 
 def test_an_expired_append_is_not_proposed() -> None:
     desk = Desk()
-    ticket, answers = desk.ask(append(("a", events())))
-    ticket.expire()
+    context, answers = desk.ask(append(("a", events())))
+    context.expire()
     desk.turn()
     assert desk.core.log == []
     assert answers[0].definite
@@ -279,7 +279,7 @@ def test_a_burst_that_takes_long_lets_the_loop_turn() -> None:
     for _ in range(3 * DRAIN_AT_ONCE):
         desk.ask(append(("a", events())))
     clock = iter(range(0, 100 * PUMP_US, PUMP_US))
-    desk.ingest._now_us = lambda: next(clock)
+    desk.batcher._now_us = lambda: next(clock)
     assert desk.turn()
     assert desk.turn()
     assert not desk.turn()
@@ -288,7 +288,7 @@ def test_a_burst_that_takes_long_lets_the_loop_turn() -> None:
 
 def shared_desk() -> Desk:
     """One at which several users ask."""
-    turns = AtOnce()
+    turns = Scheduler()
     turns.are_shared = lambda: True
     return Desk(turns)
 
@@ -299,7 +299,7 @@ def test_while_several_users_ask_no_large_append_waits_for_the_next_in_the_same_
     for _ in range(3):
         desk.ask(append(("a", events())))
     clock = iter(range(0, 100 * SHARED_PUMP_US, SHARED_PUMP_US))
-    desk.ingest._now_us = lambda: next(clock)
+    desk.batcher._now_us = lambda: next(clock)
     assert [desk.turn() for _ in range(3)] == [True, True, False]
     assert desk.proposed() == [1, 1, 1]
 
@@ -307,7 +307,7 @@ def test_while_several_users_ask_no_large_append_waits_for_the_next_in_the_same_
 def test_while_several_users_ask_a_large_append_is_checked_in_as_many_turns_as_it_takes() -> None:
     desk = shared_desk()
     ticks = iter(range(0, 100 * SHARED_PUMP_US, SHARED_PUMP_US // 2 + 1))
-    desk.ingest._now_us = lambda: next(ticks)
+    desk.batcher._now_us = lambda: next(ticks)
     two = pack_events([NewEvent("T", b"1" * 60) for _ in range(500)], compress=False)
     assert len(two) == 2
     _, answers = desk.ask(AppendRequest((AppendPart("a", ANY, two),)))
@@ -373,19 +373,19 @@ def test_an_append_that_those_before_it_leave_no_time_is_refused_at_once_and_def
 def test_what_would_end_as_unknown_is_refused_before_it_is_proposed() -> None:
     desk = Desk()
     _, answers = desk.ask(append(("b", events())), within_us=1_000_000)
-    desk.ingest._queue.drain()  # it waits while the others fill the way to the majority
+    desk.batcher._queue.drain()  # it waits while the others fill the way to the majority
     busy(desk, waiting=900, a_second=200)
-    ticket = Ticket(append(("b", events())), P, 0, desk.now + 1_000_000, False, answers.append)
-    desk.ingest._queue.try_push(ticket)
+    context = RequestContext(append(("b", events())), P, 0, desk.now + 1_000_000, False, answers.append)
+    desk.batcher._queue.try_push(context)
     desk.turn()
     (error,) = answers
     assert type(error) is QueueFull
-    assert not ticket.out
+    assert not context.out
 
 
 @pytest.mark.usefixtures("one_each")
 def test_so_many_wait_for_a_majority_and_the_rest_in_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ingest_module, "PENDING_MAX", 100)
+    monkeypatch.setattr(batcher_module, "PENDING_MAX", 100)
     desk = Desk()
     answers = [desk.ask(append(("a", events())))[1] for _ in range(250)]
     while desk.turn():
@@ -400,7 +400,7 @@ def test_so_many_wait_for_a_majority_and_the_rest_in_the_queue(monkeypatch: pyte
     assert len(desk.core.log) == 160
     desk.depose()
     assert len(desk.retried) == 100
-    assert desk.ingest.under_way() == 90
+    assert desk.batcher.under_way() == 90
     assert sum(map(len, answers)) == 60
 
 
@@ -422,13 +422,13 @@ def test_the_answers_of_one_great_commit_are_given_in_steps(
 ) -> None:
     monkeypatch.setattr(lanes_module, "GROUP_APPENDS_MAX", appends)
     now, soon = [0], list[Any]()
-    desk = Desk(Turns(soon.append, lambda: now[0], 100))
+    desk = Desk(TimeSlices(soon.append, lambda: now[0], 100))
     answers = [desk.ask(append(("a", events())))[1] for _ in range(500)]
     while desk.turn():
         pass
 
-    def told(ticket: Ticket) -> Any:
-        reply = ticket.reply
+    def told(context: RequestContext) -> Any:
+        reply = context.reply
         assert reply is not None
 
         def late(result: Any) -> None:
@@ -437,9 +437,9 @@ def test_the_answers_of_one_great_commit_are_given_in_steps(
 
         return late
 
-    for proposed in desk.ingest._lanes[P].pending:
-        for ticket in proposed.unanswered():
-            ticket.reply = told(ticket)
+    for proposed in desk.batcher._lanes[P].pending:
+        for context in proposed.unanswered():
+            context.reply = told(context)
     desk.commit(len(desk.core.log))
     assert sum(map(len, answers)) == ANSWERED_AT_ONCE
     while soon:
@@ -456,7 +456,7 @@ def test_the_answers_of_one_great_commit_are_given_in_steps(
 @pytest.mark.usefixtures("one_each")
 def test_what_was_committed_is_answered_so_even_if_the_leadership_ends_before_its_turn() -> None:
     soon = list[Any]()
-    desk = Desk(Turns(soon.append, lambda: 0, 0))
+    desk = Desk(TimeSlices(soon.append, lambda: 0, 0))
     answers = [desk.ask(append(("a", events())))[1] for _ in range(200)]
     while desk.turn():
         pass
@@ -464,7 +464,7 @@ def test_what_was_committed_is_answered_so_even_if_the_leadership_ends_before_it
     desk.depose()
     assert all(isinstance(answer[0], AppendResult) for answer in answers[:150])
     assert len(desk.retried) == 50
-    assert desk.ingest.under_way() == 0
+    assert desk.batcher.under_way() == 0
 
 
 @pytest.mark.parametrize("index", ["head", "mark"])
@@ -478,12 +478,12 @@ def test_a_damaged_record_that_an_append_meets_costs_the_partition_and_not_the_a
         raise Corrupt("a head that cannot be read")
 
     monkeypatch.setattr(desk.storage, index, damaged)
-    ticket, answers = desk.ask(append(("{t}s", events())), user="u")
+    context, answers = desk.ask(append(("{t}s", events())), user="u")
     desk.turn()
     assert [(partition, error.message) for partition, error in desk.core.quarantined] == [
         (P, "a head that cannot be read")
     ]
-    assert (desk.retried, answers, desk.core.log) == ([ticket], [], [])
+    assert (desk.retried, answers, desk.core.log) == ([context], [], [])
 
 
 def test_what_a_client_sends_wrong_is_refused_before_anything_is_decided() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from allsource.cluster.protocol.requests import AppendedStream, AppendRequest, AppendResult, ReadStream
-from allsource.node.requests.context import MARK_BYTES, REQUEST_OVERHEAD_BYTES, Deadlines, Ticket
+from allsource.node.requests.context import MARK_BYTES, REQUEST_OVERHEAD_BYTES, Deadlines, RequestContext
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -22,15 +22,17 @@ from allsource.storage.model.errors import (
 from tests.node.appends import append, events, marks_alone
 
 
-def ticket(
+def context(
     request: AppendRequest | ReadStream | None = None, deadline_us: int = 0
-) -> tuple[Ticket, list[Any]]:
+) -> tuple[RequestContext, list[Any]]:
     answers: list[Any] = []
-    return Ticket(request or append(("a", events())), 3, 0, deadline_us, False, answers.append), answers
+    return RequestContext(
+        request or append(("a", events())), 3, 0, deadline_us, False, answers.append
+    ), answers
 
 
 def test_a_ticket_is_answered_once() -> None:
-    one, answers = ticket()
+    one, answers = context()
     one.finish(NoMajority("first"))
     one.finish(NoMajority("second"))
     one.expire()
@@ -38,7 +40,7 @@ def test_a_ticket_is_answered_once() -> None:
 
 
 def test_an_append_that_is_out_at_its_deadline_is_unknown() -> None:
-    one, answers = ticket()
+    one, answers = context()
     one.out = True
     one.expire()
     assert type(answers[0]) is OutcomeUnknown
@@ -46,14 +48,14 @@ def test_an_append_that_is_out_at_its_deadline_is_unknown() -> None:
 
 
 def test_an_append_that_never_left_is_definite_at_its_deadline() -> None:
-    one, answers = ticket()
+    one, answers = context()
     one.expire()
     assert type(answers[0]) is NoOwner
     assert answers[0].definite
 
 
 def test_a_lost_attempt_stays_in_doubt() -> None:
-    one, answers = ticket()
+    one, answers = context()
     one.out = True
     one.lost()
     one.expire()
@@ -62,7 +64,7 @@ def test_a_lost_attempt_stays_in_doubt() -> None:
 
 @pytest.mark.parametrize("sent_twice", [False, True])
 def test_an_append_that_meets_its_own_first_attempt_is_no_duplicate(sent_twice: bool) -> None:
-    one, answers = ticket()
+    one, answers = context()
     one.out = True
     if sent_twice:
         one.lost()
@@ -71,7 +73,7 @@ def test_an_append_that_meets_its_own_first_attempt_is_no_duplicate(sent_twice: 
 
 
 def test_a_read_is_never_in_doubt() -> None:
-    one, answers = ticket(ReadStream("a"))
+    one, answers = context(ReadStream("a"))
     one.out = True
     one.lost()
     one.out = True
@@ -94,7 +96,7 @@ def test_a_read_is_never_in_doubt() -> None:
     ],
 )
 def test_what_a_refusal_says_about_an_earlier_attempt(error: AllsourceError, settles: bool) -> None:
-    one, answers = ticket()
+    one, answers = context()
     one.out = True
     one.lost()
     one.refuse(error)
@@ -104,7 +106,7 @@ def test_what_a_refusal_says_about_an_earlier_attempt(error: AllsourceError, set
 
 def test_a_refused_mark_says_nothing_about_an_earlier_attempt_of_marks_alone() -> None:
     """It may have happened, and what came after it is why the mark is refused now."""
-    one, answers = ticket(marks_alone(Mark("m", 3, 0)))
+    one, answers = context(marks_alone(Mark("m", 3, 0)))
     one.out = True
     one.lost()
     one.refuse(MarkRefused("m", 7, 0))
@@ -113,9 +115,9 @@ def test_a_refused_mark_says_nothing_about_an_earlier_attempt_of_marks_alone() -
 
 
 def test_the_size_of_a_request_is_that_of_what_it_holds() -> None:
-    small, _ = ticket()
-    large, _ = ticket(append(("a", events(size=900))))
-    marks, _ = ticket(marks_alone(*[Mark(f"m{number}", 1, 0) for number in range(10)]))
+    small, _ = context()
+    large, _ = context(append(("a", events(size=900))))
+    marks, _ = context(marks_alone(*[Mark(f"m{number}", 1, 0) for number in range(10)]))
     assert large.size > small.size + 850
     assert marks.size >= REQUEST_OVERHEAD_BYTES + 10 * MARK_BYTES
 
@@ -123,12 +125,12 @@ def test_the_size_of_a_request_is_that_of_what_it_holds() -> None:
 def test_the_event_types_of_a_read_count_too() -> None:
     """Tens of thousands of reads may wait for news, each with hundreds of types."""
     types = tuple(f"{number:0200}" for number in range(256))
-    read, _ = ticket(request=ReadStream("s", types=types, not_types=types, local=True, waits=True))
+    read, _ = context(request=ReadStream("s", types=types, not_types=types, local=True, waits=True))
     assert read.size > 2 * 256 * 200
 
 
 def test_without_an_earlier_attempt_a_refusal_is_what_it_says() -> None:
-    one, answers = ticket()
+    one, answers = context()
     one.out = True
     error = NoMajority("two of three are down")
     one.refuse(error)
@@ -137,7 +139,7 @@ def test_without_an_earlier_attempt_a_refusal_is_what_it_says() -> None:
 
 def test_deadlines_expire_in_their_time_and_only_once() -> None:
     deadlines = Deadlines()
-    held = [ticket(deadline_us=deadline) for deadline in (10_000, 500_000, 10_000_000)]
+    held = [context(deadline_us=deadline) for deadline in (10_000, 500_000, 10_000_000)]
     for one, _ in held:
         deadlines.add(one)
     assert deadlines.expire(9_000) == []
@@ -150,7 +152,7 @@ def test_deadlines_expire_in_their_time_and_only_once() -> None:
 
 def test_a_finished_ticket_is_no_longer_watched() -> None:
     deadlines = Deadlines()
-    one, answers = ticket(deadline_us=10_000)
+    one, answers = context(deadline_us=10_000)
     deadlines.add(one)
     assert deadlines
     one.finish(NoMajority("done"))
@@ -163,7 +165,7 @@ def test_nothing_is_kept_of_what_is_over() -> None:
     deadlines = Deadlines()
     for deadline in range(0, 60_000_000, 10_000):
         deadlines.expire(deadline)
-        one, _ = ticket(deadline_us=deadline + 50_000)
+        one, _ = context(deadline_us=deadline + 50_000)
         deadlines.add(one)
         one.finish(NoMajority("done"))
     assert len(deadlines._buckets) < 10

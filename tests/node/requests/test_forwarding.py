@@ -9,9 +9,9 @@ import pytest
 from allsource.cluster.membership.router import Decision, Forward
 from allsource.cluster.protocol.requests import PartitionPage, ReadPartition, Request
 from allsource.node.observe import metrics as names
-from allsource.node.observe.instruments import Measures
+from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.requests.context import Ticket
+from allsource.node.requests.context import RequestContext
 from allsource.node.requests.routing.forwarding import Forwarding
 from allsource.storage.model.errors import NoOwner, Unavailable
 
@@ -44,28 +44,28 @@ class Node:
 
     def __init__(self) -> None:
         self.cluster = Cluster()
-        self.retried: list[Ticket] = []
+        self.retried: list[RequestContext] = []
         self.metrics = LockFreeMetrics()
         self.forwarding = Forwarding(
-            self.cluster, self.cluster, Measures(self.metrics), lambda: 0, self.retried.append
+            self.cluster, self.cluster, Instruments(self.metrics), lambda: 0, self.retried.append
         )
 
-    def ask(self, *, waits: bool, within_us: int = 30_000_000) -> tuple[Ticket, list[Any]]:
+    def ask(self, *, waits: bool, within_us: int = 30_000_000) -> tuple[RequestContext, list[Any]]:
         answers: list[Any] = []
         request = ReadPartition(0, local=True, waits=waits)
-        ticket = Ticket(request, 0, 0, within_us, False, answers.append)
-        self.forwarding.send(ticket, Forward("n2"))
-        return ticket, answers
+        context = RequestContext(request, 0, 0, within_us, False, answers.append)
+        self.forwarding.send(context, Forward("n2"))
+        return context, answers
 
 
 @pytest.mark.parametrize("waits", [False, True])
 def test_local_reads_are_taken_back_from_a_peer_that_looks_dead(waits: bool) -> None:
     """It may be paused: then it closes no connection, and says nothing for as long as the read has."""
     node = Node()
-    ticket, answers = node.ask(waits=waits)
+    context, answers = node.ask(waits=waits)
     assert node.forwarding.take_back() == []
     node.cluster.silent.add("n2")
-    assert node.forwarding.take_back() == [ticket]
+    assert node.forwarding.take_back() == [context]
     assert node.forwarding.take_back() == []
     (reply,) = node.cluster.replies
     reply(NO_NEWS)  # it lives after all, and somebody else is asked by now

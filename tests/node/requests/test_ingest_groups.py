@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from allsource.cluster.budgets.time_slices import Turns
+from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.consensus.messages import Role, RoleChange
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, AppendResult
 from allsource.node.observe import metrics as names
@@ -52,7 +52,7 @@ def test_all_appends_of_a_turn_are_one_entry_and_each_has_its_own_answer() -> No
     asked = several(desk, 100)
     desk.turn()
     assert desk.proposed() == [100]
-    assert desk.ingest.under_way() == 100
+    assert desk.batcher.under_way() == 100
     desk.commit(1)
     position = 1
     for number, (request, (answer,)) in enumerate(asked):
@@ -61,7 +61,7 @@ def test_all_appends_of_a_turn_are_one_entry_and_each_has_its_own_answer() -> No
             P, 1, position, position + count - 1, ((request.parts[0].stream, 1, count),), False
         )
         position += count
-    assert desk.ingest.under_way() == 0
+    assert desk.batcher.under_way() == 0
 
 
 def test_a_lone_append_is_proposed_in_the_turn_in_which_it_came() -> None:
@@ -242,17 +242,17 @@ def test_heads_count_as_bytes_of_a_group() -> None:
 
 def test_after_a_change_of_leadership_each_append_of_an_entry_is_in_doubt() -> None:
     desk = Desk()
-    tickets = [desk.ask(append((f"s-{number}", events())))[0] for number in range(3)]
+    contexts = [desk.ask(append((f"s-{number}", events())))[0] for number in range(3)]
     desk.turn()
     desk.depose()
-    assert desk.retried == tickets
-    assert all(ticket.in_doubt for ticket in tickets)
-    assert desk.ingest.under_way() == 0
+    assert desk.retried == contexts
+    assert all(context.in_doubt for context in contexts)
+    assert desk.batcher.under_way() == 0
 
 
 def test_of_an_entry_that_is_answered_in_part_only_the_rest_is_lost() -> None:
     soon = list[Any]()
-    desk = Desk(Turns(soon.append, lambda: 0, 0))
+    desk = Desk(TimeSlices(soon.append, lambda: 0, 0))
     asked = [desk.ask(append((f"s-{number}", events())))[1] for number in range(ANSWERED_AT_ONCE + 10)]
     desk.turn()
     desk.commit(1)
@@ -263,7 +263,7 @@ def test_of_an_entry_that_is_answered_in_part_only_the_rest_is_lost() -> None:
     desk.truncate(1)  # of what is committed nothing is: here, so that the rest can only be lost
     desk.core.term += 1
     desk.overwritten("other")
-    desk.ingest.changed(RoleChange(P, desk.core.term, Role.FOLLOWER, "n2"))
+    desk.batcher.changed(RoleChange(P, desk.core.term, Role.FOLLOWER, "n2"))
     assert sum(map(len, asked)) == ANSWERED_AT_ONCE
     assert len(desk.retried) == 10
 
@@ -281,7 +281,7 @@ def test_an_entry_of_another_term_at_the_same_index_answers_none_of_a_group() ->
     assert [answers for _, answers in asked] == [[], [], []]
     assert again == []
     assert len(desk.retried) == 4
-    assert all(ticket.in_doubt for ticket in desk.retried)
+    assert all(context.in_doubt for context in desk.retried)
 
 
 # -- a group that is given up
@@ -302,9 +302,9 @@ def test_what_is_decided_when_the_partition_is_given_up_is_tried_elsewhere_and_n
     asked = [desk.ask(append((name, events()))) for name in ("a", "b", "damaged", "c")]
     desk.turn()
     assert desk.core.log == []
-    assert sorted(map(id, desk.retried)) == sorted(id(ticket) for ticket, _ in asked)
-    assert not any(ticket.in_doubt or ticket.out for ticket, _ in asked)
-    assert desk.ingest.under_way() == desk.ingest._answers.pending_count == 0
+    assert sorted(map(id, desk.retried)) == sorted(id(context) for context, _ in asked)
+    assert not any(context.in_doubt or context.out for context, _ in asked)
+    assert desk.batcher.under_way() == desk.batcher._answers.pending_count == 0
 
 
 def test_a_group_that_was_given_up_leaves_nothing_behind_in_the_owners_mind() -> None:

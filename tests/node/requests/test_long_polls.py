@@ -13,7 +13,7 @@ from allsource.cluster.protocol.requests import (
     ReadTag,
     read_from,
 )
-from allsource.node.requests.context import Ticket
+from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read import long_polls as module
 from allsource.storage.model.errors import Corrupt, Overloaded, Unavailable
 from tests.node.requests.written import Log
@@ -54,7 +54,9 @@ def ask(log: Log, request: Any, source: Caller | None = None, user: str = "") ->
     """What it is answered, once it is."""
     answers: list[Any] = []
     now = log.core.now
-    log.reads.local(Ticket(request, 0, now, now + WAIT_US, False, answers.append, 0, source, user=user))
+    log.reads.local(
+        RequestContext(request, 0, now, now + WAIT_US, False, answers.append, 0, source, user=user)
+    )
     return answers
 
 
@@ -201,12 +203,12 @@ def test_a_short_wait_ends_in_time_too(log: Log, began: int, wait_us: int) -> No
     """Looks come with the sweep for deadlines, every ten milliseconds."""
     answers: list[Any] = []
     log.core.now = began
-    ticket = Ticket(partition(4), 0, began, began + wait_us, False, answers.append)
-    log.reads.local(ticket)
+    context = RequestContext(partition(4), 0, began, began + wait_us, False, answers.append)
+    log.reads.local(context)
     while not answers:
         log.core.now += 10_000
         log.reads.watchers.look()
-    assert began + wait_us // 2 - module.LOOK_US <= log.core.now < ticket.deadline_us
+    assert began + wait_us // 2 - module.LOOK_US <= log.core.now < context.deadline_us
 
 
 def test_a_replica_that_is_behind_waits_until_it_has_the_event(log: Log) -> None:
@@ -356,7 +358,7 @@ def test_who_has_given_way_meanwhile_is_not_woken(monkeypatch: pytest.MonkeyPatc
 
 def test_large_requests_that_wait_leave_room_for_others() -> None:
     log = Log()
-    log.reads.watchers = module.Watchers(
+    log.reads.watchers = module.LongPolls(
         log.core, log.pages, ready=log.reads._ready, now_us=lambda: log.core.now, bytes_max=100_000
     )
     types = tuple(f"type {n}" for n in range(256))
@@ -372,7 +374,7 @@ def test_what_was_committed_before_its_turn_came_is_seen(log: Log) -> None:
     """The read looks at what was committed when it was asked, and finds nothing."""
     answers: list[Any] = []
     log.append(("a", 1))
-    ticket = Ticket(stream("a", 3), 0, 0, WAIT_US, False, answers.append)
+    context = RequestContext(stream("a", 3), 0, 0, WAIT_US, False, answers.append)
     log.core.commit = log.index
-    log.reads.serve(ticket, log.index - 1)
+    log.reads.serve(context, log.index - 1)
     assert numbers(answers) == [4]

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from allsource.cluster.budgets.time_slices import Turns
+from allsource.cluster.budgets.time_slices import TimeSlices
 from allsource.cluster.protocol.requests import (
     PartitionPage,
     ReadMark,
@@ -19,7 +19,7 @@ from allsource.cluster.protocol.requests import (
     TagPage,
 )
 from allsource.config.schema import Limits
-from allsource.node.requests.context import Ticket
+from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read import reads as reads_module
 from allsource.node.requests.read import runs as runs_module
 from allsource.storage.model.chunks import pack_events
@@ -209,9 +209,9 @@ def test_a_token_beyond_the_proved_log_is_refused_definitely(log: Log) -> None:
 
 def test_reads_that_were_answered_otherwise_are_forgotten(log: Log) -> None:
     answers: list[Any] = []
-    ticket = Ticket(ReadStream("a", local=True, token="0:99"), 0, 0, 0, False, answers.append, 99)
-    log.reads.local(ticket)
-    ticket.expire()
+    context = RequestContext(ReadStream("a", local=True, token="0:99"), 0, 0, 0, False, answers.append, 99)
+    log.reads.local(context)
+    context.expire()
     log.reads.forget_finished()
     log.reads.committed(0, 99)
     (error,) = answers
@@ -222,12 +222,12 @@ def test_reads_that_were_answered_otherwise_are_forgotten(log: Log) -> None:
 
 def test_reads_that_wait_for_their_token_are_bounded(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads_module, "BEHIND_MAX", 2)
-    tickets, answers = [], list[Any]()
+    contexts, answers = [], list[Any]()
     for _ in range(3):
-        tickets.append(Ticket(ReadStream("a", local=True), 0, 0, 0, False, answers.append, 99))
-        log.reads.local(tickets[-1])
+        contexts.append(RequestContext(ReadStream("a", local=True), 0, 0, 0, False, answers.append, 99))
+        log.reads.local(contexts[-1])
     assert [type(answer) for answer in answers] == [Overloaded]
-    tickets[0].expire()
+    contexts[0].expire()
     log.reads.forget_finished()
     answers.clear()
     assert log.ask(ReadStream("a", local=True, token="0:99"), local=True) == []
@@ -258,7 +258,7 @@ class SlowLog:
     def __init__(self) -> None:
         self.now = 0
         self.soon: list[Callable[[], None]] = []
-        self.log = Log(turns=Turns(self.soon.append, lambda: self.now, 10_000))
+        self.log = Log(turns=TimeSlices(self.soon.append, lambda: self.now, 10_000))
         self.log.append(("a", 1))
         self.log.core.commit = 1
         self.served = 0
@@ -271,14 +271,14 @@ class SlowLog:
 
         self.log.storage.head = slowly  # type: ignore[method-assign]
 
-    def ask(self, caller: Caller, count: int) -> list[Ticket]:
-        tickets = [
-            Ticket(ReadStream("a", local=True), 0, 0, 0, False, caller.answers.append, 0, caller)
+    def ask(self, caller: Caller, count: int) -> list[RequestContext]:
+        contexts = [
+            RequestContext(ReadStream("a", local=True), 0, 0, 0, False, caller.answers.append, 0, caller)
             for _ in range(count)
         ]
-        for ticket in tickets:
-            self.log.reads.local(ticket)
-        return tickets
+        for context in contexts:
+            self.log.reads.local(context)
+        return contexts
 
     def goes_round(self) -> None:
         callbacks, self.soon[:] = self.soon[:], []
@@ -298,8 +298,8 @@ def test_reads_take_a_share_of_each_turn_and_no_more() -> None:
 def test_reads_that_a_barrier_sets_free_together_take_turns_as_well() -> None:
     slow, caller = SlowLog(), Caller()
     for _ in range(100):
-        ticket = Ticket(ReadStream("a"), 0, 0, 0, False, caller.answers.append, 0, caller)
-        slow.log.reads.linearizable(ticket)
+        context = RequestContext(ReadStream("a"), 0, 0, 0, False, caller.answers.append, 0, caller)
+        slow.log.reads.linearizable(context)
     for barrier, _ in slow.log.core.barriers:
         barrier.confirmed(1, ok=True)
     assert slow.served == 2
@@ -325,11 +325,11 @@ def test_a_caller_with_one_read_does_not_wait_for_anothers_thousand() -> None:
 def test_no_read_is_served_to_a_caller_that_does_not_take_its_answers() -> None:
     slow, deaf, other = SlowLog(), Caller(), Caller()
     deaf.takes = False
-    tickets = slow.ask(deaf, 3)
+    contexts = slow.ask(deaf, 3)
     slow.ask(other, 1)
     slow.goes_round()
     assert (len(deaf.answers), len(other.answers), slow.served) == (0, 1, 1)
-    tickets[0].expire()
+    contexts[0].expire()
     slow.log.reads.forget_finished()
     deaf.takes = True
     slow.log.reads.eased(deaf)
@@ -340,11 +340,11 @@ def test_no_read_is_served_to_a_caller_that_does_not_take_its_answers() -> None:
 def test_the_reads_of_a_connection_that_has_ended_cost_nothing() -> None:
     slow, gone = SlowLog(), Caller()
     gone.takes = False
-    tickets = slow.ask(gone, 50)
+    contexts = slow.ask(gone, 50)
     gone.closing = True
     slow.log.reads.eased(gone)
     assert slow.served == 0
-    assert all(ticket.reply is None for ticket in tickets)
+    assert all(context.reply is None for context in contexts)
     assert not slow.log.reads._lanes
 
 

@@ -790,7 +790,7 @@ async def test_a_stopped_member_answers_everything_that_it_had() -> None:
             if other != victim:
                 cluster.cut(victim, other)
         asked = [asyncio.ensure_future(cluster.ask(victim, append(("a", events())))) for _ in range(3)]
-        await until(lambda: cluster.members[victim].ingest.under_way() == 3)
+        await until(lambda: cluster.members[victim].batcher.under_way() == 3)
         member = cluster.members.pop(victim)
         member.stop()
         assert [type(answer) for answer in await asyncio.gather(*asked)] == [OutcomeUnknown] * 3

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from allsource.cluster.budgets.time_slices import AtOnce
+from allsource.cluster.budgets.time_slices import Scheduler
 from allsource.cluster.protocol.requests import (
     PartitionPage,
     ReadMark,
@@ -17,10 +17,10 @@ from allsource.cluster.protocol.requests import (
     parse_token,
 )
 from allsource.config.schema import Limits
-from allsource.node.consumer_groups.host import GroupDesk
-from allsource.node.observe.instruments import Measures
+from allsource.node.consumer_groups.host import GroupHost
+from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.requests.context import Ticket
+from allsource.node.requests.context import RequestContext
 from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.read.pages import Pages
 from allsource.node.requests.read.reads import Barrier, Reads
@@ -47,8 +47,8 @@ class Core:
         self.forks: Lineage = ()
         self.barriers: list[tuple[Barrier, int]] = []
 
-    def read(self, partition: int, ticket: Any, min_index: int) -> None:
-        self.barriers.append((ticket, min_index))
+    def read(self, partition: int, context: Any, min_index: int) -> None:
+        self.barriers.append((context, min_index))
 
     def lineage(self, partition: int) -> Lineage:
         return self.forks
@@ -66,21 +66,21 @@ class Core:
 class Log:
     """One partition's log being written, the events that are in it, and the reads over it."""
 
-    def __init__(self, limits: Limits | None = None, turns: AtOnce | None = None) -> None:
+    def __init__(self, limits: Limits | None = None, turns: Scheduler | None = None) -> None:
         self.storage = MemoryStorage(partition_count=1)
         self.core = Core()
-        self.retried: list[Ticket] = []
+        self.retried: list[RequestContext] = []
         self.metrics = LockFreeMetrics()
         self.entries = RecentEntries(self.storage)
         self.pages = Pages(self.storage, self.entries, limits or Limits())
         self.reads = Reads(
             self.core,
             self.pages,
-            GroupDesk(self.pages, 1, lambda partition: 1, lambda: self.core.now),
-            Measures(self.metrics),
+            GroupHost(self.pages, 1, lambda partition: 1, lambda: self.core.now),
+            Instruments(self.metrics),
             retry=self.retried.append,
             now_us=lambda: self.core.now,
-            turns=turns or AtOnce(),
+            turns=turns or Scheduler(),
         )
         self.events: list[Event] = []
         self.index = 0
@@ -143,6 +143,6 @@ class Log:
 
     def ask(self, request: ReadStream | ReadPartition | ReadTag | ReadMark, *, local: bool) -> list[Any]:
         answers: list[Any] = []
-        ticket = Ticket(request, 0, 0, 0, False, answers.append, parse_token(request.token, 0))
-        (self.reads.local if local else self.reads.linearizable)(ticket)
+        context = RequestContext(request, 0, 0, 0, False, answers.append, parse_token(request.token, 0))
+        (self.reads.local if local else self.reads.linearizable)(context)
         return answers

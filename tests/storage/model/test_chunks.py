@@ -13,7 +13,7 @@ import zstandard
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from allsource.config.fields import knobs_of
+from allsource.config.fields import fields_of
 from allsource.config.schema import Limits
 from allsource.config.values import Size
 from allsource.storage.model.chunks import (
@@ -161,7 +161,7 @@ def test_a_large_event_has_a_chunk_of_its_own() -> None:
 
 
 def test_the_largest_event_that_may_be_fits_into_its_chunk() -> None:
-    size = knobs_of(Limits)["event_bytes_max"].kind
+    size = fields_of(Limits)["event_bytes_max"].kind
     assert isinstance(size, Size)
     assert size.most + EVENT_OVERHEAD_BYTES + EVENT_TYPE_BYTES_MAX == EVENT_RAW_MAX
     event = NewEvent("t" * EVENT_TYPE_BYTES_MAX, b"d" * 70_000, b"m" * 70_000, BINARY)

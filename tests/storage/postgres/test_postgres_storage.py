@@ -27,7 +27,7 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.log import HardState, PartitionWrite
 from allsource.storage.open import open_storage
 from allsource.storage.postgres.driver import connect, parse_target
-from allsource.storage.postgres.key_filter import BloomFilter, Seen
+from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter
 from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.storage import PostgresStorage
 from tests.storage.contract import (
@@ -261,7 +261,7 @@ def test_what_a_dropped_partition_held_is_deleted_afterwards(postgres_url: str) 
 def test_a_schema_that_is_in_use_is_refused(postgres_url: str) -> None:
     storage = open_postgres(postgres_url)
     with pytest.raises(DirectoryInUse, match="in use by another process"):
-        open_postgres(postgres_url, lock_patience_s=0.1)
+        open_postgres(postgres_url, lock_timeouts_s=0.1)
     drop(storage)
     open_postgres(postgres_url).close()
 
@@ -609,7 +609,7 @@ def test_new_ids_and_new_streams_are_not_asked_for(postgres_url: str) -> None:
 
 
 def test_a_filter_never_forgets_and_seldom_errs() -> None:
-    seen = Seen()
+    seen = KeyFilter()
     random = Random(7)
     ids = [random.randbytes(16) for _ in range(200_000)]
     stored = BloomFilter(100_000)

@@ -72,7 +72,7 @@ def test_the_work_resumes_after_a_restart(tmp_path, monkeypatch, size, ending) -
         logs = filled(storage, size)
         before = used(live)
         if ending != "closed at once":
-            patch.setattr(tidying.Tidying, "_reclaim" if "before" in ending else "_collect_blobs", print)
+            patch.setattr(tidying.Reclaimer, "_reclaim" if "before" in ending else "_collect_blobs", print)
         drop_half(storage, logs)
         if ending != "closed at once":
             copy_while_open(storage, live, path)
@@ -85,14 +85,14 @@ def test_a_nearly_full_disk_is_freed_one_file_at_a_time(tmp_path, monkeypatch) -
     with closing(open_rocks(tmp_path)) as storage:
         logs = filled(storage, LARGE_EVENT)
         before, copied = used(tmp_path), []
-        compact = tidying.Tidying._compact
+        compact = tidying.Reclaimer._compact
 
         def watched(self, family, begin, end) -> None:
             old = {file.path for file in storage._database.blob_files()}
             compact(self, family, begin, end)
             copied.append(sum(file.size for file in storage._database.blob_files() if file.path not in old))
 
-        monkeypatch.setattr(tidying.Tidying, "_compact", watched)
+        monkeypatch.setattr(tidying.Reclaimer, "_compact", watched)
         monkeypatch.setattr(tidying, "free_bytes", lambda _: before // 4)
         storage.drop(0, 2)
         wait_until_halved(storage, before)
