@@ -1,10 +1,12 @@
-"""What every run of pytest here shares, tests and stories alike."""
+"""What every run of pytest here shares: unit and integration tests."""
 
 from __future__ import annotations
 
 import signal
 
 import pytest
+
+from tests.tiers import is_full
 
 
 class _FailuresAtOnce:
@@ -20,7 +22,12 @@ class _FailuresAtOnce:
             )
 
 
-@pytest.hookimpl(trylast=True)  # behind the terminal's own
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if is_full(item.nodeid):
+        item.add_marker(pytest.mark.full)
+
+
+@pytest.hookimpl(trylast=True)  # after the terminal's own
 def pytest_configure(config: pytest.Config) -> None:
     terminal = config.pluginmanager.get_plugin("terminalreporter")
     if isinstance(terminal, pytest.TerminalReporter):

@@ -15,6 +15,8 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
+from tests import tiers
+
 ROOT = Path(__file__).resolve().parent.parent
 
 FAKE_PYTHON = """\
@@ -144,27 +146,26 @@ def test_an_old_python_is_one_clear_line(checkout: Checkout) -> None:
 
 CHECKS = ["ruff format --check .", "ruff check --quiet .", "mypy --no-error-summary"]
 COMPILED = (
-    "-n 2 -p tests.compiled tests/cluster tests/node tests/storage/model"
+    "-n 3 -p tests.compiled tests/cluster tests/node tests/storage/model"
     " tests/simulation/test_simulation.py"
 )
+RUNS = ["-n 3 tests", COMPILED, "integration"]
+QUICK, REST, ANY = "not slow and not full", "not slow and full", "slow or not slow"
 MEASURED = "coverage run -m pytest -p no:cacheprovider"
 
 
 @pytest.mark.parametrize(
     ("arguments", "calls"),
     [
-        (
-            [],
-            [
-                "pytest -m not slow -n 2 tests",
-                f"pytest -m not slow {COMPILED}",
-                "pytest -m not slow integration",
-            ],
-        ),
-        (["--all"], ["pytest -n 2 tests", f"pytest {COMPILED}", "pytest integration"]),
+        ([], [f"pytest -m {QUICK} -n 3 tests", f"pytest -m {QUICK} integration"]),
+        (["--full"], [f"pytest -m not slow {run}" for run in RUNS]),
+        (["--all"], [f"pytest -m {ANY} {run}" for run in RUNS]),
         (["tests/config", "-x"], ["pytest -m not slow tests/config -x"]),
         (["--coverage", "a"], [f"{MEASURED} -m not slow a", "coverage combine --quiet", "coverage report"]),
-        (["--all", "--coverage", "a"], [f"{MEASURED} a", "coverage combine --quiet", "coverage report"]),
+        (
+            ["--all", "--coverage", "a"],
+            [f"{MEASURED} -m {ANY} a", "coverage combine --quiet", "coverage report"],
+        ),
     ],
 )
 def test_what_is_checked(checkout: Checkout, arguments: list[str], calls: list[str]) -> None:
@@ -192,13 +193,31 @@ def test_a_test_that_fails_fails_the_command(
     assert done.returncode == 1
 
 
-@pytest.mark.parametrize(("built", "status", "last"), [(3, 0, ["pytest integration"]), (1, 1, [])])
+@pytest.mark.parametrize(
+    ("built", "status", "last"), [(3, 0, [f"pytest -m {ANY} integration"]), (1, 1, [])]
+)
 def test_no_compiler_is_no_fault_and_a_failed_build_is(
     checkout: Checkout, built: int, status: int, last: list[str]
 ) -> None:
     (checkout.root / "scripts/compile").write_text(f"#!/bin/sh\nexit {built}\n")
     done = checkout.run("test", checkout.python(), "--all")
-    assert (done.returncode, done.stdout.splitlines()) == (status, [*CHECKS, "pytest -n 2 tests", *last])
+    assert (done.returncode, done.stdout.splitlines()) == (
+        status,
+        [*CHECKS, f"pytest -m {ANY} -n 3 tests", *last],
+    )
+
+
+def test_the_rest_repeats_nothing_of_the_quick_run(checkout: Checkout) -> None:
+    done = checkout.run("test", checkout.python(), "--rest")
+    calls = [f"-m {REST} -n 3 tests", f"-m not slow {COMPILED}", f"-m {REST} integration"]
+    assert (done.returncode, done.stdout.splitlines()) == (0, [f"pytest {call}" for call in calls])
+
+
+@pytest.mark.parametrize("pattern", [*tiers.FULL, *tiers.QUICK])
+def test_each_pattern_of_the_tiers_names_a_test(pattern: str) -> None:
+    path, _, name = pattern.partition("::")
+    files = [file for file in ROOT.glob(f"{path}*") if file.is_file()]
+    assert any(f"def {name.partition('[')[0] or 'test_'}" in file.read_text() for file in files)
 
 
 def test_the_hooks_of_a_commit_check_the_same() -> None:
