@@ -7,7 +7,7 @@ What lives here
                  (writing `events`, `event_streams` and `marks`)
     repository   `PostgresEventStreamRepository`: appends are transactions (`appending`) on connections of
                  a `pool`; many processes may share it
-    a node       `storage` (the node's `Storage`; `reading` is the half that only reads) over `overlay`
+    a node       `storage` (the node's `Storage`) over `overlay`
                  (what is not in the database yet), `seen` (what need not be asked), `partition_log`,
                  `log_tables` and `log_indexes` (statements) and `session` (connections, the lock, syncs)
                  on `bridge` (a private event loop); `projection` copies what the cluster has committed
@@ -29,7 +29,7 @@ An example, to be pasted into ``python -m asyncio``: what is appended can be ask
     await connection.close()
 
 What is not here
-    asyncio in what a node calls (`storage`, `reading`): asyncpg forces it on what stands behind that, and
+    asyncio in what a node calls (`storage`): asyncpg forces it on what stands behind that, and
     `bridge` keeps it there. Nothing imports asyncpg before somebody asks for PostgreSQL.
 
 Trade-offs

@@ -5,49 +5,84 @@ RocksDB hands each batch to the operating system before `write` returns (rocksdi
 `manual_wal_flush`): a killed process loses nothing that it wrote, a power cut loses what was not
 synced. `sync` fsyncs the write-ahead log; with durability "os" there is nothing left for it to do.
 
-What only reads is in `reading`. `keys` has the layout, `batch` how a write becomes a batch, `opening` and
+What a start needs is never found by a scan: the end of a log by one reverse seek, terms and configurations
+by small marks in `meta`, holes by counting keys (`contiguity`).
+
+`keys` has the layout, `batch` how a write becomes a batch, `opening` and
 `database` opening and faults, `pressure` the refusals, `checkpoint` copies, `options` the tuning, and
 `figures` what /metrics shows.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import starmap
 from pathlib import Path
 from threading import Lock
+from typing import TypeVar
+
+from rocksdict import RdictIter, ReadOptions
 
 from allsource.storage.files.directory import DataDirectory, claim_directory
 from allsource.storage.files.disk_full import disk_ran_full, means_full
-from allsource.storage.interface import Refusal
+from allsource.storage.interface import Checked, Refusal
+from allsource.storage.model.entry import (
+    Configuration,
+    Entry,
+    Place,
+    check_record,
+    decode_entry,
+    span_of,
+)
 from allsource.storage.model.errors import (
+    PEERS_GO_ON,
     Corrupt,
     DiskFull,
     DiskRanFull,
     Overloaded,
     StorageFault,
 )
-from allsource.storage.model.log import PartitionWrite
+from allsource.storage.model.index_rows import Index, Row
+from allsource.storage.model.log import (
+    ConfigurationAt,
+    HardState,
+    MarkAt,
+    PartitionState,
+    PartitionWrite,
+    StreamHead,
+    StreamSlice,
+    TagHead,
+    TagSlice,
+    TermStart,
+)
+from allsource.storage.model.recent import Recent
+from allsource.storage.model.verification import audit
 from allsource.storage.model.writes import combined
 from allsource.storage.rocksdb import keys
-from allsource.storage.rocksdb.batch import BatchBuilder, Tail, dropping
+from allsource.storage.rocksdb.batch import CACHED_HEADS, BatchBuilder, HeadCache, Tail, dropping
 from allsource.storage.rocksdb.checkpoint import take_checkpoint
-from allsource.storage.rocksdb.database import Batch, fault_of, named_faults
+from allsource.storage.rocksdb.contiguity import count_keys, find_holes
+from allsource.storage.rocksdb.database import Batch, fault_of, named_faults, noted_fault
 from allsource.storage.rocksdb.metrics import figures
 from allsource.storage.rocksdb.migration import ConvertedCopy, migrated
 from allsource.storage.rocksdb.opening import open_database
 from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
-from allsource.storage.rocksdb.reading import RocksReads
 from allsource.storage.rocksdb.reclaim import Reclaimer
 from allsource.storage.rocksdb.repair import Damage
 
 FSYNC = "fsync"
 
 
-class RocksStorage(RocksReads):
-    """See the module's page, and `storage.interface` for what the methods promise."""
+class RocksStorage:
+    """See the module's page, and `storage.interface` for what the methods promise.
+
+    Three things are kept in memory, and `write` keeps them in step with the database:
+    `_tails`, `_heads`, and `_found`, for each partition the entry in which its last reader was (index,
+    first position, and the position behind it).
+    """
 
     def __init__(
         self,
@@ -64,7 +99,11 @@ class RocksStorage(RocksReads):
         `read_only`: nothing is written, and recovery changes no file. Raises `StorageFault` and its kinds;
         then the directory is released.
         """
-        super().__init__()
+        self._tails: dict[int, Tail] = {}
+        self._heads: HeadCache = Recent(CACHED_HEADS)
+        self._found: dict[int, tuple[int, int, int]] = {}
+        self._holes: dict[int, int] = {}
+        """By partition, an index that its log lacked when the database was opened."""
         self.path = directory.path
         self.partition_count = directory.format.partitions
         self._fsync = durability == FSYNC
@@ -95,6 +134,52 @@ class RocksStorage(RocksReads):
     def _open(self, options: RocksOptions, *, read_only: bool) -> None:
         self._opened = open_database(self._directory, options, read_only=read_only)
         self._database, _, self.identity = self._opened
+
+    # -- the start
+
+    def _survey(self, partitions: int) -> list[int]:
+        """Look for holes in the logs of a database that was just recovered. Returns the partitions that
+        may have been dropped without their space being reclaimed."""
+        last_indexes = {}
+        for partition in range(partitions):
+            with suppress(Exception):  # `load` reports it
+                last_indexes[partition] = self._last_index(partition)
+        count = count_keys(self._database.events)
+        self._holes = find_holes(self._database.events, count, last_indexes)
+        if count is None or not count.range_tombstones:
+            return []
+        return [partition for partition, last in last_indexes.items() if not last]
+
+    @named_faults
+    def load(self, partition: int) -> PartitionState:
+        if partition in self._holes:
+            raise self._missing(partition, self._holes[partition])
+        tail = self._tail(partition)
+        stored = self._database.meta.get(keys.hard_key(partition))
+        hard = keys.unpack_hard(stored) if stored else HardState()
+        if hard.commit > tail.last_index:
+            raise Corrupt(
+                f"{self.path}: partition {partition} was committed up to index {hard.commit}, but its log"
+                f" ends at {tail.last_index}; {PEERS_GO_ON}",
+                partition=partition,
+            )
+        marks = list(self._database.scan(keys.META, keys.term_key(partition, 0)[:3]))
+        return PartitionState(
+            partition=partition,
+            hard=hard,
+            last_index=tail.last_index,
+            last_term=tail.last_term,
+            terms=[TermStart(keys.index_of(key), keys.unpack_u64(term)) for key, term in marks],
+            next_position=tail.next_position,
+            last_timestamp_us=tail.last_timestamp_us,
+            configurations=self._configurations(partition),
+        )
+
+    def _configurations(self, partition: int) -> list[ConfigurationAt]:
+        prefix = keys.configuration_key(partition, 0)[:3]
+        indexes = [keys.index_of(key) for key, _ in self._database.scan(keys.META, prefix)]
+        entries = self._entries_at(partition, indexes)
+        return [ConfigurationAt(entry.index, Configuration.decode(entry.payload())) for entry in entries]
 
     # -- writing
 
@@ -164,6 +249,337 @@ class RocksStorage(RocksReads):
             )
             raise self._fault from error
 
+    # -- the log
+
+    @named_faults
+    def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]:
+        records = self._raw(partition, first, last, bytes_max)
+        found = [
+            self._decoded(partition, index, record, whole=False)
+            for index, record in enumerate(records, first)
+        ]
+        if found:
+            self._found[partition] = (found[-1].index, found[-1].first_position, found[-1].next_position)
+        return found
+
+    @named_faults
+    def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
+        found = self._raw(partition, first, last, bytes_max)
+        for index, record in enumerate(found, first):
+            check_record(record, partition, index)
+        return found
+
+    @named_faults
+    def check(self, partition: int, first: int, bytes_max: int) -> Checked:
+        options = ReadOptions()
+        options.fill_cache(False)  # type: ignore[call-arg]  # its stub has forgotten the argument
+        records = self._raw(partition, first, keys.INDEX_MAX, bytes_max, options)
+        # RocksDB has verified each block and blob. To verify the chunks once more would cost ten times as
+        # much.
+        for index, record in enumerate(records, first):
+            check_record(record, partition, index)
+        return Checked(len(records), sum(map(len, records)))
+
+    @named_faults
+    def check_indexes(self, partition: int, start: bytes, bytes_max: int) -> tuple[int, bytes]:
+        """Read about `bytes_max` of a partition's rows in the families other than `events`, so that RocksDB
+        verifies their blocks. `meta` and the default family are read with partition 0. Raises `Corrupt`.
+
+        Returns the bytes read and the next `start`, which is empty before the first row and after the last.
+        """
+        options = ReadOptions()
+        options.fill_cache(False)  # type: ignore[call-arg]
+        database, own = self._database, keys.partition_prefix(partition)
+        ranges = [(database.families[name], own) for name in keys.BY_PARTITION if name != keys.EVENTS]
+        if partition == 0:
+            ranges += [(database.meta, b""), (database.db, b"")]
+        size, first, resume = 0, start[0] if start else 0, start[1:]
+        for number, (family, prefix) in enumerate(ranges[first:], first):
+            cursor = family.iter(options)
+            cursor.seek(resume if number == first and resume else prefix)
+            while cursor.valid() and (key := cursor.key()).startswith(prefix):
+                if size and size >= bytes_max:
+                    return size, bytes([number]) + key
+                size += len(key) + len(cursor.value())
+                cursor.next()
+            cursor.status()
+        return size, b""
+
+    def _raw(
+        self, partition: int, first: int, last: int, bytes_max: int, options: ReadOptions | None = None
+    ) -> list[bytes]:
+        last = min(last, self._tail(partition).last_index)
+        found: list[bytes] = []
+        if first > last:
+            return found
+        # The keys need not be read: each record says, under its CRC, which entry it is.
+        cursor = self._database.events.iter(options)
+        cursor.seek(keys.entry_key(partition, first))
+        size = 0
+        for index in range(first, last + 1):
+            record = cursor.value() if cursor.valid() else self._record(partition, index)
+            if record is None:
+                raise self._missing(partition, index)
+            size += len(record)
+            if found and size > bytes_max:
+                break
+            found.append(record)
+            if cursor.valid():
+                cursor.next()
+        return found
+
+    def _record(self, partition: int, index: int) -> bytes | None:
+        """An entry by itself. A cursor reads the blocks behind and before what it is asked for, also those
+        that hold nothing any more: it may fail at the damage of a neighbour, or of what was dropped here.
+        This looks into no block but the entry's own."""
+        record: bytes | None = self._database.events.get(keys.entry_key(partition, index))
+        return record
+
+    @named_faults
+    def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
+        return self._entries_at(partition, indexes)
+
+    def _entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
+        get = self._database.events.get
+        records: list[bytes | None]
+        if len(indexes) == 1:
+            records = [get(keys.entry_key(partition, indexes[0]))]
+        else:
+            records = get([keys.entry_key(partition, index) for index in indexes]) or []
+        return [
+            self._decoded(partition, index, record, whole=False)
+            for index, record in zip(indexes, records, strict=True)
+        ]
+
+    def _decoded(self, partition: int, index: int, record: bytes | None, *, whole: bool) -> Entry:
+        if record is None:
+            raise self._missing(partition, index)
+        entry = decode_entry(record, whole=whole)
+        if entry.index != index or entry.partition != partition:
+            raise Corrupt(
+                f"{self.path}: at {partition}/{index} lies the entry {entry.partition}/{entry.index};"
+                f" {PEERS_GO_ON}"
+            )
+        return entry
+
+    def _missing(self, partition: int, index: int) -> Corrupt:
+        return Corrupt(
+            f"{self.path}: partition {partition} has no entry {index}, its log ends at"
+            f" {self._tail(partition).last_index}; {PEERS_GO_ON}"
+        )
+
+    @named_faults
+    def index_of_position(self, partition: int, position: int) -> int | None:
+        """Interpolation search: with one event an entry, the first guess is right.
+
+        Every other step halves the range, so that no log, however uneven, takes more than twice the
+        steps of a binary search. What was found last narrows the range: readers go on where they were.
+        """
+        tail = self._tail(partition)
+        if not 1 <= position < tail.next_position:
+            return None
+        low, low_position = 1, 1
+        high, high_position = tail.last_index, tail.next_position
+        guess, halve = 0, False
+        if known := self._found.get(partition):
+            guess, first, behind = known
+        while True:
+            if guess:
+                if position < first:
+                    high, high_position = guess - 1, first
+                elif position < behind:
+                    self._found[partition] = (guess, first, behind)
+                    return guess
+                else:
+                    low, low_position = guess + 1, behind
+            if low > high:
+                raise self._missing(partition, low)
+            if halve:
+                guess = (low + high) // 2
+            else:
+                ahead, span = position - low_position, high_position - low_position
+                guess = low + ahead * (high - low + 1) // span
+            halve = not halve
+            first, behind = self._span(partition, guess)
+
+    def _span(self, partition: int, index: int) -> tuple[int, int]:
+        record = self._database.events.get(keys.entry_key(partition, index))
+        if record is None:
+            raise self._missing(partition, index)
+        first, count = span_of(record)
+        return first, first + count
+
+    # -- the indexes
+
+    @named_faults
+    def head(self, partition: int, stream: str) -> StreamHead | None:
+        key = keys.stream_key(partition, stream)
+        head = self._heads[key]
+        if head is None:
+            created = self._database.streams.get(key)
+            if created is None:
+                return None
+            head = self._head_of(self._database.partition_index.iter(), key, created)
+            self._heads.put(key, head)
+        return head
+
+    def _head_of(self, cursor: RdictIter, key: bytes, created: bytes) -> StreamHead:
+        """The head of the stream with this key, of its creation and of its last slice."""
+        prefix = key + b"\0"
+        cursor.seek_for_prev(prefix + keys.LAST)
+        if not cursor.valid() or not cursor.key().startswith(prefix):
+            cursor.status()
+            raise Corrupt(
+                f"{self.path}: stream {keys.stream_of(key)!r} was created, but nothing of it is indexed;"
+                f" {PEERS_GO_ON}"
+            )
+        last = keys.slice_of(cursor.key(), cursor.value())
+        version = last.first_version + last.count - 1
+        return StreamHead(version, last.index, keys.unpack_u64(created), last.timestamp_us)
+
+    def place_of_append(self, partition: int, first_event_id: bytes) -> Place | None:
+        key = keys.id_key(partition, first_event_id)
+        try:  # asked for each append, and `named_faults` would take as long as the lookup
+            stored = self._database.ids.get(key)
+        except Exception as error:
+            raise noted_fault(self, error) from error
+        return None if stored is None else keys.place_of(stored)
+
+    @named_faults
+    def slices(
+        self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
+    ) -> list[StreamSlice]:
+        rows = _rows(
+            self._database.partition_index.iter(),
+            keys.prefix_of(partition, stream),
+            from_version,
+            forward=forward,
+        )
+        return _page(rows, keys.slice_of, from_version, forward=forward, slices_max=slices_max)
+
+    @named_faults
+    def tag_slices(
+        self, partition: int, tag: str, from_number: int, *, forward: bool, slices_max: int
+    ) -> list[TagSlice]:
+        rows = _rows(
+            self._database.tags.iter(), keys.prefix_of(partition, tag), from_number, forward=forward
+        )
+        return _page(rows, keys.tag_slice_of, from_number, forward=forward, slices_max=slices_max)
+
+    @named_faults
+    def tag_head(self, partition: int, tag: str) -> TagHead | None:
+        for last in self.tag_slices(partition, tag, keys.INDEX_MAX, forward=False, slices_max=1):
+            return TagHead(last.first_number + last.count - 1, last.index)
+        return None
+
+    @named_faults
+    def mark(self, partition: int, name: str, *, index_max: int = keys.INDEX_MAX) -> MarkAt | None:
+        prefix = keys.prefix_of(partition, name)
+        cursor = self._database.marks.iter()
+        cursor.seek_for_prev(prefix + keys.pack_u64(index_max) + keys.LAST)
+        if cursor.valid() and (key := cursor.key()).startswith(prefix):
+            return keys.move_of(key, cursor.value())
+        cursor.status()
+        return None
+
+    @named_faults
+    def streams(
+        self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
+    ) -> list[tuple[str, StreamHead]]:
+        begin = keys.stream_key(partition, prefix)
+        cursor = self._database.streams.iter()
+        # 0x00 sorts behind the stream itself and before every other one that begins with it.
+        cursor.seek(max(begin, keys.stream_key(partition, after) + b"\0" if after else begin))
+        slices = self._database.partition_index.iter()
+        found: list[tuple[str, StreamHead]] = []
+        while len(found) < limit and cursor.valid():
+            key = cursor.key()
+            if not key.startswith(begin):
+                return found
+            found.append((keys.stream_of(key), self._head_of(slices, key, cursor.value())))
+            cursor.next()
+        cursor.status()
+        return found
+
+    # -- whether they agree
+
+    def verify(self, partition: int) -> Iterator[str]:
+        if isinstance(self._directory, ConvertedCopy) and partition in self._directory.faults:
+            yield f"partition {partition}: {self._directory.faults[partition]}"
+            return
+        try:
+            state = self.load(partition)
+            yield from audit(state, lambda: self._records(partition), self)
+        except StorageFault as fault:
+            yield f"partition {partition}: {fault.message}"
+
+    def _records(self, partition: int) -> Iterator[tuple[int, bytes]]:
+        last = self._tail(partition).last_index
+        if not last:
+            return
+        for key, record in self._scan(keys.EVENTS, partition):
+            index = keys.index_of(key)
+            yield index, record
+            if index >= last:
+                return  # a step further would read a block that may be damaged, and another's
+
+    def index_rows(self, partition: int, index: Index) -> Iterator[Row]:
+        """All rows of one of an audit's indexes."""
+        family, row_of = keys.ROWS[index]
+        return starmap(row_of, self._scan(family, partition))
+
+    def _scan(self, family: str, partition: int) -> Iterator[tuple[bytes, bytes]]:
+        """All of a partition's rows in a family, in order of their keys."""
+        try:
+            yield from self._database.scan(family, keys.partition_prefix(partition))
+        except Exception as error:
+            raise noted_fault(self, error) from error
+
+    # -- within
+
+    def _tail(self, partition: int) -> Tail:
+        """The end of a partition's log; the first time, it is looked up and its last record verified."""
+        tail = self._tails.get(partition)
+        if tail is None:
+            tail = Tail()
+            if index := self._last_index(partition):
+                record = self._database.events.get(keys.entry_key(partition, index))
+                entry = self._decoded(partition, index, record, whole=True)
+                tail = Tail(entry.index, entry.term, entry.next_position, entry.timestamp_us)
+            self._tails[partition] = tail
+        return tail
+
+    def _last_index(self, partition: int) -> int:
+        cursor = self._database.events.iter()
+        cursor.seek_for_prev(keys.entry_key(partition, keys.INDEX_MAX))
+        if cursor.valid():
+            found = cursor.key().startswith(keys.partition_prefix(partition))
+            return keys.index_of(cursor.key()) if found else 0
+        try:
+            cursor.status()
+        except Exception:
+            # The block that a seek looks into is damaged. It holds the end of this log, or what lies
+            # behind.
+            return self._last_index_by_asking(partition)
+        return 0
+
+    def _last_index_by_asking(self, partition: int) -> int:
+        """For entries behind the end no block is read, thanks to the files' filters (99 of 100)."""
+
+        def is_there(index: int) -> bool:
+            return self._record(partition, index) is not None
+
+        there, missing = 0, 1
+        while is_there(missing):
+            there, missing = missing, 2 * missing
+        while missing - there > 1:
+            middle = (there + missing) // 2
+            if is_there(middle):
+                there = middle
+            else:
+                missing = middle
+        return there
+
     # -- damage
 
     @property
@@ -217,12 +633,6 @@ class RocksStorage(RocksReads):
             raise self._fault
         self._commit(dropping(self._database, (), values))
         self._sync()
-
-    def verify(self, partition: int) -> Iterator[str]:
-        if isinstance(self._directory, ConvertedCopy) and partition in self._directory.faults:
-            yield f"partition {partition}: {self._directory.faults[partition]}"
-        else:
-            yield from super().verify(partition)
 
     @named_faults
     def check_meta(self) -> None:
@@ -312,3 +722,45 @@ def claim_and_open(
         options=options,
         disk_free_bytes_min=disk_free_bytes_min,
     )
+
+
+_Row = TypeVar("_Row", StreamSlice, TagSlice)
+
+
+def _rows(cursor: RdictIter, prefix: bytes, start: int, *, forward: bool) -> Iterator[tuple[bytes, bytes]]:
+    """The rows under a prefix from the newest at or before `start` on; forward, from the first if there is
+    none."""
+    if forward and start <= 1:  # the most: a cursor that turns round seeks in every file again
+        cursor.seek(prefix)
+    else:
+        cursor.seek_for_prev(prefix + keys.pack_u64(min(max(start, 0), keys.INDEX_MAX)))
+        if forward and not (cursor.valid() and cursor.key().startswith(prefix)):
+            cursor.seek(prefix)
+    step = cursor.next if forward else cursor.prev
+    while cursor.valid():
+        key = cursor.key()
+        if not key.startswith(prefix):
+            return
+        yield key, cursor.value()
+        step()
+    cursor.status()
+
+
+def _page(
+    rows: Iterable[tuple[bytes, bytes]],
+    row_of: Callable[[bytes, bytes], _Row],
+    start: int,
+    *,
+    forward: bool,
+    slices_max: int,
+) -> list[_Row]:
+    """Up to `slices_max` slices; forward without the first if it ends before `start`."""
+    found: list[_Row] = []
+    for key, value in rows:
+        row = row_of(key, value)
+        if forward and not found and row[0] + row.count <= start:
+            continue
+        found.append(row)
+        if len(found) == slices_max:
+            break
+    return found
