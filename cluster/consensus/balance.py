@@ -1,20 +1,22 @@
-"""To whom a node gives what it leads: while it stays, to the owners that placement names; if it leaves, or
-votes no more, to whoever has most of the log.
+"""Decides when a node transfers a leadership, and to whom.
 
-Each node sees the cluster with its own eyes, and placement is a function of what is seen. With one node
-dead and one link cut, two leaders may each hold the other for the owner, and being polite would hand a
-partition to and fro for ever, a no-op in the log each time. So leadership moves only by consent
-(rule 36): the leader must see that the other is the owner, *and* the other must say so in its beats
-(`GroupBeat.wants`). Then no two nodes with settled views can pass a partition around: who is given it
-wants it, and who wants it does not give it away.
+A running node transfers to the preferred leader that placement names. A node that is shutting down, or that
+no longer votes, transfers to the follower with the longest log.
 
-A node wants a partition only if it exchanges beats with a majority of the voters, both ways: a peer's beat
-names whom that peer hears. And its data connections to them must carry (`lanes`). Who could not keep the
-leadership does not ask for it.
+Each node has its own view of the cluster, and placement depends on that view. With one node dead and one
+link cut, two nodes may each consider the other the preferred leader. They would pass a partition back and
+forth forever, adding a no-op to the log each time. A transfer therefore needs consent (rule 36): the leader
+must see the other node as the preferred leader, *and* that node must say so in its heartbeats
+(`GroupBeat.wants`). Nodes with stable views then cannot pass a partition around: the recipient wants it,
+and a node that wants a partition does not give it away.
 
-Views change, though, with a link that flutters. So a leadership stays where it is for a minimum time, which
-doubles whenever it was given away and came back soon (or was refused): a partition that cannot be kept by
-its owner moves seldom.
+A node wants a partition only if it could keep the leadership. It must exchange heartbeats with a majority
+of the voters in both directions (a heartbeat lists the peers that its sender hears), and its data
+connections to them must work (`link_health`).
+
+A flapping link keeps changing the views, so a leadership stays on a node for a minimum time. That time
+doubles whenever a transfer fails or the leadership returns soon, so a partition that its preferred leader
+cannot keep moves rarely.
 """
 
 from __future__ import annotations
@@ -32,12 +34,12 @@ from allsource.cluster.membership.registry import NodeRegistry, Readiness
 from allsource.cluster.membership.replica_names import node_of
 
 STAY_BEATS = 2
-"""Beats for which a leadership stays at least, and its new owner must have been up."""
+"""The minimum stay of a leadership, and the minimum uptime of its recipient, in heartbeat intervals."""
 STAY_SUSPICIONS_MAX = 8
-"""Suspicion times to which the minimum stay may grow."""
+"""The upper bound of the minimum stay, in suspicion timeouts."""
 RETURN_SUSPICIONS = 20
-"""A leadership that comes back later than so many suspicion times after it was given away did not come back
-because of that."""
+"""A leadership that returns more than this many suspicion timeouts after a transfer does not count as a
+failed transfer."""
 
 NEVER_GIVEN = -(1 << 62)
 
@@ -47,14 +49,14 @@ class _Stay:
     """This node's leadership of one partition."""
 
     least_us: int
-    """How long it stays here at least."""
+    """The minimum time that the leadership stays on this node."""
     began_us: int = 0
     given_us: int = NEVER_GIVEN
-    """When it was last given away, or that was tried."""
+    """When the last transfer began."""
 
 
 class Balance:
-    """Decides for one node to whom it gives what it leads, and what it wants to be given."""
+    """Decides which leaderships one node transfers, and which it asks for."""
 
     def __init__(
         self,
@@ -72,20 +74,20 @@ class Balance:
         self._wanted_by: dict[str, set[int]] = {}
         self._stays: dict[int, _Stay] = {}
 
-    # -- what happened
+    # -- inputs
 
     def peer_up(self, peer: str, now: int) -> None:
-        """The detector holds it for alive again."""
+        """The failure detector considers the peer alive again."""
         self._up_since[peer] = now
 
     def peer_down(self, peer: str) -> None:
-        """The detector holds it for dead: what it said is of the past."""
+        """The failure detector considers the peer dead: discard what its heartbeats reported."""
         self._up_since.pop(peer, None)
         self._heard_by.discard(peer)
         self._wanted_by.pop(peer, None)
 
     def beat(self, peer: str, beat: Beat) -> None:
-        """A peer's beat tells whom it hears and what it wants."""
+        """Record whether the peer hears this node, and which partitions it wants to lead."""
         if self._node_id in beat.hears:
             self._heard_by.add(peer)
         else:
@@ -93,13 +95,13 @@ class Balance:
         self._wanted_by[peer] = {line.partition for line in beat.groups if line.wants}
 
     def leads(self, partition: int, now: int) -> None:
-        """This node has begun to lead the partition."""
+        """This node has become the partition's leader."""
         self._begin(self._stay(partition), now)
 
-    # -- what it decides
+    # -- decisions
 
     def wants(self, group: Group, now: int) -> bool:
-        """Whether this node would lead the group, and could."""
+        """Whether this node is the group's preferred leader and could keep the leadership."""
         if group.leadership is not None or self._registry.owner_of(group.partition) != self._node_id:
             return False
         configuration = group.log.configuration
@@ -112,7 +114,7 @@ class Balance:
         )
 
     def successor(self, group: Group, now: int) -> str | None:
-        """To whom the group's leadership should be given now; None if it stays here."""
+        """The node to transfer the group's leadership to now; None to keep it."""
         leadership = group.leadership
         if leadership is None or leadership.successor is not None:
             return None
@@ -128,23 +130,26 @@ class Balance:
         if progress is None or not group.committed_in_term or progress.match < group.commit:
             return None
         if progress.state != REPLICATE:
-            # It has acknowledged nothing since it is back. Beats pass, and the lane of votes and entries
-            # may still wait out TCP's back-off: a transfer would stop writes until it is given up.
+            # The peer has acknowledged nothing since it came back. Heartbeats arrive, but the data
+            # connection may still be in TCP backoff, and a transfer would block writes until it timed out.
             return None
         if now - self._up_since.get(owner, now) < STAY_BEATS * self._config.heartbeat_us:
             return None
         stay = self._stay(group.partition)
-        if stay.given_us > stay.began_us:  # it was given away in this term of office, and not taken
+        if stay.given_us > stay.began_us:  # a transfer in this term failed
             self._begin(stay, now)
         return owner if now - stay.began_us >= stay.least_us else None
 
     def given(self, partition: int, now: int) -> None:
-        """This node begins to hand the leadership over."""
+        """This node is starting a leadership transfer."""
         self._stay(partition).given_us = now
 
     def heir(self, leadership: Leadership, partition: int) -> str | None:
-        """Who takes over if this node must not go on: of those who lack least of the log, one who wants to,
-        or else the first in succession. None if nobody can."""
+        """The successor for a leader that must step down; None if there is no candidate.
+
+        Of the voters with the longest log, this picks one that wants the partition, or else the first in
+        the order of succession.
+        """
         succession = self._registry.succession(partition)
         wanting = [node for node in succession if partition in self._wanted_by.get(node, ())]
         return leadership.best_successor((*wanting, *[node for node in succession if node not in wanting]))

@@ -7,7 +7,8 @@ from allsource.storage.model.entry import Configuration
 
 
 class Ballot:
-    """Counted by the configuration in force; the candidate votes for itself."""
+    """The tally of one election. The candidate votes for itself; the current configuration says whose votes
+    count."""
 
     __slots__ = ("_granted", "_refused")
 
@@ -16,13 +17,13 @@ class Ballot:
         self._refused: set[str] = set()
 
     def cast(self, voter: str, *, granted: bool) -> None:
-        """A voter has answered."""
+        """Record a voter's response."""
         (self._granted if granted else self._refused).add(voter)
 
     def is_won(self, configuration: Configuration) -> bool:
-        """Whether a majority has said yes."""
+        """Whether a majority has granted its vote."""
         return has_majority(configuration, self._granted)
 
     def is_lost(self, configuration: Configuration) -> bool:
-        """Whether so many have said no that it cannot be won any more."""
+        """Whether so many voters have refused that no majority is possible."""
         return cannot_win(configuration, self._refused)

@@ -1,8 +1,8 @@
-"""When a group of this node stands for election, and when it leaves elections to others.
+"""Election timeouts: when a group on this node campaigns, and when it leaves the election to others.
 
-Rules 12 and 13: an election is due after a random silence of the leader (Raft §5.2), sooner when the
-registry knows that the leader is gone, and then in the order of the ranks. Rule 35: who led and could not
-replicate lets others lead first. What a vote is worth, `voter` knows; here are only times, in microseconds.
+An election starts after a randomized timeout (Raft §5.2). It starts sooner, in order of rank, when the
+registry knows that the leader is down (rules 12 and 13). A leader that could not replicate lets the others
+campaign first (rule 35). This module only computes times, in microseconds; `group` runs the election.
 """
 
 from __future__ import annotations
@@ -10,36 +10,36 @@ from __future__ import annotations
 from allsource.cluster.consensus.environment import Environment
 
 LET_OTHERS_SUSPICIONS = 2
-"""A leader that could not replicate leaves the next election to the others for so many suspicion times;
-twice as long each further time, up to four times that."""
+"""A leader that could not replicate does not campaign for this many suspicion timeouts. The delay doubles
+with each further failure, up to four times this value."""
 VAIN_LEADERSHIPS_MAX = 2
-"""From this many vain leaderships on, waiting grows no longer."""
+"""The delay stops growing after this many failed leaderships."""
 WANT_AGAIN_GROWTH = 4
-"""As its owner (rule 36) it asks for the leadership back after the same time at first, and after so many
-times as long each further time: others lead meanwhile."""
+"""If that node is the preferred leader (rule 36), it asks for the leadership back after the same delay,
+multiplied by this factor for each further failure. Other nodes lead meanwhile."""
 ELECTION_SYNCS = 3
-"""An election takes two syncs one after the other, the candidate's and the voters', and may find each disk
-busy with another."""
+"""The syncs that an election is given time for. It needs two in sequence, the candidate's and the voters',
+and each disk may be busy with another."""
 VAIN_TERMS_MAX = 8
-"""From this many vain terms on, the time between two elections grows no longer."""
+"""The election timeout stops growing after this many terms without a leader."""
 
 
 class Candidacy:
-    """One group's. The methods that give a time say when the group is to look next."""
+    """The election timer of one group. Methods that return a time return the group's next deadline."""
 
     def __init__(self, partition: int, environment: Environment) -> None:
         self.may_stand_us = 0
-        """Until then the others stand."""
+        """The group does not campaign before this time."""
         self._partition = partition
         self._environment = environment
         self._vain_terms = 0
         self._vain_leaderships = 0
         self._wants_again_us = 0
 
-    # -- what happened
+    # -- inputs
 
     def term_began(self) -> None:
-        """A new term, without a leader yet."""
+        """A new term has begun and has no leader yet."""
         self._vain_terms = min(self._vain_terms + 1, VAIN_TERMS_MAX)
 
     def leader_found(self) -> None:
@@ -47,7 +47,7 @@ class Candidacy:
         self._vain_terms = 0
 
     def led_in_vain(self, now: int) -> None:
-        """This node led and could not replicate."""
+        """This node was the leader and could not replicate."""
         vain = self._vain_leaderships
         wait = LET_OTHERS_SUSPICIONS * self._environment.config.suspicion_us << vain
         self._vain_leaderships = min(vain + 1, VAIN_LEADERSHIPS_MAX)
@@ -55,32 +55,34 @@ class Candidacy:
         self._wants_again_us = now + wait * WANT_AGAIN_GROWTH**vain
 
     def committed(self) -> None:
-        """This node leads, and something was committed."""
+        """This node, as leader, has committed an entry."""
         self._vain_leaderships = 0
 
     def peer_reachable(self, now: int) -> None:
-        """A peer is back: perhaps it can be replicated to now."""
+        """A peer is back, so replication may work again."""
         self.may_stand_us = min(self.may_stand_us, now)
 
-    # -- what follows from it
+    # -- deadlines
 
     def lets_others_lead_for(self, now: int) -> int:
-        """For how long this node, which led in vain, does not want to be given the group; 0 if it does."""
+        """How much longer this node declines the leadership after failing to replicate; 0 if it does
+        not."""
         return max(0, self._wants_again_us - now)
 
     def if_leader_falls_silent(self, now: int) -> int:
-        """The fallback timeout of Raft §5.2, randomised; the registry's word usually comes first."""
+        """The randomized election timeout of Raft §5.2. It is a fallback: the registry usually reports a
+        dead leader first."""
         span = self._environment.config.suspicion_us
         return now + span + self._environment.jitter(span)
 
     def soon(self, now: int) -> int:
-        """No leader is known: after a short random while, later ranks later.
+        """The deadline when no leader is known: a short random delay, longer for lower-ranked nodes.
 
-        An election must have the time that it needs (the broadcast time of Raft §5.6), and each vote
-        waits for a sync. Where a sync takes longer than a retry, a candidate would else give itself up
-        before the first vote can be there, and leadership fall to whoever stands in the luckiest term,
-        not to whom it was handed. The others' disks are taken for like ours; if they are slower, or
-        votes are split, elections that came to nothing double the while. The suspicion time bounds it.
+        The delay must let an election finish (the broadcast time of Raft §5.6), and each vote waits for a
+        sync. If a sync took longer than the delay, a candidate would time out before the first vote
+        arrived, and a random node would win instead of the intended successor. The other disks are assumed
+        to be as fast as ours. If they are slower, or the vote is split, each failed election doubles the
+        delay, up to the suspicion timeout.
         """
         config = self._environment.config
         rank = self._environment.rank(self._partition)
@@ -92,8 +94,8 @@ class Candidacy:
         return now + wait + (3 if rank is None else rank) * config.stagger_us
 
     def by_rank(self, deadline: int, now: int) -> int:
-        """The leader is gone: the preferred successor at once, the others a stagger later each; not later
-        than at `deadline`."""
+        """The deadline when the leader is down: now for the first successor, one stagger later for each
+        further rank, and never after `deadline`."""
         rank = self._environment.rank(self._partition)
         if rank is None:
             return self.soon(now)

@@ -1,4 +1,4 @@
-"""What a group needs of the node around it, and the knobs of its timing and flow control."""
+"""The interface that a group needs from its node, and the settings for timing and flow control."""
 
 from __future__ import annotations
 
@@ -12,33 +12,33 @@ class ConsensusConfig:
 
     heartbeat_us: int = 100_000
     suspicion_us: int = 500_000
-    """Silence after which a leader is given up, and within which a voter sticks to it (rule 12)."""
+    """A leader that is silent for this long is considered dead. Until then its followers refuse to vote for
+    another node (rule 12)."""
     stagger_us: int = 15_000
-    """How long each further-ranked successor waits before it stands too (rule 13)."""
+    """The delay between the campaigns of successors of consecutive rank (rule 13)."""
     retry_us: int = 60_000
-    """A group without a leader tries again after one to two of these."""
+    """A group without a leader campaigns again after one to two times this interval."""
     notice_us: int = 10_000
-    """How long followers may wait to hear of a commit that no append carried to them."""
+    """The longest delay before followers are told of a commit index that no append carried."""
     append_bytes_max: int = 128 << 10
-    """Entries in one Append message, if it holds more than one. A follower takes it in one piece. What it
-    costs to decode goes by appends, not by entries: 1.5 us for each, so 0.8 ms for 128 KiB of those of 250
-    bytes. One entry may be larger: as large as one append, or as what shares an entry
-    (`node.requests.write.pending`)."""
+    """The size limit of an Append message with more than one entry. A follower decodes a message in one
+    step, at 1.5 us per append (not per entry): 0.8 ms for 128 KiB of 250-byte appends. A single entry may
+    be larger, up to the size of one append or of one batch (`node.requests.write.pending`)."""
     inflight_messages_max: int = 64
     inflight_bytes_max: int = 8 << 20
     uncommitted_bytes_max: int = 32 << 20
-    """Per partition; beyond it appends are refused (rule 21)."""
+    """Per partition. Appends beyond this limit are rejected (rule 21)."""
     catch_up_inflight_bytes_max: int = 1 << 20
-    """Of entries read from disk, for one follower of one group: all groups may have such a follower behind
-    one slow connection, where others wait for what is under way."""
+    """The limit on entries read from disk and in flight to one follower of one group. All groups may have a
+    lagging follower on the same slow connection, where they delay other messages."""
     lane_inflight_bytes_max: int = 16 << 20
-    """Of entries, for one peer over all groups. They share a connection, with requests too, and a peer for
-    which much more than this waits there is taken for one that does not read."""
+    """The limit on entries in flight to one peer, over all groups. They share a connection, also with
+    requests, and the transport treats a peer with a much larger backlog as one that has stopped reading."""
     catch_up_bytes_per_s: int = 32 << 20
-    """Entries read from disk for followers that are far behind, for the whole node (rule 23)."""
+    """The rate at which the whole node reads entries from disk for lagging followers (rule 23)."""
     syncs_commits: bool = False
-    """Whether the commit index alone is worth a sync: a storage may show people what is committed with its
-    syncs only."""
+    """Whether a change of the commit index alone is synced. Some storage backends expose committed entries
+    to outside readers only on a sync."""
 
 
 class Environment(Protocol):
@@ -48,59 +48,60 @@ class Environment(Protocol):
     config: ConsensusConfig
 
     def touch(self, partition: int) -> None:
-        """The group has something for the next Ready."""
+        """Mark the group as having output for the next Ready."""
 
     def wake_at(self, when: int) -> None:
-        """The group's `tick` has something to do at `when`."""
+        """Schedule a call of the group's `tick` at `when`."""
 
     def jitter(self, span: int) -> int:
         """A seeded random integer from 0 to `span`, both included."""
         ...
 
     def reaches(self, peer: str) -> bool:
-        """Whether sending to the peer makes sense (our own registry does not say that it is down)."""
+        """Whether sending to the peer is worthwhile: this node does not consider it down."""
         ...
 
     def lane_moved(self, peer: str, now: int) -> None:
-        """Something that our data connection to the peer carried has arrived there."""
+        """Record that a message sent on our data connection has reached the peer."""
 
     def lane_moves(self, peer: str, now: int) -> bool:
-        """Whether what we send the peer has arrived lately, given how much is under way."""
+        """Whether messages have reached the peer recently, allowing for the bytes in flight."""
         ...
 
     def transit_us(self, peer: str) -> int:
-        """How long it may take until all entries that are under way to the peer have arrived."""
+        """How long the entries in flight to the peer may take to arrive."""
         ...
 
     def lane_carries(self, peer: str, now: int) -> bool:
-        """Whether something that is sent to the peer now would arrive, if it lives, as far as is known."""
+        """Whether a message sent now would reach the peer, provided that it is alive, as far as is
+        known."""
         ...
 
     def has_lanes_in_doubt(self) -> bool:
-        """False if `lane_carries` is sure to be true of every peer."""
+        """False if `lane_carries` is certain to be true for every peer."""
         ...
 
     def may_stand(self) -> bool:
-        """Whether this node may campaign: not leaving, and it trusts itself (rule 26)."""
+        """Whether this node may campaign: it is not shutting down and was not paused recently (rule 26)."""
         ...
 
     def sync_us(self) -> int:
-        """How long this node's own writes lately waited for their sync; 0 if none has ended yet."""
+        """How long this node's recent writes waited for their sync; 0 before the first sync."""
         ...
 
     def rank(self, partition: int) -> int | None:
-        """This node's place among the healthy successors (0 stands first), None if it is not one."""
+        """This node's rank among the healthy successors (0 campaigns first); None if it is not one."""
         ...
 
     def may_send(self, partition: int, now: int, *, from_disk: bool) -> bool:
-        """Whether entries may be sent to a follower now, `from_disk` if they must be read from there; if
-        not, the group is touched again when they may (rules 23 and 37)."""
+        """Whether the send budget allows entries to a follower now. If not, the group is touched again when
+        it does (rules 23 and 37). `from_disk`: the entries must be read from storage."""
         ...
 
     def has_room(self, peer: str, partition: int, *, from_disk: bool) -> bool:
-        """Whether more entries may be under way to the peer, of whatever group; if not, this group is
-        touched again when there may be room."""
+        """Whether more entries may be in flight to the peer, counting all groups. If not, this group is
+        touched again when there may be capacity."""
         ...
 
     def sent(self, size: int, *, from_disk: bool) -> None:
-        """So many bytes of entries are on their way to a follower."""
+        """Charge `size` bytes of entries to the send budget."""

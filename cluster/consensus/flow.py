@@ -1,29 +1,29 @@
-"""How many entries a node sends its followers: in one turn of its loop, and from its disk in a second.
+"""Limits the entries that a node sends its followers: per loop iteration, and per second from disk.
 
-What a follower lacks may be gigabytes, for sixteen groups at once, and what is collected in one turn holds
-up everything else: beats, votes, other people's appends. So each turn has a budget over all groups
-(rule 37), and the rest goes with the next turns; catch-up from the disk has one for each second too, for it
-shares the disk with those who are not behind (rule 23).
+A follower may lag by gigabytes in sixteen groups at once, and the work of one loop iteration delays
+everything else: heartbeats, votes, other appends. Each iteration therefore has one budget for all groups
+(rule 37), and the rest is sent in later iterations. Catch-up from disk also has a rate limit, because it
+shares the disk with new writes (rule 23).
 
-What a turn is, the core cannot know; it knows the time. A budget is filled up again when `TURN_US` have
-passed, which is before the loop can come back from a turn that used it up.
+The core sees only the time, not loop iterations. It refills the budget after `TURN_US`, which is shorter
+than any iteration that exhausts the budget.
 """
 
 from __future__ import annotations
 
 TURN_US = 1_000
 TURN_BYTES_MAX = 4 << 20
-"""Entries handed to the connections in one turn, wherever from: some milliseconds of copying."""
+"""Bytes of entries passed to the connections per iteration: a few milliseconds of copying."""
 TURN_DISK_BYTES_MAX = 256 << 10
-"""Of these, read from the disk: two thousand records of a small event take some five milliseconds."""
+"""The part that may be read from disk: 2,000 records of a small event take about five milliseconds."""
 BURST_US = 100_000
-"""What the disk's rate allows in so long may be saved up, and go at once. With more, a catch-up would begin
-as if there were no rate."""
+"""The burst size of the disk rate limit, as a duration at that rate. With a larger burst, a catch-up would
+start unthrottled."""
 
 
 class SendBudget:
-    """See the module's page. Sizes are charged when they are known, so a level may fall below zero and is
-    waited for."""
+    """The send budget of one node. Sizes are charged after sending, so the balance can become negative;
+    senders then wait until it recovers."""
 
     def __init__(self, disk_bytes_per_s: int, now: int) -> None:
         self._disk_bytes_per_s = disk_bytes_per_s
@@ -34,7 +34,7 @@ class SendBudget:
         self._turn_disk_bytes = 0
 
     def opens_at(self, now: int, *, from_disk: bool) -> int:
-        """When something may be sent: now, or not before the time that is returned."""
+        """The earliest time at which entries may be sent; `now` if they may be sent immediately."""
         if now - self._turn_began >= TURN_US:
             self._turn_began, self._turn_bytes, self._turn_disk_bytes = now, 0, 0
         if self._turn_bytes >= TURN_BYTES_MAX:
@@ -52,7 +52,7 @@ class SendBudget:
         return now + 1 + -self._level * 1_000_000 // self._disk_bytes_per_s
 
     def sent(self, size: int, *, from_disk: bool) -> None:
-        """So many bytes of entries are on their way."""
+        """Charge `size` bytes of entries."""
         self._turn_bytes += size
         if from_disk:
             self._turn_disk_bytes += size

@@ -1,12 +1,12 @@
-"""What only a leader has: the progress of its followers, its commit rule, and a transfer under way.
+"""Leader state: the progress of each follower, the commit rule, and a leadership transfer.
 
-The object exists exactly as long as the leadership of one term does, so that nothing of an older
-term can be mistaken for this one's. It decides and builds messages; `Group` owns the log, the term
-and the outbox.
+A `Leadership` lives for exactly one term, so state from an older term cannot be mistaken for current. It
+makes decisions and builds messages; `Group` owns the log, the term and the outbox.
 
-Followers are all replicas that the configuration in force names, and *guests*: replicas that it does not
-name, whose nodes say in their beats that they keep them. A guest gets the log like anybody, and counts for
-nothing. So a new copy catches up before it votes, and one that votes no more hears of it.
+The followers are the replicas in the current configuration, plus *non-voters*: replicas that are not in the
+configuration but that their nodes report in heartbeats. A non-voter receives the log and counts toward no
+quorum. Unlike a learner in etcd-io/raft, it needs no configuration entry. This lets a new replica catch up
+before it votes, and lets a removed voter learn of its removal.
 """
 
 from __future__ import annotations
@@ -23,47 +23,48 @@ from allsource.cluster.consensus.quorum import has_majority, stored_by_majority
 from allsource.cluster.membership.replica_names import node_of
 
 STUCK_SUSPICIONS_MAX = 10
-"""So many suspicion times without a commit end a leadership although followers move: with the defaults 5 s,
-when a client's request has given up too."""
+"""A leader steps down after this many suspicion timeouts without a commit, even if followers make progress.
+With the defaults that is 5 s, by which time a client's request has timed out too."""
 SLACK_ENTRIES = 8
-"""A follower that keeps up may lack so many entries beside what is under way to it: the newest wait for the
-end of the turn."""
+"""A follower counts as caught up with this many entries still unsent: the newest entries wait for the end
+of the loop iteration."""
 
 
 class FollowerMetrics(NamedTuple):
-    """What an operator wants to know of a follower."""
+    """The replication status of one follower, for operators."""
 
     follower: str
-    """The node."""
+    """The follower's node id."""
     lag: int | None
-    """Entries of the leader's log that it is not known to have on its disk; None until it has
-    accepted one of this leader's messages."""
+    """The number of the leader's entries that the follower is not known to have on disk; None until it has
+    accepted a message from this leader."""
     replicating: bool
-    """Whether the log is streamed to it: it is reached, and the leader knows where its log agrees."""
+    """Whether the log is being streamed to it: it is reachable, and the leader knows where their logs
+    match."""
 
 
 class _Owed(NamedTuple):
-    """The log up to `last_index` was not committed at `since_us`, and nothing was committed since."""
+    """At `since_us` the log up to `last_index` was uncommitted, and nothing has been committed since."""
 
     last_index: int
     since_us: int
 
 
 class Leadership:
-    """One term of office in one group.
+    """The state of one group's leader during one term.
 
-    `first_index` is the index of the term's first entry, its no-op: until that is committed, the
-    leader does not know what is, and answers no linearizable read (rules 3 and 14).
+    `first_index` is the index of the term's first entry, the no-op. Until that entry is committed, the
+    leader does not know the true commit index and serves no linearizable read (rules 3 and 14).
     """
 
     def __init__(self, term: int, log: RaftLog, environment: Environment, replica: str, now: int) -> None:
-        """`replica`: the one that leads."""
+        """`replica` is the leader's own replica name."""
         self.term = term
         self.first_index = log.last_index + 1
         self.progress: dict[str, Progress] = {}
         """By replica."""
         self.successor: str | None = None
-        """The node that the leadership is being handed to."""
+        """The target node of the leadership transfer in progress."""
         self.transfer_deadline = 0
         self.told_successor = False
         self.uncommitted_bytes = 0
@@ -71,26 +72,26 @@ class Leadership:
         self._log = log
         self._replica = replica
         self._kept: dict[str, str] = {}
-        """By node, the replica that it keeps, as its newest beat says."""
+        """By node, the replica that its newest heartbeat reports."""
         self._environment = environment
         self._config: ConsensusConfig = environment.config
         self._configuration_index = -1
         self._seen_commit = -1
         self._owed: _Owed | None = None
         self._asked_us: int | None = None
-        """Since when a majority owes an answer to a read round, and has answered none."""
+        """Since when read rounds have waited for a majority without any being confirmed."""
         self.follow_configuration(now)
 
     # -- followers
 
     def follow_configuration(self, now: int) -> None:
-        """Have one Progress for each other member of the configuration in force (rule 8)."""
+        """Keep one Progress for each other member of the current configuration (rule 8)."""
         if self._configuration_index != self._log.configuration_index:
             self._configuration_index = self._log.configuration_index
             self._choose_followers(now)
 
     def keeps(self, node: str, replica: str | None, now: int) -> None:
-        """By its beat, the node keeps this replica of the partition, or (None) none."""
+        """Record which replica of the partition the node's heartbeat reports; None if it hosts none."""
         if self._kept.get(node) == replica:
             return
         if replica is None:
@@ -100,7 +101,7 @@ class Leadership:
         self._choose_followers(now)
 
     def kept_by(self, node: str) -> str | None:
-        """The replica that the node keeps, by its newest beat; None: it keeps none, or was not heard
+        """The replica that the node's newest heartbeat reports; None if it hosts none or has not been heard
         yet."""
         return self._replica if node == self._environment.node_id else self._kept.get(node)
 
@@ -112,28 +113,29 @@ class Leadership:
             if node != self._environment.node_id:
                 progress = before.get(replica) or Progress(node, self._log.last_index + 1, now)
                 if replica in members:
-                    progress.waits = self._kept.get(node, replica) != replica  # the node has another copy
+                    # the node hosts another replica
+                    progress.waits = self._kept.get(node, replica) != replica
                 elif replica not in before:
-                    progress.waits = True  # for its turn (`moves`)
+                    progress.waits = True  # until `Moves` lets it catch up
                 self.progress[replica] = progress
 
     def guests(self) -> list[Progress]:
-        """The followers that the configuration in force does not name."""
+        """The non-voters: followers that are not in the current configuration."""
         members = self._log.configuration.members()
         return [progress for replica, progress in self.progress.items() if replica not in members]
 
     def keeps_up(self, progress: Progress) -> bool:
-        """Whether a follower is there and has the log, but for what was appended just now: it could vote at
-        no cost."""
+        """Whether a follower is reachable and lacks only the newest entries, so that it could vote without
+        delaying commits."""
         return self._environment.reaches(progress.node) and self._has_all(progress)
 
     def lags(self, progress: Progress) -> bool:
-        """Whether a follower is there and has still to catch up."""
+        """Whether a follower is reachable and has not caught up."""
         return self._environment.reaches(progress.node) and not self._has_all(progress)
 
     def fetches(self, progress: Progress) -> bool:
-        """Whether a follower that lags lacks entries which are no longer in memory here, maybe gigabytes,
-        and takes them, or will when its turn comes."""
+        """Whether a lagging follower needs entries from disk, possibly gigabytes, and is receiving them or
+        waiting to."""
         takes = progress.waits or progress.state == REPLICATE
         return takes and not self._log.in_memory(progress.match + 1)
 
@@ -145,28 +147,30 @@ class Leadership:
         return first
 
     def _has_all(self, progress: Progress) -> bool:
-        """What was read from the disk for it must be on its own, for a whole partition may be under way."""
+        """Entries read from disk must be acknowledged, not just sent: a whole partition may be in
+        flight."""
         has_old = progress.state == REPLICATE and progress.match >= progress.fetched
         return has_old and progress.next + SLACK_ENTRIES > self._log.last_index
 
     def heard(self, replica: str, now: int) -> None:
-        """The replica answered in our term, or its node's beat says that it follows us."""
+        """The replica responded in our term, or its node's heartbeat says that it follows us."""
         progress = self.progress.get(replica)
         if progress is not None:
             progress.contact_us = now
 
     def reconnected(self, node: str) -> None:
-        """A connection to the node is new: what was under way there is lost."""
+        """The connection to the node is new, so the messages that were in flight are lost."""
         for progress in self.progress.values():
             if progress.node == node:
                 progress.probe()
 
     def inflight_bytes(self, node: str) -> int:
-        """Bytes of entries that are under way to the node."""
+        """Bytes of entries in flight to the node."""
         return sum([p.inflight_bytes for p in self.progress.values() if p.node == node])
 
     def arrived(self, replica: str, last: int, now: int) -> bool:
-        """By its beat, the replica's log ends at `last`. True if it grew: what we send arrives there."""
+        """Record the replica's last index from its heartbeat. True if the log grew, which shows that our
+        entries arrive."""
         progress = self.progress.get(replica)
         if progress is None or last <= progress.arrived:
             return False
@@ -174,7 +178,7 @@ class Leadership:
         return True
 
     def followers(self) -> Iterator[FollowerMetrics]:
-        """The figures of each."""
+        """The status of each follower."""
         for progress in self.progress.values():
             yield FollowerMetrics(
                 progress.node,
@@ -183,22 +187,23 @@ class Leadership:
             )
 
     def quorum_lasts_until(self, now: int) -> int:
-        """CheckQuorum (rule 11): when a majority will have been silent for the suspicion time, unless
-        somebody is heard."""
+        """CheckQuorum (rule 11): the time at which a majority will have been silent for the suspicion
+        timeout, unless more is heard."""
         contacts = {replica: progress.contact_us for replica, progress in self.progress.items()}
         contacts[self._replica] = now
         return stored_by_majority(self._log.configuration, contacts) + self._config.suspicion_us
 
     def cannot_replicate(self, commit: int, now: int) -> bool:
-        """Rule 35: whether entries or reads have waited in vain for a suspicion time, or would, if there
-        were any: a lane that nothing is under way on shows by echoes that it carries. To be asked often.
+        """Whether the leader should step down because it cannot replicate (rule 35). Call this often.
 
-        Being heard is not enough: beats have a connection of their own, and the one that carries
-        entries, and the questions of reads, may hang while they pass. But who is merely slow is not
-        deposed, for its successor would be as slow: a voter whose log grows (acknowledged, or only
-        arrived and waiting for its disk, for whatever group) or that answers reads counts as reached.
-        When even so nothing is committed, or no read confirmed, for many suspicion times, somebody
-        else may try.
+        It is true if entries or reads have made no progress for a suspicion timeout, or if echoes on idle
+        connections show that they would make none. Heartbeats prove nothing here: they have their own
+        connection, and the one for entries and read rounds can hang while they arrive.
+
+        A slow leader is not deposed, because its successor would be as slow. A voter counts as reached if
+        it answers read rounds, or if its log grows in any group, even by entries that are not synced yet.
+        If there is still no commit or confirmed read after many suspicion timeouts, the leader steps down
+        so that another node can try.
         """
         return (
             self._reaches_no_majority(now)
@@ -207,8 +212,8 @@ class Leadership:
         )
 
     def _reaches_no_majority(self, now: int) -> bool:
-        """Whether a majority lives, as far as this node can know, and what is sent to it does not arrive.
-        Where none lives, CheckQuorum is the one to judge."""
+        """Whether a majority appears alive but our messages do not reach it. If no majority is alive,
+        CheckQuorum decides."""
         environment, configuration = self._environment, self._log.configuration
         if not environment.has_lanes_in_doubt():
             return False
@@ -232,7 +237,7 @@ class Leadership:
         arrived = {
             replica
             for replica, progress in self.progress.items()
-            if max(progress.match, progress.arrived) >= owed  # it may wait for the disk there
+            if max(progress.match, progress.arrived) >= owed  # perhaps not synced there yet
         }
         return self._waits_in_vain(since, arrived, now)
 
@@ -243,8 +248,8 @@ class Leadership:
         return self._waits_in_vain(since, set(), now)
 
     def _waits_in_vain(self, since: int, arrived: set[str], now: int) -> bool:
-        """Whether what has waited since then for a majority is to be given up. `arrived`: the replicas that
-        it has come to; it is coming to those whose lane moves."""
+        """Whether to give up on work that has waited for a majority since `since`. `arrived` holds the
+        replicas that have received it; a replica whose link makes progress counts too."""
         moves, configuration = self._environment.lane_moves, self._log.configuration
         reached = {r for r, progress in self.progress.items() if r in arrived or moves(progress.node, now)}
         if has_majority(configuration, {self._replica, *reached}):
@@ -253,17 +258,17 @@ class Leadership:
         return True
 
     def asked(self, now: int) -> int:
-        """A read round asks for the majority's word. Since when it has been asked for in vain."""
+        """Record that a read round was sent. Returns the time since which rounds have gone unconfirmed."""
         if self._asked_us is None:
             self._asked_us = now
         return self._asked_us
 
     def answered(self, now: int, *, more: bool) -> None:
-        """A majority confirmed a read round of this leadership. `more`: another one is under way."""
+        """A majority confirmed a read round of this term. `more`: another round is in flight."""
         self._asked_us = now if more else None
 
     def forgive(self, gap: int, now: int) -> None:
-        """This process slept for `gap`: the silence of that time was ours, not theirs (rule 26)."""
+        """This process was paused for `gap`: do not count that time as the followers' silence (rule 26)."""
         for progress in self.progress.values():
             progress.forgive(gap, now)
         if self._owed is not None:
@@ -275,9 +280,10 @@ class Leadership:
     # -- committing
 
     def committable(self, durable: int) -> int:
-        """The index that may be committed: stored by a majority, and of our own term (rule 3).
+        """The highest index that may be committed: stored by a majority, and of our own term (rule 3).
 
-        `durable`: the last index that this node's own disk has; it votes like any other (rule 1).
+        `durable` is the last index on this node's disk. The leader counts only what it has synced, like any
+        other voter (rule 1).
         """
         match = {self._replica: durable}
         for replica, progress in self.progress.items():
@@ -291,7 +297,7 @@ class Leadership:
         self.uncommitted_bytes += size
 
     def committed(self, index: int, now: int) -> None:
-        """Everything up to `index` is committed, which is news."""
+        """The commit index has advanced to `index`."""
         sizes = self._sizes
         while sizes and sizes[0][0] <= index:
             self.uncommitted_bytes -= sizes.popleft()[1]
@@ -300,7 +306,7 @@ class Leadership:
     # -- sending
 
     def appends(self, commit: int, partition: int, now: int) -> list[tuple[str, Message]]:
-        """All that may be sent now, `(peer, message)`, as far as every follower's window allows."""
+        """The appends that the followers' windows allow now, as `(peer, message)`."""
         found: list[tuple[str, Message]] = []
         config, last = self._config, self._log.last_index
         for progress in self.progress.values():
@@ -314,14 +320,14 @@ class Leadership:
         return found
 
     def _append_to(self, progress: Progress, commit: int, partition: int, now: int) -> Append | None:
-        """The next message to a follower. What is no longer in memory passes from the disk to the wire
-        as it is: its records are checked, not decoded, here."""
+        """The next append for a follower. Entries that are no longer in memory go from disk to the wire as
+        raw records: they are checked here, but not decoded."""
         log = self._log
         first, last = progress.next, log.last_index
         from_disk = first <= last and not log.in_memory(first)
         if from_disk and progress.inflight_bytes >= self._config.catch_up_inflight_bytes_max:
             return None
-        # Small messages are not worth the look at all groups.
+        # Small messages skip `has_room`, which scans all groups.
         is_large = from_disk or progress.inflight_bytes + log.size_at(first) > self._config.append_bytes_max
         if is_large and not self._environment.has_room(progress.node, partition, from_disk=from_disk):
             return None
@@ -345,7 +351,7 @@ class Leadership:
         return Append(partition, self.term, first - 1, prev_term, commit, entries, records)
 
     def notices(self, commit: int, partition: int) -> list[tuple[str, Message]]:
-        """Notices of the commit index, for followers that no append has told of it."""
+        """Commit notices for the followers that no append has told the commit index."""
         notices: list[tuple[str, Message]] = []
         for progress in self.progress.values():
             if progress.commit_sent < commit and self._environment.reaches(progress.node):
@@ -354,34 +360,35 @@ class Leadership:
         return notices
 
     def retry_silent(self, now: int) -> bool:
-        """Probe again where a message was lost (a connection may take some with it). True if any."""
+        """Probe again the followers to which a message seems lost, as happens when a connection breaks.
+        True if there were any."""
         oldest = now - self._config.suspicion_us // 2
         found = False
         for progress in self.progress.values():
             since = progress.silent_since()
             if since is None or since > oldest:
                 continue
-            if since + self._environment.transit_us(progress.node) <= oldest:  # else it may be on its way
+            if since + self._environment.transit_us(progress.node) <= oldest:  # or still in flight
                 progress.probe()
                 found = True
         return found
 
-    # -- handing over (Ongaro's thesis §3.10, rule 20)
+    # -- leadership transfer (thesis §3.10, rule 20)
 
     def start_transfer(self, successor: str, now: int) -> None:
-        """Stop proposing; as soon as the successor has everything, `Group` tells it to stand.
+        """Stop proposing. `Group` sends TimeoutNow as soon as the successor has the whole log.
 
-        It is given up when it has not moved for a suspicion time. It moves with each commit of what was
-        proposed before: that has an end, and what would be proposed now would wait for it too. And it moves
-        when the successor is told, whose election needs its time (rule 13): whatever is proposed during it
-        makes the successor's log the shorter one, and its election vain.
+        The transfer is aborted after a suspicion timeout without progress. Each commit of an earlier
+        proposal is progress: there are finitely many, and a new proposal would have to wait for them
+        anyway. Sending TimeoutNow is progress too, because the election takes time (rule 13), and an entry
+        proposed during it would leave the successor with the shorter log and make it lose.
         """
         self.successor = successor
         self.told_successor = False
         self._transfer_moved(now)
 
     def told(self, now: int) -> None:
-        """The successor has everything, and was told to stand."""
+        """The successor has the whole log and was sent TimeoutNow."""
         self.told_successor = True
         self._transfer_moved(now)
 
@@ -389,25 +396,25 @@ class Leadership:
         self.transfer_deadline = now + self._config.suspicion_us
 
     def end_transfer(self) -> None:
-        """It did not happen in time: propose again."""
+        """Abort a transfer that timed out, and accept proposals again."""
         self.successor = None
         self.told_successor = False
 
     def successor_is_ready(self) -> bool:
-        """Whether the successor should be told now."""
+        """Whether to send the successor TimeoutNow now."""
         if self.successor is None or self.told_successor:
             return False
         progress = self.voter_at(self.successor)
         return progress is not None and progress.match == self._log.last_index
 
     def voter_at(self, node: str) -> Progress | None:
-        """The progress of the node's replica, if that votes (and goes on doing so)."""
+        """The progress of the node's replica, if it is a voter and not an outgoing one."""
         for replica in self._log.configuration.voters:
             if node_of(replica) == node:
                 return self.progress.get(replica)
         return None
 
     def best_successor(self, candidates: tuple[str, ...]) -> str | None:
-        """The first of these nodes whose replica votes and lacks least of the log."""
+        """The voter with the longest log among these nodes; the first of them on a tie."""
         match = {node: progress.match for node in candidates if (progress := self.voter_at(node))}
         return max(match, key=match.__getitem__, default=None)

@@ -1,26 +1,25 @@
-"""Whether what this node sends its peers arrives: one lane, the data connection, to each.
+"""Tracks whether this node's messages reach each peer on the link to it, the data connection.
 
-A peer that is heard may still not be reached. Beats and data have connections of their own, and one can
-hang while the other passes (a full buffer behind a lost route, a black hole for large packets). So two
-questions are asked of a lane, and a beat alone answers neither:
+Hearing a peer does not mean reaching it. Heartbeats and data use separate connections, and one can hang
+while the other works (a full buffer after a lost route, a black hole for large packets). Heartbeats alone
+therefore answer neither of these questions:
 
-* `moves`: is what is under way arriving? Judged by what the lane moved: an acknowledgement or a refusal
-  that is news, of any group, an answer to a read round or a candidate, or a beat that shows a longer log.
-  It is asked only about peers to which something is under way.
-* `carries`: would something arrive, if it were sent? Where nothing has moved for half the suspicion time,
-  a small **echo** is sent on the lane. The peer answers it on its own data connection, the way of its
-  acknowledgements. A lane on which no echo is answered within the suspicion time does not carry. The
-  peer's event loop answers, not its disk: a slow disk never makes a lane look dead.
+* `moves`: are the messages in flight arriving? The evidence is a new acknowledgement or rejection in any
+  group, a response to a read round or a vote request, or a heartbeat that reports a longer log. This is
+  asked only about peers with messages in flight.
+* `carries`: would a message arrive if it were sent? After half a suspicion timeout without progress, the
+  node sends a small **echo** on the link. The peer replies on its own data connection, the path of its
+  acknowledgements. A link with no reply within the suspicion timeout is considered broken. The reply does
+  not wait for the peer's disk, so a slow disk never makes a link look dead.
 
-A lane may carry megabytes before the next sign of life can come back: entries under way, what waits for
-the connection to take it, and what the peer sends meanwhile, behind which its answer comes (one large entry
-may take longer than the suspicion time). Until a lane has had time for these, at a rate below which nobody
-would run a cluster, it is not called dead.
+Megabytes may have to pass before a reply can arrive: entries in flight, the connection's send buffer, and
+whatever the peer sends ahead of the reply (one large entry can take longer than the suspicion timeout). The
+timeout is extended by the time that these bytes need on the slowest usable network.
 
-A connection that does not carry although beats pass is *renewed* (dialled afresh), after ever longer
-whiles: on some paths only handshakes pass.
+A connection that is broken although heartbeats arrive is *renewed*: closed and dialled again. Renewals back
+off exponentially, because some paths deliver only handshakes.
 
-All times are microseconds of the node's clock, which is passed in.
+All times are microseconds of the node's clock, which the caller passes in.
 """
 
 from __future__ import annotations
@@ -32,92 +31,92 @@ from typing import NamedTuple
 from allsource.cluster.consensus.messages import Echo, EchoReply
 
 LANE_BYTES_PER_S_MIN = 4 << 20
-"""The slowest link that is taken for a working one."""
+"""The slowest link that counts as working."""
 RENEW_DOUBLINGS_MAX = 4
-"""Renewals of a lane come one suspicion time apart at first, and sixteen at most."""
+"""The interval between renewals grows from one suspicion timeout to sixteen."""
 CALM_SUSPICIONS = 64
-"""A lane that did not have to be renewed for so many suspicion times begins anew with short waits."""
+"""The backoff resets after this many suspicion timeouts without a renewal."""
 
 NEVER = -(1 << 62)
 
 
 class Traffic(NamedTuple):
-    """What a data connection can tell of itself."""
+    """What the transport reports about the data connections with one peer."""
 
     answers: int
-    """How many batches of answers to requests it has brought: each is a sign of life."""
+    """The number of response batches received so far. Each one shows that the link works."""
     waiting_bytes: int
-    """What waits for it to take it."""
+    """Bytes waiting to be sent."""
     arriving_bytes: int = 0
-    """What has come of a frame that the peer is sending on its own one."""
+    """Bytes received of an incomplete frame on the peer's own connection."""
 
 
 @dataclass(slots=True)
 class _Lane:
-    """The lane to one peer."""
+    """The state of the link to one peer."""
 
     moved_us: int = NEVER
-    """When it last moved something."""
+    """When a message was last known to arrive."""
     heard_us: int = NEVER
-    """When an echo last came back on it."""
+    """When an echo reply last arrived."""
     asked_us: int | None = None
-    """When the oldest echo went out of those that nothing has answered."""
+    """When the oldest unanswered echo was sent."""
     first_asked: int = 0
     """The number of that echo."""
     sent_us: int = NEVER
-    """When the newest echo went out."""
+    """When the newest echo was sent."""
     received_bytes: int = 0
-    """Entries that the peer has sent since `asked_us`."""
+    """Bytes of entries received from the peer since `asked_us`."""
     arriving_bytes: int = 0
-    """What had come of the next ones when the connection was last looked at."""
+    """`Traffic.arriving_bytes` of the last report."""
     waiting_bytes: int | None = None
-    """What has waited for the connection to take it since then; None until it was told."""
+    """The smallest send backlog reported since `asked_us`; None before the first report."""
     answers: int = 0
-    """Answers to requests that the connection had brought when it was last looked at."""
+    """`Traffic.answers` of the last report."""
     renewed_us: int = NEVER
     renewals: int = 0
 
 
 class LinkHealth:
-    """The lanes of one node. See the module's page."""
+    """The health of one node's links to all its peers."""
 
     def __init__(self, peers: Iterable[str], suspicion_us: int, first_number: int) -> None:
-        """`first_number`: echoes are numbered from here on; no earlier process of this node has used such
-        a number (rule 34)."""
+        """Echo numbers start after `first_number`, above any that an earlier process of this node used
+        (rule 34)."""
         self._suspicion_us = suspicion_us
         self._lanes = {peer: _Lane() for peer in peers}
         self.newest = first_number
-        """The number of the newest echo of all."""
+        """The number of the newest echo to any peer."""
         self._out: dict[str, int] = {}
         self._in: dict[str, int] = {}
 
-    # -- what happened
+    # -- inputs
 
     def watch(self, peer: str) -> None:
-        """There is a lane to this peer, if there was none."""
+        """Start tracking the link to this peer, unless it is tracked already."""
         self._lanes.setdefault(peer, _Lane())
 
     def forget(self, peer: str) -> None:
-        """There is none any more."""
+        """Stop tracking the link to this peer."""
         self._lanes.pop(peer, None)
         self._out.pop(peer, None)
         self._in.pop(peer, None)
 
     def connected(self, peer: str, now: int) -> None:
-        """The connection is new."""
+        """A new connection to the peer is established."""
         self._lanes[peer].moved_us = now
         self.forget_echoes(peer)
 
     def forget_echoes(self, peer: str) -> None:
-        """Echoes that are under way may be lost, for a reason that is known: no blame from them."""
+        """Stop waiting for the echoes in flight, which may have been lost for a known reason."""
         self._lanes[peer].asked_us = None
 
     def moved(self, peer: str, now: int) -> None:
-        """Something arrived there."""
+        """A message has reached the peer."""
         self._lanes[peer].moved_us = now
 
     def echoed(self, peer: str, number: int, now: int) -> bool:
-        """An answer to an echo came. False if it answers none that waits: it is old, or comes twice."""
+        """Record an echo reply. False if it is stale or a duplicate."""
         lane = self._lanes[peer]
         if lane.asked_us is None or number < lane.first_asked:
             return False
@@ -125,16 +124,16 @@ class LinkHealth:
         return True
 
     def awaits_echo(self, peer: str) -> bool:
-        """Whether an echo is under way that nothing has answered."""
+        """Whether an echo is unanswered, and nothing else has shown progress since it was sent."""
         lane = self._lanes[peer]
         return lane.asked_us is not None and lane.moved_us < lane.asked_us
 
     def received(self, peer: str, size: int) -> None:
-        """The peer has sent so many bytes; its answer to an echo may come behind them."""
+        """Record `size` bytes from the peer. Its echo reply may be queued after them."""
         self._lanes[peer].received_bytes += size
 
     def traffic(self, peer: str, traffic: Traffic, now: int) -> None:
-        """What the connection tells of itself."""
+        """Record the transport's report."""
         lane = self._lanes[peer]
         lane.arriving_bytes = traffic.arriving_bytes
         if traffic.answers != lane.answers:
@@ -144,23 +143,23 @@ class LinkHealth:
             lane.waiting_bytes = traffic.waiting_bytes
 
     def forgive(self, gap: int, now: int) -> None:
-        """This process slept for `gap` (rule 26)."""
+        """This process was paused for `gap`: do not count that time against the links (rule 26)."""
         for lane in self._lanes.values():
             lane.moved_us = min(now, lane.moved_us + gap)
             lane.heard_us = min(now, lane.heard_us + gap)
             if lane.asked_us is not None:
                 lane.asked_us = min(now, lane.asked_us + gap)
 
-    # -- what is judged
+    # -- queries
 
     def moves(self, peer: str, inflight_bytes: int, now: int) -> bool:
-        """Whether the lane has moved within the time that `inflight_bytes` under way may need."""
+        """Whether the link has made progress within the time that `inflight_bytes` may need."""
         timeouts_us = self._suspicion_us + time_for(inflight_bytes)
         return now - self._lanes[peer].moved_us < timeouts_us
 
     def carries(self, peer: str, inflight_bytes: int, now: int) -> bool:
-        """Whether nothing speaks against the lane: no echo has waited for the suspicion time, and for what
-        may go before it and before its answer."""
+        """Whether the link appears to work: no echo has waited longer than the suspicion timeout plus the
+        time for the bytes ahead of it and of its reply."""
         if not self.awaits_echo(peer):
             return True
         lane = self._lanes[peer]
@@ -170,28 +169,28 @@ class LinkHealth:
         return now - lane.asked_us < self._suspicion_us + time_for(size)
 
     def in_doubt(self) -> list[str]:
-        """The peers whose lanes are silent: what their connections tell (`traffic`) is of interest."""
+        """The peers with an unanswered echo, for which the caller should report `traffic`."""
         return [peer for peer in self._lanes if self.awaits_echo(peer)]
 
-    # -- what is to be done
+    # -- outputs
 
     def ask(self, peer: str, now: int) -> None:
-        """Have an echo sent with the next messages, if it is time for one."""
+        """Queue an echo for the peer, if one is due."""
         number = self.echo_due(peer, now)
         if number is not None:
             self._out[peer] = number
 
     def asked(self, peer: str, number: int) -> None:
-        """An echo came. Of all that come in a turn, the newest is answered."""
+        """Record an echo from the peer. Only the newest of a loop iteration gets a reply."""
         self._in[peer] = max(number, self._in.get(peer, 0))
 
     @property
     def has_echoes(self) -> bool:
-        """Whether something is to be asked or answered."""
+        """Whether an echo or a reply is queued."""
         return bool(self._out or self._in)
 
     def take_echoes(self) -> list[tuple[str, Echo | EchoReply]]:
-        """What is to be asked, and answered, behind everything else of this turn."""
+        """The queued echoes and replies, to be sent after the other messages of this iteration."""
         if not self.has_echoes:
             return []
         echoes: list[tuple[str, Echo | EchoReply]] = [(peer, Echo(n)) for peer, n in self._out.items()]
@@ -201,8 +200,8 @@ class LinkHealth:
         return echoes
 
     def echo_due(self, peer: str, now: int) -> int | None:
-        """The number of the echo that is to be sent now, if one is. Twice in the suspicion time while the
-        lane is silent, and twice as often while it owes an answer."""
+        """The number of the echo to send now, if one is due. A silent link gets two per suspicion timeout,
+        and four while one is unanswered."""
         lane = self._lanes[peer]
         half_us = self._suspicion_us // 2
         if now - max(lane.moved_us, lane.heard_us) < half_us:
@@ -218,7 +217,7 @@ class LinkHealth:
         return self.newest
 
     def renewal_due(self, peer: str, now: int) -> bool:
-        """Whether the connection, which does not carry, is to be dialled afresh now."""
+        """Whether to close the broken connection and dial again now."""
         lane = self._lanes[peer]
         since = now - lane.renewed_us
         if since < self._suspicion_us << lane.renewals:
@@ -230,5 +229,5 @@ class LinkHealth:
 
 
 def time_for(size: int) -> int:
-    """How long so many bytes may take, in microseconds."""
+    """How long `size` bytes may take on the slowest working link, in microseconds."""
     return size * 1_000_000 // LANE_BYTES_PER_S_MIN

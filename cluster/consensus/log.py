@@ -1,8 +1,8 @@
-"""A partition's log as consensus sees it: what it must know at once in memory, the rest by reading.
+"""A partition's Raft log, as consensus sees it.
 
-In memory are the runs of terms (a few numbers for the whole log), the newest entries, and what the
-next write has to store. Everything older is read through a `LogReader`. The log is the event log: it
-is never compacted, so any follower can be served from it, however far behind it is.
+Memory holds the first index of each term (a few numbers for the whole log), the newest entries, and the
+changes that the next write must store. Older entries are read through a `LogReader`. The Raft log is the
+event log and is never compacted, so it can serve a follower with any lag.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import ConfigurationAt, PartitionState, forks_in
 
 TAIL_BYTES_MAX: int = 1 << 20
-"""Newest entries that a leader keeps in memory for each partition while a follower lacks them, so that
-replication does not read the disk. In bytes of their records: with their heads as objects, entries take 2.5
-times as much where an event has 150 bytes, and 6.5 times where it has one (80 and 208 MiB for who leads
-32), however many appends share one."""
+"""Per partition, the record bytes of the newest entries that a leader caches while a follower lacks them,
+so that replication does not read the disk. As objects, the entries take 2.5 times as much memory with
+150-byte events and 6.5 times with 1-byte events (80 and 208 MiB for a leader of 32 partitions), however
+many appends share an entry."""
 SPARE_BYTES_MAX = 2 << 10
-"""Kept although nobody is known to lack them: a few appends that another may, should this replica come to
-lead. The rest is freed while the processor's cache still has it."""
+"""Bytes that stay cached although no follower is known to need them: a few appends that one may lack if
+this replica becomes the leader. The rest is freed while it is still in the CPU cache."""
 
 
 class LogReader(Protocol):
-    """The part of `Storage` that consensus reads: entries that are no longer in its memory."""
+    """The part of `Storage` through which consensus reads entries that are no longer in memory."""
 
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]: ...
 
@@ -35,9 +35,9 @@ class LogReader(Protocol):
 
 
 class RaftLog:
-    """The log of one partition; the unwritten changes gather in it until `take_write`.
+    """The log of one partition. Changes accumulate here until `take_write`.
 
-    Invariant: storage, after the last taken write, plus the unwritten changes, is this log.
+    Invariant: this log equals the storage after the last taken write, plus the unwritten changes.
     """
 
     configuration: Configuration
@@ -63,7 +63,7 @@ class RaftLog:
         self._truncate_from: int | None = None
         self._unwritten: list[Entry] = []
         self.has_unwritten = False
-        """Whether `take_write` has anything."""
+        """Whether `take_write` has changes to return."""
         self._note_configuration()
 
     # -- reading
@@ -74,7 +74,7 @@ class RaftLog:
             return self.last_term
         if not 0 <= index < self.last_index:
             return None
-        if self._run_starts and index >= self._run_starts[-1]:  # by far the most
+        if self._run_starts and index >= self._run_starts[-1]:  # the common case
             return self.last_term
         run = bisect_right(self._run_starts, index) - 1
         return self._run_terms[run] if run >= 0 else 0
@@ -82,7 +82,7 @@ class RaftLog:
     def newest_not_above(self, index: int, term: int) -> tuple[int, int]:
         """The newest `(index, term)` at or before `index` whose term is at most `term`.
 
-        Both sides of a refused append use it to skip a whole term at a time (rule 22).
+        After a rejected append, both sides use it to skip a whole term at a time (rule 22).
         """
         index = min(index, self.last_index)
         while index > 0:
@@ -95,26 +95,26 @@ class RaftLog:
         return 0, 0
 
     def is_current(self, last_index: int, last_term: int) -> bool:
-        """Whether a candidate's log is at least as new as this one (Raft §5.4.1)."""
+        """Whether a candidate's log is at least as up-to-date as this one (Raft §5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     def in_memory(self, index: int) -> bool:
-        """Whether entries from `index` on can be had without reading the disk."""
+        """Whether the entries from `index` on are cached in memory."""
         return bool(self._tail) and index >= self._tail[0].index
 
     def size_at(self, index: int) -> int:
-        """Bytes of the record at `index`, which is in memory; 0 behind the end."""
+        """The size of the record at `index`, which must be in memory; 0 past the end."""
         return len(self._tail[index - self._tail[0].index].record) if index <= self.last_index else 0
 
     def records(self, first: int, last: int, bytes_max: int) -> list[bytes]:
-        """The records of entries `first..last`, the first of which is no longer in memory: at least one,
-        then up to `bytes_max` bytes, as far as they must be read from the disk."""
-        stop = self._tail[0].index - 1 if self._tail else self.last_index  # the disk may hold more still
+        """Read the records of entries `first..last` from disk, stopping before the first cached entry: at
+        least one record, then up to `bytes_max` bytes. Entry `first` must not be in memory."""
+        stop = self._tail[0].index - 1 if self._tail else self.last_index  # the disk may hold more
         return self._reader.records(self.partition, first, min(last, stop), bytes_max)
 
     def slice(self, first: int, last: int, bytes_max: int) -> list[Entry]:
         """Entries `first..last`, which are in memory: at least one, then up to `bytes_max` bytes."""
-        if first == last == self.last_index:  # for a follower that keeps up
+        if first == last == self.last_index:  # a follower that has caught up
             return [self._tail[-1]]
         last = min(last, self.last_index)
         if first > last:
@@ -131,7 +131,7 @@ class RaftLog:
         return found
 
     def configurations_from(self, commit: int) -> list[Configuration]:
-        """The newest configuration that is committed, and those behind it."""
+        """The newest committed configuration, and all later ones."""
         first = bisect_right(self._configurations, commit, key=lambda one: one.index)
         return [one.configuration for one in self._configurations[max(0, first - 1) :]]
 
@@ -154,7 +154,7 @@ class RaftLog:
         self._set_last(entry)
 
     def truncate(self, first: int) -> None:
-        """Drop the entry at `first` and all behind it."""
+        """Drop the entry at `first` and all later ones."""
         while self._tail and self._tail[-1].index >= first:
             self._tail_bytes -= len(self._tail.pop().record)
         while self._unwritten and self._unwritten[-1].index >= first:
@@ -167,7 +167,7 @@ class RaftLog:
         self._note_configuration()
         if first <= self._stored_last:
             self._stored_last = first - 1
-            self._truncate_from = first  # lower than an earlier one: that had lowered _stored_last
+            self._truncate_from = first  # below any earlier truncation, which lowered _stored_last
         self.has_unwritten = bool(self._unwritten) or self._truncate_from is not None
         self.last_index = first - 1
         self.last_term = self._run_terms[-1] if self._run_terms else 0
@@ -195,9 +195,12 @@ class RaftLog:
     # -- storing
 
     def take_write(self, keep_from: int) -> tuple[int | None, Sequence[Entry]]:
-        """`(truncate_from, entries)` for the next atomic write; the caller stores them before it
-        reads again. Old entries leave memory here, since from now on storage has them; those from
-        index `keep_from` on only for want of room."""
+        """`(truncate_from, entries)` for the next atomic write, which the caller makes before it reads
+        again.
+
+        Storage then has the entries, so this evicts old ones from the cache. Those from `keep_from` on are
+        evicted only if the cache is full.
+        """
         taken = self._truncate_from, self._unwritten
         self._truncate_from, self._unwritten, self.has_unwritten = None, [], False
         self._stored_last = self.last_index

@@ -1,10 +1,10 @@
-"""What groups say to each other, and what a node must do about it.
+"""The messages between nodes, and `Ready`, the output of the consensus core.
 
-Messages are facts that travel (Raft §5, figure 2, plus the pre-vote of Ongaro's thesis §9.6 and the
-leadership transfer of §3.10). `Ready` is the list of orders that the pure machine gives its shell, in
-the manner of etcd/raft; the comments on its fields are the contract between the two.
+The messages are those of Raft (§5, figure 2), plus pre-vote (thesis §9.6) and leadership transfer (thesis
+§3.10). As in etcd-io/raft, `Ready` lists the work that the pure core asks of its shell; the docstrings of
+its fields are the contract between the two.
 
-Times are integers of microseconds from one monotonic clock; they are compared, never sent.
+Times are integer microseconds of one monotonic clock. They are compared, but never sent.
 """
 
 from __future__ import annotations
@@ -21,35 +21,37 @@ from allsource.storage.model.structs import NativeStruct
 
 
 class RequestVote(NativeStruct):
-    """A candidate asks for a vote. `pre`: would you? (it changes nothing at the receiver).
+    """A candidate's request for a vote.
 
-    `transfer`: the old leader told the candidate to stand (TimeoutNow), so stickiness does not apply.
+    `pre` marks a pre-vote, which changes no state at the receiver. `transfer` means that the old leader
+    sent the candidate TimeoutNow, so leader stickiness does not apply.
     """
 
     partition: int
     term: int
-    """The candidate's term; in a pre-vote, the term it would stand in."""
+    """The candidate's term; in a pre-vote, the term in which it would campaign."""
     last_index: int
     last_term: int
     pre: bool
     transfer: bool
     copy: int = 0
-    """Which copy of its node the candidate is (`membership.copies`): the vote is given to it alone."""
+    """The candidate's replica number (`membership.replica_names`). The vote is for this replica only."""
 
 
 class VoteReply(NativeStruct):
-    """`term` is the term asked for if granted, else the voter's own term."""
+    """The response to `RequestVote`. `term` is the requested term if granted, else the voter's own."""
 
     partition: int
     term: int
     granted: bool
     pre: bool
     copy: int = 0
-    """Which copy of its node answers: the vote of another one counts for nothing."""
+    """The voter's replica number. Only the replica that the configuration names counts."""
 
 
 class Append(NativeStruct):
-    """The leader's entries behind `(prev_index, prev_term)`; without entries it is a probe."""
+    """Raft's AppendEntries: the leader's entries after `(prev_index, prev_term)`. Without entries it is a
+    probe."""
 
     partition: int
     term: int
@@ -58,18 +60,19 @@ class Append(NativeStruct):
     commit: int
     entries: list[Entry]
     records: list[bytes] = field(default_factory=list)
-    """At the sender, instead of `entries`: records from its disk that were not decoded. They arrive as
-    entries; the receiver decodes and verifies."""
+    """The sender may set this instead of `entries`: undecoded records from its disk. The receiver decodes
+    and verifies them, and sees them as `entries`."""
 
 
 class AppendReply(NativeStruct):
-    """Sent only when what it says is durable at the sender (rules 1 and 2).
+    """The response to `Append`, sent only once the state that it reports is durable (rules 1 and 2).
 
-    Accepted: the log equals the leader's up to `index`. Refused: `index` and `hint_term` are where
-    the leader should look next (rule 22): the follower's newest entry at or before the refused
-    `prev_index` whose term is not above the leader's `prev_term`. A refusal names that `prev_index`, so
-    that a late one says nothing of a later append (rule 34). An acceptance has 0 there, and so has the
-    refusal of an old term.
+    If accepted, the follower's log equals the leader's up to `index`. If rejected, `index` and `hint_term`
+    tell the leader where to probe next (rule 22): the follower's newest entry at or before the rejected
+    `prev_index` whose term is not above the leader's `prev_term`.
+
+    A rejection repeats that `prev_index`, so that a stale one is not applied to a later append (rule 34).
+    The field is 0 in an acceptance, and in the rejection of an old term.
     """
 
     partition: int
@@ -79,11 +82,11 @@ class AppendReply(NativeStruct):
     hint_term: int
     prev_index: int = 0
     copy: int = 0
-    """Which copy of its node answers: no other one has what this one has."""
+    """The sender's replica number. The reply says nothing about another replica on the same node."""
 
 
 class CommitNotice(NativeStruct):
-    """The leader's commit index, for followers that got no entries to learn it from."""
+    """The leader's commit index, for followers that received no append to carry it."""
 
     partition: int
     term: int
@@ -91,55 +94,55 @@ class CommitNotice(NativeStruct):
 
 
 class TimeoutNow(NativeStruct):
-    """Stand for election at once: you are the chosen successor and your log is complete."""
+    """Tells the target of a leadership transfer, which has the whole log, to campaign immediately."""
 
     partition: int
     term: int
 
 
 class ReadRound(NativeStruct):
-    """ "Am I still the leader of these?" One question for all groups with waiting reads (rule 14)."""
+    """Asks a peer to confirm the sender's leadership of all groups with waiting reads (rule 14)."""
 
     round: int
-    """Fresh for each attempt, and never used by an earlier process of this node: rounds begin at
-    `incarnation << 32` (rule 34)."""
+    """Unique for each attempt, also across restarts: numbers start at `incarnation << 32` (rule 34)."""
     groups: list[tuple[int, int]]
     """`(partition, term)`."""
 
 
 class ReadRoundReply(NativeStruct):
-    """The shares of the round in which the sender still is in the asker's term (rule 34)."""
+    """Lists the groups of the round in which the sender is still in the leader's term (rule 34)."""
 
     round: int
     groups: list[tuple[int, int, int]]
-    """`(partition, term, copy)`: the first two as they were asked, and which copy of its node answers."""
+    """`(partition, term, copy)`: the first two from the request, and the sender's replica number."""
 
 
 class Echo(NativeStruct):
-    """ "Does this arrive?" Asked on a data connection that was silent for a while (rule 35)."""
+    """A ping on a data connection that has been silent for a while (rule 35)."""
 
     number: int
     """Higher than that of any echo that the sender sent before. Numbers begin at `incarnation << 32`."""
 
 
 class EchoReply(NativeStruct):
-    """It did: on the receiver's own data connection, the way of its acknowledgements."""
+    """The reply to an `Echo`. Like acknowledgements, it travels on the replying node's own data
+    connection."""
 
     number: int
-    """Of the echo, or of the newest of several that came together."""
+    """The number of the echo, or of the newest of several that arrived together."""
 
 
 GroupMessage = RequestVote | VoteReply | Append | AppendReply | CommitNotice | TimeoutNow
-"""What one group says to its like at another node."""
+"""A message between two replicas of one group."""
 
 NodeMessage = ReadRound | ReadRoundReply | Echo | EchoReply
-"""What one node says to another, for all of its groups or for none."""
+"""A message between two nodes, about several groups or none."""
 
 Message = GroupMessage | NodeMessage
 
 
 def is_of(message: Message, partition: int) -> bool:
-    """Whether the message is one of this partition alone."""
+    """Whether the message is a `GroupMessage` of this partition."""
     return not isinstance(message, NodeMessage) and message.partition == partition
 
 
@@ -149,48 +152,48 @@ def size_of(message: Message) -> int:
 
 
 class GroupBeat(NamedTuple):
-    """One group's line in a beat."""
+    """One group's state in a heartbeat."""
 
     partition: int
     term: int
     leader: str
-    """Whom the sender follows in this term, itself if it leads, empty if nobody (rule 35)."""
+    """The sender's leader in this term: itself if it leads, empty if it knows none (rule 35)."""
     commit: int
     last: int = 0
-    """The last index of the sender's log, on its disk or not yet: what has arrived there."""
+    """The last index of the sender's log, synced or not."""
     wants: bool = False
-    """The sender would lead: placement gives it the partition as it sees the cluster, and it exchanges
-    beats with a majority of the voters, both ways (rule 36)."""
+    """The sender asks for the leadership: in its own view it is the preferred leader, and it exchanges
+    heartbeats with a majority of the voters in both directions (rule 36)."""
     copy: int = 0
-    """Which copy the sender keeps (`membership.copies`)."""
+    """The sender's replica number (`membership.replica_names`)."""
     settled: bool = False
-    """The sender leads, and those who vote are, by a committed entry, those whom its newest map names."""
+    """The sender leads, and the committed voters are those that its newest map names."""
 
 
 class Beat(NativeStruct):
-    """A node's heartbeat: it is alive, its disk moves, and this is where its groups stand.
+    """A node's heartbeat: it is alive, its disk makes progress, and this is the state of its groups.
 
-    A beat does not vouch for a group that is in another term (rule 25): `groups` is compared line
-    by line. It has a connection of its own, so it does not vouch for the data connection either.
+    A heartbeat counts for a group only if the terms match (rule 25), which is checked for each item of
+    `groups`. Heartbeats have their own connection, so they say nothing about the data connection.
     """
 
     sequence: int
-    """Rises from beat to beat, and from process to process: it begins at `incarnation << 32`."""
+    """Increases with each heartbeat, also across restarts: it starts at `incarnation << 32`."""
     groups: list[GroupBeat]
     leaving: bool = False
     """The sender is shutting down."""
     yields: bool = False
-    """The sender's disk is nearly full (rule 24). Either way others lead in its place, wherever another
-    replica can; it votes and stores as ever."""
+    """The sender's disk is nearly full (rule 24). As with `leaving`, other replicas take over its
+    leaderships where they can, and it continues to vote and to store entries."""
     hears: tuple[str, ...] = ()
-    """The peers that the sender holds for alive, by name."""
+    """The ids of the peers that the sender considers alive."""
     damaged: tuple[int, ...] = ()
-    """The partitions in which the sender takes no part because its copy is damaged (rule 17)."""
+    """The partitions that the sender does not serve because its replica is corrupt (rule 17)."""
     wall_us: int = 0
-    """The sender's time, microseconds since 1970, for the dates of events (`clocks`); the core does not
-    know it, and whoever sends the beat fills it in. 0: not told."""
+    """The sender's wall clock in microseconds since 1970, for event timestamps (`clocks`); 0 if not set.
+    The core has no wall clock, so the shell fills this in."""
     map_version: int = 0
-    """The newest cluster map that the sender goes by."""
+    """The version of the cluster map that the sender uses."""
 
     @property
     def readiness(self) -> Readiness:
@@ -210,10 +213,10 @@ class Role(StrEnum):
 
 
 class RoleChange(NamedTuple):
-    """A group's state changed: for logs, metrics, the router, and pending answers.
+    """A group's role, term or leader changed. Logs, metrics, the router and pending responses use this.
 
-    When `role` is no longer LEADER, every answer that waits on (partition, older term) that was not
-    committed is *unknown* (rule 6).
+    When `role` is no longer LEADER, the outcome of every uncommitted append of an older term in this
+    partition is *unknown* (rule 6).
     """
 
     partition: int
@@ -223,18 +226,19 @@ class RoleChange(NamedTuple):
 
 
 class Damage(NamedTuple):
-    """A partition whose copy at this node cannot be trusted (rule 17), and what was found."""
+    """A partition whose replica on this node is corrupt (rule 17), and what was found."""
 
     partition: int
     reason: str
 
 
 class ReadResult(NativeStruct, frozen=True):
-    """A waiting linearizable read may be served: everything up to `index` is committed (ok), or the
-    leadership could not be confirmed (not ok: ask again elsewhere).
+    """The outcome of a linearizable read request.
 
-    Ok with an `index` below the minimum that was asked for: the log, which holds whatever was ever
-    acknowledged, ends before that minimum."""
+    If `ok`, the read may be served: everything up to `index` is committed. Otherwise the leadership could
+    not be confirmed, and the caller retries elsewhere. If `ok` and `index` is below the requested minimum,
+    then the log, which contains everything ever acknowledged, ends before that minimum.
+    """
 
     context: object
     partition: int
@@ -243,29 +247,29 @@ class ReadResult(NativeStruct, frozen=True):
 
 
 class Ready(NativeStruct):
-    """Orders, to be carried out in the order of the fields."""
+    """A batch of work for the shell, to be carried out in the order of the fields."""
 
     send: dict[str, list[Message]] = field(default_factory=dict)
-    """1. Send these now, by peer. None rests on the writes, which a crash may take back until they are
-    synced: what does is kept back by the machine, and comes in a later Ready. So followers store a leader's
-    entries while it does (thesis §10.2.1)."""
+    """1. Send these now, by peer. None depends on `writes`, which a crash can undo until they are synced;
+       the core holds such messages for a later Ready. Followers thus store a leader's entries in parallel
+       with the leader (thesis §10.2.1)."""
     writes: list[PartitionWrite] = field(default_factory=list)
-    """2. Give these to `Storage.write` (one call). Then, if `number`, arrange for a `Storage.sync`
-    that begins after it, and call `persisted(number)` when it has returned."""
+    """2. Pass these to `Storage.write` in one call. Then, if `number` is not 0, start a `Storage.sync`, and
+       call `persisted(number)` when it has returned."""
     number: int = 0
-    """Number of this write; 0 if nothing of it need be durable."""
+    """The number of this write; 0 if it needs no sync."""
     beats: dict[str, Beat] = field(default_factory=dict)
     """3. Send these on the heartbeat connections."""
     changes: list[RoleChange] = field(default_factory=list)
-    """4. Tell the router, fail pending answers of lost leaderships, log."""
+    """4. Update the router, fail the pending responses of lost leaderships, and log the changes."""
     committed: list[tuple[int, int]] = field(default_factory=list)
-    """5. `(partition, commit index)`: all up to it is committed; answer what waits for it."""
+    """5. `(partition, commit index)`: respond to the requests that wait for entries up to this index."""
     reads: list[ReadResult] = field(default_factory=list)
-    """6. Serve or refuse these reads, after 5."""
+    """6. Serve or reject these reads, after step 5."""
     damaged: list[Damage] = field(default_factory=list)
-    """7. This node takes no part in these partitions any more: remember it durably, and tell people."""
+    """7. This node has stopped serving these partitions: record that durably, and report it."""
     renew: list[str] = field(default_factory=list)
-    """8. Dial these peers afresh: they are heard, and what this node sends them does not arrive."""
+    """8. Reconnect to these peers: their heartbeats arrive, but this node's messages do not reach them."""
     released: list[int] = field(default_factory=list)
-    """9. This node's copies of these partitions are over: by their own logs they vote no more, and the map
-    does not name them. Their groups are gone from the core; their data is to be dropped."""
+    """9. Drop the data of these replicas. Their own logs have removed them as voters, the map does not name
+       them, and the core has discarded their groups."""

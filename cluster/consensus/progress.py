@@ -1,14 +1,13 @@
-"""What a leader knows of one follower, and how much it may have under way to it.
+"""What a leader knows about one follower, and how much it may have in flight to it.
 
-PROBE: the leader does not know where the follower's log agrees with its own, so it keeps one message
-in flight. REPLICATE: it knows, and streams a window of messages and bytes ahead of the replies
-(rule 21). A refusal, a new connection and silence lead back to PROBE. As in etcd/raft's
-`tracker/progress.go`, whose states these are (its third, SNAPSHOT, has no use here: the log is never
-compacted).
+In PROBE the leader does not know where the follower's log matches its own, so it keeps one message in
+flight. In REPLICATE it knows, and streams a window of messages and bytes ahead of the replies (rule 21). A
+rejection, a new connection or a timeout returns to PROBE. These are the states of etcd-io/raft's
+`tracker/progress.go`; its third, SNAPSHOT, is not needed because the log is never compacted.
 
-After a probe the window opens with the answers, as in TCP's slow start (RFC 5681, section 3.1). A
-network that reorders has most of a wide one refused, and those refusals would lead to a probe and the
-next wide one.
+After a probe, the window grows with each acknowledgement, as in TCP slow start (RFC 5681, section 3.1). On
+a network that reorders messages, most of a wide window would be rejected, which would cause another probe
+and another wide window.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ PROBE: Final = "probe"
 REPLICATE: Final = "replicate"
 State = Literal["probe", "replicate"]
 FIRST_WINDOW: Final = 4
-"""Messages that may be under way right after a probe. Each that is answered makes room for one more."""
+"""Messages that may be in flight right after a probe. Each acknowledged message adds one."""
 
 
 class _Sent(NativeStruct, frozen=True, gc=False):
-    """A message with entries that has no answer yet."""
+    """An unacknowledged message with entries."""
 
     last_index: int
     size: int
@@ -34,13 +33,17 @@ class _Sent(NativeStruct, frozen=True, gc=False):
 
 
 class Progress:
-    """One follower, a replica that `node` keeps, seen from the leader.
+    """The leader's view of one follower, a replica on `node`.
 
-    `match`: highest index known to be durable there and equal. `next`: first index to send.
-    `contact_us`: when it last answered in our term, or a beat of it said that it follows us (rule 11,
-    CheckQuorum). `arrived`: the end of its log by its own beats, synced or not. `fetched`: the last entry
-    that was read from the disk for it. `moved_us`: when it last took something in, by its answers or its
-    beats. `waits`: nothing is sent to it for now. `inflight_bytes`: of entries under way to it.
+    * `match`: the highest index known to be durable there and equal to the leader's entry.
+    * `next`: the next index to send.
+    * `contact_us`: when it last responded in our term, or its heartbeat said that it follows us
+      (CheckQuorum, rule 11).
+    * `arrived`: its last index according to its heartbeats, synced or not.
+    * `fetched`: the last entry that was read from disk for it.
+    * `moved_us`: when a response or a heartbeat last showed that its log grew.
+    * `waits`: sending to it is paused.
+    * `inflight_bytes`: the bytes of entries in flight to it.
     """
 
     __slots__ = (
@@ -77,7 +80,7 @@ class Progress:
         self._room = FIRST_WINDOW
 
     def may_send(self, messages_max: int, bytes_max: int) -> bool:
-        """Whether the window has room."""
+        """Whether the window allows another message."""
         if self.waits:
             return False
         if self.state == PROBE:
@@ -86,10 +89,10 @@ class Progress:
         return count < self._room and count < messages_max and self.inflight_bytes < bytes_max
 
     def sent(self, last_index: int, size: int, now: int) -> None:
-        """Entries up to `last_index` (`size` bytes) went out; without entries, a probe did."""
+        """Record that entries up to `last_index` (`size` bytes), or a probe, were sent."""
         if self.state == PROBE:
             self.probe_sent_us = now
-            self.inflight_bytes = size  # one entry may be megabytes, and needs its time
+            self.inflight_bytes = size  # one entry may be megabytes, which take time to send
             return
         if last_index >= self.next:
             self.next = last_index + 1
@@ -97,8 +100,8 @@ class Progress:
             self.inflight_bytes += size
 
     def accepted(self, index: int, now: int) -> bool:
-        """The follower holds everything up to `index`. True if that is news. What it said before our last
-        probe is none, and does not end the probe (rule 34)."""
+        """The follower has everything up to `index`. True if `match` advanced. A stale acknowledgement from
+        before our last probe does not end the probe (rule 34)."""
         while self._inflight and self._inflight[0].last_index <= index:
             self.inflight_bytes -= self._inflight.popleft().size
             self._room += 1
@@ -117,11 +120,12 @@ class Progress:
         return news
 
     def refused(self, prev_index: int, next_index: int) -> bool:
-        """The follower's log does not agree at `prev_index`; look from `next_index`.
+        """The follower's log does not match at `prev_index`; probe from `next_index`.
 
-        False if the refusal is late, of an append before the last probe or behind what it holds by now, and
-        changes nothing (rule 34). Each of those would send a probe more, and each probe that is answered a
-        window of appends, which a network that reorders has refused again (etcd/raft's `MaybeDecrTo`).
+        Returns False and changes nothing if the rejection is stale: it is for an append from before the
+        last probe, or for entries that the follower has since acknowledged (rule 34; `MaybeDecrTo` in
+        etcd-io/raft). Otherwise each stale rejection would trigger a probe, and each answered probe a
+        window of appends that a reordering network gets rejected again.
         """
         if prev_index != self.next - 1 if self.state == PROBE else not self.match < prev_index < self.next:
             return False
@@ -129,19 +133,19 @@ class Progress:
         return True
 
     def probe(self, next_index: int | None = None) -> None:
-        """Forget what is under way and find the agreement again."""
+        """Forget the messages in flight and search for the matching index again."""
         self.state = PROBE
         self.probe_sent_us = None
         self._inflight.clear()
         self.inflight_bytes = 0
         if next_index is None:
-            # Before the first answer `next` is our only guess of where the follower stands: keep it.
+            # Before the first response, `next` is our only estimate of the follower's log, so keep it.
             next_index = self.match + 1 if self.match else self.next
         self.next = max(self.match + 1, next_index)
 
     def forgive(self, gap: int, now: int) -> None:
-        """This process slept for `gap`: the silence of that time was ours (rule 26). Nothing moves into
-        the future: what arrived just before we noticed was heard now."""
+        """This process was paused for `gap`: do not count that time as the follower's silence (rule 26). No
+        timestamp moves past `now`."""
         self.contact_us = min(now, self.contact_us + gap)
         self.moved_us = min(now, self.moved_us + gap)
         if self.probe_sent_us is not None:
@@ -151,8 +155,8 @@ class Progress:
         )
 
     def silent_since(self) -> int | None:
-        """Since when nothing of what is under way has arrived, None if nothing is under way. A whole
-        window may take long: who is slow is not silent, and must not be sent all of that again."""
+        """Since when none of the messages in flight has arrived; None if there are none. A full window can
+        take long to arrive, and a follower that is only slow must not be sent all of it again."""
         if self.state == PROBE:
             return self.probe_sent_us
         return max(self._inflight[0].at_us, self.moved_us) if self._inflight else None

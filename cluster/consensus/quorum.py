@@ -1,8 +1,8 @@
-"""Majorities, also of two voter sets at once (joint consensus, Raft §6).
+"""Majority quorums, including the joint quorum of two voter sets (Raft §6).
 
-Every decision of a group is one of two questions: which index has a majority stored, and has a
-majority said yes. Under a joint configuration both voter sets must agree; two decisions then always
-share a voter, whichever sets they were made in, and that voter is why nothing is lost.
+Every decision of a group asks either which index a majority has stored, or whether a majority has agreed.
+In a joint configuration both voter sets must agree. Any two decisions then share a voter, whichever
+configuration each was made in, so no committed entry is lost.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from allsource.storage.model.entry import Configuration
 def stored_by_majority(configuration: Configuration, match: Mapping[str, int]) -> int:
     """The highest index that a majority of every voter set has stored durably (0 if unknown).
 
-    Given times instead of indexes, it is the latest moment since which a majority has been heard.
+    Given times instead of indexes, it returns the latest time since which a majority has been heard.
     """
     index = _stored(configuration.voters, match)
     if configuration.outgoing:

@@ -1,13 +1,13 @@
-"""Linearizable reads: ReadIndex (Raft §8; Ongaro's thesis §6.4) for all groups of a node at once.
+"""Linearizable reads: ReadIndex (Raft §8; thesis §6.4) for all groups of a node at once.
 
-A leader may answer a read with its commit index if, after the read arrived, a majority confirmed that
-it still leads. One question, a round, asks that for every group with waiting reads. No clock lease is
-used (rule 14), and every attempt has a round number of its own, so that no old answer can confirm a
-newer read (etcd #20418). That holds across restarts too: rounds begin at `incarnation << 32`, and an
-answer names the term that it confirms (rule 34).
+A leader may serve a read at its commit index once a majority has confirmed, after the read arrived, that it
+is still the leader. One *round* of messages asks for that confirmation for every group with waiting reads.
+No clock-based lease is used (rule 14). Every attempt has its own round number, so an old reply cannot
+confirm a newer read (etcd #20418). This also holds across restarts: round numbers start at `incarnation <<
+32`, and a reply names the term that it confirms (rule 34).
 
-Invariant: a read of group g is confirmed only by a majority of g's voters that were in the leader's
-term after the read had arrived, and then sees at least the commit index of when its round began.
+Invariant: a read is confirmed only by a majority of its group's voters that were in the leader's term after
+the read arrived, and it sees at least the commit index from when its round began.
 """
 
 from __future__ import annotations
@@ -25,21 +25,22 @@ from allsource.cluster.membership.replica_names import replica_name
 from allsource.storage.model.structs import NativeStruct
 
 ROUNDS_MAX = 2
-"""Rounds under way at once, late ones not counted; reads that arrive meanwhile share the next one."""
+"""The most rounds in flight, not counting overdue ones. Reads that arrive meanwhile share the next
+round."""
 
 INCARNATION_SHIFT = 32
 """Each start of a node has 2**32 round numbers of its own."""
 
 
 class _Read(NativeStruct):
-    """A read that waits. `index` is what it must see: its own minimum, and its round's commit index."""
+    """A waiting read. It must see `index`: the greater of its own minimum and its round's commit index."""
 
     context: object
     index: int
 
 
 class _Early(NamedTuple):
-    """A confirmed read that must see more than is committed yet. Ordered by what it waits for."""
+    """A confirmed read that waits for a higher commit index. Sorts by that index."""
 
     must_see: int
     arrival: int
@@ -52,11 +53,11 @@ class _Share(NativeStruct):
     term: int
     reads: list[_Read]
     agreed: set[str]
-    """Replicas."""
+    """The replicas that have confirmed."""
 
 
 class _Round(NativeStruct):
-    """A question and who has answered it. After `timeouts_us` it is asked afresh."""
+    """One request for confirmation, and the replies so far. It is retried after `timeouts_us`."""
 
     number: int
     sent_us: int
@@ -65,23 +66,24 @@ class _Round(NativeStruct):
 
 
 class ReadRounds:
-    """The waiting reads of one node, in three queues: not yet asked, asked, confirmed but too early."""
+    """The waiting reads of one node, in three queues: waiting for a round, in a round, and confirmed but
+    waiting for a commit."""
 
     def __init__(self, groups: Mapping[int, Group], retry_us: int, incarnation: int) -> None:
-        """`retry_us`: how long a first attempt waits for its answers. `incarnation`: how often this node
-        has started; no two processes of it may have the same."""
+        """`retry_us` is the timeout of a first attempt. `incarnation` counts this node's starts, and must
+        differ for each of its processes."""
         self._groups = groups
         self._retry_us = retry_us
         self._waiting: dict[int, list[_Read]] = {}
         self._rounds: dict[int, _Round] = {}
         self._confirmed: dict[int, list[_Early]] = {}
-        """By partition, a heap: a commit looks at what it serves."""
+        """A heap per partition, so that a commit touches only the reads that it releases."""
         self._early = 0
         self._last_number = incarnation << INCARNATION_SHIFT
         self._results: list[ReadResult] = []
 
     def ask(self, partition: int, context: object, min_index: int) -> None:
-        """A read arrived. Without leadership it is refused at once."""
+        """Queue a read. It is rejected immediately if this node is not the leader."""
         group = self._groups.get(partition)
         if group is None or group.leadership is None:
             self._results.append(ReadResult(context, partition, 0, False))
@@ -89,7 +91,7 @@ class ReadRounds:
             self._waiting.setdefault(partition, []).append(_Read(context, min_index))
 
     def lost(self, partition: int) -> None:
-        """This node's leadership of the group ended (or began anew): refuse what waited for it."""
+        """The group's role or term changed: reject the reads that were waiting for it."""
         refused = self._waiting.pop(partition, [])
         refused += [read for _, _, read in self._confirmed.pop(partition, [])]
         for round_ in self._rounds.values():
@@ -101,11 +103,11 @@ class ReadRounds:
 
     @property
     def has_news(self) -> bool:
-        """Whether reads wait for a round, or for being served."""
+        """Whether reads are waiting for a round, or results for `take_results`."""
         return bool(self._waiting or self._results)
 
     def begin(self, now: int) -> Iterator[tuple[str, Message]]:
-        """Start a round for the reads that wait, if there is room for one: `(peer, question)`."""
+        """Start a round for the waiting reads, if the limit allows one. Yields `(peer, request)`."""
         if not self._waiting or self._is_full(now):
             return
         round_ = _Round(self._last_number + 1, now, self._retry_us)
@@ -122,8 +124,8 @@ class ReadRounds:
                 self._confirm(partition, reads)
                 continue
             round_.shares[partition] = share
-            # As long again as they have waited: where answers are slow, an attempt must not be given up
-            # before they can come.
+            # Wait as long again as rounds have already waited, so that slow replies can arrive before the
+            # attempt times out.
             round_.timeouts_us = max(round_.timeouts_us, now - group.leadership.asked(now))
             for peer in group.other_voters():
                 questions.setdefault(peer, []).append((partition, group.term))
@@ -134,13 +136,13 @@ class ReadRounds:
             yield peer, ReadRound(round_.number, groups)
 
     def _is_full(self, now: int) -> bool:
-        """Whether new reads wait for a later round. One whose answers are late holds nobody up."""
+        """Whether new reads must wait for a later round. Overdue rounds do not count."""
         fresh = [r for r in self._rounds.values() if now - r.sent_us < self._retry_us]
         return len(fresh) >= ROUNDS_MAX
 
     def on_reply(self, sender: str, reply: ReadRoundReply, now: int) -> bool:
-        """A peer confirmed some groups of a round; it may be the vote that was missing. True if the round
-        is under way: what we send the peer arrives there."""
+        """Count a peer's confirmations. True if the round is still in flight, which shows that our messages
+        reach the peer."""
         round_ = self._rounds.get(reply.round)
         if round_ is None:
             return False
@@ -163,8 +165,8 @@ class ReadRounds:
         return True
 
     def _take_up_to(self, number: int, partition: int, term: int) -> list[_Read]:
-        """The reads of this round and of those before it. Their answers may be lost, and theirs were asked
-        for earlier: that this node leads after they came is what they wait to hear."""
+        """The reads of this round and of all earlier ones, whose replies may be lost. Their reads arrived
+        earlier, so this confirmation covers them too."""
         reads: list[_Read] = []
         for round_ in self._rounds.values():
             share = round_.shares.get(partition)
@@ -174,7 +176,7 @@ class ReadRounds:
         return reads
 
     def retry(self, now: int) -> bool:
-        """Put the reads of rounds that stay unanswered into a fresh one. True if there were any."""
+        """Queue the reads of timed-out rounds for a new round. True if there were any."""
         late = [r for r in self._rounds.values() if now - r.sent_us >= r.timeouts_us]
         for round_ in late:
             del self._rounds[round_.number]
@@ -183,7 +185,7 @@ class ReadRounds:
         return bool(late)
 
     def committed(self, partition: int) -> None:
-        """The group's commit index moved: some confirmed reads may be served now."""
+        """The group's commit index advanced: release the confirmed reads that waited for it."""
         early = self._confirmed.get(partition)
         if early is None:
             return
@@ -195,15 +197,16 @@ class ReadRounds:
             del self._confirmed[partition]
 
     def take_results(self) -> list[ReadResult]:
-        """Reads that may be served, or were refused."""
+        """The reads that may now be served, and those that were rejected."""
         taken, self._results = self._results, []
         return taken
 
     def _confirm(self, partition: int, reads: Iterable[_Read]) -> None:
-        """The leadership is proved: the log holds whatever was acknowledged before these reads came.
+        """The leadership is confirmed, so the log contains everything acknowledged before these reads
+        arrived.
 
-        An index beyond its end is therefore nobody's, and is not waited for: the result says how far
-        everything is committed, which is less than what was asked for.
+        An index past the end of the log was therefore never acknowledged, and the read does not wait for
+        it. Its result carries the commit index, which is lower than the requested one.
         """
         group = self._groups[partition]
         commit, last_index = group.commit, group.log.last_index

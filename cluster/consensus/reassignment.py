@@ -1,16 +1,18 @@
-"""Brings the groups of one node to where the cluster map wants them: who begins to vote, and who ends.
+"""Replica reassignment: changes the voters of each group to those that the cluster map names.
 
-The map says who should keep each partition. The leader of its group makes that true, one step at a time
-(`reconfiguration`), when the new copies, which follow as guests (`leadership`), have caught up. Every node
-asks for itself whether its own copy is over: only when its own log says so, by a committed entry, and the
-map does not name it either; and when its leader has nothing left to do. So nothing is dropped because
-another node says so (rule 18), and nothing that another node has just begun to count on.
+The map names the replicas that should host each partition. The new replicas first catch up as non-voters
+(`leadership`); the group's leader then changes the configuration one step at a time (`reconfiguration`).
 
-Catching up is work for disks and links, so a node serves the guests of a few partitions at a time, and the
-others wait: the first are through soon, instead of all of them late (rule 23).
+Each node decides for itself when to drop its replica: a committed entry in its own log has removed it, the
+map does not name it, and its leader has nothing left to change. So no replica is dropped on another node's
+word alone (rule 18), or just after another node has begun to rely on it.
 
-Who fetches partitions is slow to store and to answer. Until it has them, no further group lets it vote, and
-it asks for no leadership: else the writers of what has moved would wait for what has not.
+Catching up loads disks and networks, so a leader serves the non-voters of a few partitions at a time. The
+first ones then finish early, instead of all finishing late (rule 23).
+
+A node that is catching up is slow to store and to respond. Until it has finished, no further group makes it
+a voter and it asks for no leadership. Otherwise writes to the partitions that have moved would wait for
+those that have not.
 """
 
 from __future__ import annotations
@@ -25,66 +27,67 @@ from allsource.cluster.consensus.reconfiguration import next_configuration
 from allsource.cluster.membership.replica_names import node_of
 
 MOVES_MAX = 4
-"""Partitions of one leading node whose guests catch up at the same time."""
+"""The most partitions of one leader whose non-voters catch up at the same time."""
 
 
 class CatchingUp(NamedTuple):
-    """A replica that is to vote and does not yet."""
+    """A replica that should vote and does not yet."""
 
     replica: str
     lacks: int | None
-    """Entries of the leader's log; None: it has not been heard of."""
+    """The number of the leader's entries that it lacks; None if it has not been heard from."""
 
 
 class Move(NamedTuple):
-    """A partition that is led here and not yet where the map wants it."""
+    """A partition that this node leads and whose voters differ from the cluster map."""
 
     partition: int
     target: tuple[str, ...]
-    """The replicas that should vote, the preferred owner's first."""
+    """The replicas that should vote, with the preferred leader first."""
     voters: tuple[str, ...]
-    """Those that do; in the middle of a change, the new ones and the old ones."""
+    """The current voters; in a joint configuration, both the new and the old ones."""
     catching_up: tuple[CatchingUp, ...]
 
 
 class _Said(NamedTuple):
-    """What a beat said of the partitions that its sender leads."""
+    """What a heartbeat reported about the partitions that its sender leads."""
 
     map_version: int
     terms: dict[int, int]
-    """Of those that are as this map wants them, the terms in which it leads them."""
+    """The sender's term for each of those partitions that matches this version of the map."""
 
 
 class Moves:
-    """See the module's page. Until a map is adopted, nothing moves."""
+    """Drives the reassignments of one node's groups. It does nothing until a map is adopted."""
 
     def __init__(self, node_id: str, control: int) -> None:
-        """`control`: the number of the partition that every member follows."""
+        """`control` is the number of the control partition, which every member replicates."""
         self._node_id = node_id
         self._control = control
         self._is_member = True
         self._rows: tuple[tuple[str, ...], ...] = ()
         self._version = 0
         self._said: dict[str, _Said] = {}
-        """What each peer said last."""
+        """Each peer's latest report."""
         self._busy: set[str] = set()
-        """The nodes that fetch a partition that is led here."""
+        """The nodes that are catching up from disk on a partition that this node leads."""
 
     def adopt(self, members: Sequence[str], rows: Sequence[Sequence[str]], version: int) -> None:
-        """A newer map: `rows` says for each partition which replicas should keep it."""
+        """Use a newer map. `rows` lists the target replicas of each partition."""
         self._version = version
         self._is_member = self._node_id in members
         self._rows = tuple(tuple(row) for row in rows)
 
     def target(self, partition: int) -> tuple[str, ...]:
-        """The replicas that should vote; none if no map says."""
+        """The replicas that should vote; empty without a map."""
         return self._rows[partition] if partition < len(self._rows) else ()
 
-    # -- what a leader does
+    # -- on the leader
 
     def advance(self, group: Group, now: int) -> None:
-        """Take the next step, if the last one is through and somebody is ready for it. A leader that hears
-        of a newer map than its own begins nothing: it would undo what others have done."""
+        """Propose the next configuration, if the last one is committed and the replicas are ready. A leader
+        that hears of a newer map than its own starts no change, because it might undo the work of others.
+        """
         leadership = group.leadership
         if leadership is None or self.is_settled(group):
             return
@@ -109,14 +112,16 @@ class Moves:
             group.reconfigure(step, now)
 
     def _is_replaced(self, partition: int, replica: str) -> bool:
-        """Whether the map has another copy of this replica's node. Either the partition was given away and
-        back, and the node goes on with what it has; or that is damaged, and gone as soon as the node hears
-        of the map. Only the node knows."""
+        """Whether the map names a different replica on this replica's node.
+
+        Either the partition moved away and back, and the node keeps the replica that it has; or this
+        replica is corrupt, and the node drops it when it learns of the map. Only that node knows which.
+        """
         target = self.target(partition)
         return replica not in target and node_of(replica) in map(node_of, target)
 
     def _goes_by(self, peer: str) -> bool:
-        """Whether the peer knows what this node knows: that it is to keep what this map gives to it."""
+        """Whether the peer uses the same map version, and so knows which replicas it should host."""
         said = self._said.get(peer)
         return said is not None and said.map_version == self._version
 
@@ -124,49 +129,57 @@ class Moves:
         return any(said.map_version > self._version for said in self._said.values())
 
     def is_settled(self, group: Group) -> bool:
-        """Whether this node leads the group, and it is committed that those vote who should. A leader that
-        is none of them has yet to hand over: who waits for this may take it out of the cluster then."""
+        """Whether this node leads the group and the target configuration is committed.
+
+        False for a leader that is not a voter and has yet to transfer the leadership, because a caller that
+        waits for this may then remove the node from the cluster.
+        """
         voters, _, outgoing, _ = group.log.configuration
         return (
             group.committed_in_term
             and group.commit >= group.log.configuration_index
             and not outgoing
-            and group.replica in voters  # who leads and is out has still to hand over
+            and group.replica in voters  # a removed leader must transfer first
             and set(voters) == set(self._goal(group))
         )
 
     def _goal(self, group: Group) -> list[str]:
-        """The replicas that should vote in a group that is led here: of each node that the map names, the
-        copy that it keeps. That may be an older one than the map's, which the node was to give up when the
-        partition was given back to it: to fetch anew what is there helps nobody."""
+        """The replicas that should vote in a group that this node leads: for each node that the map names,
+        the replica that the node hosts.
+
+        That replica may be older than the one in the map, if the partition moved back before the node
+        dropped it. Fetching the same data again would be wasted work.
+        """
         target, leadership = self.target(group.partition), group.leadership
         if leadership is None or set(target) == set(group.log.configuration.voters):
             return list(target)
         return [leadership.kept_by(node_of(replica)) or replica for replica in target]
 
     def heard(self, peer: str, beat: Beat) -> None:
-        """A peer's beat says which of the groups that it leads are settled."""
+        """Record which of the groups that the peer leads are settled, according to its heartbeat."""
         terms = {line.partition: line.term for line in beat.groups if line.settled}
         self._said[peer] = _Said(beat.map_version, terms)
 
     def forget(self, peer: str) -> None:
-        """The peer is no member any more."""
+        """The peer is no longer a member."""
         self._said.pop(peer, None)
 
     def ahead_of(self, version: int) -> list[str]:
-        """The peers that go by a newer map than this version."""
+        """The peers that use a newer map than this version."""
         return [peer for peer, said in self._said.items() if said.map_version > version]
 
     def is_settled_by(self, leader: str | None, partition: int, term: int) -> bool:
-        """Whether the leader of this term has said that the partition is as the map wants it, the one that
-        is known here or a newer one."""
+        """Whether the leader of this term has reported that the partition matches our map or a newer
+        one."""
         said = self._said.get(leader or "")
         return said is not None and said.map_version >= self._version and said.terms.get(partition) == term
 
     def ration(self, groups: Iterable[Group]) -> list[int]:
-        """Let further guests catch up, as far as there is room beside those that do. Those whose node takes
-        nothing, for want of room on its disk perhaps, take no room here, and neither do those that lack
-        next to nothing. The partitions that are served."""
+        """Let more non-voters catch up, up to `MOVES_MAX` partitions. Returns the partitions being served.
+
+        A non-voter does not count toward the limit if it has nearly caught up, or if its node accepts no
+        entries, for example because its disk is full.
+        """
         lagging: list[tuple[int, Progress]] = []
         at_once: set[int] = set()
         self._busy.clear()
@@ -190,11 +203,11 @@ class Moves:
         return sorted(at_once.union([partition for partition, progress in lagging if not progress.waits]))
 
     def under_way(self, groups: Iterable[Group]) -> list[Move]:
-        """The groups led here that are not settled."""
+        """The reassignments in progress in the groups that this node leads."""
         return [self._describe(group) for group in groups if group.leadership and self.is_moving(group)]
 
     def is_moving(self, group: Group) -> bool:
-        """Whether others should vote than do."""
+        """Whether the current voters differ from the target."""
         goal = self._goal(group)
         return bool(goal) and set(goal) != set(group.log.configuration.members())
 
@@ -210,20 +223,22 @@ class Moves:
         )
         return Move(group.partition, target, voters, catching_up)
 
-    # -- what everybody does
+    # -- on every replica
 
     def is_arriving(self, groups: Iterable[Group]) -> bool:
-        """Whether this node still fetches a partition that it is to keep. It would be slow to answer for
-        another one meanwhile."""
+        """Whether this node is still catching up on a partition that it should host. It would be a slow
+        leader of another one meanwhile."""
         arriving = [group.partition for group in groups if not group.votes and group.leader]
         return any(self._node_id in map(node_of, self.target(partition)) for partition in arriving)
 
     def is_over(self, group: Group) -> bool:
-        """Whether this node's copy is to be dropped. Its own log says, committed, that it does not vote,
-        and the map does not name the node. But it may have been let in by an entry that it has not got yet.
-        So its leader must say too that all is as this very map wants it. From then on nobody lets it in:
-        that takes a leader whose map names the node, a beat that says that the node goes by that map too,
-        and an acknowledgement in that leader's term."""
+        """Whether this node should drop its replica.
+
+        A committed entry in its own log must have removed it, and the map must not name the node. But an
+        entry that it has not received may have added it again, so its leader must also report that the
+        group matches this same map. After that, adding it again takes a leader whose map names the node, a
+        heartbeat showing that the node uses that map too, and an acknowledgement in that leader's term.
+        """
         if not self._rows or group.leadership is not None or self._wants(group):
             return False
         leader, partition = group.leader or "", group.partition

@@ -1,18 +1,18 @@
-"""The next step from the voters that a group has to those that it should have: one pure function.
+"""Membership changes: a pure function for the next step from a group's voters to its target voters.
 
-Every change passes through a joint configuration (Raft §6), in which majorities of the old voters *and* of
-the new ones must agree. The leader asks for a step, appends it, and asks again when that entry is committed
-(rule 7). Nothing else is remembered: whoever leads next reads the configuration in its log, looks at the
-map and at who has caught up, and goes on, or somewhere else if the map has changed meanwhile.
+Every change passes through a joint configuration (Raft §6), in which majorities of both the old and the new
+voters must agree. The leader asks for a step, appends it, and asks again when that entry is committed (rule
+7). There is no other state: the next leader continues from the configuration in its log, the replicas that
+have caught up, and the map, which may have changed meanwhile.
 
-What holds after every step, wherever the way is cut short:
+These invariants hold after every step, wherever the change is interrupted:
 
-* Any two consecutive configurations share a voter in all their majorities. So there are no two leaders of
-  one term, and nothing is committed that a later leader lacks.
-* Nobody votes before it has the log, and of three voters or more one is exchanged at a time, while the
-  others are a majority without the newcomer. So whatever becomes of that in its first moment, the group
-  goes on: a configuration that was appended cannot be taken back if those who must agree to it are gone.
-* The old voters vote until the new ones can do without them. A copy that was lost is exchanged first.
+* The quorums of any two consecutive configurations intersect. So no term has two leaders, and every later
+  leader has every committed entry.
+* No replica votes before it has the log. A group of three or more voters replaces one at a time, and only
+  while the others form a majority without the new one. The group thus survives the immediate loss of the
+  new voter. This matters because an appended configuration cannot be revoked without its own quorum.
+* The old voters vote until the new ones can do without them. A lost replica is replaced first.
 """
 
 from __future__ import annotations
@@ -24,17 +24,17 @@ from allsource.cluster.membership.replica_names import node_of
 from allsource.storage.model.entry import Configuration
 
 EXCHANGED_SINGLY_FROM = 3
-"""Fewer voters than this have no majority without a newcomer."""
+"""A smaller group has no majority without the new voter."""
 
 
 def next_configuration(
     present: Configuration, target: Sequence[str], leader: str, ready: Collection[str]
 ) -> Configuration | None:
-    """The configuration to append behind `present`, which must be committed. None: it is as it should be,
-    or somebody has to catch up, or to come back, first.
+    """The configuration to append after `present`, which must be committed. None if the target is reached,
+    or if a replica must first catch up or come back.
 
-    `target`: the replicas that should vote. `ready`: those that have the log and are there, beside the
-    `leader`.
+    `target` lists the replicas that should vote. `ready` lists those, other than `leader`, that are
+    reachable and have the log.
     """
     if present.outgoing:
         return Configuration(present.voters)
@@ -56,6 +56,6 @@ def next_configuration(
 def _place(
     replica: str, newcomer: str, leader: str, ready: Collection[str]
 ) -> tuple[bool, bool, bool, str]:
-    """The order in which voters go: first who is another copy of the newcomer's node, then who is not
-    there, the leader last."""
+    """The order in which voters are removed: another replica on the new voter's node, then unavailable
+    replicas, and the leader last."""
     return node_of(replica) != node_of(newcomer), replica == leader, replica in ready, replica

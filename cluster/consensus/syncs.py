@@ -1,8 +1,8 @@
-"""What waits for which sync: messages that rest on a write, and how far each log is durable by it.
+"""Tracks unsynced writes, and holds back the messages that depend on them.
 
-Writes are numbered, one number for all groups that changed in a turn. A message that rests on one is held
-back until a sync that began after that write has returned (rules 1 and 2). The same numbers tell how long
-writes lately waited for their syncs, time that an election must have (rule 13).
+All groups that changed in a loop iteration share one write number. A message that depends on a write is
+held until a sync that began after the write has returned (rules 1 and 2). The same numbers measure the
+recent sync latency, which election timeouts must allow for (rule 13).
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from allsource.storage.model.log import PartitionWrite
 from allsource.storage.model.structs import NativeStruct
 
 MEMORY_SHIFT = 3
-"""After each sync an eighth of what a slower one took is forgotten."""
+"""The measured latency decays by an eighth after each sync."""
 
 
 class LogEnd(NativeStruct, frozen=True, gc=False):
-    """An entry up to which a partition's log is known somewhere."""
+    """The last entry of a partition's log that is known to be stored on some node."""
 
     partition: int
     term: int
@@ -26,22 +26,22 @@ class LogEnd(NativeStruct, frozen=True, gc=False):
 
 
 class Held(NativeStruct):
-    """What has waited since `written_us` for the sync of write `number`."""
+    """The messages and log ends that have waited since `written_us` for the sync of write `number`."""
 
     number: int
     written_us: int
     messages: list[tuple[str, Message]]
-    """By peer. As everywhere on the hot path, a plain pair."""
+    """`(peer, message)`: plain tuples, as everywhere on the hot path."""
     ends: list[LogEnd]
-    """How far logs are durable when it has returned."""
+    """How far each log is durable once the sync has returned."""
 
 
 class Syncs:
-    """The writes of one node that are not durable yet. See the module's page."""
+    """The writes of one node that are not durable yet, and what waits for them."""
 
     def __init__(self) -> None:
         self.longest_us = 0
-        """The longest that a write lately waited for its sync; forgotten by degrees."""
+        """The longest that a recent write waited for its sync: a decaying maximum."""
         self._written = 0
         self._persisted = 0
         self._group_written: dict[int, int] = {}
@@ -52,18 +52,18 @@ class Syncs:
         return self._group_written.get(partition, 0) > self._persisted
 
     def written(self, writes: list[PartitionWrite]) -> int:
-        """Give these writes, which are made together, their number."""
+        """Assign one number to these writes, which are made together."""
         self._written += 1
         for write in writes:
             self._group_written[write.partition] = self._written
         return self._written
 
     def hold(self, messages: list[tuple[str, Message]], ends: list[LogEnd], now: int) -> None:
-        """Keep these until the newest write is durable."""
+        """Hold these until the newest write is durable."""
         self._held.append(Held(self._written, now, messages, ends))
 
     def persisted(self, number: int, now: int) -> list[Held]:
-        """Everything up to write `number` is durable: what waited for that, oldest first."""
+        """Record that the writes up to `number` are durable. Returns what waited for them, oldest first."""
         self._persisted = max(self._persisted, number)
         held = self._held
         freed: list[Held] = []
@@ -75,11 +75,11 @@ class Syncs:
         return freed
 
     def forget(self, partition: int) -> None:
-        """Drop what waits for the partition."""
+        """Drop everything that is held for the partition."""
         for held in self._held:
             held.messages = [(peer, m) for peer, m in held.messages if not is_of(m, partition)]
             held.ends = [end for end in held.ends if end.partition != partition]
 
     def under_way(self) -> list[Held]:
-        """What waits."""
+        """Everything that is held."""
         return list(self._held)

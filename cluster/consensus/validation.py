@@ -1,12 +1,12 @@
-"""What a peer may say: input, checked before it changes anything (rule 38).
+"""Validates messages from peers before they change any state (rule 38).
 
-A peer has proved that it belongs to the cluster, not that it is in its senses. Its disk may have lost
-what it promised, its program may have a bug, its secret may be in other hands. So everything that no
-peer in order can say is a `ProtocolViolation`: it costs the connection on which it came, and nothing else.
-Assertions are kept for our own logic.
+Authentication proves that a peer belongs to the cluster, not that it is correct. Its disk may have lost its
+votes and log, it may have a bug, or the cluster secret may have leaked. Any message that a correct peer
+cannot send raises `ProtocolViolation`, which closes that connection and has no other effect. Assertions are
+reserved for our own logic.
 
-The bounds are far beyond what a cluster can reach, and near enough that numbers which are added to one
-another never overflow (a record has 64 bits for each, the wire 63).
+The bounds are far above what a cluster can reach, and low enough that sums never overflow (a record has 64
+bits for each number, the wire format 63).
 """
 
 from __future__ import annotations
@@ -23,39 +23,39 @@ from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import AllsourceError
 
 TERM_JUMP_MAX = 1 << 32
-"""How far above its own a replica believes a peer's term. Terms rise by one with each election, and only
-with a majority's consent (pre-vote): a replica that was away for a year is this far behind only if its
-group elected somebody every seven milliseconds all the while."""
+"""How far a peer's term may exceed our own. Each election raises the term by one, and only with a
+majority's consent (pre-vote). To fall this far behind in a year, a replica would have to miss an election
+every seven milliseconds."""
 MISSED_TERMS_MAX = 1 << 20
 """How many terms a replica may have missed when its log is recovered by force (rule 30). The recovery skips
 that many, so that no entry of a missed term can pass for the entry that it writes."""
 TERM_MAX = 1 << 62
-"""Where terms end. It takes a thousand million of the largest jumps to get there."""
+"""The highest term. Reaching it takes a billion of the largest jumps."""
 INDEX_MAX = 1 << 48
-"""Bound of indexes, positions and versions: one for each microsecond of nine years."""
+"""The upper bound of indexes, positions and versions: one per microsecond for nine years."""
 TIMESTAMP_US_MAX = 253_402_300_799_999_999
-"""The end of the year 9999, which is as far as dates go in most of the languages that read them."""
+"""The end of the year 9999, the latest date that most programming languages can represent."""
 
 
 class ProtocolViolation(AllsourceError):
-    """A peer said what no peer in order can say; whoever carries its messages ends the connection."""
+    """A peer sent a message that no correct peer can send. The transport closes the connection."""
 
     code = "nonsense"
 
 
 SURPLUS = "this replica has committed events that unsafe-recover gave up on another node"
-"""How the report of such a replica begins. No other copy has those events, so no node erases it by
-itself."""
+"""The prefix of such a replica's damage report. No other replica has those events, so no node erases it
+automatically."""
 
 
 def was_forced_since(term: int, last_term: int) -> bool:
-    """Whether a leader of `term` continues a log that was recovered by force after our own ended, in
-    `last_term`. Only such a leader can rightly contradict a committed entry."""
+    """Whether a leader of `term` continues a log that was recovered by force after our own ended in
+    `last_term`. Only such a leader may contradict a committed entry."""
     return term - last_term > MISSED_TERMS_MAX // 2
 
 
 def check_term(term: int, own: int, partition: int) -> None:
-    """Refuse a term above our `own` that no elections can explain."""
+    """Reject a term that is too far above our `own` to result from elections."""
     if term > own + TERM_JUMP_MAX or term > TERM_MAX:
         raise ProtocolViolation(
             f"partition {partition}: term {term} follows {own} by no number of elections"
@@ -63,7 +63,7 @@ def check_term(term: int, own: int, partition: int) -> None:
 
 
 def check_append(message: Append) -> None:
-    """Refuse an append that contradicts itself, whatever our own log says."""
+    """Reject an append that is inconsistent in itself, regardless of our log."""
     partition, term = message.partition, message.prev_term
     if term > message.term or message.prev_index + len(message.entries) > INDEX_MAX:
         raise ProtocolViolation(
@@ -86,7 +86,7 @@ def check_append(message: Append) -> None:
 
 
 def check_follows(entry: Entry, next_position: int, timestamp_us: int) -> None:
-    """Refuse an entry that does not continue the positions and times of the log before it."""
+    """Reject an entry whose position or timestamp does not continue the log."""
     if (
         entry.first_position != next_position
         or next_position + entry.count > INDEX_MAX
@@ -99,7 +99,7 @@ def check_follows(entry: Entry, next_position: int, timestamp_us: int) -> None:
 
 
 def check_reply(reply: AppendReply, last_index: int) -> None:
-    """Refuse an answer to what this leader's log does not hold."""
+    """Reject a reply about entries that this leader's log does not contain."""
     if reply.accepted and reply.index > last_index:
         raise ProtocolViolation(
             f"partition {reply.partition}: it acknowledges {reply.index}, and the log ends at {last_index}"
@@ -112,7 +112,7 @@ def check_reply(reply: AppendReply, last_index: int) -> None:
 
 
 def check_vote(ask: RequestVote) -> None:
-    """Refuse a candidate whose log is newer than its term."""
+    """Reject a candidate whose log is newer than its term."""
     if ask.last_term > ask.term or ask.last_index > INDEX_MAX:
         raise ProtocolViolation(
             f"partition {ask.partition}: a candidate of term {ask.term} with a log up to "
@@ -121,12 +121,12 @@ def check_vote(ask: RequestVote) -> None:
 
 
 def check_commit(said: CommitNotice | GroupBeat) -> None:
-    """Refuse a commit index that no log has."""
+    """Reject an impossibly high commit index."""
     if said.commit > INDEX_MAX:
         raise ProtocolViolation(f"partition {said.partition}: a commit index of {said.commit}")
 
 
 def check_echo(reply: EchoReply, newest: int) -> None:
-    """Refuse an answer to an echo that this node has not sent yet. `newest`: the number of its last."""
+    """Reject a reply to an echo that this node has not sent. `newest` is the number of its last echo."""
     if reply.number > newest:
         raise ProtocolViolation(f"it answers echo {reply.number}, and none above {newest} was sent")
