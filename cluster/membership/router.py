@@ -107,7 +107,9 @@ class RequestRouter:
         self._hosts = hosts or (lambda partition: self_id in registry.replicas_of(partition))
         self._hands_over = hands_over
         self._forward: dict[str, Forward] = {}
-        self._spread = 0
+        self._spread: dict[int, int] = {}
+        """Forwarded local reads by partition. With one counter for all partitions, reads that are retried
+        together could each return to the same replica for ever."""
 
     # -- what the service asks
 
@@ -155,15 +157,15 @@ class RequestRouter:
         reached = [one for one in healthy if self.registry.is_reached(one)]
         if not reached:
             return Unroutable(_not_reached(partition, healthy[0]))
-        self._spread += 1
-        return self._forward_to(reached[self._spread % len(reached)])
+        turn = self._spread[partition] = self._spread.get(partition, 0) + 1
+        return self._forward_to(reached[turn % len(reached)])
 
     def route_read(self, partition: int, *, local: bool = True, spread: int = 0) -> Decision:
         """Deprecated: `route_local` or `route`. `spread` selects among the healthy replicas."""
         compat.warn("route_read")
         if not local:
             return self.route(partition)
-        self._spread = spread - 1
+        self._spread[partition] = spread - 1
         return self.route_local(partition)
 
     def may_answer(self, peer: str) -> bool:

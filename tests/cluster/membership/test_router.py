@@ -347,3 +347,12 @@ def test_bad_input_is_refused(registry: NodeRegistry) -> None:
 
 def test_the_distribution_is_the_registrys(registry: NodeRegistry) -> None:
     assert RequestRouter(registry).partition_distribution() == registry.partition_distribution()
+
+
+def test_local_reads_that_are_retried_together_each_reach_every_replica() -> None:
+    """A replica that is still fetching its log rejects reads, and they are retried in the same order."""
+    registry = NodeRegistry(members=("a", "b", "c"))
+    router = RequestRouter(registry, "c", hosts=lambda partition: False)
+    rounds = [(router.route_local(0), router.route_local(1)) for _ in range(2)]
+    for attempts in zip(*rounds, strict=True):
+        assert set(attempts) == {Forward("a"), Forward("b")}
