@@ -41,7 +41,8 @@ UNTOLD = re.compile(
     "|expected_tag is for an append whose streams all have the same {tag}"
     "|has at most (128|255) bytes"
     "|'expected_version' in the URL is for CloudEvents"
-    r"|not -?\d+\.0"  # for JSON Schema, 1.0 is an integer
+    "|one commit index for each of the"
+    r"|not -?\d+\.0|Expected `int`, got `float` - at `\$\.cut"  # for JSON Schema, 1.0 is an integer
 )
 """Why a request is refused that the schemas allow."""
 ANYTHING = re.compile("")
