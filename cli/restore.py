@@ -12,6 +12,7 @@ import click
 from rich.console import Console
 from rich.progress import track
 
+from allsource.cli.numbers import ranges
 from allsource.cli.output import echo_json, note, say, shown, to_type
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.recovery import highest_copy, offset_above, restored
@@ -99,6 +100,7 @@ def restore(
                 "no_cut_because": point.no_cut or None,
                 "omitted_events": omitted,
                 "rewound_groups": rewound,
+                "ignored_replicas": {str(path): numbers for path, numbers in restoring.ignored.items()},
                 "before_start": obstacles,
                 "nodes": {place.node_id: str(place.path) for place in places},
                 "partitions": [one._asdict() for one in done],
@@ -108,6 +110,8 @@ def restore(
         say(f"{len(done)} partitions, {events:,} events are in {_listed([str(p.path) for p in places])}")
         for line in _guarantee(point, omitted, rewound):
             say(line)
+        for path, numbers in restoring.ignored.items():
+            say(f"ignored in {path}: partition {ranges(numbers)}, whose log `unsafe-recover` had given up")
         if obstacles:
             note("\n  ".join(["warning: fix these files before you start the new cluster:", *obstacles]))
         say(f"start the new cluster: {to_type('launch', file)}")

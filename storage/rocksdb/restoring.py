@@ -104,8 +104,36 @@ class Restoring:
                     " node that kept it, too"
                 )
             self._sources = list(map(_source, formats, formats.values(), storages))
+            self.ignored: dict[Path, list[int]] = {}
+            """By checkpoint, the partitions whose log there was given up by a forced recovery."""
+            for partition in range(self.source.partitions):
+                self._keep_one_history(partition, list(formats), storages)
             self.point = choose_restore_point(self._sources, self.source.partitions, all_events=all_events)
             self._undo = undo.pop_all()
+
+    def _keep_one_history(
+        self, partition: int, paths: Sequence[Path], storages: Sequence[RocksStorage]
+    ) -> None:
+        """Ignore the logs that contradict the one with the newest term, if they are of the same backup:
+        the cluster did not serve them. Raises `InvalidRequest` for any other contradiction."""
+        copies = self._copies[partition]
+        terms = {copy.storage: copy.storage.load(partition).last_term for copy in copies}
+        newest = max(copies, key=lambda copy: terms[copy.storage])
+        kept = storages.index(newest.storage)
+        for copy in [copy for copy in copies if _contradict(copy, newest, partition)]:
+            at = storages.index(copy.storage)
+            source, other = self._sources[at], self._sources[kept]
+            is_same_backup = (source.name, source.cut) == (other.name, other.cut)
+            if not is_same_backup or terms[copy.storage] == terms[newest.storage]:
+                raise InvalidRequest(
+                    f"{paths[at]} and {paths[kept]} have different logs of partition {partition}, because"
+                    " it was recovered by force. Name only checkpoints from before the recovery, or only"
+                    " those of the recovered cluster"
+                )
+            copies.remove(copy)
+            logs = {p: log for p, log in source.logs.items() if p != partition}
+            self._sources[at] = source._replace(logs=logs)
+            self.ignored.setdefault(paths[at], []).append(partition)
 
     def __enter__(self) -> Restoring:
         return self
@@ -269,6 +297,19 @@ def _copies(storages: Sequence[RocksStorage], partition: int) -> list[_Copy]:
         if hard.commit:
             found.append(_Copy(storage, hard.commit, hard.term))
     return sorted(found, key=lambda copy: -copy.commit)
+
+
+def _contradict(one: _Copy, other: _Copy, partition: int) -> bool:
+    """Whether neither committed log is a prefix of the other. Two forced recoveries can use the same term,
+    so the configurations are compared too."""
+    end = min(one.commit, other.commit)
+    terms: set[int] = set()
+    configurations = set()
+    for copy in (one, other):
+        terms.update(entry.term for entry in _verified(copy._replace(commit=end), partition, end))
+        found = copy.storage.load(partition).configurations
+        configurations.add(tuple(at for at in found if at.index <= end))
+    return len(terms) > 1 or len(configurations) > 1
 
 
 def _verified(copy: _Copy, partition: int, first: int) -> list[Entry]:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from allsource.cli.app import run
+from allsource.cluster.consensus.validation import MISSED_TERMS_MAX
 from allsource.cluster.membership.changes import founding_map
 from allsource.config.load import load_settings
 from allsource.node.bootstrap.join_state import Bootstrap
@@ -330,3 +331,41 @@ def test_checkpoints_of_two_foundings_are_refused(tmp_path: Path, file: Path) ->
     assert restore(file, *checkpoints) != 0
     assert not (file.parent / "n1").exists()
     assert restore(file, checkpoints[0], tmp_path / "first") == 0
+
+
+def recovered_checkpoint(path: Path) -> Path:
+    """A checkpoint of a node at which `unsafe-recover` continued each log after entry 5."""
+    storage = open_rocks(path.with_name(f"{path.name}-node"), cluster_id=OLD, partition_count=PARTITIONS)
+    for partition in range(PARTITIONS):
+        log = log_of(partition, 4)
+        log.configuration("n1", term=MISSED_TERMS_MAX)
+        log.events(("after", 1), term=MISSED_TERMS_MAX)
+        storage.write([PartitionWrite(partition, HardState(MISSED_TERMS_MAX, "", 7), None, log.entries)])
+    storage.checkpoint(path)
+    storage.close()
+    return path
+
+
+def test_a_longer_replica_that_a_recovery_gave_up_is_not_restored(
+    tmp_path: Path, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    stale, current = checkpoint(tmp_path / "a", (11, 11)), recovered_checkpoint(tmp_path / "b")
+    for path in (stale, current):
+        write_cut(path, Cut("monday", (7, 7)))
+    assert restore(file, stale, current, more=["--json"]) == 0
+    told = json.loads(capsys.readouterr().out)
+    for one in told["partitions"]:
+        storage = opened(file, one["replicas"][0])
+        head = storage.head(one["partition"], "after")
+        storage.close()
+        assert head is not None
+    assert (told["omitted_events"], told["ignored_replicas"]) == (0, {str(stale): [0, 1]})
+
+
+@pytest.mark.parametrize(("commit", "is_prefix"), [(5, True), (6, False), (11, False)])
+def test_backups_from_before_and_after_a_recovery_are_not_mixed(
+    tmp_path: Path, file: Path, commit: int, is_prefix: bool
+) -> None:
+    before, after = checkpoint(tmp_path / "a", (5, commit)), recovered_checkpoint(tmp_path / "b")
+    assert (restore(file, before, after) == 0) is is_prefix
+    assert (file.parent / "n1").exists() is is_prefix
