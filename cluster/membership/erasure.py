@@ -33,6 +33,7 @@ class Evidence(NamedTuple):
     """What a node knows about a copy that serves nothing. No field includes the node itself."""
 
     leader: str | None
+    up: Set[str]
     healthy: Set[str]
     """The nodes that are up and report no damage in this partition."""
     wanted: Set[str]
@@ -50,8 +51,9 @@ def decide(evidence: Evidence) -> Verdict:
     if evidence.leader not in evidence.healthy:
         return Verdict.KEEP
     if evidence.is_named:
-        if not (evidence.wanted and evidence.wanted <= evidence.healthy):
-            return Verdict.KEEP  # the replicas of a partition are renewed one at a time
+        # A replica that is down may return. Another damaged one does not, and would wait for this one.
+        if not (evidence.wanted & evidence.healthy and evidence.wanted <= evidence.up):
+            return Verdict.KEEP
         return Verdict.RENEW if evidence.was_read else Verdict.READ
     if evidence.was_read or len(evidence.successors & evidence.healthy) >= 2:
         return Verdict.ERASE

@@ -86,11 +86,12 @@ class Eraser:
         successors = reconciler.unused().get(partition)
         if successors is None:
             return Verdict.KEEP
-        healthy = {node for node in self._living() if partition not in self._peers.damaged.get(node, ())}
+        up = set(self._living()) - {me}
         return decide(
             Evidence(
                 leader=self._peers.leader_of(partition),
-                healthy=healthy - {me},
+                up=up,
+                healthy={node for node in up if partition not in self._peers.damaged.get(node, ())},
                 wanted=set(reconciler.map.nodes_of(partition)) - {me},
                 successors=set(successors) - {me},
                 is_named=reconciler.map.copy_at(partition, me) == reconciler.copy_of(partition),

@@ -118,17 +118,22 @@ async def test_the_only_copy_stays_whoever_seems_to_lead():
     assert await Node(3, "n1").damage().copy() == 0
 
 
-async def test_a_replica_is_renewed_only_while_all_others_are_up_and_intact():
+async def test_a_replica_is_renewed_only_while_all_others_are_up():
     node = Node(3, "n1", "n2", "n3", "n4", "n5").damage()
-    node.damaged["n3"] = (3,)
-    assert await node.copy() == 0
-    node.damaged.clear()
     node.on_read = lambda: node.up.discard("n3")
     assert await node.copy() == 0
     assert node.reconciler.map.version == 5
     node.on_read = lambda: node.up.add("n3")
     node.up.add("n3")
     assert await node.copy() == node.reconciler.map.copy_at(3, "n1") == 6
+
+
+async def test_a_second_damaged_copy_does_not_block_the_repair_while_the_rest_can_be_read():
+    node = Node(3, "n1", "n2", "n3", "n4", "n5").damage()
+    node.damaged["n3"], node.readable = (3,), EVENTS - 1
+    assert await node.copy() == 0
+    node.readable = EVENTS
+    assert await node.copy() == 6
 
 
 async def test_a_copy_stays_while_its_new_name_cannot_be_written_down():

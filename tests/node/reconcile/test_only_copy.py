@@ -104,6 +104,19 @@ async def test_damaged_copies_of_the_map_are_replaced_at_a_voter_and_at_a_follow
             assert one.damage.found == {}
 
 
+async def test_two_damaged_copies_of_five_are_both_replaced(tmp_path):
+    async with running(tmp_path, 5) as nodes:
+        n1 = member(nodes, "n1")
+        wanted = changes.members_of(nodes.settings)
+        await n1.controller.change(partial(changes.apply, wanted=wanted, replication_factor=5))
+        await until(lambda: all(member(nodes, node).core.votes(0) for node in nodes.running))
+        await until(lambda: not any(member(nodes, node).core.moves() for node in nodes.running))
+        damaged = [n1, member(nodes, "n2")]
+        for one in damaged:
+            one.driver.quarantine(0, Corrupt("a bad record"))
+        await until(lambda: all(one.core.votes(0) and not one.damage.found for one in damaged))
+
+
 async def test_surplus_copies_are_erased_when_one_replica_is_left(tmp_path):
     async with running(tmp_path, 2) as nodes:
         wanted = changes.members_of(nodes.settings)
