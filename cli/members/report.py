@@ -135,10 +135,14 @@ def head(now: Progress) -> str:
 def troubles(now: Progress) -> list[str]:
     """What somebody should look at, the worst first."""
     nodes, ownerless = now.newest.nodes, now.newest.ownerless()
+    full = [node.id for node in nodes if node.yields and node.state != DOWN]
+    rejecting = [one.partition for one in now.newest.partitions if set(one.replicas) <= set(full)]
     return [
         *([f"no owner, so no writes: {partitions(ownerless)}"] if ownerless else []),
+        *([f"no replica has free space, so no writes: {partitions(rejecting)}"] if rejecting else []),
         *(f"{node.id} is down" for node in nodes if node.state == DOWN and node.id not in now.awaited),
         *(f"{node.id} is damaged: {partitions(node.damaged)}" for node in nodes if node.damaged),
+        *(f"{node} has a nearly full disk" for node in full),
     ]
 
 

@@ -298,6 +298,10 @@ class MultiRaft(Hosting):
                 self.registry.record_leader(line.partition, sender, line.term)
             elif self.registry.leader_of(line.partition) == sender:
                 self.registry.record_leader(line.partition, None, line.term)
+        for partition in beat.damaged:  # a quarantined replica has no line that could say it stepped down
+            is_remote = partition not in self.groups and self.registry.has(partition)
+            if is_remote and self.registry.leader_of(partition) == sender:
+                self.registry.record_leader(partition, None, self.registry.term_of(partition))
         for partition in self._led - {line.partition for line in beat.groups}:
             self.groups[partition].peer_keeps_none(sender, now)
 

@@ -423,6 +423,20 @@ def test_an_outage_comes_before_all_else(three: ClusterMap) -> None:
     assert status_json(found)["settled"] is False
 
 
+@pytest.mark.parametrize("full", [1, 3])
+def test_status_names_full_disks_and_the_partitions_that_reject_events(
+    three: ClusterMap, full: int
+) -> None:
+    seen = describe(three)
+    for node in seen["nodes"][:full]:
+        node["yields"] = True
+    found = progress([ClusterStatus.read(seen)])
+    assert found is not None
+    assert "n1 has a nearly full disk" in head(found)
+    assert ("32 partitions (0-31)" in head(found)) == (full == 3)
+    assert status_json(found)["settled"] is False
+
+
 def test_plain_status_counts_partitions_without_an_owner(
     three: ClusterMap, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -15,6 +15,7 @@ from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.status import PICTURE_US, NodeStatus, shared
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import NewEvent
 from allsource.storage.model.groups import CREATED, DELETED, mark_of_group, stream_of_group
 from allsource.storage.model.log import PartitionState
@@ -156,6 +157,16 @@ async def test_a_partition_without_a_copy_makes_every_node_unready_and_an_outage
         assert view.is_ready
         cluster.map = lose(cluster.map, "n2")
         assert not view.is_ready
+
+
+async def test_a_leader_whose_only_copy_is_damaged_is_not_shown_as_leader_by_other_nodes() -> None:
+    async with Cluster(2, partitions=2, replication_factor=1) as cluster:
+        (partition,) = (p for p in range(2) if cluster.map.nodes_of(p) == ("n2",))
+        view = cluster.views["n1"]
+        await until(lambda: view.describe()["partitions"][partition]["owner"] == "n2")
+        cluster.members["n2"].driver.quarantine(partition, Corrupt("a bad record"))
+        await until(lambda: view.membership_figures().unavailable == 1)
+        assert view.describe()["partitions"][partition]["owner"] is None
 
 
 async def test_an_empty_replica_without_a_leader_makes_its_node_unready() -> None:
