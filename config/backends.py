@@ -1,7 +1,7 @@
-"""What each storage backend can do. Code asks for that, never for a backend's name.
+"""The capabilities of each storage backend. Code tests these, never a backend's name.
 
-What must be known before a storage is opened stands here; what an open one can say of itself is in
-`storage.interface.Storage`. A further backend is one more line here and one in `storage.open`.
+This table holds what must be known before a store is opened; an open store describes itself through
+`storage.interface.Storage`. A new backend needs one line here and one in `storage.open`.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ class Traits(NamedTuple):
     """A backend's properties."""
 
     survives_restart: bool
-    """A node that is started again has what it stored before, its votes too."""
+    """A restarted node still has its log and its Raft votes."""
     in_data_dir: bool
     """The events are in the node's `data_dir`."""
     in_server: bool
     """The events are in the server that `storage.dsn` names, which several nodes may share."""
     shows_at_sync: bool
-    """It has tables that people query, which go on with each sync."""
+    """The backend has tables for users to query, which advance with each sync."""
 
 
 BACKENDS = MappingProxyType(

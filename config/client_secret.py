@@ -1,8 +1,8 @@
-"""The clients' key of a cluster whose file names none: derived from the nodes' key, one way.
+"""Derives the client secret from the cluster secret, for config files that set no `client_secret`.
 
-Whoever holds it can be a client and nothing more: the nodes' key cannot be found from it, so it makes
-nobody a peer. The construction is HKDF's expansion (RFC 5869) to one block, written as hexadecimal digits,
-which fit into a YAML file, an environment variable and a line of `allsource config client-secret`.
+The derivation is one-way, so the client secret does not let its holder act as a node. It is HKDF-Expand
+(RFC 5869) to one block, written in hexadecimal so that it fits in YAML, in an environment variable and in
+the output of `allsource config client-secret`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The settings in force, as a file that could be loaded: for `allsource config check`.
+"""Prints the effective settings as YAML, for `allsource config check`.
 
-Every knob is there, also those that the file left to their defaults. Secrets are masked. The mask is too
-short for a secret, so the text is refused where somebody uses it as a file.
+The output includes defaults. Secrets are masked. The mask is too short to be a secret, so the loader
+rejects the output if it is used as a config file unchanged.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from allsource.config.values import Count
 
 
 def describe(settings: Settings) -> str:
-    """The settings as YAML text, in the order of the schema, below a comment with what they promise."""
+    """The settings as YAML in schema order, below a comment that states the durability guarantee."""
     promise = promise_of(settings)
     top = _shown(settings)
     if promise.durability != settings.durability:
-        del top["durability"]  # it means nothing for this storage
+        del top["durability"]  # it has no effect with this backend
     for section in SECTIONS:
         top[section] = _shown(getattr(settings, section))
     top[NODES] = [_shown(node) for node in settings.nodes]
@@ -30,7 +30,7 @@ def describe(settings: Settings) -> str:
 
 
 def _shown(part: Any) -> dict[str, Any]:
-    """A settings object's scalar knobs, each as a person would write it; unset ones are left out."""
+    """The scalar settings of one object, in config file syntax. Unset ones are omitted."""
     shown: dict[str, Any] = {}
     cls: type = type(part)
     for key, knob in fields_of(cls).items():

@@ -1,8 +1,8 @@
-"""A YAML file as keys and texts that remember their lines.
+"""Parses YAML into mappings, lists and strings that keep their line numbers.
 
-PyYAML's loaders forget where a value stood, keep the last of two equal keys in silence, and turn
-`no` into False and `010` into 8. So this reads the composed nodes, and leaves it to the schema what
-a text means: a node may be called `no`.
+PyYAML's loaders discard line numbers, silently keep the last of two equal keys, and turn `no` into False
+and `010` into 8. This module reads the composed nodes instead and lets the schema interpret each string, so
+a node may be named `no`.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ _PLAIN_TAGS = frozenset(
     _TAGS + name
     for name in ("map", "seq", "str", "null", "bool", "int", "float", "timestamp", "value", "merge")
 )
-"""What YAML itself makes of a value; any other tag would ask the reader to do something."""
+"""The tags that YAML assigns implicitly. Any other tag is an instruction to the loader, and is rejected."""
 
 
 class Fault(NamedTuple):
-    """One thing that is wrong with a configuration."""
+    """One error in a configuration."""
 
     line: int
-    """Line of the file, from 1; 0 if it is not the file's (the environment, an override)."""
+    """The line in the file, from 1; 0 for a value from the environment or an override."""
     key: str
     """Path to the value, as `limits.event_bytes_max` or `nodes[0].port`; empty for the whole file."""
     message: str
@@ -37,7 +37,7 @@ class Fault(NamedTuple):
 
 
 class ConfigFault(Exception):
-    """A configuration that cannot be used; `faults` has all that is wrong with it, in order of lines."""
+    """An invalid configuration. `faults` lists all its errors in line order."""
 
     def __init__(self, path: Path, faults: list[Fault]) -> None:
         self.path = path
@@ -48,12 +48,12 @@ class ConfigFault(Exception):
         if len(self.faults) == 1:
             return f"{self.path}: {self.faults[0]}"
         lines = (f"\n  {fault}" for fault in self.faults)
-        return f"{self.path}: {len(self.faults)} faults{''.join(lines)}"
+        return f"{self.path}: {len(self.faults)} errors{''.join(lines)}"
 
 
 @dataclass(frozen=True)
 class Text:
-    """A scalar as it is written; `text` is None for nothing and for `null`."""
+    """A scalar as written. `text` is None for an empty value and for `null`."""
 
     line: int
     text: str | None
@@ -75,7 +75,7 @@ class Items:
 
 @dataclass(frozen=True)
 class Keys:
-    """A mapping. `lines` are those of the keys."""
+    """A mapping. `lines` holds the line number of each key."""
 
     line: int
     values: dict[str, Item] = field(default_factory=dict)
@@ -89,7 +89,7 @@ Item = Text | Items | Keys
 
 
 def read_document(path: Path, faults: list[Fault]) -> Keys | None:
-    """The mapping that the file is; None, and a fault is added, if the file is none."""
+    """Read the file's top-level mapping. On failure, add to `faults` and return None."""
     text = read_text(path, faults)
     top = read_item(text, faults) if text is not None else None
     if top is None or isinstance(top, Keys):
@@ -99,7 +99,7 @@ def read_document(path: Path, faults: list[Fault]) -> Keys | None:
 
 
 def read_text(path: Path, faults: list[Fault]) -> str | None:
-    """What stands in the file; None, and a fault is added, if it cannot be read."""
+    """Read the file. On failure, add to `faults` and return None."""
     try:
         return path.read_text(encoding="utf-8")
     except OSError as error:
@@ -110,14 +110,16 @@ def read_text(path: Path, faults: list[Fault]) -> str | None:
 
 
 def read_item(text: str, faults: list[Fault], name: str = "") -> Item | None:
-    """What the text says, with nothing in it as a `Text` of None; None, and a fault is added, if it is no
-    YAML. `name`: what faults call the whole."""
+    """Parse YAML text; empty text gives a `Text` of None. On failure, add to `faults` and return None.
+
+    `name` is the key of the root in error messages.
+    """
     try:
         node = yaml.compose(text, Loader=yaml.SafeLoader)
         return Text(1, None) if node is None else _Conversion(faults).item(node, name)
     except RecursionError:
         faults.append(Fault(0, "", "is nested too deeply"))
-    except (yaml.YAMLError, ValueError, OverflowError) as error:  # "\UFFFFFFFF" is no character
+    except (yaml.YAMLError, ValueError, OverflowError) as error:  # such as the escape "\UFFFFFFFF"
         faults.append(_syntax_fault(error))
     return None
 
@@ -133,10 +135,10 @@ def _syntax_fault(error: Exception) -> Fault:
 
 
 class _Conversion:
-    """From PyYAML's nodes to ours.
+    """Converts PyYAML's nodes to `Item`s.
 
-    Each node is converted once however many aliases name it, so that a small file cannot become a
-    large value; a list or mapping that holds itself is a fault.
+    Each node is converted once, however many aliases refer to it, so a small file cannot expand into a
+    large value. A list or mapping that contains itself is an error.
     """
 
     def __init__(self, faults: list[Fault]) -> None:
@@ -150,13 +152,15 @@ class _Conversion:
             self._done[id(node)] = self._convert(node, line, key)
         found = self._done[id(node)]
         if found is None:
-            self._faults.append(Fault(line, key, "found an alias of what it is in"))
+            self._faults.append(
+                Fault(line, key, "found an alias that refers to the value that contains it")
+            )
             return Text(line, None)
         return found
 
     def _convert(self, node: yaml.Node, line: int, key: str) -> Item:
         if node.tag not in _PLAIN_TAGS:
-            self._faults.append(Fault(line, key, f"found the tag {node.tag}; tags have no meaning here"))
+            self._faults.append(Fault(line, key, f"found the tag {node.tag}; YAML tags are not supported"))
         if isinstance(node, yaml.MappingNode):
             return self._keys(node, line, key)
         if isinstance(node, yaml.SequenceNode):
@@ -169,7 +173,9 @@ class _Conversion:
         for key_node, value_node in node.value:
             line = key_node.start_mark.line + 1
             if not isinstance(key_node, yaml.ScalarNode):
-                self._faults.append(Fault(line, prefix, "found a list or mapping as a key; allowed: words"))
+                self._faults.append(
+                    Fault(line, prefix, "found a list or mapping as a key; allowed: a string")
+                )
                 continue
             name = key_node.value
             key = f"{prefix}.{name}" if prefix else name

@@ -1,7 +1,7 @@
-"""What an acknowledgement rests on, in words: for the log, `status`, `launch` and `GET /v1/cluster`.
+"""Describes what an acknowledgement guarantees, for the log, `status`, `launch` and `GET /v1/cluster`.
 
-The setting `durability` is half of it: storage in memory has no disk, whatever that setting says, and
-copies that are all in one PostgreSQL server are on one disk.
+The `durability` setting alone does not determine this: the memory backend has no disk, and replicas in one
+PostgreSQL server share a disk.
 """
 
 from __future__ import annotations
@@ -13,25 +13,25 @@ from allsource.config.values import dsn_host, is_loopback
 
 
 class DurabilityGuarantee(NamedTuple):
-    """What an acknowledged event may rely on."""
+    """What is guaranteed for an acknowledged event."""
 
     durability: str
     """`fsync`, `os` or `memory`."""
     meaning: str
-    """A sentence for people, without its full stop."""
+    """A sentence for users, without its full stop."""
     is_less: bool
-    """Whether it is less than people expect of a cluster, so that they are warned."""
+    """Whether the guarantee is weaker than users expect of a cluster, and so needs a warning."""
 
 
 _ON_DISK = {
-    "fsync": "an acknowledged event is on the disks of a majority of its nodes and survives a power cut",
-    "os": "an acknowledged event is with the operating systems of a majority of its nodes: "
-    "a power cut may lose it",
+    "fsync": "an acknowledged event is on the disks of a majority of its replicas and survives a power cut",
+    "os": "an acknowledged event has reached the operating systems of a majority of its replicas: a power "
+    "cut may lose it",
 }
 
 
 def promise_of(settings: Settings) -> DurabilityGuarantee:
-    """The promise of a cluster with these settings."""
+    """The durability guarantee of a cluster with these settings."""
     if shares_a_server(settings):
         return _in_one_server(settings)
     if settings.storage.traits.survives_restart:
@@ -39,22 +39,22 @@ def promise_of(settings: Settings) -> DurabilityGuarantee:
             settings.durability, _ON_DISK[settings.durability], settings.durability != "fsync"
         )
     if len(settings.nodes) == 1:
-        return DurabilityGuarantee("memory", "all events are gone when this node's process ends", True)
+        return DurabilityGuarantee("memory", "all events are lost when this node's process exits", True)
     losses = losses_survived(settings)
     return DurabilityGuarantee(
         "memory",
-        "what a node holds is gone when its process ends, and a restarted node cannot take part again: "
-        f"in its whole life the cluster survives the end of {losses or 'none'} of its "
-        f"{len(settings.nodes)} processes",
+        "a node loses its data when its process exits, and rejoins only after `allsource cluster "
+        f"replace`; the cluster survives the loss of {losses or 'none'} of its {len(settings.nodes)} "
+        "processes at a time",
         True,
     )
 
 
 def shares_a_server(settings: Settings) -> bool:
-    """Whether the nodes' copies are all in one PostgreSQL server, so that they are lost together.
+    """Whether all replicas are in one PostgreSQL server, and therefore fail together.
 
-    One `dsn` serves all nodes. It means a server for each node only where it names the node's own machine
-    (no host, or a loopback address) and each node has one to itself.
+    All nodes use the same `dsn`. They have separate servers only if it names the local machine (no host, or
+    a loopback address) and each node runs on its own machine.
     """
     nodes = settings.nodes
     if not settings.storage.traits.in_server or len(nodes) == 1:
@@ -69,17 +69,17 @@ def shares_a_server(settings: Settings) -> bool:
 def _in_one_server(settings: Settings) -> DurabilityGuarantee:
     kept = {
         "fsync": "an acknowledged event is on its disk and survives a power cut",
-        "os": "an acknowledged event is with it, and a power cut may lose it",
+        "os": "an acknowledged event has reached that server, but a power cut may lose it",
     }
     return DurabilityGuarantee(
         settings.durability,
-        f"all {len(settings.nodes)} nodes keep their copies in one PostgreSQL server: replicas, but without"
-        " independent failure, for while that server is down none of them serves, and its disk is the only"
-        " one; " + kept[settings.durability],
+        f"all {len(settings.nodes)} nodes store their replicas in one PostgreSQL server, so the replicas "
+        "do not fail independently: no node serves while that server is down, and its disk holds the "
+        "only copy; " + kept[settings.durability],
         True,
     )
 
 
 def losses_survived(settings: Settings) -> int:
-    """How many nodes may be lost at once, whichever they are, so that each partition keeps a majority."""
+    """How many arbitrary nodes can fail at once while every partition keeps a quorum."""
     return (min(settings.replication_factor, len(settings.nodes)) - 1) // 2

@@ -1,14 +1,14 @@
-# Eight nodes: each owns 4 of the 32 partitions and has a copy of 8 more.
+# Eight nodes: each leads 4 of the 32 partitions and follows 8 more.
 #
 #   scripts/launch config/eight-nodes.yaml
 #
-# Eight processes on one machine are for trying out how partitions move, not for speed. They share its
-# memory and its cores, so the caches are small, and so that a busy machine is not taken for a
-# dead node, the suspicion time is longer than the default.
+# Eight processes on one machine show how partitions move; they are not fast. They share memory and cores,
+# so the caches are small. The suspicion timeout is longer than the default, so that a busy node is not
+# mistaken for a dead one.
 
 cluster_name: eight-nodes
-secret: change-me-eight-nodes                     # the nodes' key
-client_secret: change-me-clients-of-eight-nodes   # the clients' key; without this line it is derived
+secret: change-me-eight-nodes                     # the cluster secret
+client_secret: change-me-clients-of-eight-nodes   # the client secret; derived if omitted
 
 replication_factor: 3
 heartbeat_interval: 200ms

@@ -1,7 +1,7 @@
-"""The schema as a list: each knob's key in the YAML, its field, its kind and its default.
+"""The schema as a list: each setting's YAML key, field, kind and default.
 
-Derived from `schema`'s dataclasses, so that the loader, `describe` and the test of the reference
-cannot disagree with them, nor with each other.
+The list is derived from the dataclasses in `schema`, so the loader, `describe` and the test of the
+reference page always agree with them.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ SECTIONS: dict[str, type] = {
     "auth": AuthSettings,
     "log": LogSettings,
 }
-"""The keys of the file that hold further keys, and what they become."""
+"""The top-level keys that hold a mapping, and the class that each one is loaded into."""
 
 NODES = "nodes"
 """The key that holds a list of nodes."""
@@ -48,7 +48,7 @@ class SettingField:
 
 @cache
 def fields_of(cls: type) -> dict[str, SettingField]:
-    """The scalar knobs of a schema class by their keys, in the order of the class."""
+    """The scalar settings of a schema class by key, in declaration order."""
     hints = get_type_hints(cls, include_extras=True)
     found = {}
     for field in fields(cls):
@@ -60,7 +60,7 @@ def fields_of(cls: type) -> dict[str, SettingField]:
 
 
 def all_knobs() -> Iterator[tuple[str, SettingField]]:
-    """Every knob of a file with its dotted key (`limits.event_bytes_max`), without those of nodes."""
+    """Every setting with its dotted key (`limits.event_bytes_max`), except the per-node settings."""
     for key, knob in fields_of(Settings).items():
         yield key, knob
     for section, cls in SECTIONS.items():
@@ -69,6 +69,6 @@ def all_knobs() -> Iterator[tuple[str, SettingField]]:
 
 
 def keys_of(cls: type) -> list[str]:
-    """The keys that a mapping of the file may have, which becomes a `cls`."""
+    """The keys allowed in the mapping that is loaded into `cls`."""
     extra = [*SECTIONS, NODES] if cls is Settings else []
     return [*fields_of(cls), *extra]

@@ -1,7 +1,7 @@
-"""Whether others on this machine can read what a configuration keeps secret: from the files' modes.
+"""Warns when file modes let other users of this machine read a configuration's secrets.
 
-A warning, not a refusal: a group may be meant to read the file, and a refusal would come too late for a
-secret that was read already. Secrets in the environment are not looked at.
+This is only a warning: group access may be intended, and an error would come too late for a secret that was
+already read. Secrets in the environment are not checked.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 
 
 def is_open_to_others(path: Path) -> bool:
-    """Whether the mode of a file or directory lets anybody but its owner in. False if it cannot be told."""
+    """Whether the mode gives access to anyone but the owner. False if the mode cannot be read."""
     try:
         return os.name == "posix" and bool(path.stat().st_mode & _OTHERS)
     except OSError:
@@ -29,13 +29,13 @@ def is_open_to_others(path: Path) -> bool:
 
 
 def exposures(file: Path) -> list[str]:
-    """A sentence for each secret-bearing file of the configuration, itself first, that others can read."""
+    """One warning for each file with secrets that other users can read, starting with the config file."""
     found = [exposure(path, " and ".join(keys)) for path, keys in _secrets_by_file(file).items()]
     return [sentence for sentence in found if sentence]
 
 
 def exposure(path: Path, what: str) -> str:
-    """A sentence, if others can read the file, which holds `what`; else nothing."""
+    """A warning if other users can read the file, which holds `what`; otherwise an empty string."""
     if not is_open_to_others(path):
         return ""
     return (
@@ -45,7 +45,7 @@ def exposure(path: Path, what: str) -> str:
 
 
 def _secrets_by_file(file: Path) -> dict[Path, list[str]]:
-    faults: list[Fault] = []  # the loader's to tell
+    faults: list[Fault] = []  # the loader reports these
     top = read_document(file, faults)
     found: dict[Path, list[str]] = {}
     for key, path in _secrets_of(top, file) if top is not None else ():
@@ -66,7 +66,7 @@ def _secrets_of(top: Keys, file: Path) -> Iterator[tuple[str, Path]]:
 
 
 def _nodes_of(top: Keys) -> Iterator[str]:
-    """Their ids."""
+    """The ids of the nodes."""
     match top.values.get("nodes"):
         case Items(_, nodes):
             for node in nodes:
@@ -89,5 +89,5 @@ def _secrets_in(keys: Keys, cls: type, prefix: str, file: Path) -> Iterator[tupl
 
 
 def _path(name: str, file: Path) -> Path:
-    """Where a path of the configuration leads that is `file`."""
+    """Resolve a path that appears in the config file `file`."""
     return Path(os.path.abspath(file)).parent / Path(name).expanduser()

@@ -1,13 +1,13 @@
-# Five nodes with five copies: any two may die at once.
+# Five nodes with five replicas: any two nodes can fail at once.
 #
 #   scripts/launch config/five-nodes.yaml
 #
-# The price: each event is written five times, and acknowledged when three have it on their disks.
-# With `replication_factor: 3` instead, five nodes hold and serve more, and survive one loss for sure.
+# Each event is written five times, and is acknowledged once three nodes have it on disk. With
+# `replication_factor: 3`, five nodes store and serve more, but are only sure to survive one failure.
 
 cluster_name: five-nodes
-secret: change-me-five-nodes                     # the nodes' key
-client_secret: change-me-clients-of-five-nodes   # the clients' key; without this line it is derived
+secret: change-me-five-nodes                     # the cluster secret
+client_secret: change-me-clients-of-five-nodes   # the client secret; derived if omitted
 
 replication_factor: 5
 

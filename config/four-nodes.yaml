@@ -1,15 +1,15 @@
-# Four nodes: more room and more hands than three, and the same safety.
+# Four nodes: more capacity than three, with the same fault tolerance.
 #
 #   scripts/launch config/four-nodes.yaml
 #
-# Each node owns 8 partitions and each partition is on three of the four nodes, so a node stores three
-# quarters of the events. One node may be lost. When one is, its 8 partitions are dealt to the three others.
+# Each node leads 8 partitions. Each partition has three replicas, so a node stores three quarters of the
+# events. If one node fails, the other three take over its 8 partitions.
 
 cluster_name: four-nodes
-secret: change-me-four-nodes                     # the nodes' key
-client_secret: change-me-clients-of-four-nodes   # the clients' key; without this line it is derived
+secret: change-me-four-nodes                     # the cluster secret
+client_secret: change-me-clients-of-four-nodes   # the client secret; derived if omitted
 
-# The default for three nodes and more. 4 would wait for more confirmations than 3 and survive no more.
+# The default for three or more nodes. 4 would need a larger quorum and survive no more failures.
 replication_factor: 3
 
 nodes:

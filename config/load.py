@@ -1,17 +1,15 @@
-"""From a YAML file, the environment and explicit overrides to frozen `Settings`.
+"""Builds frozen `Settings` from a YAML file, the environment and explicit overrides.
 
-Later beats earlier: the file; then environment variables, `ALLSOURCE__` and the key in capitals with
-two underscores between its parts (`ALLSOURCE__LIMITS__EVENT_BYTES_MAX=2MiB`); then `overrides` by
-dotted key (`limits.event_bytes_max`). A node's own keys come from the file alone.
+Later sources win: first the file; then environment variables, named `ALLSOURCE__` plus the key in capitals
+with two underscores between its parts (`ALLSOURCE__LIMITS__EVENT_BYTES_MAX=2MiB`); then `overrides` by
+dotted key (`limits.event_bytes_max`). Per-node settings come only from the file.
 
-A relative path in the file starts from the folder that the file is in, not from the process's current
-directory: the same file must mean the same data wherever it is used from, or a node would start
-empty without a word. The folder is taken as the file was named: a symbolic link is not followed, so that a
-file that is replaced behind its name (as Kubernetes mounts them) keeps its data.
+A relative path starts at the directory of the config file, not at the working directory. Otherwise a node
+started from elsewhere would silently start empty. Symbolic links are not followed, so a file that is
+replaced through a link (as Kubernetes does) still refers to the same data.
 
-All faults are told at once, so that a file can be corrected in one go. So the reader goes on after a
-fault, with a value in place of the faulty one, and a rule between settings is checked only if none of
-its settings is faulty.
+All errors are reported at once. After an error the reader continues with a placeholder value, and it checks
+a rule between settings only if all of them are valid.
 """
 
 from __future__ import annotations
@@ -52,10 +50,11 @@ def load_settings(
     *,
     as_client: bool = False,
 ) -> Settings:
-    """The settings of the cluster that the file describes; raises `ConfigFault` with all its faults.
+    """Load a cluster's settings. Raises `ConfigFault` with every error found.
 
     A cluster upgraded from release 8472666 is exempt from the rules that came later (`Settings.waived`).
-    `as_client` grants that exemption without looking for the cluster's data: the caller starts no node.
+    `as_client` grants that exemption without looking for the cluster's data, because the caller starts no
+    node.
     """
     reader = _Reader(Path(os.path.abspath(path)).parent, env, overrides or {}, as_client=as_client)
     top = read_document(Path(path), reader.faults)
@@ -66,20 +65,22 @@ def load_settings(
 
 
 def load_unfinished(path: Path) -> Settings:
-    """The same for commands that make what a cluster needs to be safe: where others can reach its nodes,
-    `tls` and `auth` may still be missing."""
+    """Like `load_settings`, but `tls` and `auth` may be missing even if other machines can reach the nodes.
+
+    For the commands that create certificates and users.
+    """
     return load_settings(path, overrides={"insecure": "true"})
 
 
 class _Given(NamedTuple):
-    """A value from outside the file, and what to call its origin."""
+    """A value from outside the file, and the name of its source for error messages."""
 
     text: str
     origin: str
 
 
 class _Reader:
-    """One reading of a configuration: collects faults, and which keys they concern."""
+    """Reads one configuration, and collects its errors and the keys that they concern."""
 
     def __init__(
         self, folder: Path, env: Mapping[str, str], overrides: Mapping[str, str], *, as_client: bool
@@ -95,7 +96,7 @@ class _Reader:
         self._outside = dict(self._outside_values(env, overrides))
 
     def settings(self, top: Keys) -> Settings:
-        """The settings, with stand-ins where there were faults."""
+        """The settings, with placeholders for invalid values."""
         values = self._knobs(Settings, top, "")
         for section, cls in SECTIONS.items():
             keys = self._section(top, section)
@@ -118,7 +119,7 @@ class _Reader:
     # -- the parts of a file
 
     def _section(self, top: Keys, section: str) -> Keys:
-        """A section's keys. Nothing below its name (all commented out, say) is as good as no section."""
+        """A section's keys. An empty section (all commented out, say) counts as absent."""
         found = top.values.get(section)
         line = top.lines.get(section, top.line)
         if isinstance(found, Keys):
@@ -157,7 +158,7 @@ class _Reader:
         return NodeSettings(**values)
 
     def _knobs(self, cls: type, keys: Keys, prefix: str) -> dict[str, Any]:
-        """The scalar settings of a mapping, by their fields, and faults for keys that it cannot have."""
+        """The scalar settings of a mapping by field name. Reports unknown keys."""
         for name, line in keys.lines.items():
             if name not in keys_of(cls):
                 self._fault(line, _join(prefix, name), _unknown(name, cls))
@@ -190,18 +191,18 @@ class _Reader:
         return self._parsed(knob, item.text, line, key, "")
 
     def _parsed(self, knob: SettingField, text: str, line: int, key: str, origin: str) -> Any:
-        """The value that the text stands for, or None and a fault."""
+        """Parse the text. On failure, report an error and return None."""
         try:
             value = knob.kind.parse(text)
             return str(self._folder / value) if isinstance(knob.kind, File) else value
         except ValueError:
-            # A secret is not repeated where it could end in a log.
+            # Never echo a secret: the message may end up in a log.
             found = f"{len(text)} characters" if isinstance(knob.kind, Secret) else repr(text)
             self._fault(line, key, f"{origin}found {found}; allowed: {knob.kind.allowed}")
             return None
 
     def _secret_from(self, keys: Keys, key: str) -> str | None:
-        """What `{env: NAME}` or `{file: PATH}` names, or None and a fault."""
+        """Resolve `{env: NAME}` or `{file: PATH}`. On failure, report an error and return None."""
         match list(keys.values.items()):
             case [("env", Text(line, str() as name))]:
                 if name in self._env:
@@ -218,7 +219,7 @@ class _Reader:
                 self._fault(keys.line, key, "found a mapping; allowed: {env: NAME} or {file: PATH}")
         return None
 
-    # -- beside the file
+    # -- the environment and overrides
 
     def _outside_values(
         self, env: Mapping[str, str], overrides: Mapping[str, str]
@@ -229,7 +230,9 @@ class _Reader:
                 yield by_variable[variable], _Given(env[variable], f"the environment variable {variable}")
             elif variable.startswith(ENVIRONMENT_PREFIX):
                 hint = _did_you_mean(variable, by_variable)
-                self.faults.append(Fault(0, "", f"the environment variable {variable} sets no key{hint}"))
+                self.faults.append(
+                    Fault(0, "", f"the environment variable {variable} matches no setting{hint}")
+                )
         known = [key for key, _ in all_knobs()]
         for key, text in overrides.items():
             if key in known:
@@ -247,7 +250,8 @@ class _Reader:
                 self.faults.append(Fault(self._line_of(keys), keys[0], message))
 
     def _may_be_upgraded(self, settings: Settings) -> bool:
-        """Only a node can tell for data in a server; it checks `Settings.waived` when it has opened it."""
+        """For data in a database server only the node can know; it checks `Settings.waived` after opening
+        it."""
         if self._as_client or settings.storage.traits.in_server:
             return True
         return any(is_upgraded(node.data_dir, settings.cluster_id, node.id) for node in settings.nodes)
@@ -262,7 +266,7 @@ class _Reader:
 
 
 def _stand_in(knob: SettingField) -> Any:
-    """What takes the place of a value that is faulty, or that is computed later (None)."""
+    """The placeholder for an invalid value; None for a value that is computed later."""
     if knob.default is not None:
         return knob.default
     return None if knob.key in _COMPUTED else ""
@@ -277,7 +281,7 @@ def _listed(cls: type) -> str:
 
 
 def _unknown(name: str, cls: type) -> str:
-    """What to say of a key that `cls` does not have: where it belongs, else what it may have meant."""
+    """The message for a key that `cls` does not have: the section it belongs in, or a similar key."""
     homes = [key for key, knob in all_knobs() if knob.key == name]
     if homes:
         return f"unknown key here; did you mean {homes[0]}?"

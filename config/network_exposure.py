@@ -1,8 +1,8 @@
-"""What a cluster leaves open to others on its network, in words: for the log, `status`, `launch`, and the
-rule that wants `insecure: true` for it.
+"""Describes what a cluster exposes to its network.
 
-Only this machine reaches a loopback address. Everywhere else, connections should be encrypted and callers
-known.
+The text appears in the log, in `status` and `launch`, and in the error that asks for `insecure: true`. Only
+the local machine can reach a loopback address; on any other address, connections should be encrypted and
+authenticated.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from allsource.config.schema import NodeSettings, Settings
 from allsource.config.values import is_loopback
 
 _NOT_ENCRYPTED = "nothing is encrypted, so others on the network can read and change what is sent"
-_NOBODY_IS_ASKED = "the HTTP ports ask nobody who it is, so whoever reaches one may read and append"
+_NOBODY_IS_ASKED = "the HTTP API requires no authentication, so anyone who can reach it can read and append"
 
 
 def reachable_nodes(settings: Settings) -> list[NodeSettings]:
@@ -20,7 +20,7 @@ def reachable_nodes(settings: Settings) -> list[NodeSettings]:
 
 
 def openness_of(settings: Settings) -> str:
-    """What others can do, as a sentence without its full stop; empty if they can do nothing."""
+    """What others on the network can do, as a sentence without its full stop; empty if nothing."""
     if not reachable_nodes(settings):
         return ""
     told = [] if settings.tls.is_on else [_NOT_ENCRYPTED]

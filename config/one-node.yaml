@@ -1,19 +1,19 @@
-# One node: the embedded default. All 32 partitions are on it.
+# One node, which hosts all 32 partitions.
 #
 #   scripts/launch config/one-node.yaml
 #
-# An acknowledged event is on this machine's disk. It survives a crash of the process and a power cut,
-# and it is lost with the disk: for that, see three-nodes.yaml.
+# An acknowledged event is on this machine's disk. It survives a process crash and a power cut, but not the
+# loss of the disk: for that, see three-nodes.yaml.
 #
-# Every key, its default and what is allowed: docs/reference/configuration.md.
-# `allsource config check FILE` shows what is in force.
+# docs/reference/configuration.md lists every setting with its default and range.
+# `allsource config check FILE` prints the effective settings.
 
 cluster_name: one-node
 
-# Nodes prove to each other that they know the first, native clients the second. Fine for a try on one
-# machine; otherwise keep them elsewhere: `secret: {file: /etc/allsource/secret}` or `secret: {env: NAME}`.
-secret: change-me-one-node                     # the nodes' key
-client_secret: change-me-clients-of-one-node   # the clients' key; without this line it is derived
+# Nodes authenticate with the first secret, native clients with the second. These values are only for a
+# trial on one machine. Otherwise use `secret: {file: /etc/allsource/secret}` or `secret: {env: NAME}`.
+secret: change-me-one-node                     # the cluster secret
+client_secret: change-me-clients-of-one-node   # the client secret; derived if omitted
 
 nodes:
   - id: n1

@@ -1,7 +1,7 @@
-"""What must hold between several settings, each of which is fine by itself.
+"""Constraints between settings that are each valid on their own.
 
-A rule names the keys that it compares. The loader leaves a rule out if one of its keys is faulty already,
-so that one mistake is told once.
+A rule names the keys that it compares. The loader skips a rule if one of those keys already has an error,
+so each mistake is reported once.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from allsource.config.values import EXAMPLE_SECRET, Secret, written_duration, wr
 _WILDCARDS = frozenset(("0.0.0.0", "::"))
 
 EVENT_OVERHEAD_BYTES = 256
-"""What one event may add to a frame beside its data: its stream's name (128 bytes at most), numbers,
-and msgpack's own bytes."""
+"""The most that one event adds to a frame besides its data: the stream name (up to 128 bytes), numbers and
+msgpack framing."""
 ENTRY_ROOM_BYTES = 1 << 20
-"""What else a frame needs: the marks of an append, or the small appends that share an entry. An entry that
-fits into no frame would reach no follower, and nothing behind it in its partition."""
+"""Extra frame space for the marks of an append, or for the small appends that share an entry. An entry that
+fits in no frame could not be replicated, and would block every later entry of its partition."""
 
 
 class Contradiction(NamedTuple):
-    """Settings that cannot hold together; `keys[0]` is the one to change first."""
+    """Settings that conflict. `keys[0]` is the one to change first."""
 
     keys: tuple[str, ...]
     message: str
@@ -52,8 +52,8 @@ def _two_keys(settings: Settings) -> Iterator[Contradiction]:
     if settings.client_secret == settings.secret:
         yield Contradiction(
             ("client_secret", "secret"),
-            "is the same as `secret`, so every client could be a node; allowed: another one, or none (then "
-            "one is derived)",
+            "is the same as `secret`, so any client could act as a node; allowed: a different value, or "
+            "omit it to have one derived",
         )
 
 
@@ -70,7 +70,7 @@ def _times(settings: Settings) -> Iterator[Contradiction]:
         yield Contradiction(
             ("limits.request_timeout", "suspicion_timeout"),
             f"found {written_duration(timeout)}; allowed: more than the suspicion_timeout "
-            f"({written_duration(suspicion)}), or no request outlives the loss of an owner",
+            f"({written_duration(suspicion)}), or requests would time out during every failover",
         )
 
 
@@ -91,7 +91,7 @@ def _sizes(limits: Limits) -> Iterator[Contradiction]:
         yield Contradiction(
             ("limits.held_bytes_max", "limits.frame_bytes_max"),
             f"found {written_size(limits.held_bytes_max)}; allowed: at least 2 x frame_bytes_max "
-            f"({written_size(2 * limits.frame_bytes_max)}), or one frame could be too much",
+            f"({written_size(2 * limits.frame_bytes_max)}), or a single frame could exceed the limit",
             "frame_bytes_max" if limits.held_bytes_max == Limits.held_bytes_max else "",
         )
     for what in ("append", "read"):
@@ -126,13 +126,13 @@ def _storage(settings: Settings) -> Iterator[Contradiction]:
     keys = ("storage.dsn", "storage.backend")
     backend, in_server = settings.storage.backend, settings.storage.traits.in_server
     if in_server and not settings.storage.dsn:
-        yield Contradiction(keys, f"missing; backend {backend} needs to know its server")
+        yield Contradiction(keys, f"missing; backend {backend} needs a connection string")
     if settings.storage.dsn and not in_server:
-        yield Contradiction(keys, f"given, but backend {backend} has no use for it")
+        yield Contradiction(keys, f"given, but backend {backend} does not use it; remove it")
 
 
 def _secrets(settings: Settings) -> Iterator[Contradiction]:
-    """The secrets of the examples are no secrets: fine for a try, as long as nobody else can connect."""
+    """The example secrets are public, so they are allowed only if no other machine can connect."""
     reachable = reachable_nodes(settings)
     for key, knob in fields_of(Settings).items():
         is_example = isinstance(knob.kind, Secret) and getattr(settings, knob.field).startswith(
@@ -141,36 +141,36 @@ def _secrets(settings: Settings) -> Iterator[Contradiction]:
         if is_example and reachable:
             yield Contradiction(
                 (key, "nodes"),
-                f"found an example's ({EXAMPLE_SECRET}...), which everybody knows, while {reachable[0].id}"
-                f" can be reached from other machines ({reachable[0].host}); allowed: one of your own."
-                " `allsource config secret > FILE; chmod 600 FILE` makes one,"
-                f" and `{key}: {{file: FILE}}` uses it",
+                f"found a publicly known example secret ({EXAMPLE_SECRET}...), while {reachable[0].id} "
+                f"can be reached from other machines ({reachable[0].host}); allowed: a secret of your "
+                f"own. Create one with `allsource config secret > FILE; chmod 600 FILE`, and set `{key}: "
+                f"{{file: FILE}}`",
                 "example_secret" if key == "secret" else "",
             )
 
 
 def _tls(tls: TlsSettings) -> Iterator[Contradiction]:
-    """What TLS needs: all of it, or nothing."""
+    """The TLS files must be set together or not at all."""
     needed = {"cert": tls.cert, "key": tls.key, "peer_ca": tls.peer_ca}
     missing = [name for name, path in needed.items() if not path]
     if missing and (len(missing) < len(needed) or tls.ca):
         yield Contradiction(
             tuple(f"tls.{name}" for name in (*missing, *needed, "ca")),
-            "missing; allowed: cert, key and peer_ca together, or none of them. `allsource certs init FILE`"
-            " makes what they name",
+            "missing; allowed: cert, key and peer_ca together, or none of them. `allsource certs init "
+            "FILE` creates these files",
         )
 
 
 def _openness(settings: Settings) -> Iterator[Contradiction]:
-    """What others on the network could do, somebody has to mean."""
+    """Exposing a cluster to the network requires an explicit `insecure: true`."""
     if (told := openness_of(settings)) and not settings.insecure:
         node = reachable_nodes(settings)[0]
         place = settings.nodes.index(node)
         yield Contradiction(
             ("insecure", f"nodes[{place}].host", "tls.cert", "tls.key", "tls.peer_ca", "auth.users_file"),
-            f"missing, while {node.id} can be reached from other machines ({node.host}) and {told};"
-            " allowed: the sections `tls` (`allsource certs init FILE` makes what it needs) and `auth`"
-            " (`allsource users add`), or `insecure: true` on a network that nobody else uses",
+            f"missing, while {node.id} can be reached from other machines ({node.host}) and {told}; "
+            "allowed: the sections `tls` (see `allsource certs init FILE`) and `auth` (see `allsource "
+            "users add`), or `insecure: true` on a network that nobody else uses",
             "insecure",
         )
 
@@ -185,8 +185,8 @@ def _replication(settings: Settings) -> Iterator[Contradiction]:
     elif factor % 2 == 0 and nodes != 2:
         yield Contradiction(
             keys,
-            f"found {factor}; allowed: an odd number. {factor} replicas survive no more losses than "
-            f"{factor - 1}, and wait for more confirmations (two nodes may have 2, so that both hold all)",
+            f"found {factor}; allowed: an odd number. {factor} replicas survive no more failures than "
+            f"{factor - 1}, and need a larger quorum (only a cluster of two nodes may use 2)",
         )
 
 
@@ -212,29 +212,29 @@ def _nodes(nodes: tuple[NodeSettings, ...]) -> Iterator[Contradiction]:
 
 
 def _twice(values: list[tuple[tuple[str, ...], str]]) -> Iterator[Contradiction]:
-    """A contradiction for each value that an earlier key has already."""
+    """A contradiction for each value that an earlier key already uses."""
     first: dict[str, tuple[str, ...]] = {}
     for keys, value in values:
         if value in first:
             earlier = first[value]
-            yield Contradiction((*keys, *earlier), f"found {value!r}, which {earlier[0]} has already")
+            yield Contradiction((*keys, *earlier), f"found {value!r}, which {earlier[0]} already uses")
         first.setdefault(value, keys)
 
 
 def _shared_directories(nodes: tuple[NodeSettings, ...]) -> Iterator[Contradiction]:
-    """Data directories that are an earlier node's of the same machine, or within one, or around one."""
+    """A contradiction for each data directory that overlaps an earlier node's on the same machine."""
     for j, node in enumerate(nodes):
         i = next((i for i in range(j) if _share_a_directory(nodes[i], node)), None)
         if i is not None:
             yield Contradiction(
                 tuple(f"nodes[{k}].{name}" for name in ("data_dir", "host") for k in (j, i)),
-                f"found {str(node.data_dir)!r}; allowed: a directory apart from nodes[{i}].data_dir "
-                f"({str(nodes[i].data_dir)!r})",
+                f"found {str(node.data_dir)!r}; allowed: a directory that does not overlap "
+                f"nodes[{i}].data_dir ({str(nodes[i].data_dir)!r})",
             )
 
 
 def _share_a_directory(one: NodeSettings, other: NodeSettings) -> bool:
-    if one.id == other.id:  # told as two equal ids, which have the same default directory
+    if one.id == other.id:  # already reported as a duplicate id
         return False
     return _machine(one.host) == _machine(other.host) and _overlap(
         os.path.normpath(one.data_dir), os.path.normpath(other.data_dir)

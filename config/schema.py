@@ -1,16 +1,14 @@
-"""Every knob of a cluster: meaning, unit, default, and when to change it.
+"""Every setting of a cluster: its meaning, unit and default, and when to change it.
 
-A cluster is one YAML file that all its nodes share. `config.load` turns it into the frozen values
-below; nothing in the product reads YAML or the environment for settings anywhere else. The lower
-rooms (storage, cluster) import this module and no other of this room.
+A cluster is one YAML file that all its nodes share. `config.load` turns the file into the frozen values
+below; no other code reads settings from YAML or the environment.
 
-A field's type carries its kind (`values.Size`, `values.Duration`, ...), from which the loader, its
-fault messages, `describe` and the manual's table are derived. The field's name is its key in
-the YAML; of a duration the key goes without the `_ms`, since the value says its unit: `heartbeat_interval:
-100ms`.
+A field's type carries its kind (`values.Size`, `values.Duration`, ...), from which the loader, its error
+messages, `describe` and the manual's table are derived. The field's name is its YAML key. A duration's key
+has no `_ms`, because the value carries the unit: `heartbeat_interval: 100ms`.
 
-The classes check nothing themselves, so that a test can build what it needs. `load_settings` checks
-each value by its kind, and then `contradictions`, the rules between several of them.
+The classes validate nothing, so a test can build whatever it needs. `load_settings` checks each value by
+its kind and then applies `rules.contradictions`.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ from allsource.config.values import (
 )
 
 NODES_MAX = 15
-"""Heartbeats and connections grow with the square of the nodes; 15 is what the tests go up to."""
+"""Heartbeats and connections grow with the square of the node count. The tests cover up to 15 nodes."""
 
 _CLUSTER_IDS = UUID("5f0c9d1e-7a44-4c3b-9a1f-2f8f5d1c6a07")
 """Namespace (RFC 9562 §5.5) of the cluster ids that are derived from a name. Never changes."""
@@ -51,15 +49,15 @@ _CLUSTER_IDS = UUID("5f0c9d1e-7a44-4c3b-9a1f-2f8f5d1c6a07")
 
 @dataclass(frozen=True)
 class NodeSettings:
-    """One process of the cluster, and where the others reach it."""
+    """One node of the cluster and its address."""
 
     id: Annotated[str, Name()]
-    """Names the node in logs, in `status` and on the command line. Unique; it stays when the address
-    changes, and it is not given to another machine's data."""
+    """The node's unique name in logs, in `status` and on the command line. It stays the same when the
+    address changes. Do not reuse it for another machine's data."""
 
     host: Annotated[str, Host()]
-    """Address that the node listens on and that its peers and clients connect to. A wildcard
-    (0.0.0.0) is an address to listen on but not one to connect to: only a cluster of one may use it."""
+    """The address that the node listens on and that peers and clients connect to. Nobody can connect to a
+    wildcard (0.0.0.0), so only a single-node cluster may use one."""
 
     port: Annotated[int, Count(1, 65535)]
     """TCP port of the peer protocol, for the other nodes and for native clients."""
@@ -68,25 +66,25 @@ class NodeSettings:
     """TCP port of the HTTP API, the probes and the metrics."""
 
     data_dir: Annotated[Path, Directory()]
-    """Where the node keeps its events, for itself alone. Default: `data/<cluster_name>/<id>`. In the file
-    a relative path starts from the folder that the file is in; here it is absolute."""
+    """The directory for this node's data only. Default: `data/<cluster_name>/<id>`. In the file, a relative
+    path starts at the file's directory; this field is absolute."""
 
     zone: Annotated[str, Name()] = ""
-    """What fails together: a rack, a room, a machine with several nodes. No two copies of an event are in
-    one zone while there are zones enough. Without it, a node is a zone of its own."""
+    """The failure domain: a rack, a room, or a machine with several nodes. A partition's replicas are in
+    different zones if there are enough zones. By default each node is its own zone."""
 
 
 @dataclass(frozen=True)
 class Limits:
-    """How large things may be. They protect the nodes' memory and everyone else's latency."""
+    """Size limits. They protect the nodes' memory and the latency of other requests."""
 
     event_bytes_max: Annotated[int, Size(1 * KIB, 256 * MIB)] = 1 * MIB
-    """Data and metadata of one event, in bytes. An event is copied to every replica before it is
-    acknowledged: keep documents elsewhere and their addresses in events, rather than raise this."""
+    """Data and metadata of one event, in bytes. Every replica receives the whole event, so store large
+    documents elsewhere and refer to them instead of raising this limit."""
 
     append_bytes_max: Annotated[int, Size(2 * KIB, 512 * MIB)] = 8 * MIB
-    """All events of one append together, in bytes. More than one event's limit. An append is
-    replicated whole, and those behind it in its partition wait for it."""
+    """All events of one append, in bytes. Must exceed `event_bytes_max`. An append is replicated as a unit,
+    and later appends to its partition wait for it."""
 
     append_events_max: Annotated[int, Count(1, 100_000)] = 10_000
     """Events in one append."""
@@ -97,49 +95,49 @@ class Limits:
     `read_bytes_max + 256 x read_events_max + 1MiB`. Raise it together with them. The same on every node."""
 
     queue_capacity: Annotated[int, Count(1, 16_777_216)] = 65_536
-    """Appends that wait for their turn in one node; beyond it they are refused (`QueueFull`, 503).
-    Lower it to refuse sooner, raise it for larger bursts and longer waits. An append is refused as well
-    when those before it need more than half of the time that it has."""
+    """Appends queued in one node. Further ones are rejected (`QueueFull`, 503), as is an append whose queue
+    delay would exceed half of its timeout. Lower it to apply backpressure sooner; raise it for larger
+    bursts."""
 
     uncommitted_bytes_max: Annotated[int, Size(64 * KIB, 4 * GIB)] = 32 * MIB
-    """Events of one partition that a majority has not confirmed yet, in bytes; beyond it appends are
-    refused (`Overloaded`). A node's memory must hold it for each partition that it owns. At least
-    `append_bytes_max`."""
+    """Uncommitted events of one partition, in bytes. Beyond it, appends are rejected (`Overloaded`). A node
+    needs this much memory for each partition that it leads. At least `append_bytes_max`."""
 
     request_timeout_ms: Annotated[int, Duration(100, 600_000)] = 5_000
-    """How long a request may take if its caller says nothing. More than `suspicion_timeout`, so that
-    a request outlives the loss of an owner."""
+    """The timeout of a request that sets none. Must exceed `suspicion_timeout`, so that a request can
+    outlast a failover."""
 
     read_events_max: Annotated[int, Count(1, 100_000)] = 10_000
-    """Events in one page of a read, whatever limit the caller names."""
+    """Events in one page of a read, whatever limit the caller asks for."""
 
     read_bytes_max: Annotated[int, Size(64 * KIB, 512 * MIB)] = 4 * MIB
-    """About how many bytes of events one page holds; a single larger append is still a page."""
+    """The approximate size of one page, in bytes. A single larger append is still returned as a page."""
 
     disk_free_bytes_min: Annotated[int, Size(0, TIB)] = 256 * MIB
-    """Below this much free space, in bytes, a node gives its leaderships to nodes with room, where there
-    are any; else it refuses events (`DiskFull`). It goes on storing what others lead, and reading. Marks,
-    consumer groups and changes of the cluster map may use part of this space.
-    Compaction needs room: on a large store leave some per cent of its size."""
+    """With less free space than this, in bytes, a node transfers its leaderships to nodes that have space;
+    if there are none, it rejects events (`DiskFull`). It still replicates as a follower and serves reads.
+    Marks, consumer groups and changes of the cluster map may use part of this reserve. Compaction needs
+    space too: on a large store, reserve a few percent of its size."""
 
     held_bytes_max: Annotated[int, Size(32 * MIB, 64 * GIB)] = 256 * MIB
-    """What a node holds in memory for its callers, in bytes: requests under way (beyond it new ones are
-    refused, `Overloaded`) and, counted apart, what native clients do not read or do not complete (beyond it
-    the connection that has most is closed); and once more of HTTP bodies that arrive and answers that are
-    not read (beyond it requests are refused, 503). At least twice `frame_bytes_max`."""
+    """The limit, in bytes, of each of three memory pools. At least twice `frame_bytes_max`.
+
+    - Requests in flight. Beyond the limit, new ones are rejected (`Overloaded`).
+    - Unread responses and incomplete frames of native clients. The connection that holds most is closed.
+    - Incoming HTTP bodies and unread HTTP responses. Requests are rejected (503).
+    """
 
     checkpoints_max: Annotated[int, Count(1, 1000)] = 16
-    """Checkpoints that a node keeps. Each holds on to files that the store would have deleted."""
+    """Checkpoints per node. Each one keeps files that the store would otherwise delete."""
 
 
 @dataclass(frozen=True)
 class HttpSettings:
-    """Who is served at the HTTP port."""
+    """Settings of the HTTP API."""
 
     allowed_hosts: Annotated[tuple[str, ...], HostNames()] = ()
-    """Further names under which the nodes are asked (`Host`), besides those of `nodes`, `localhost` and
-    the machine's own; addresses in numbers are always served. A name that is not known is refused, so
-    that a web page cannot reach a node by pointing its own name at it."""
+    """Additional names accepted in the `Host` header, besides those in `nodes`, `localhost` and the
+    machine's own. IP addresses are always accepted. Other names are rejected, to prevent DNS rebinding."""
 
     msgpack_data: Annotated[str, Choice(("bin", "values"))] = "bin"
     """How msgpack bodies and responses carry JSON data: as JSON text in a bin, byte for byte, or as msgpack
@@ -151,55 +149,58 @@ class HttpSettings:
 
 @dataclass(frozen=True)
 class TlsSettings:
-    """Certificates, all in PEM. With `cert`, both ports of each node speak TLS. Nodes take up changed files
-    by themselves. `allsource certs init FILE` makes them all."""
+    """Certificates, all in PEM. With `cert`, both ports of each node use TLS. Nodes reload changed files
+    automatically. `allsource certs init FILE` creates all of them."""
 
     cert: Annotated[str, File()] = ""
-    """The node's own certificate, and those between it and its authority. It names the node (SAN
-    `allsource://CLUSTER_NAME/node/ID`) and the host that clients connect to. With `{node}`, each node has a
-    file of its own."""
+    """The node's certificate and any intermediate certificates. It names the node (SAN
+    `allsource://CLUSTER_NAME/node/ID`) and the host that clients connect to. Use `{node}` in the path for
+    one file per node."""
 
     key: Annotated[str, File()] = ""
-    """The private key of `cert`, not encrypted, for the node's user alone (mode 0600)."""
+    """The unencrypted private key of `cert`, readable only by the node's user (mode 0600)."""
 
     peer_ca: Annotated[str, File()] = ""
-    """The authorities of the nodes' certificates. Who connects as a node shows one that they have signed,
-    with that node's name; clients check nodes with it."""
+    """The CAs of the node certificates. A peer must present a certificate that one of them signed and that
+    names the peer. Clients use this file to verify nodes."""
 
     ca: Annotated[str, File()] = ""
-    """The authorities of the clients' certificates. Without it, clients show none."""
+    """The CAs of the client certificates. Without it, clients present no certificate."""
 
     @property
     def is_on(self) -> bool:
-        """Whether the nodes speak TLS."""
+        """Whether the nodes use TLS."""
         return bool(self.cert)
 
     def files(self, node_id: str) -> tuple[Path, Path, Path, Path | None]:
-        """Where a node has `cert`, `key`, `peer_ca` and `ca`; None: there is no `ca`."""
+        """A node's paths of `cert`, `key`, `peer_ca` and `ca`. The last is None if `ca` is unset."""
         ca = file_of(self.ca, node_id) if self.ca else None
         return file_of(self.cert, node_id), file_of(self.key, node_id), file_of(self.peer_ca, node_id), ca
 
 
 @dataclass(frozen=True)
 class AuthSettings:
-    """Who may do what."""
+    """Authentication and authorization."""
 
     users_file: Annotated[str, File()] = ""
-    """Names, tokens and grants of applications and people (`docs/operating/users.md`). With it the HTTP
-    door asks for a token or a certificate too. Nodes take up a changed file by themselves."""
+    """Names, tokens and grants of applications and people (`docs/operating/users.md`). If set, the HTTP API
+    also requires a token or a certificate. Nodes reload a changed file automatically."""
 
 
 @dataclass(frozen=True)
 class StorageSettings:
-    """Where each node keeps its share of the log."""
+    """Where each node stores its replicas."""
 
     backend: Annotated[str, Choice(tuple(BACKENDS))] = "rocksdb"
-    """`rocksdb`: in `data_dir`, nothing else to install. `memory`: for tests and demonstrations; **what a
-    node holds is gone when its process ends, and a restarted node cannot take part again**, for it has
-    forgotten its votes too. Three nodes survive one ended process in the cluster's whole life, five (with a
-    `replication_factor` of 5) two, one node none; `durability` means nothing there. `postgres`: in the
-    server that `dsn` names, each node in a schema of its own, to query the events with SQL;
-    `pip install 'allsource[postgres]'`."""
+    """The storage backend.
+
+    - `rocksdb`: in `data_dir`, with nothing else to install.
+    - `memory`: for tests and demonstrations. **A node loses its events and Raft votes when its process
+      exits.** After a restart its peers reject it until `allsource cluster replace` refills it. The cluster
+      serves while each partition has a quorum. `durability` has no effect.
+    - `postgres`: in the server that `dsn` names, with one schema per node, so that events can be queried
+      with SQL. Needs the `postgres` extra.
+    """
 
     write_buffer_bytes: Annotated[int, Size(1 * MIB, 4 * GIB)] = 64 * MIB
     """rocksdb: one write buffer, in bytes. Larger ones write fewer, larger files and take longer to
@@ -210,22 +211,22 @@ class StorageSettings:
     the disk and memory is free."""
 
     background_jobs: Annotated[int, Count(1, 64)] = 2
-    """rocksdb: threads that flush and compact. About the number of cores that may be spared."""
+    """rocksdb: threads that flush and compact. Use about one per spare core."""
 
     scrub_bytes_per_s: Annotated[int, Size(0, 1 * GIB)] = 4 * MIB
-    """How fast a node reads through all that it has stored, to find damage before it matters; a pass a day
-    at most, 4 MiB a second being 340 GiB a day. 0 switches it off."""
+    """How fast a node verifies its stored data in the background, to find corruption early. It runs at most
+    one pass a day; 4 MiB/s covers about 340 GiB a day. 0 disables it."""
 
     catch_up_bytes_per_s: Annotated[int, Size(1 * MIB, 1 * GIB)] = 32 * MIB
-    """How fast a node reads its log for copies that are far behind: those of a node that joins, is replaced
-    or was away. Less is gentler on writers, and takes longer. Keep it well above twice what is appended to
-    the partitions that one node leads, or those copies never catch up."""
+    """How fast a node reads its log for replicas that lag far: those of a node that joins, is replaced or
+    was down. A lower rate disturbs writers less and takes longer. Keep it well above twice the append rate
+    of the partitions that one node leads, or those replicas never catch up."""
 
     dsn: Annotated[str, Dsn(8, 2048)] = field(default="", repr=False)
-    """postgres: connection string, `postgresql://user:password@host/database`. Node `n1` keeps its log in
-    the schema `allsource_n1`; with `?schema=NAME` at the end, in `NAME_n1`: name one for a second cluster
-    in the same database. Connect to the server itself, not through a pooler. Never printed. Nodes that
-    share one server have copies that fail together (see `promise`)."""
+    """postgres: the connection string, `postgresql://user:password@host/database`. Node `n1` stores its log
+    in the schema `allsource_n1`, or in `NAME_n1` with `?schema=NAME`; use that for a second cluster in the
+    same database. Connect directly, not through a pooler. Never printed. Replicas in one server fail
+    together (see `config.durability`)."""
 
     @property
     def traits(self) -> Traits:
@@ -235,13 +236,13 @@ class StorageSettings:
 
 @dataclass(frozen=True)
 class LogSettings:
-    """What a node says on its standard error."""
+    """The log that a node writes to standard error."""
 
     format: Annotated[str, Choice(("console", "json"))] = "console"
     """`console` for people, `json` (one object a line) for programs that collect logs."""
 
     level: Annotated[str, Choice(("debug", "info", "warning", "error"))] = "info"
-    """The least serious line that is written. `info` tells every change of state, no single request."""
+    """The lowest level that is written. `info` logs every change of state, but no individual requests."""
 
 
 class Waiver(NamedTuple):
@@ -258,55 +259,55 @@ class Settings:
     """A whole cluster, the same in each of its processes."""
 
     cluster_name: Annotated[str, Name()]
-    """What people call it: in logs, metrics and the default data directories."""
+    """The cluster's name in logs, metrics and the default data directories."""
 
     cluster_id: Annotated[str, Uuid()]
-    """What the nodes know it by: a node with another id is refused. Default: derived from the name,
-    so that two clusters need two names. Stored in the data directories: it cannot change later."""
+    """Identifies the cluster to its nodes, which reject a peer with another id. By default it is derived
+    from the name, so two clusters need two names. It is stored in the data directories and cannot change.
+    """
 
     secret: Annotated[str, Secret(8, 1024)] = field(repr=False)
-    """The nodes' key: they prove to each other that they know it, and whoever knows it can be a node.
-    Not for clients. It encrypts nothing. Better in a file or the environment: `{file: PATH}`, `{env:
-    NAME}`. The examples' secrets (`change-me...`) are refused where a node listens on an address that
-    others can reach."""
+    """The cluster secret, with which nodes authenticate each other. Anyone who knows it can act as a node,
+    so do not give it to clients. It encrypts nothing. Prefer `{file: PATH}` or `{env: NAME}` to a literal.
+    The example secrets (`change-me...`) are rejected if other machines can reach a node."""
 
     client_secret: Annotated[str, Secret(8, 1024)] = field(default="", repr=False)
-    """The clients' key: native clients and nodes prove to each other that they know it. It makes nobody a
-    node, so it is the one to hand out. Default: derived from `secret`, one way; `allsource config
-    client-secret FILE` prints it. Another one than `secret`."""
+    """The client secret, with which native clients and nodes authenticate each other. It does not let its
+    holder act as a node, and must differ from `secret`. By default it is derived one-way from `secret`;
+    `allsource config client-secret FILE` prints it."""
 
     previous_secret: Annotated[str, Secret(8, 1024)] = field(default="", repr=False)
-    """The nodes' key until now, accepted beside the new `secret` while one node after the other is started
-    again with both. Then take this line out, and start them once more."""
+    """The old cluster secret during a rotation. Restart the nodes one at a time with both secrets, then
+    remove this setting and restart them again."""
 
     previous_client_secret: Annotated[str, Secret(8, 1024)] = field(default="", repr=False)
-    """The same for clients, who may take their time. Default: derived from `previous_secret`, if there is
-    one."""
+    """The old client secret, accepted until all clients have the new one. By default it is derived from
+    `previous_secret`, if that is set."""
 
     insecure: Annotated[bool, Truth()] = False
-    """Whether nodes may listen on addresses that others can reach although `tls` or `auth` is missing. The
-    log, `allsource status` and `launch` say then what is open."""
+    """Whether nodes may listen on addresses that other machines can reach although `tls` or `auth` is
+    missing. The log, `allsource status` and `launch` then report what is exposed."""
 
     partitions: Annotated[int, Count(1, 1024)] = 32
-    """Into how many logs the streams are hashed. More spread more evenly over more nodes, and each
-    costs a little. Every stored event depends on it: it cannot change later."""
+    """The number of logs that streams are hashed into. More partitions spread more evenly over many nodes,
+    and each has a small overhead. The placement of every event depends on it, so it cannot change."""
 
     replication_factor: Annotated[int, Count(1, NODES_MAX)]
-    """On how many nodes each partition is. Odd: 1 survives no loss, 3 survive one, 5 two. Default: 3
-    with three nodes or more, else as many as there are nodes (see `default_replication_factor`)."""
+    """Replicas per partition, an odd number: 1 survives no failure, 3 survive one, 5 survive two. Default:
+    3, or the number of nodes if there are fewer (see `default_replication_factor`)."""
 
     heartbeat_interval_ms: Annotated[int, Duration(10, 10_000)] = 100
-    """How often a node tells each other that it is alive. Raise it on slow or metered links."""
+    """How often a node sends a heartbeat to each peer. Raise it on slow or metered links."""
 
     suspicion_timeout_ms: Annotated[int, Duration(50, 60_000)] = 500
-    """How long a node may be silent before its partitions get other owners. At least twice the
-    heartbeat interval; a killed process is noticed at once by its closed connections. Raise it where
-    machines pause: a false suspicion costs a moment without writes, never an event."""
+    """How long a node may be silent before its partitions elect other leaders. At least twice the heartbeat
+    interval. A killed process is detected at once, because its connections close. Raise it if machines
+    pause: a false suspicion interrupts writes briefly but never loses an event."""
 
     durability: Annotated[str, Choice(("fsync", "os"))] = "fsync"
-    """When a replica's copy counts. `fsync`: when it is on the disk. `os`: when the operating system
-    has it, which is faster and survives a killed process, but **a power cut may lose acknowledged
-    events**."""
+    """When a replica acknowledges an entry. `fsync`: once it is on disk. `os`: once the operating system
+    has it, which is faster and survives a killed process, but **a power cut may lose acknowledged events**.
+    """
 
     limits: Limits = Limits()
     storage: StorageSettings = StorageSettings()
@@ -315,7 +316,8 @@ class Settings:
     auth: AuthSettings = AuthSettings()
     log: LogSettings = LogSettings()
     nodes: tuple[NodeSettings, ...]
-    """1 to 15 nodes, in any order: partitions are dealt in the order of the ids, n2 before n10."""
+    """1 to 15 nodes, in any order. Partitions are assigned in the natural order of the ids (n2 before n10).
+    """
 
     left_out: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
     """The dotted keys for which the loader used a default. Not a key of the file."""
@@ -324,17 +326,17 @@ class Settings:
 
     @property
     def deprecated_client_keys(self) -> tuple[str, ...]:
-        """The nodes' keys, which clients may use too until the file names a `client_secret`."""
+        """The cluster secrets, which clients may also use until the file sets a `client_secret`."""
         is_named = self.client_secret and "client_secret" not in self.left_out
         return () if is_named else (self.secret, self.previous_secret)
 
     @property
     def http_scheme(self) -> str:
-        """How the address of a node's HTTP door begins."""
+        """The URL scheme of the HTTP API."""
         return "https" if self.tls.is_on else "http"
 
     def node(self, node_id: str) -> NodeSettings:
-        """The node with this id; raises `LookupError` with a sentence that lists those that exist."""
+        """The node with this id. Raises `LookupError`, whose message lists the known ids."""
         for node in self.nodes:
             if node.id == node_id:
                 return node
@@ -348,11 +350,10 @@ def default_cluster_id(cluster_name: str) -> str:
 
 
 def default_replication_factor(nodes: int) -> int:
-    """3, or as many as there are nodes if they are fewer.
+    """3, or the number of nodes if there are fewer.
 
-    Two nodes are the one case of an even factor. With a factor of 1 each half of the events would be
-    gone with its node; with 2 every acknowledged event is on both, at the price that neither can
-    accept writes alone (DESIGN, contract line 9). From three nodes on an even factor only costs: it
-    needs as many confirmations as the next odd one and survives no more losses.
+    Only two nodes may use an even factor. With a factor of 1, losing a node would lose half of the events.
+    With 2, both nodes have every acknowledged event, but neither can accept writes alone. In a larger
+    cluster an even factor needs a larger quorum than the odd factor below it and survives no more failures.
     """
     return min(3, nodes)

@@ -1,35 +1,35 @@
-# Three nodes: the smallest cluster that goes on when a node dies.
+# Three nodes: the smallest cluster that stays available when a node fails.
 #
 #   scripts/launch config/three-nodes.yaml
 #   curl -s http://127.0.0.1:8101/v1/cluster
 #
-# Every event is on all three; it is acknowledged when two have it on their disks. Kill any node and
-# the other two own its partitions within tens of milliseconds; start it again, and it catches up and takes its
-# own back.
+# All three nodes store every event, and an event is acknowledged once two have it on disk. If you kill a
+# node, the other two take over its partitions within tens of milliseconds. When you restart it, it catches
+# up and leads them again.
 #
-# Here all three are on one machine, to try things out. On three machines, give each node its
-# machine's address and put the same file on all of them: `allsource node FILE --id n1` starts one.
+# Here all three run on one machine, for trying things out. On three machines, set each node's `host`, copy
+# the same file to all of them, and start each node with `allsource node FILE --id n1` (or n2, n3).
 
 cluster_name: three-nodes
 
-# Better than these lines: `secret: {file: /etc/allsource/secret}` or `secret: {env: ALLSOURCE_SECRET}`.
-secret: change-me-three-nodes                     # the nodes' key
-client_secret: change-me-clients-of-three-nodes   # the clients' key; without this line it is derived
+# In production, use `secret: {file: /etc/allsource/secret}` or `secret: {env: ALLSOURCE_SECRET}`.
+secret: change-me-three-nodes                     # the cluster secret
+client_secret: change-me-clients-of-three-nodes   # the client secret; derived if omitted
 
-# The rest of this part are the defaults, written out to be seen.
-partitions: 32                # for the life of the cluster
-replication_factor: 3         # survives the loss of one node; 5 (with five nodes) of two
-heartbeat_interval: 100ms     # "I am alive", to each other node
-suspicion_timeout: 500ms      # silence after which the partitions of a node get other owners;
-                              # a process that dies is noticed sooner, by its closed connections
-durability: fsync             # acknowledge what is on a majority's disks. `os` is faster, but a
+# These are the defaults, written out for reference.
+partitions: 32                # cannot change later
+replication_factor: 3         # survives one node failure; 5 (with five nodes) survives two
+heartbeat_interval: 100ms     # how often a node sends a heartbeat to each peer
+suspicion_timeout: 500ms      # silence after which a node's partitions elect other leaders;
+                              # a dead process is detected sooner, because its connections close
+durability: fsync             # acknowledge once a quorum has it on disk. `os` is faster, but a
                               # power cut may then lose acknowledged events
 
 limits:
   event_bytes_max: 1MiB       # data and metadata of one event
   append_bytes_max: 8MiB      # all events of one append
   append_events_max: 10_000
-  request_timeout: 5s         # for callers who name none
+  request_timeout: 5s         # for requests that set no timeout
 
 storage:
   backend: rocksdb            # in each node's data_dir; nothing else to install
@@ -45,7 +45,7 @@ nodes:
     host: 127.0.0.1
     port: 7101                # nodes and native clients
     http_port: 8101           # HTTP API, probes, metrics
-    data_dir: data/three-nodes/n1   # from this file's folder; in another place, an absolute path
+    data_dir: data/three-nodes/n1   # relative to this file, or an absolute path
   - id: n2
     host: 127.0.0.1
     port: 7102

@@ -1,18 +1,17 @@
-# Two nodes: two copies of everything, but not more hours of service.
+# Two nodes: two replicas of everything, but no higher availability.
 #
 #   scripts/launch config/two-nodes.yaml
 #
-# Each node owns 16 of the 32 partitions and has a copy of the other 16. Losing a disk for good loses
-# no acknowledged event. But both must be up to accept writes: with one gone, appends are refused with
-# the reason, local reads go on, and all comes back with the second node. To go on writing through the
-# loss of a node, take three.
+# Each node leads 16 of the 32 partitions and follows the other 16. Losing one disk loses no acknowledged
+# event. But both nodes must be up to accept writes: while one is down, appends are rejected and only local
+# reads work. To keep writing when a node fails, use three nodes.
 
 cluster_name: two-nodes
-secret: change-me-two-nodes                     # the nodes' key
-client_secret: change-me-clients-of-two-nodes   # the clients' key; without this line it is derived
+secret: change-me-two-nodes                     # the cluster secret
+client_secret: change-me-clients-of-two-nodes   # the client secret; derived if omitted
 
 # The only even factor that is allowed, and the default for two nodes. With 1, each partition would
-# have a single copy, and half of the events would be lost with their node.
+# have a single replica, and losing a node would lose half of the events.
 replication_factor: 2
 
 nodes:

@@ -25,13 +25,13 @@ def is_upgraded(directory: Path, cluster_id: str, node_id: str) -> bool:
         found = json.loads((directory / _FORMAT).read_bytes())
         is_old = found["format"] == _LOG_FORMAT_1 or (directory / _MIGRATED).exists()
         return is_old and (found["cluster_id"], found["node_id"]) == (cluster_id, node_id)
-    except (OSError, ValueError, TypeError, KeyError):  # opening the store reports the fault
+    except (OSError, ValueError, TypeError, KeyError):  # opening the store reports the error
         return False
 
 
 def data_dir_of(folder: Path, written: Path, cluster_id: str, node_id: str) -> Path:
-    """Where a node's `data_dir` leads. A relative path starts from `folder`, which holds the configuration
-    file. Release 8472666 started from the current directory; its data is used if `folder` has none."""
+    """Resolve a node's `data_dir`. A relative path starts at `folder`, the config file's directory. Release
+    8472666 started at the working directory; its data is used if `folder` has none."""
     usual = folder / written
     if not os.path.exists(usual / _FORMAT) and is_upgraded(written, cluster_id, node_id):
         return Path(os.path.abspath(written))

@@ -1,11 +1,10 @@
-"""How people write a value, and what each kind of value may be.
+"""The kinds of setting values: their syntax and their allowed range.
 
-A knob's type in `schema` carries one of these kinds (`Annotated[int, Size(...)]`), and everything
-that must agree is derived from it: what the loader accepts, what its fault says is allowed, how
-`describe` prints the value, and the manual's table.
+Each setting's type in `schema` carries one kind (`Annotated[int, Size(...)]`). The kind determines what the
+loader accepts, what its error says is allowed, how `describe` prints the value, and the manual's table.
 
-`parse` takes the text of a YAML scalar, of an environment variable or of a `--set` alike. It raises
-`ValueError`; its text is not shown. What people are told is `allowed`, always the same sentence.
+`parse` takes the text of a YAML scalar, an environment variable or a `--set`. It raises `ValueError`, whose
+text is never shown; users see `allowed` instead.
 """
 
 from __future__ import annotations
@@ -48,11 +47,11 @@ _HOST = re.compile(rf"(?=.{{1,253}}\Z){_LABEL}(?:\.{_LABEL})*\.?", re.ASCII)
 _ALL_DIGITS = re.compile(r"[0-9.]+", re.ASCII)
 
 EXAMPLE_SECRET = "change-me"
-"""How the secrets of the examples begin. Everybody knows them, so they keep nothing secret."""
+"""The prefix of the example secrets, which are public."""
 
 
 class Kind(Protocol):
-    """What a knob's value may be, and how it is written."""
+    """The syntax and range of a setting's value."""
 
     @property
     def allowed(self) -> str:
@@ -60,11 +59,11 @@ class Kind(Protocol):
         ...
 
     def parse(self, text: str) -> Any:
-        """The value that the text stands for, or `ValueError`."""
+        """Parse the text, or raise `ValueError`."""
         ...
 
     def show(self, value: Any) -> str:
-        """The text that a person would write for the value."""
+        """Format the value as it is written in a config file."""
         ...
 
 
@@ -145,7 +144,7 @@ class Choice:
 
 @dataclass(frozen=True)
 class Truth:
-    """Yes or no."""
+    """A boolean."""
 
     allowed = "true or false"
 
@@ -160,7 +159,7 @@ class Truth:
 
 @dataclass(frozen=True)
 class Name:
-    """A name that is also safe as a folder and in a log line."""
+    """A name that is safe as a directory name and in a log line."""
 
     allowed = "1 to 64 letters, digits, '-', '_' or '.', beginning with a letter or digit"
 
@@ -175,7 +174,7 @@ class Name:
 
 @dataclass(frozen=True)
 class Uuid:
-    """A UUID, kept in its usual form."""
+    """A UUID, stored in canonical form."""
 
     allowed = "a UUID such as 6b3f0f6e-3c0e-5d0a-9a53-0d2f6d1f2f11"
 
@@ -205,7 +204,7 @@ class Host:
 
 @dataclass(frozen=True)
 class HostNames:
-    """Any number of host names. `*.name` stands for all below a name, `*` for all."""
+    """A list of host names. `*.name` matches every subdomain of a name, and `*` matches any name."""
 
     allowed = "host names with commas between them, perhaps `*.NAME` or `*`"
 
@@ -221,7 +220,7 @@ class HostNames:
 
 @dataclass(frozen=True)
 class Directory:
-    """A path; `~` is one's home. The loader decides where a relative one starts."""
+    """A directory path. `~` is expanded; the loader resolves a relative path."""
 
     allowed = "a path"
 
@@ -230,7 +229,7 @@ class Directory:
             raise ValueError(text)
         try:
             return Path(text).expanduser()
-        except RuntimeError as error:  # `~nobody`: there is no such home
+        except RuntimeError as error:  # `~user` names an unknown user
             raise ValueError(text) from error
 
     def show(self, value: Path) -> str:
@@ -239,8 +238,8 @@ class Directory:
 
 @dataclass(frozen=True)
 class File:
-    """The path of a file; `~` is one's home. The loader decides where a relative one starts. `{node}` in it
-    stands for the id of the node that reads it (`file_of`)."""
+    """A file path. `~` is expanded; the loader resolves a relative path. `file_of` replaces `{node}` with
+    the id of the node that reads the file."""
 
     allowed = "the path of a file, with {node} for a node's id"
 
@@ -276,26 +275,26 @@ class Secret:
     def parse(self, text: str) -> str:
         if not self.least <= len(text) <= self.most:
             raise ValueError("wrong length")
-        text.encode()  # raises ValueError: a variable of the environment may hold any bytes
+        text.encode()  # raises ValueError: an environment variable may hold any bytes
         return text
 
     def show(self, value: str) -> str:
         return "***" if value else ""
 
     def is_confidential(self, value: str) -> bool:
-        """Whether somebody who reads the value learns anything."""
+        """Whether the value must be hidden from other users."""
         return bool(value) and not value.startswith(EXAMPLE_SECRET)
 
 
 @dataclass(frozen=True)
 class Dsn(Secret):
-    """Where a PostgreSQL server is, as a URL in libpq's form. It may hold a password."""
+    """A PostgreSQL connection URL in libpq's form. It may contain a password."""
 
     @property
     def allowed(self) -> str:
         return (
-            "postgresql://user:password@host/database (special characters of a password as %40 and the"
-            f" like), up to {self.most} characters, or {{env: NAME}}, or {{file: PATH}}"
+            "postgresql://user:password@host/database (percent-encode special characters in the "
+            f"password, such as %40), up to {self.most} characters, or {{env: NAME}}, or {{file: PATH}}"
         )
 
     def parse(self, text: str) -> str:
@@ -303,8 +302,10 @@ class Dsn(Secret):
         if parts.scheme not in ("postgresql", "postgres") or not text.startswith(f"{parts.scheme}://"):
             raise ValueError("another scheme")
         if parts.fragment or any(ord(character) <= 0x20 for character in text):
-            raise ValueError("characters that would have to be escaped")  # the rest would be cut off unseen
-        if "," not in parts.netloc:  # several hosts, each with its port, are for the driver to read
+            raise ValueError(
+                "characters that would have to be escaped"
+            )  # the rest would be dropped silently
+        if "," not in parts.netloc:  # the driver parses a list of hosts and ports
             _ = parts.port  # raises ValueError
         parse_qs(parts.query, strict_parsing=bool(parts.query))
         return text
@@ -321,7 +322,7 @@ def dsn_host(dsn: str) -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a `Host` can be reached from its own machine alone. False for any name but localhost."""
+    """Whether only the local machine can reach the host. False for any name but localhost."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
@@ -342,19 +343,19 @@ def written_duration(value: int) -> str:
 
 
 def written_address(host: str, port: int) -> str:
-    """`db-1:7101`, or `[fd00::1]:7101`: without brackets, nobody could tell the port of an IPv6 address."""
+    """Format `db-1:7101` or `[fd00::1]:7101`. The brackets separate an IPv6 address from its port."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def _amount(text: str, units: dict[str, int]) -> int:
-    """`1.5MiB` and the like as a whole number of the smallest unit, in which a plain number is already."""
+    """Parse `1.5MiB` and the like into a whole number of the smallest unit (the default unit)."""
     match = _AMOUNT.fullmatch(text)
     if match is None:
         raise ValueError(text)
     whole, fraction, unit = match.groups()
     if unit not in units and (unit or fraction):
         raise ValueError(text)
-    # Decimal: 0.1s is 100 ms exactly, and a fraction that is not a whole number of them is a mistake.
+    # Decimal makes 0.1s exactly 100 ms. A fraction of the smallest unit is an error.
     exact = Decimal(whole + (fraction or "")) * units.get(unit, 1)
     if exact != exact.to_integral_value():
         raise ValueError(text)

@@ -30,7 +30,7 @@ async def test_a_restarted_node_is_refused_and_never_votes_or_acknowledges(clust
         cluster.start("n3")
         await _refused_on_both_sides(cluster, said_before)
         assert await writers.all_accept(writers.now(), PATIENCE_S) == []  # the majority goes on
-    assert "cannot take part again" in cluster.log("n3")[said_before:]
+    assert "rejoins only after `allsource cluster replace`" in cluster.log("n3")[said_before:]
     status, answer = await ask(cluster, "n3", "/health/ready")
     assert status == 503
     assert "identity_changed" in answer["message"]
@@ -76,7 +76,7 @@ async def test_nobody_is_told_of_an_fsync_that_does_not_happen(clusters: Cluster
     cluster = await clusters.start(3, storage={"backend": "memory"})
     view = (await ask(cluster, "n2", "/v1/cluster"))[1]
     assert (view["storage"], view["durability"]) == ("memory", "memory")
-    meaning = "survives the end of 1 of its 3 processes"
+    meaning = "survives the loss of 1 of its 3 processes"
     assert meaning in view["durability_means"]
     status = await asyncio.to_thread(allsource, "status", "--config", cluster.config)
     assert "storage memory, durability memory" in status.stdout
@@ -117,4 +117,4 @@ async def test_a_launch_does_not_restart_what_has_forgotten(clusters: Clusters) 
     config = clusters.config(3, storage={"backend": "memory"})
     done = await asyncio.to_thread(allsource, "launch", config, "--restart")
     assert done.returncode == 2
-    assert "a restarted node cannot take part again" in done.stderr
+    assert "rejoins only after `allsource cluster replace`" in done.stderr

@@ -1,7 +1,13 @@
-"""observe: what a node says of itself to those who run it.
+"""A node's metrics, log and audit lines.
 
-`instruments` is what the paths record, in their own words; `metrics` and `histogram` keep it without a lock;
-`prometheus` prints it. `logging` is the log, on `log_sink`, which never raises and never blocks;
-`leadership` tells many changes in one line, and `reminder` says how often a lasting condition is told.
-Nothing here may decide anything, and no decision may wait for it.
+* `instruments`: the calls through which the request paths record metrics.
+* `metrics`, `histogram`: lock-free counters and histograms.
+* `prometheus`: exports them.
+* `logging`: sets up the log.
+* `log_sink`: writes log lines without blocking or raising.
+* `log_backoff`: limits how often a lasting condition is logged.
+* `leadership`: merges leadership changes into one log line.
+* `audit`: logs administrative actions and rejected credentials.
+
+Nothing here makes a decision, and no decision waits for it.
 """

@@ -1,19 +1,15 @@
-"""The figures of a node in Prometheus' text format, for `GET /metrics`.
+"""Exports a node's metrics in the Prometheus text format, for `GET /metrics`.
 
-`prometheus_client` formats, our own `LockFreeMetrics` count: the library's counters take a lock for
-each record. A collector that is made for one scrape turns a snapshot, and what the node says of
-itself (`NodeView`), into metric families.
+`LockFreeMetrics` does the counting, because the counters of `prometheus_client` take a lock for each
+update; the library only formats. For each scrape, a new collector turns a snapshot and the node's state
+(`NodeView`) into metric families.
 
-Names are `allsource_<what>_<unit or total>`. The counters that the daemon uses are exported from the
-start, at zero and with all their labels: an alert on them works before the first incident, and `rate`
-sees the first one. A scrape costs the event loop 2 to 3 ms with 32 partitions, nearly all of it for
-formatting; everything that it asks the node for is at hand.
+Names are `allsource_<what>_<unit or total>`. The daemon's counters are exported from the start, at zero and
+with all their labels, so alerts work before the first incident and `rate` sees that incident. With 32
+partitions a scrape takes 2 to 3 ms of the event loop, nearly all for formatting; it waits for nothing.
 
-`config/grafana-dashboard.json` draws them (import it in Grafana; a test compares its queries with what is
-exported here).
-
-`docs/reference/metrics.md` lists them (a test compares it with what is exported here), and
-`docs/operating/monitoring.md` says what to alert on.
+`docs/reference/metrics.md` lists the metrics and `config/grafana-dashboard.json` plots them; tests compare
+both with this module. `docs/operating/monitoring.md` says what to alert on.
 """
 
 from __future__ import annotations
@@ -50,7 +46,7 @@ class PartitionMetrics(NamedTuple):
 
     partition: int
     owner: str | None
-    """The node that leads it, if known."""
+    """The partition's leader, if known."""
     leads: bool
     """Whether that is this node."""
     term: int
@@ -58,32 +54,32 @@ class PartitionMetrics(NamedTuple):
     last_index: int
     """Index of the last entry in this node's log."""
     commit_lag_entries: int
-    """Entries between the highest commit index that a leader told and this node's own."""
+    """Entries between the highest commit index that a leader reported and this node's own."""
     uncommitted_bytes: int
-    """Bytes of the entries that this node, as the leader, proposed and no majority has yet; else 0."""
+    """Bytes that this node has proposed as leader and that are not committed yet; 0 on a follower."""
     followers: tuple[FollowerMetrics, ...]
     """Empty unless this node leads it."""
 
 
 class MembershipMetrics(NamedTuple):
-    """The cluster map as the node sees it, and how far its own leaderships are from it."""
+    """The cluster map as this node sees it, and the progress of moves in the partitions that it leads."""
 
     map_version: int
     members: Mapping[str, int]
     """How many members are joining, member and leaving."""
     moves: int
-    """Partitions that this node leads, whose copies are not where the map wants them."""
+    """Partitions led by this node whose replicas differ from the target replicas."""
     missing_entries: int
-    """What new copies of these lack."""
+    """Entries that the new replicas of those partitions still lack."""
     unavailable: int = 0
     """Partitions of the whole cluster for which this node knows no live leader."""
 
 
 class NodeView(Protocol):
-    """What `/metrics` asks of the node beyond what was counted."""
+    """The node state that `/metrics` exports in addition to the counters."""
 
     def info(self) -> Mapping[str, str]:
-        """What the node is: labels and their values."""
+        """The labels of `allsource_node_info`."""
         ...
 
     @property
@@ -99,7 +95,7 @@ class NodeView(Protocol):
 
     @property
     def damaged(self) -> Mapping[int, str]:
-        """The partitions whose copy here is damaged, and what was found."""
+        """The partitions whose local replica is corrupt, each with the reason."""
         ...
 
     def peer_states(self) -> Mapping[str, str]:
@@ -117,8 +113,8 @@ class NodeView(Protocol):
     def refuses_appends(self) -> bool: ...
 
     def storage_properties(self) -> Mapping[str, int]:
-        """The storage backend's own figures, by snake_case names; a name may carry one label, in
-        Prometheus' notation: `sst_bytes{family="events"}`."""
+        """The storage backend's metrics by snake_case name. A name may carry one label in Prometheus
+        notation: `sst_bytes{family="events"}`."""
         ...
 
 
@@ -152,68 +148,76 @@ _REASONS = tuple(
 )
 
 _COUNTERS = {
-    names.EVENTS: _Help("Events committed by appends that this node answered."),
-    names.APPENDS: _Help("Appends committed and answered."),
-    names.DUPLICATES: _Help("Appends that had been committed before and got the first answer again."),
+    names.EVENTS: _Help("Events in the committed appends that this node acknowledged."),
+    names.APPENDS: _Help("Appends committed and acknowledged."),
+    names.DUPLICATES: _Help(
+        "Retries of an append that was already committed, which returned the original result."
+    ),
     names.BYTES: _Help("Bytes of the log records of committed appends."),
     names.CONFLICTS: _Help(
-        "Appends refused because a stream, a tag or a mark was not where it was expected to be."
+        "Appends rejected because a stream version, tag number or mark was not as expected."
     ),
     names.REJECTIONS: _Help(
-        "Requests refused, by the error's code; not those that a door could not read.", "reason", _REASONS
+        "Rejected requests, by error code. Requests that could not be parsed are not counted.",
+        "reason",
+        _REASONS,
     ),
     names.LIMITED: _Help(
-        "Requests and connections refused because their user had reached a limit of its own, by limit.",
+        "Requests and connections rejected because their user reached a per-user limit, by limit.",
         "limit",
         ("connections", "bytes_per_s", "events_per_s", "tag_bytes"),
     ),
     names.HTTP_ANSWERS: _Help(
-        "Answers of the HTTP door, by status.", "status", ("200", "201", "400", "404", "409", "503", "504")
+        "HTTP responses, by status code.", "status", ("200", "201", "400", "404", "409", "503", "504")
     ),
-    names.UNKNOWN_OUTCOMES: _Help("Appends that were answered without knowing whether they happened."),
-    names.FORWARDS: _Help("Requests sent on to another node."),
-    names.ERRORS: _Help("Failures that should not happen."),
+    names.UNKNOWN_OUTCOMES: _Help(
+        "Appends that ended with an unknown outcome: they may or may not have been committed."
+    ),
+    names.FORWARDS: _Help("Requests forwarded to another node."),
+    names.ERRORS: _Help("Unexpected internal errors."),
     names.HEARTBEATS: _Help("Heartbeats, sent and received.", "direction", ("sent", "received")),
-    names.SUSPICIONS: _Help("Times that this node came to distrust a peer.", "state", (SUSPECT, DOWN)),
+    names.SUSPICIONS: _Help(
+        "Times that this node marked a peer as suspect or down.", "state", (SUSPECT, DOWN)
+    ),
     names.LEADERSHIP_CHANGES: _Help(
-        "Leaderships of partitions gained and lost.", "change", ("gained", "lost")
+        "Partition leaderships that this node gained or lost.", "change", ("gained", "lost")
     ),
 }
 
 _HISTOGRAMS = {
-    names.QUERY: "Reads, from the door to the answer.",
-    names.COMMIT: "Appends, from the queue to the commit.",
-    names.FSYNC: "Syncs of the storage.",
+    names.QUERY: "Read latency, from receiving the request to the response.",
+    names.COMMIT: "Append latency, from entering the queue to the commit.",
+    names.FSYNC: "Duration of storage syncs.",
 }
 
 _STORAGE = {
-    "disk_free_bytes": "Bytes that this process may still write on the disk of the data directory.",
+    "disk_free_bytes": "Free bytes available to this process on the data directory's disk.",
     "scrub_bytes": "Bytes of logs and indexes that were read and verified in the background.",
-    "scrub_last_pass_timestamp_seconds": "Unix time when the last complete scrub ended; 0: never yet.",
+    "scrub_last_pass_timestamp_seconds": "Unix time when the last complete scrub ended; 0 if none has.",
     "entries": "Log entries held in memory, all partitions.",
     "streams": "Streams held in memory, all partitions.",
     "unsynced_writes": "Writes since the last sync.",
     "postgres_syncs": "Transactions committed at the PostgreSQL server.",
-    "postgres_reads": "Questions asked of the PostgreSQL server.",
-    "postgres_unsynced_bytes": "Bytes that wait for the PostgreSQL server.",
+    "postgres_reads": "Queries sent to the PostgreSQL server.",
+    "postgres_unsynced_bytes": "Bytes waiting to be committed to the PostgreSQL server.",
     "postgres_view_lag_entries": "Committed entries that the tables and views do not show yet.",
     "postgres_view_failures": "Times that the tables and views could not be brought up to date.",
-    "rocksdb_memtable_bytes": "Memory of the write buffers.",
-    "rocksdb_immutable_memtables": "Full write buffers that wait to be flushed; appends are refused at 4.",
-    "rocksdb_sst_bytes": "Size of all table files, those that only an open snapshot needs included.",
-    "rocksdb_live_sst_bytes": "Size of the table files of the newest version.",
+    "rocksdb_memtable_bytes": "Memory used by the write buffers.",
+    "rocksdb_immutable_memtables": "Full write buffers waiting to be flushed. Appends are rejected at 4.",
+    "rocksdb_sst_bytes": "Size of all SST files, including those that only an open snapshot needs.",
+    "rocksdb_live_sst_bytes": "Size of the SST files of the current version.",
     "rocksdb_blob_bytes": "Size of the live blob files (large values).",
-    "rocksdb_pending_compaction_bytes": "Estimate of what compaction has yet to rewrite.",
-    "rocksdb_level0_files": "Files of level 0; appends are refused at 64.",
-    "rocksdb_estimated_keys": "Estimate of the keys held.",
-    "rocksdb_write_stopped": "1 while RocksDB stops its writer, which is the event loop.",
-    "rocksdb_delayed_write_bytes_per_second": "To what rate RocksDB slows its writer; 0: not at all.",
-    "rocksdb_running_compactions": "Compactions under way.",
-    "rocksdb_running_flushes": "Flushes under way.",
+    "rocksdb_pending_compaction_bytes": "Estimated bytes that compaction still has to rewrite.",
+    "rocksdb_level0_files": "SST files in level 0. Appends are rejected at 64.",
+    "rocksdb_estimated_keys": "Estimated number of keys.",
+    "rocksdb_write_stopped": "1 while RocksDB has stopped writes, which blocks the event loop.",
+    "rocksdb_delayed_write_bytes_per_second": "RocksDB's throttled write rate; 0 if not throttled.",
+    "rocksdb_running_compactions": "Running compactions.",
+    "rocksdb_running_flushes": "Running flushes.",
     "rocksdb_background_errors": "Flushes and compactions that failed.",
-    "rocksdb_block_cache_usage_bytes": "Memory of the blocks in the cache, indexes and filters included.",
-    "rocksdb_block_cache_capacity_bytes": "Memory that the block cache may take.",
-    "rocksdb_wal_bytes": "Size of the write-ahead logs; a restart reads them.",
+    "rocksdb_block_cache_usage_bytes": "Memory used by the block cache, including indexes and filters.",
+    "rocksdb_block_cache_capacity_bytes": "Capacity of the block cache.",
+    "rocksdb_wal_bytes": "Size of the write-ahead logs, which a restart replays.",
 }
 _STORAGE_COUNTERS = frozenset(
     (
@@ -233,7 +237,7 @@ _EDGES_NS = [edge for power in range(15, 33) for edge in (1 << power, 3 << (powe
 
 
 def render(metrics: LockFreeMetrics, view: NodeView) -> tuple[bytes, str]:
-    """The page and its content type."""
+    """The response body and its content type."""
     registry = CollectorRegistry(auto_describe=False)
     ProcessCollector(registry=registry)
     GCCollector(registry=registry)
@@ -250,29 +254,31 @@ class _NodeCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         view = self._view
-        yield InfoMetricFamily("allsource_build", "The software.", value=_build())
-        yield InfoMetricFamily("allsource_node", "The node.", value=dict(view.info()))
-        yield _gauge("ready", "1 when the node serves as it should (/health/ready).", view.is_ready)
-        yield _gauge("uptime_seconds", "Since the process began to count.", self._snapshot.uptime)
+        yield InfoMetricFamily("allsource_build", "The versions of allsource and Python.", value=_build())
+        yield InfoMetricFamily("allsource_node", "Labels that identify this node.", value=dict(view.info()))
+        yield _gauge("ready", "1 while the node is ready (/health/ready).", view.is_ready)
+        yield _gauge("uptime_seconds", "Seconds since the node started.", self._snapshot.uptime)
         yield from _counters(self._snapshot)
         yield from _histograms(self._snapshot)
         yield from _queue(view)
         yield from _partitions(list(view.partition_figures()))
         yield _gauge(
             "partitions_damaged",
-            "Partitions of which this node's copy is damaged, so that it takes no part in them.",
+            "Partitions whose replica on this node is corrupt and out of service.",
             len(view.damaged),
         )
         yield from _membership(view.membership_figures())
         yield _gauge(
-            "subscription_reads_waiting", "Reads of subscriptions that wait for news.", view.waiting_reads
+            "subscription_reads_waiting",
+            "Subscription reads that are waiting for new events (long polls).",
+            view.waiting_reads,
         )
         yield from _groups(view.group_figures())
         yield _peers(view.peer_states())
         yield _gauge(
             "storage_pressure",
-            "1 while this node would refuse appends: its disk is nearly full (others then lead for it),"
-            " or does not keep up.",
+            "1 while this node would reject appends because its disk is too slow or nearly full. If it "
+            "is nearly full, other nodes take over its leaderships.",
             view.refuses_appends,
         )
         yield from _storage(view.storage_properties())
@@ -292,7 +298,7 @@ def _counters(snapshot: MetricsSnapshot) -> Iterator[Metric]:
     for (name, label), n in sorted(snapshot.counters.items()):
         by_name.setdefault(name, {})[label] = n
     for name, by_label in by_name.items():
-        help_ = _COUNTERS.get(name) or _Help(f"What the node counts as {name}.", _label_of(by_label))
+        help_ = _COUNTERS.get(name) or _Help(f"The node's counter {name}.", _label_of(by_label))
         labels = [help_.label] if help_.label else []
         family = CounterMetricFamily(f"allsource_{_safe(name)}", help_.text, labels=labels)
         if not labels:
@@ -309,7 +315,7 @@ def _label_of(by_label: Mapping[str, int]) -> str:
 def _histograms(snapshot: MetricsSnapshot) -> Iterator[Metric]:
     for name in sorted(_HISTOGRAMS.keys() | snapshot.histograms.keys()):
         histogram = snapshot.histograms.get(name) or Histogram()
-        text = _HISTOGRAMS.get(name, f"What the node times as {name}.")
+        text = _HISTOGRAMS.get(name, f"The node's latency histogram {name}.")
         counts = histogram.cumulative(_EDGES_NS)
         buckets = [(repr(edge / 1e9), float(n)) for edge, n in zip(_EDGES_NS, counts, strict=True)]
         yield HistogramMetricFamily(
@@ -324,22 +330,22 @@ def _queue(view: NodeView) -> Iterator[Metric]:
     length, capacity = view.queue_length, view.queue_capacity
     yield _gauge("queue_length", "Appends in the ingest queue.", length)
     yield _gauge("queue_capacity", "Appends that the ingest queue can hold.", capacity)
-    yield _gauge("queue_fill_ratio", "Share of the ingest queue in use.", length / capacity)
+    yield _gauge("queue_fill_ratio", "Fraction of the ingest queue in use.", length / capacity)
 
 
 # By the fields of `PartitionMetrics`.
 _PARTITION = {
-    "leads": "1 if this node leads it.",
+    "leads": "1 if this node leads the partition.",
     "term": "Raft term.",
-    "commit_index": "Last entry that this node knows to be committed.",
-    "last_index": "Last entry of this node's log.",
-    "commit_lag_entries": "Entries that are committed, as a leader told, and not yet by this node.",
-    "uncommitted_bytes": "On the owner: bytes of its entries that wait for a majority.",
+    "commit_index": "Index of the last entry that this node knows to be committed.",
+    "last_index": "Index of the last entry in this node's log.",
+    "commit_lag_entries": "Entries that the leader has committed and this node has not committed yet.",
+    "uncommitted_bytes": "On the leader: bytes of entries that are waiting for a quorum.",
 }
 _FOLLOWER = {
-    "lag_entries": "On the owner: entries of its log that the follower is not known to have on its disk."
-    " Absent until the follower first accepts something from this owner.",
-    "replicating": "On the owner: 1 while it reaches the follower and knows where their logs agree.",
+    "lag_entries": "On the leader: entries that the follower is not known to have on disk. Absent until "
+    "the follower first accepts a message from this leader.",
+    "replicating": "On the leader: 1 while it reaches the follower and knows where their logs match.",
 }
 
 
@@ -348,7 +354,7 @@ def _partitions(figures: Iterable[PartitionMetrics]) -> Iterator[Metric]:
     followers = {
         name: _of_a_partition(f"follower_{name}", text, "follower") for name, text in _FOLLOWER.items()
     }
-    owner = _of_a_partition("owner", "1 for the node that leads it, if this node knows.", "owner")
+    owner = _of_a_partition("owner", "1 for the partition's leader, if this node knows it.", "owner")
     ownerless = 0
     for figure in figures:
         partition = str(figure.partition)
@@ -364,7 +370,9 @@ def _partitions(figures: Iterable[PartitionMetrics]) -> Iterator[Metric]:
             followers["replicating"].add_metric([partition, follower], replicating)
     yield from (owner, *own.values(), *followers.values())
     yield _gauge(
-        "partitions_without_owner", "Partitions kept here whose owner this node does not know.", ownerless
+        "partitions_without_owner",
+        "Partitions with a replica on this node for which it knows no leader.",
+        ownerless,
     )
 
 
@@ -380,7 +388,7 @@ def _storage(figures: Mapping[str, int]) -> Iterator[Metric]:
         family = families.get(name)
         if family is None:
             kind = CounterMetricFamily if name in _STORAGE_COUNTERS else GaugeMetricFamily
-            text = _STORAGE.get(name, f"The storage backend's figure {name}.")
+            text = _STORAGE.get(name, f"The storage backend's metric {name}.")
             labels = [label_name] if label else []
             family = families[name] = kind(f"allsource_storage_{_safe(name)}", text, labels=labels)
         family.add_metric([label_value.strip('"')] if label else [], value)
@@ -388,37 +396,41 @@ def _storage(figures: Mapping[str, int]) -> Iterator[Metric]:
 
 
 def _membership(figures: MembershipMetrics) -> Iterator[Metric]:
-    yield _gauge("map_version", "Version of the cluster map that this node goes by.", figures.map_version)
+    yield _gauge(
+        "map_version", "Version of the cluster map that this node has applied.", figures.map_version
+    )
     family = GaugeMetricFamily(
-        "allsource_members", "Members by the cluster map that this node goes by.", labels=["state"]
+        "allsource_members", "Members in this node's cluster map, by state.", labels=["state"]
     )
     for state, count in figures.members.items():
         family.add_metric([state], count)
     yield family
     yield _gauge(
         "moves",
-        "On the owner: partitions whose copies are not yet where the cluster map wants them.",
+        "On the leader: partitions whose replicas have not yet moved to their target nodes.",
         figures.moves,
     )
     yield _gauge(
         "moves_missing_entries",
-        "On the owner: entries that new copies of its partitions do not have yet.",
+        "On the leader: entries that new replicas of its partitions still lack.",
         figures.missing_entries,
     )
     yield _gauge(
         "partitions_unavailable",
-        "Partitions, kept here or not, for which this node knows no live leader.",
+        "Partitions of the whole cluster for which this node knows no live leader.",
         figures.unavailable,
     )
 
 
 def _groups(figures: Mapping[str, GroupMetrics]) -> Iterator[Metric]:
     members = GaugeMetricFamily(
-        "allsource_group_members", "Members of a consumer group, at its coordinator.", labels=["group"]
+        "allsource_group_members",
+        "On the group's coordinator: members of the consumer group.",
+        labels=["group"],
     )
     behind = GaugeMetricFamily(
         "allsource_group_events_behind",
-        "Events that a consumer group has in front of it, at its coordinator.",
+        "On the group's coordinator: the lag of the consumer group, in events.",
         labels=["group"],
     )
     for name, (count, events) in sorted(figures.items()):
@@ -429,7 +441,9 @@ def _groups(figures: Mapping[str, GroupMetrics]) -> Iterator[Metric]:
 
 def _peers(states: Mapping[str, str]) -> Metric:
     family = GaugeMetricFamily(
-        "allsource_peer_state", "1 for the state of a peer in this node's view.", labels=["peer", "state"]
+        "allsource_peer_state",
+        "1 for the current state of each peer, as this node sees it.",
+        labels=["peer", "state"],
     )
     for peer, state in sorted(states.items()):
         for possible in _PEER_STATES:
@@ -438,5 +452,5 @@ def _peers(states: Mapping[str, str]) -> Metric:
 
 
 def _safe(name: str) -> str:
-    """The name with all that Prometheus does not allow replaced."""
+    """Replace the characters that Prometheus does not allow in a name."""
     return re.sub(r"[^a-zA-Z0-9_]", "_", name)

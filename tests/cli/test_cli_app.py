@@ -151,7 +151,7 @@ def test_config_check_warns_of_what_is_allowed_and_rarely_meant(
     file.chmod(0o644)
     assert app.run(["config", "check", str(file)]) == 0
     told = capsys.readouterr()
-    assert "without independent failure" in told.out.splitlines()[0]
+    assert "one PostgreSQL server" in told.out.splitlines()[0]
     assert f"chmod 600 {file}" in told.err
     assert "INSECURE: nothing is encrypted" in told.err
     assert app.run(["config", "check", str(file), "--json"]) == 0

@@ -302,7 +302,7 @@ def test_plain_lines_name_the_node_and_what_to_try(capsys: pytest.CaptureFixture
 def test_a_launch_says_what_memory_means() -> None:
     settings = load_settings(CONFIG)
     in_memory = replace(settings, storage=StorageSettings(backend="memory"))
-    assert welcome(in_memory, CONFIG, 1.0, IDS)[-1].startswith("memory: what a node holds is gone when its")
+    assert welcome(in_memory, CONFIG, 1.0, IDS)[-1].startswith("memory: a node loses its data")
     assert not any("gone" in line for line in welcome(settings, CONFIG, 1.0, IDS))
 
 

@@ -27,10 +27,10 @@ def cluster(load: Load, nodes: int, text: str = "") -> Settings:
         (
             "storage: {backend: postgres, dsn: 'postgresql://db/x'}\n",
             "fsync",
-            "without independent failure",
+            "one PostgreSQL server",
         ),
-        ("storage: {backend: memory}\n", "memory", "a restarted node cannot take part again"),
-        ("storage: {backend: memory}\ndurability: os\n", "memory", "gone when its process ends"),
+        ("storage: {backend: memory}\n", "memory", "`allsource cluster replace`"),
+        ("storage: {backend: memory}\ndurability: os\n", "memory", "loses its data"),
     ],
 )
 def test_a_promise_is_what_the_storage_can_keep(load: Load, text: str, durability: str, word: str) -> None:
@@ -48,14 +48,14 @@ def test_memory_says_how_many_ends_it_survives(load: Load, nodes: int, text: str
     assert losses_survived(settings) == losses
     meaning = promise_of(settings).meaning
     if nodes == 1:
-        assert meaning == "all events are gone when this node's process ends"
+        assert meaning.startswith("all events are lost")
     else:
-        assert meaning.endswith(f"survives the end of {losses or 'none'} of its {nodes} processes")
+        assert f"{losses or 'none'} of its {nodes} processes at a time" in meaning
 
 
 def test_the_settings_in_force_do_not_claim_an_fsync_for_memory(load: Load) -> None:
     shown = describe(cluster(load, 3, "storage: {backend: memory}\n"))
-    assert shown.startswith("# durability memory: what a node holds is gone when its process ends")
+    assert shown.startswith("# durability memory: a node loses its data")
     assert "fsync" not in shown
     assert describe(cluster(load, 3)).startswith(
         "# durability fsync: an acknowledged event is on the disks"
@@ -80,6 +80,6 @@ def test_copies_in_one_server_are_said_to_fail_together(
     settings = cluster(load, len(hosts), f"storage: {{backend: postgres, dsn: '{dsn}'}}\n")
     nodes = tuple(replace(node, host=host) for node, host in zip(settings.nodes, hosts, strict=True))
     promise = promise_of(replace(settings, nodes=nodes))
-    assert ("without independent failure" in promise.meaning) is shared
+    assert ("one PostgreSQL server" in promise.meaning) is shared
     assert promise.is_less is shared
     assert promise.durability == "fsync"

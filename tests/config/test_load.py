@@ -287,18 +287,18 @@ def test_all_faults_are_told_at_once(faults: Faults) -> None:
             "log: {level: info, level: info}\n",
             Fault(7, "log.level", "given twice; it is on line 7 already"),
         ),
-        ("? [a, b]\n: c\n", Fault(7, "", "found a list or mapping as a key; allowed: words")),
+        ("? [a, b]\n: c\n", Fault(7, "", "found a list or mapping as a key; allowed: a string")),
         (
             "durability: !!python/name:os.system os\n",
             Fault(
                 7,
                 "durability",
-                "found the tag tag:yaml.org,2002:python/name:os.system; tags have no meaning here",
+                "found the tag tag:yaml.org,2002:python/name:os.system; YAML tags are not supported",
             ),
         ),
         (
             "durability: !mine os\n",
-            Fault(7, "durability", "found the tag !mine; tags have no meaning here"),
+            Fault(7, "durability", "found the tag !mine; YAML tags are not supported"),
         ),
     ],
 )
@@ -349,7 +349,7 @@ def test_a_directory_and_binary_are_no_files_of_ours(tmp_path: Path) -> None:
 
 def test_a_list_that_holds_itself(faults: Faults) -> None:
     assert faults("log: &log {level: info, format: *log}\n")[0] == Fault(
-        7, "log.format", "found an alias of what it is in"
+        7, "log.format", "found an alias that refers to the value that contains it"
     )
 
 
@@ -394,7 +394,7 @@ def test_one_fault_is_one_line_and_several_are_a_list(load: Load, tmp_path: Path
     with pytest.raises(ConfigFault) as two:
         load("durability: none\nlog: {level: loud}\n")
     assert str(two.value).splitlines() == [
-        f"{tmp_path}/cluster.yaml: 2 faults",
+        f"{tmp_path}/cluster.yaml: 2 errors",
         "  line 7: durability: found 'none'; allowed: fsync or os",
         "  line 8: log.level: found 'loud'; allowed: debug, info, warning or error",
     ]
@@ -478,7 +478,7 @@ def test_faults_from_outside_name_their_origin(faults: Faults) -> None:
         "ALLSOURCE_SERVICE_HOST": "ours",
     }
     assert faults(env=env, overrides={"log.colour": "x", "durability": "x", "nodes[0].port": "1"}) == [
-        Fault(0, "", "the environment variable ALLSOURCE__LOG__LEVL sets no key; "
+        Fault(0, "", "the environment variable ALLSOURCE__LOG__LEVL matches no setting; "
                      "did you mean ALLSOURCE__LOG__LEVEL?"),
         Fault(0, "durability", "an override: found 'x'; allowed: fsync or os"),
         Fault(0, "log.colour", "unknown key in an override; did you mean log.format?"),

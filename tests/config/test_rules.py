@@ -56,7 +56,7 @@ from tests.storage.logs import new_append, part
             "found 16MiB; allowed: at least read_bytes_max + 256 x read_events_max",
         ),
         ("storage: {backend: postgres}\n", 7, "storage.dsn", "missing; backend postgres needs"),
-        ("storage: {dsn: postgresql://a}\n", 7, "storage.dsn", "backend rocksdb has no use for it"),
+        ("storage: {dsn: postgresql://a}\n", 7, "storage.dsn", "backend rocksdb does not use it"),
         ("replication_factor: 2\n", 7, "replication_factor", "found 2; allowed: an odd number. 2 replicas"),
         ("replication_factor: 5\n", 7, "replication_factor", "at most the number of nodes (3)"),
     ],
@@ -70,10 +70,10 @@ def test_contradictions(faults: Faults, text: str, line: int, key: str, message:
 @pytest.mark.parametrize(
     ("old", "new", "line", "key", "message"),
     [
-        ("id: n2", "id: n1", 5, "nodes[1].id", "found 'n1', which nodes[0].id has already"),
-        ("7002", "7001", 5, "nodes[1].port", "found '127.0.0.1:7001', which nodes[0].port has already"),
-        ("8003", "7001", 6, "nodes[2].http_port", "which nodes[0].port has already"),
-        ("8001", "7001", 4, "nodes[0].http_port", "which nodes[0].port has already"),
+        ("id: n2", "id: n1", 5, "nodes[1].id", "found 'n1', which nodes[0].id already uses"),
+        ("7002", "7001", 5, "nodes[1].port", "found '127.0.0.1:7001', which nodes[0].port already uses"),
+        ("8003", "7001", 6, "nodes[2].http_port", "which nodes[0].port already uses"),
+        ("8001", "7001", 4, "nodes[0].http_port", "which nodes[0].port already uses"),
         (
             "host: 127.0.0.1, port: 7002",
             "host: LocalHost, port: 7001",
@@ -88,9 +88,9 @@ def test_contradictions(faults: Faults, text: str, line: int, key: str, message:
             "8002, data_dir: data/demo/n1/x}",
             5,
             "nodes[1].data_dir",
-            "apart from nodes[0].data_dir",
+            "overlap nodes[0].data_dir",
         ),
-        ("8003}", "8003, data_dir: data}", 6, "nodes[2].data_dir", "apart from nodes[0].data_dir"),
+        ("8003}", "8003, data_dir: data}", 6, "nodes[2].data_dir", "overlap nodes[0].data_dir"),
     ],
 )
 def test_nodes_in_each_others_way(
@@ -144,8 +144,8 @@ AUTH = "auth: {users_file: users.yaml}\n"
 @pytest.mark.parametrize(
     ("more", "told"),
     [
-        ("", ["nothing is encrypted", "the HTTP ports ask nobody"]),
-        (TLS, ["the HTTP ports ask nobody"]),
+        ("", ["nothing is encrypted", "no authentication"]),
+        (TLS, ["no authentication"]),
         (AUTH, ["nothing is encrypted"]),
         (TLS + AUTH, []),
     ],
@@ -206,7 +206,7 @@ def test_clients_have_a_key_of_their_own(faults: Faults) -> None:
         head + "nodes: [{id: n, host: h, port: 1, http_port: 2}]\n", whole=True, env=REACHABLE
     )
     assert (fault.line, fault.key) == (3, "client_secret")
-    assert "every client could be a node" in fault.message
+    assert "same as `secret`" in fault.message
 
 
 NUMBER_MAX = 2**63 - 1

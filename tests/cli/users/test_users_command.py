@@ -157,7 +157,7 @@ def test_all_faults_are_told_at_once(shop: Shop) -> None:
     found = json.loads(shop.users("check", "--json", status=1)[0])
     assert [fault["line"] for fault in found["faults"]] == [1, 2]
     for command in ("list", "add"):
-        assert "2 faults" in shop.users(command, *["c"] * (command == "add"), status=2)[1]
+        assert "2 errors" in shop.users(command, *["c"] * (command == "add"), status=2)[1]
 
 
 def test_what_is_allowed_and_rarely_meant_is_a_warning(shop: Shop) -> None:

@@ -136,7 +136,7 @@ def test_a_fault_says_where_and_what_is_allowed(text: str) -> None:
 def test_all_faults_are_told_at_once(tmp_path: Path) -> None:
     path = tmp_path / "users.yaml"
     path.write_text("- {name: a b, tokens: [x]}\n- {grants: [{roles: [y]}]}\n")
-    with pytest.raises(ConfigFault, match="4 faults") as caught:
+    with pytest.raises(ConfigFault, match="4 errors") as caught:
         read_users(path)
     assert [fault.line for fault in caught.value.faults] == [1, 1, 2, 2]
 
