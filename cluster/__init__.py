@@ -1,31 +1,28 @@
-"""The cluster room: who keeps and leads what, how nodes agree, and how they talk.
+"""The cluster layer: which node hosts and leads each partition, how nodes agree, and how they communicate.
 
-What lives here
-    consensus/   Raft for many partitions, a pure machine: facts in, orders out. RULES.md is its law
-    membership/  who is a member, who is alive, who should own what, where a request goes: pure
-    protocol/    the peer protocol without I/O: bytes in, bytes and events out. PROTOCOL.md is its page
-    budgets/     what others may cost: places, turns of the loop, bytes: pure
-    sockets/     what a client needs of sockets too: one connection, and dialling
-    transport/   the sockets of a node: those who dial us, those whom we dial
-    shell/       carries out what consensus decides: clock, disk, and the thread that syncs
+Packages
+    consensus/   Raft for many partitions, as a pure state machine. RULES.md lists its invariants
+    membership/  members, failure detection, placement and request routing (pure)
+    protocol/    the native protocol without I/O: bytes in, bytes and events out. See PROTOCOL.md
+    budgets/     limits on the connections, loop time and memory that others may use (pure)
+    sockets/     the socket code that clients share with nodes: a connection, dialling, TLS
+    transport/   a node's sockets: the listener, and the links to its peers
+    shell/       runs the consensus core against a clock, a storage and a sync thread
 
-What may not
-    Only `sockets`, `transport` and `shell` do I/O. The others import no asyncio, socket, clock or random:
-    time and randomness are passed in, so that a failover can be tested in a microsecond and replayed from a
-    seed. Nothing here knows HTTP, the command line or the daemon; imports point down, to `storage`.
+Only `sockets`, `transport` and `shell` do I/O. The other packages get time and randomness as arguments, so
+a failover can be tested without waiting and replayed from a seed. Nothing here imports HTTP, the command
+line or the daemon; imports point down, to `storage`.
 
-Trade-offs
-    *Liveness, placement and voting are three things.* Each node judges for itself who is alive, and
-    that moves leaderships only. Who keeps data follows membership, and who votes stands in each
-    group's log. A wrong suspicion costs a moment of availability, never an event. The price is that
-    views may differ for a while: two nodes may name different owners, and only the group's own
-    election decides.
+Trade-offs:
 
-    *Placement has no memory.* Owners are a function of the members and the healthy ones alone, so
-    registries need not be copied to agree. A lost node moves its own partitions only; a second loss
-    may deal some of the first one's again, which a deal with a history would avoid.
-
-    *A request goes to the leader that is*, which for a moment may not be the owner by placement.
+* Liveness, placement and voting are separate. Each node decides for itself which peers are alive, and that
+  affects only leadership. Membership decides which nodes host data, and each group's log decides which
+  replicas vote. A false suspicion briefly costs availability, never an event. In exchange, two nodes may
+  name different preferred leaders for a while; only the group's election decides who leads.
+* Placement is stateless. Preferred leaders depend only on the members and their health, so registries agree
+  without being replicated. Losing one node moves only that node's leaderships. Losing a second may move
+  some of the first one's again, which a placement with history would avoid.
+* A request goes to the current leader, which may briefly differ from the preferred leader.
 """
 
 from allsource.config import compat

@@ -1,11 +1,18 @@
-"""membership: who is a member, who is alive, who should own what, where a request goes. Pure.
+"""Membership, failure detection, placement and request routing. Pure: callers pass the time in.
 
-`cluster_map` says who belongs to the cluster and who is to keep what; `changes` are its changes,
-`assignment` deals the replicas for them, `plan` says what a change means, and `copies` names replicas.
-`founding` tells one founding of a cluster from another; `recovery` keeps replica names from repeating.
-`addresses` finds members that have moved, and refuses address changes that cut off a majority.
-`placement` is two functions of the members alone; `liveness` is one node's own view of its peers;
-`registry` (the `NodeRegistry`) is what one process knows; `leader_hints` is whom the peers say they follow;
-`router` (the `RequestRouter`) answers: here, at that node, through that one, or nowhere and why. `clocks`
-tells the time as a majority sees it, for labels alone. No clock, no socket, no chance: `now` is passed in.
+cluster_map    the members, and the replicas that should host each partition
+changes        every change of the map, as a function from one version to the next
+assignment     redistributes replicas when the members change
+plan           describes the difference between two maps for operators
+replica_names  the names of replicas, such as `n2@17`
+founding       distinguishes one founding of a cluster from another
+recovery       keeps replica names unique across restores and forced recoveries
+erasure        when a node may erase a replica
+addresses      finds members that have moved, and rejects unsafe address changes
+placement      initial replica sets and preferred leaders
+liveness       the failure detector
+registry       `NodeRegistry`: one process's view of the cluster
+leader_hints   the leaders that peers report following
+router         `RequestRouter`: where a request goes
+clocks         the cluster's median wall clock, for event timestamps only
 """

@@ -1,24 +1,23 @@
 """Every change of the cluster map, each a pure function from one map to the next.
 
-================  ================================================================================
-`founding_map`    version 0, from the founders' file
-`apply`           make the members those of a file: some join, some leave, in one change
-`join`            a node asks to belong to the cluster, with its data directory
-`leave`           a member is to be drained: the others take over all that it keeps
-`take_out`        a member is dead: it is out at once
-`replace`         a member's data directory is gone for good: another one may take its name
-`lose`            the same, by force
-`renew`           one copy of one partition is damaged: its node begins a new one
-`reassign`        deal the replicas anew, for instance after a zone was changed
-`settle`          all that the map asks for has been done: who joined is a member, who leaves is out
-================  ================================================================================
+  founding_map  version 0, from the founders' config file
+  apply         make the members those of a config file: joins and departures in one change
+  join          a node asks to join, with its data directory
+  leave         drain a member: the others take over its replicas
+  take_out      remove a dead member immediately
+  replace       a member's data directory is lost: a new one may take its node id
+  lose          the same, without the safety checks
+  renew         one replica of one partition is corrupt: its node starts a new one
+  reassign      redistribute the replicas, for example after a zone changed
+  settle        all reassignments are done: joining nodes become members, leaving ones are removed
 
-Each returns a map of the next version, or *the same object* if there is nothing to change, so that a retry
-is harmless; or it raises `InvalidRequest` with what to do instead. None of them moves anything: each
-group's leader works towards the newest map from wherever it is, so no change waits for the one before.
+Each returns the next version of the map, or *the same object* if nothing changes, so a retry is harmless.
+Otherwise it raises `InvalidRequest` with advice. None of them moves data: each group's leader works toward
+the newest map from its current state, so no change waits for the previous one.
 
-A member that was named before its node came (`apply`, `replace`) has no `replica_id` yet and is `joining`.
-It has its partitions already: all who come together are dealt them together, which copies the least.
+A member that was added before its node connected (`apply`, `replace`) is `joining` and has no `replica_id`
+yet. It is assigned partitions immediately, because assigning all new members together copies the least
+data.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ move and after a forced recovery. A change that is given None assumes that the r
 
 
 def by_id(node: str) -> tuple[list[tuple[str, int]], str]:
-    """The order of members: numbers within ids count by their value, so n2 comes before n10."""
+    """The sort key of members. Numbers within ids compare by value, so n2 comes before n10."""
     parts = _DIGITS.split(node)
     pairs = zip(parts[::2], [*parts[1::2], "-1"], strict=True)
     return [(text, int(number)) for text, number in pairs], node
@@ -62,12 +61,13 @@ def founding_map(settings: Settings) -> ClusterMap:
 
 
 def members_of(settings: Settings) -> list[Member]:
-    """The nodes of a file as members."""
+    """The nodes of a config file, as members."""
     return [Member(node.id, node.host, node.port, node.http_port, node.zone) for node in settings.nodes]
 
 
 def apply(now: ClusterMap, wanted: Sequence[Member], replication_factor: int) -> ClusterMap:
-    """Make the members these: others leave, new ones are awaited, addresses and zones are taken over."""
+    """Make `wanted` the members: others leave, new ones are awaited, and addresses and zones are
+    updated."""
     if not wanted:
         raise InvalidRequest("a cluster needs a member; to end it, stop its nodes")
     names = {member.id for member in wanted}
@@ -79,8 +79,9 @@ def apply(now: ClusterMap, wanted: Sequence[Member], replication_factor: int) ->
 
 
 def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterMap:
-    """A node asks to belong to the cluster; `node.replica_id` is the id of its data directory. If its file
-    asks for more replicas than there were to be, there will be more: a cluster of one had room for one."""
+    """Add a node that asks to join; `node.replica_id` is the id of its data directory. If its config file
+    has a higher replication factor, the cluster adopts it: a cluster of one node could only have a factor
+    of 1."""
     known, others = now.member(node.id), _without(now, node.id)
     if (version := now.removed.get(node.replica_id)) is not None:
         raise InvalidRequest(
@@ -103,7 +104,7 @@ def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterM
 
 
 def leave(now: ClusterMap, node: str) -> ClusterMap:
-    """The others take over all that the member keeps; `settle` takes it out when they have it."""
+    """Start draining a member. `settle` removes it once the others have all its partitions."""
     member = _member(now, node)
     if member.state is MemberState.LEAVING:
         return now
@@ -113,7 +114,7 @@ def leave(now: ClusterMap, node: str) -> ClusterMap:
 def take_out(
     now: ClusterMap, node: str, living: Collection[str], voters: Voters | None = None
 ) -> ClusterMap:
-    """The member is out at once, and never comes back. `living`: the nodes that are up."""
+    """Remove a dead member immediately and permanently. `living` lists the nodes that are up."""
     member = _member(now, node)
     _check_dead(now, member, living, voters, "drain it instead: allsource cluster remove")
     return _next(now, _without(now, node), removed=[member])
@@ -122,7 +123,7 @@ def take_out(
 def replace(
     now: ClusterMap, node: str, living: Collection[str], voters: Voters | None = None
 ) -> ClusterMap:
-    """Another data directory may take the member's name, and begins new copies of all that it keeps."""
+    """Let a new data directory take the member's id, with new replicas of all its partitions."""
     member = _member(now, node)
     if is_awaited(member):
         return now
@@ -135,7 +136,7 @@ def replace(
 
 
 def lose(now: ClusterMap, node: str) -> ClusterMap:
-    """As `replace`, whatever else is lost: for a cluster that is recovered by force (rule 30)."""
+    """Like `replace`, but without checking that a quorum remains: for a forced recovery (rule 30)."""
     member = _member(now, node)
     awaited = changed(member, replica_id="", state=MemberState.JOINING)
     following = _with_members(now, [*_without(now, node), awaited], removed=[member])
@@ -149,7 +150,7 @@ def renew(now: ClusterMap, partition: int, node: str, copy: int) -> ClusterMap:
     if not 0 <= partition <= now.control:
         raise InvalidRequest(f"partition {partition} is out of range: 0 to {now.control}")
     if now.copy_at(partition, node) != copy:
-        return now  # it has begun a new one already, or is to keep none any more
+        return now  # already renewed, or no longer assigned
     if len(now.replicas[partition]) == 1:
         raise InvalidRequest(
             f"{node} has the only copy of partition {partition}: there is none to fetch it from"
@@ -158,13 +159,14 @@ def renew(now: ClusterMap, partition: int, node: str, copy: int) -> ClusterMap:
 
 
 def reassign(now: ClusterMap) -> ClusterMap:
-    """Deal the replicas of the present members anew."""
+    """Redistribute the replicas over the current members."""
     following = _next(now, now.members)
     return now if following.replicas == now.replicas else following
 
 
 def settle(now: ClusterMap) -> ClusterMap:
-    """To be applied when each group is as the map asks: who joined is a member, and who leaves is out."""
+    """Apply this once every group matches the map: joining nodes become members, and leaving ones are
+    removed."""
     gone = [member for member in now.members if member.state is MemberState.LEAVING]
     members = [
         member if is_awaited(member) else changed(member, state=MemberState.MEMBER)
@@ -175,18 +177,18 @@ def settle(now: ClusterMap) -> ClusterMap:
 
 
 def acquainted(founding: ClusterMap, replica_ids: Mapping[str, str]) -> ClusterMap:
-    """The founding map with the data directories of the founders, who have met. No change may be made of
-    it without them: who is taken out is known by its directory."""
+    """The founding map with the replica ids of the founders, who have met. Every change must start from
+    this map, because a removed member is identified by its data directory."""
     members = tuple(changed(one, replica_id=replica_ids.get(one.id, "")) for one in founding.members)
     return changed(founding, members=members)
 
 
 def is_awaited(member: Member) -> bool:
-    """Whether the member was named and its node has not come yet."""
+    """Whether the member was added to the map and its node has not joined yet."""
     return member.state is MemberState.JOINING and not member.replica_id
 
 
-# -- inside
+# -- helpers
 
 
 def _next(
@@ -195,7 +197,7 @@ def _next(
     replication_factor: int | None = None,
     removed: Sequence[Member] = (),
 ) -> ClusterMap:
-    """The next version, with these members and the replicas dealt to those of them that stay."""
+    """The next version, with these members and the replicas assigned to those that stay."""
     factor = replication_factor or now.replication_factor
     following = _with_members(now, members, removed)
     staying = [member for member in following.members if member.state is not MemberState.LEAVING]
@@ -215,7 +217,7 @@ def _with_members(now: ClusterMap, members: Iterable[Member], removed: Sequence[
 
 
 def _renewed(following: ClusterMap, node: str, partitions: Iterable[int]) -> ClusterMap:
-    """The same version, in which the node begins new copies of these partitions."""
+    """The same version, with new replicas of these partitions on the node."""
     replicas = list(following.replicas)
     for partition in partitions:
         replicas[partition] = tuple(
@@ -226,7 +228,7 @@ def _renewed(following: ClusterMap, node: str, partitions: Iterable[int]) -> Clu
 
 
 def _wanted(known: Member | None, wanted: Member) -> Member:
-    """What a member that a file names is from now on."""
+    """The new record of a member that a config file lists."""
     if known is None:
         return changed(wanted, state=MemberState.JOINING, replica_id="")
     stays = MemberState.MEMBER if known.state is MemberState.LEAVING else known.state
@@ -234,7 +236,7 @@ def _wanted(known: Member | None, wanted: Member) -> Member:
 
 
 def _leaving(member: Member) -> list[Member]:
-    """What is left of a member that is to leave: nothing if its node never came."""
+    """The record of a member that should leave; none if its node never joined."""
     return [] if is_awaited(member) else [changed(member, state=MemberState.LEAVING)]
 
 
@@ -273,7 +275,7 @@ def _check_members(members: Sequence[Member]) -> None:
 def _check_dead(
     now: ClusterMap, member: Member, living: Collection[str], voters: Voters | None, instead: str
 ) -> None:
-    """Raise unless the node is down, and each partition that it keeps can do without it."""
+    """Raise unless the node is down, and each of its partitions has a quorum without it."""
     if member.id in living:
         raise InvalidRequest(f"{member.id} is up: {instead} {member.id}")
     if is_awaited(member):

@@ -1,13 +1,13 @@
-"""The cluster map: who belongs to the cluster, and who is to keep what. Each change makes a new value.
+"""The cluster map: the members, and the replicas that should host each partition. A map is immutable.
 
-Each version of the map is an event of the stream `$cluster`, which has a partition of its own: the one
-behind the last (`ClusterMap.control`), whose group every node follows. So a change is an append that
-expects the version that it was made from, all nodes agree on each version, and the history of the cluster
-can be read like any stream. Version 0 is no event: it is what the founders' file says, with the data
-directories that they showed when they met.
+Each version is an event in the stream `$cluster`, which has its own partition, numbered after the last one
+(`ClusterMap.control`) and replicated to every node. A change is therefore an append with an expected
+version, all nodes agree on each version, and the cluster's history can be read like any stream. Version 0
+is not an event: it consists of the founders' config file and the replica ids that they exchanged when they
+met.
 
-Three things stay apart (RULES.md): the map says who *should* keep a partition; each group's own
-configuration says who *votes*; the registry says who is *alive*.
+Three concepts stay separate (RULES.md): the map says which nodes *should* host a partition, each group's
+configuration says which replicas *vote*, and the registry says which nodes are *alive*.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ from allsource.storage.model.partition import CONTROL_STREAM as CONTROL_STREAM  
 MAP_TYPE = "cluster-map"
 """The type of its events; the data is `ClusterMap.encode()`."""
 CONTROL_VOTERS_MAX = 5
-"""Members that vote about the map; the others follow."""
+"""The most members that vote in the map's partition; the others are non-voters."""
 NUMBERS_PER_OFFSET = 1_000_000
 """`ClusterMap.copy_offset` is a multiple of this. The map assigns numbers from the lower half of each such
 range; the upper half begins with `ClusterMap.spare_number`."""
 
 
 class MemberState(StrEnum):
-    """Where a member is in its life."""
+    """The stage of a member's life cycle."""
 
     JOINING = "joining"
-    """It belongs to the cluster, and does not have all that it is to keep yet."""
+    """The node is a member but does not have all its partitions yet."""
     MEMBER = "member"
     LEAVING = "leaving"
-    """It keeps nothing any more by the map, and is taken out when the others have all that it kept."""
+    """The map assigns it no partitions. It is removed once the others have taken them over."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,33 +50,33 @@ class Member:
     port: int
     http_port: int
     zone: str = ""
-    """What fails together: replicas of one partition are spread over zones. Empty: a zone of its own."""
+    """The failure domain. A partition's replicas are spread over zones; empty means a zone of its own."""
     replica_id: str = ""
-    """The id of its data directory (`Identity`). Empty until its node has come."""
+    """The id of its data directory (`Identity`). Empty until the node has joined."""
     state: MemberState = MemberState.MEMBER
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterMap:
-    """See the module's page."""
+    """One version of the cluster map."""
 
     version: int
     cluster_id: str
     partitions: int
     replication_factor: int
     members: tuple[Member, ...]
-    """In the order of their ids, numbers within them by value: n2 before n10."""
+    """Sorted by id, with numbers compared by value: n2 before n10."""
     replicas: tuple[tuple[str, ...], ...]
-    """By partition, the replicas (`copies`) that are to keep it, the preferred owner's first. The last row,
-    at `control`, is the map's own."""
+    """The names of each partition's target replicas (`replica_names`), the preferred leader first. The last
+    row, at `control`, is the map's own partition."""
     removed: dict[str, int] = field(default_factory=dict)
-    """Data directories that may never come back, by their id, and the version that took them out."""
+    """The ids of data directories that may never rejoin, each with the version that removed it."""
     copy_offset: int = 0
     """Added to `version` to number new replicas. A restore and a forced recovery raise it (rule 41)."""
 
     @property
     def copy_number(self) -> int:
-        """The number of the replicas that begin with this version."""
+        """The number given to the replicas that this version creates."""
         return self.copy_offset + self.version
 
     @property
@@ -90,15 +90,16 @@ class ClusterMap:
         return self.partitions
 
     def member(self, node: str) -> Member | None:
-        """The member of this name, if there is one."""
+        """The member with this id, or None."""
         return next((member for member in self.members if member.id == node), None)
 
     def nodes_of(self, partition: int) -> tuple[str, ...]:
-        """The nodes that are to keep a partition, the preferred owner first."""
+        """The nodes that should host a partition, the preferred leader first."""
         return tuple(map(node_of, self.replicas[partition]))
 
     def copy_at(self, partition: int, node: str) -> int | None:
-        """Which copy of the partition the node is to keep (`copies.copy_of`); None: it is to keep none."""
+        """The number of the replica that the node should host (`replica_names.copy_of`); None if it should
+        host none."""
         for replica in self.replicas[partition]:
             if node_of(replica) == node:
                 return copy_of(replica)
@@ -115,8 +116,8 @@ class ClusterMap:
         return max(self.spare_number, (kept or 0) + 1)
 
     def with_rows(self, rows: Sequence[Sequence[str]]) -> ClusterMap:
-        """The next version, in which these nodes keep each partition. A node that kept it goes on with its
-        copy; one that did not begins a new one."""
+        """The next version, in which these nodes host each partition. A node that already hosts a partition
+        keeps its replica; any other starts a new one."""
         number = self.copy_number + 1
         replicas = tuple(
             tuple(
@@ -133,7 +134,7 @@ class ClusterMap:
 
     @classmethod
     def decode(cls, data: bytes) -> ClusterMap:
-        """Read what `encode` made; raises `Corrupt`."""
+        """Parse the output of `encode`. Raises `Corrupt`."""
         try:
             return _decode(data)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:

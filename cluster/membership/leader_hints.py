@@ -1,12 +1,12 @@
-"""Whom the peers say they follow: how a leader is found that this node cannot reach itself.
+"""The leaders that peers report following, used to route around a broken link.
 
-Links fail one by one. With the link of a and c cut and b reaching both, c goes on leading, rightly, and
-a hears of it only through b, whose beats name the leader that b follows. So a may ask b to pass a request
-on (`router`, `PassOn`).
+Links fail independently. If the link between a and c is cut and b reaches both, c rightly remains the
+leader, and a learns of it only from b's heartbeats. Node a can then ask b to relay a request (`router`,
+`PassOn`).
 
-What was said of a node before this node lost it says nothing: all may have lost it in the same moment,
-and the beats before it still name it. So it is forgotten with the loss, and the next beat counts. The
-same for a peer whose word turned out to be old.
+Hints from before this node lost contact with a leader are worthless: all nodes may have lost it at the same
+moment, and their earlier heartbeats still name it. They are discarded at that point, and only later
+heartbeats count. A hint that turns out to be stale is discarded too.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 
 class Followed(NamedTuple):
-    """A peer says that it follows a leader in this term."""
+    """A peer's report that it follows a leader in this term."""
 
     term: int
     peer: str
@@ -24,14 +24,14 @@ class Followed(NamedTuple):
 
 
 class LeaderHints:
-    """See the module's page."""
+    """The latest hint from each peer for each partition."""
 
     def __init__(self) -> None:
         self._said: dict[str, dict[int, Followed]] = {}
         """By peer and partition."""
 
     def heard(self, peer: str, partition: int, leader: str, term: int) -> None:
-        """A peer's beat: it follows `leader` in this term, or nobody ("")."""
+        """Record from a heartbeat that the peer follows `leader` in this term; empty if it follows none."""
         said = self._said.setdefault(peer, {})
         if leader and leader != peer:
             said[partition] = Followed(term, peer, leader)
@@ -39,18 +39,18 @@ class LeaderHints:
             said.pop(partition, None)
 
     def forget(self, node_id: str) -> None:
-        """This node lost sight of another: what it said, and what others said of it."""
+        """This node lost contact with another: discard the hints from it and about it."""
         self._said.pop(node_id, None)
         for said in self._said.values():
             for partition in [p for p, one in said.items() if one.leader == node_id]:
                 del said[partition]
 
     def doubt(self, peer: str, partition: int) -> None:
-        """The peer could not pass on what it was asked to; until its next beat it is not asked again."""
+        """The peer could not relay a request: discard its hint until its next heartbeat."""
         self._said.get(peer, {}).pop(partition, None)
 
     def of(self, partition: int) -> Iterator[Followed]:
-        """What the peers say of a partition."""
+        """The hints for a partition."""
         for said in self._said.values():
             if partition in said:
                 yield said[partition]

@@ -1,27 +1,26 @@
-"""One node's own view of which peers are alive.
+"""The failure detector: one node's own view of which peers are alive.
 
-Each node judges for itself, and views may differ: A can hear B while B cannot hear A. That is why a
-view moves leadership only, and why a quorum of views must agree before it does (RULES.md rule 12).
-A wrong judgement costs availability, never safety.
+Views may differ: A can hear B while B cannot hear A. A view therefore affects only leadership, and only
+when a quorum of views agrees (RULES.md rule 12). A wrong verdict costs availability, never safety.
 
-What the states mean, and what leads to them::
+The states::
 
-    up       heard from lately: a beat, or a handshake that finished
-    suspect  a hint of trouble: EOF, or silence for two heartbeats and half the suspicion time.
-             Also a peer that was never heard of, for the first suspicion time.
-    down     silent for the whole suspicion time, or suspect and its address refuses connections.
-             Only being heard brings a peer back.
+    up       A heartbeat arrived or a handshake finished recently.
+    suspect  EOF, or silence for two heartbeats and half the suspicion timeout. Also a peer that
+             has never been heard, during the first suspicion timeout.
+    down     Silent for the whole suspicion timeout, or suspect and refusing connections.
+             The peer stays down until it is heard again.
 
-EOF is not a death: after a SIGKILL a reconnect can succeed for a moment, and a healthy peer may drop
-one connection (rule 29). A refused reconnect is: nobody listens there any more.
+EOF does not prove death: just after a SIGKILL a reconnect can still succeed, and a healthy peer may drop a
+connection (rule 29). A refused reconnect does, because no process is listening.
 
-This process may be the one that sleeps (a SIGSTOP, a suspended machine, a blocked event loop). Then
-all peers look silent at once, and none of them is to blame. So a gap between two ticks of more than
-half the suspicion time is taken off everybody's silence, and for another half of it this node
-distrusts itself: it declares nobody dead and must not campaign (rule 26). Call `tick` at
-`next_deadline()` at the latest, otherwise the detector takes its caller's laziness for a stall.
+This process itself may be paused (SIGSTOP, a suspended machine, a blocked event loop), which makes all
+peers look silent. A gap between two ticks of more than half the suspicion timeout is therefore subtracted
+from every peer's silence. For another half timeout the node distrusts itself: it declares no peer dead and
+must not campaign (rule 26). Call `tick` no later than `next_deadline()`, or the detector mistakes the late
+call for a pause.
 
-All times are microseconds of one monotonic clock, passed in; none is ever sent to anybody.
+All times are microseconds of one monotonic clock. The caller passes them in, and they are never sent.
 """
 
 from __future__ import annotations
@@ -46,16 +45,16 @@ class Verdict(NamedTuple):
 @dataclass(slots=True)
 class _Peer:
     heard_at: int
-    """When it was last heard, less what this process slept; when watching began, if never."""
+    """When it was last heard, or when watching began, moved forward by this process's pauses."""
     state: Liveness = SUSPECT
     reported: Liveness = SUSPECT
-    """The state that the last `tick` told."""
+    """The state that the last `tick` reported."""
     quiet: bool = True
-    """Not heard since EOF, or never heard at all: a refused connection is believed."""
+    """Not heard since EOF, or never heard: a refused connection then marks it down."""
 
 
 class FailureDetector:
-    """See the module's page. `peers` may include `self_id`, which is always up and never judged."""
+    """Tracks each peer as up, suspect or down. `peers` may include `self_id`, which is always up."""
 
     def __init__(
         self, self_id: str, peers: Iterable[str], *, heartbeat_us: int, suspicion_us: int, now: int
@@ -71,10 +70,10 @@ class FailureDetector:
         self._distrust_until = now
         self._peers = {peer: _Peer(now) for peer in peers if peer != self_id}
 
-    # -- what happened
+    # -- inputs
 
     def heard(self, peer: str, now: int) -> None:
-        """A beat came, or a handshake finished: it is alive."""
+        """A heartbeat arrived or a handshake finished: the peer is up."""
         known = self._peers[peer]
         if now > known.heard_at:
             known.heard_at = now
@@ -82,20 +81,20 @@ class FailureDetector:
         known.quiet = False
 
     def lost(self, peer: str, now: int) -> None:
-        """EOF or reset on a connection with it: suspect at once, but not dead yet (rule 29)."""
+        """A connection with the peer ended in EOF or a reset: it is suspect, but not yet down (rule 29)."""
         known = self._peers[peer]
         known.quiet = True
         if known.state == UP:
             known.state = SUSPECT
 
     def refused(self, peer: str, now: int) -> None:
-        """A connection was refused: its process is gone, unless it was heard since it was lost."""
+        """A connection was refused: the peer is down, unless it has been heard since it was lost."""
         known = self._peers[peer]
         if known.quiet:
             known.state = DOWN
 
     def tick(self, now: int) -> list[Verdict]:
-        """Let time pass. The peers whose state differs from what the last call told, in order."""
+        """Advance the time. Returns the peers whose state changed since the last call."""
         self._notice_own_stall(now)
         if not self.distrusts_itself(now):
             for known in self._peers.values():
@@ -113,7 +112,7 @@ class FailureDetector:
         if gap > self._stall_us:
             self._distrust_until = now + self._stall_us
             for known in self._peers.values():
-                # What arrived just before this tick was heard now; it must not move to the future.
+                # A peer that was heard just before this tick must not move into the future.
                 known.heard_at = min(now, known.heard_at + gap)
 
     def _judge(self, known: _Peer, now: int) -> Liveness:
@@ -122,44 +121,46 @@ class FailureDetector:
             return DOWN
         return SUSPECT if silence >= self._suspect_us else known.state
 
-    # -- who takes part
+    # -- adding and removing peers
 
     def watch(self, peer: str, now: int) -> None:
-        """Begin to judge a peer that joined; nothing happens if it is watched already."""
+        """Start watching a peer that joined, unless it is watched already."""
         if peer != self.self_id:
             self._peers.setdefault(peer, _Peer(now))
 
     def forget(self, peer: str) -> None:
-        """Stop judging a peer that left."""
+        """Stop watching a peer that left."""
         self._peers.pop(peer, None)
 
-    # -- the view
+    # -- queries
 
     def state(self, peer: str) -> Liveness:
-        """How it is, as of the last input; who is not watched is as good as dead."""
+        """The peer's state as of the last input. A peer that is not watched is down."""
         if peer == self.self_id:
             return UP
         known = self._peers.get(peer)
         return known.state if known is not None else DOWN
 
     def silent_us(self, peer: str) -> int:
-        """For how long it has not been heard, as of the last `tick`; 0 for who is not watched."""
+        """How long the peer had been silent at the last `tick`; 0 if it is not watched."""
         known = self._peers.get(peer)
         return max(0, self._ticked_at - known.heard_at) if known is not None else 0
 
     def is_up(self, peer: str) -> bool:
-        """Whether it is up."""
+        """Whether the peer is up, and not even suspect."""
         return self.state(peer) == UP
 
     def distrusts_itself(self, now: int) -> bool:
-        """Whether this process slept a moment ago: it neither campaigns nor declares anyone dead.
+        """Whether this process was paused recently, so that it must neither campaign nor declare a peer
+        dead.
 
-        True already while the tick that will notice the stall is still overdue.
+        This is already true while the tick that will notice the pause is overdue.
         """
         return now < self._distrust_until or now - self._ticked_at > self._stall_us
 
     def next_deadline(self) -> int:
-        """When `tick` is due at the latest: a state may change, or the next look at our own pace."""
+        """When `tick` is next due: a state may change, or it is time to check for a pause of this
+        process."""
         deadline = self._ticked_at + self._tick_us
         for known in self._peers.values():
             if known.state != known.reported:

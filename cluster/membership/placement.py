@@ -1,23 +1,23 @@
-"""Which nodes keep a partition, and which of them should lead it: two pure functions of the members.
+"""Placement: which nodes host each partition, and which of them is its preferred leader.
 
-Every process computes placement for itself and all must agree without talking, so nothing here may
-depend on anything but the arguments: the members in the order of the YAML, and who is healthy.
+Every process computes placement for itself and all must agree without communicating, so the results depend
+only on the arguments: the ordered members, and which of them are healthy. In this module and in `registry`,
+*owner* means the preferred leader.
 
-Two questions, kept apart because they change at different times (RULES.md, "Three things kept
-apart"). `replica_sets` follows membership alone: who keeps the data. `owners` follows liveness too:
-who of them should lead. A wrong suspicion therefore moves leaderships, never data.
+The two results change at different times (RULES.md, "Three separate concepts"). `replica_sets` depends only
+on membership. `owners` also depends on liveness. A false suspicion therefore moves leaderships, never data.
 
-What `owners` promises:
+`owners` guarantees:
 
-* All healthy: partition p belongs to `members[p % n]` (32; 16 and 16; 8 each of 4; 4 each of 8).
-* A healthy member that does not yield keeps all that it would own with everybody healthy. Only partitions
-  whose first choice is down, or yields, are dealt to others, and they go home when it is back.
-* A member that yields (its disk is nearly full, or it is shutting down) leads only where no other
-  healthy replica could.
-* The dealt counts are as even as the replica sets allow: no chain of moves of dealt partitions would
-  even them out further. That costs one thing, and knowingly: when a *second* member goes down, a
-  partition of the first one may be dealt once more, because a balanced deal that depends on the set
-  of healthy members alone, and not on the order of the losses, cannot always keep it where it was.
+* If all members are healthy, partition p goes to `members[p % n]`.
+* A healthy member that does not yield keeps every partition that it would have with all members healthy.
+  Only partitions whose first choice is down or yields go to others, and they return when it recovers.
+* A member that yields (its disk is nearly full, or it is shutting down) leads only where no other healthy
+  replica can.
+* The counts are as even as the replica sets allow: no chain of moves of the redistributed partitions would
+  even them further. The accepted cost is that when a *second* member goes down, a partition of the first
+  may move again, because a balanced result that ignores the order of failures cannot always leave it in
+  place.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ Owners = tuple[str | None, ...]
 
 
 def replica_sets(members: Sequence[str], partition_count: int, replication_factor: int) -> ReplicaSets:
-    """The replicas of each partition; the first of each is the preferred owner.
+    """The replicas of each partition, the preferred leader first.
 
-    With fewer members than `replication_factor`, all of them. Every member gets the same number of
-    replicas, give or take one. The followers' order shifts by one with each round over the members,
+    With fewer members than `replication_factor`, every member hosts every partition. Replica counts differ
+    by at most one between members. The order of the followers shifts by one in each round over the members,
     as in Kafka's `assignReplicasToBrokers`, so that a lost node's partitions spread over all others.
     """
     if replication_factor < 1:
@@ -57,11 +57,11 @@ def _shifted(members: Sequence[str], leader: int, turn: int) -> list[str]:
 
 
 def _even_round(members: Sequence[str], round_: list[list[str]]) -> None:
-    """Replace followers until all members have equally many replicas, give or take one.
+    """Replace followers until the members' replica counts differ by at most one.
 
-    In a full round everybody follows equally often; in a part of one they do not. A replacement is
-    always there: a member with at least two more than another is in at least two groups without the
-    other, and leads at most one of them.
+    A full round is even already; a partial round is not. A replacement always exists: a member with at
+    least two replicas more than another is in at least two groups without the other, and leads at most one
+    of them.
     """
     load = {member: sum(member in group for group in round_) for member in members}
     while (
@@ -77,7 +77,7 @@ def _even_round(members: Sequence[str], round_: list[list[str]]) -> None:
 def owners(
     replicas: Sequence[Sequence[str]], healthy: Collection[str], yielding: Collection[str] = ()
 ) -> Owners:
-    """Who should lead each partition; None where no replica is healthy. See the module's page."""
+    """The preferred leader of each partition; None where no replica is healthy."""
     choices = [_choices(group, healthy, yielding) for group in replicas]
     owner = [candidates[0] if candidates else None for candidates in choices]
     owned = {member: owner.count(member) for group in choices for member in group}
@@ -98,12 +98,13 @@ def even_out(
     choices: Sequence[Sequence[str]],
     dealt: Sequence[int],
 ) -> bool:
-    """Hand dealt partitions on along one chain from a member that owns at least two more than its end.
+    """Improve the balance by one chain of moves among the `dealt` partitions. False if no such chain
+    exists.
 
-    A partition whose first choice is down falls to the next healthy replica; that is not even yet, and
-    to move one partition at a time is not enough: a place may have to be made first. Chains that reduce
-    the difference are (Harvey, Ladner, Lovász, Tamir, "Semi-matchings for bipartite graphs and load
-    balancing", 2003). False when there is none.
+    A partition whose first choice is down falls to the next healthy replica, which leaves the counts
+    uneven. Single moves cannot always fix that, because the receiver may have to give up a partition first.
+    Chains from a member to one with at least two fewer always can (Harvey, Ladner, Lovász, Tamir,
+    "Semi-matchings for bipartite graphs and load balancing", 2003).
     """
     for start in sorted(owned, key=lambda member: (-owned[member], member)):
         came_by: dict[str, int] = {start: -1}  # member -> the partition that it would take over
@@ -123,7 +124,7 @@ def even_out(
 
 
 def _hand_on(owner: list[str | None], owned: dict[str, int], came_by: dict[str, int], end: str) -> None:
-    """Carry out the chain that ends at `end`: each member on it takes one partition of the one before."""
+    """Apply the chain that ends at `end`: each member on it takes one partition from its predecessor."""
     taker = end
     while (partition := came_by[taker]) >= 0:
         giver = owner[partition]
@@ -135,7 +136,7 @@ def _hand_on(owner: list[str | None], owned: dict[str, int], came_by: dict[str, 
 
 
 def hosted_by(node_id: str, replicas: ReplicaSets) -> tuple[int, ...]:
-    """The partitions that a member keeps."""
+    """The partitions that a member hosts."""
     return tuple(p for p, group in enumerate(replicas) if node_id in group)
 
 
@@ -145,10 +146,10 @@ def succession(
     healthy: Collection[str],
     yielding: Collection[str] = (),
 ) -> tuple[str, ...]:
-    """The order in which a partition's replicas should stand for election.
+    """The order in which a partition's replicas should campaign.
 
-    The owner that placement names first, then the other healthy ones in replica order, those that yield
-    last; those that are down do not stand at all.
+    The preferred leader comes first, then the other healthy replicas in replica order, with those that
+    yield last. Replicas that are down are left out.
     """
     first = [owner] if owner is not None and owner in replica_set and owner in healthy else []
     others = [member for member in replica_set if member in healthy and member != owner]

@@ -1,4 +1,5 @@
-"""What a change of the cluster map means, for people: who joins and leaves, and what is copied where."""
+"""Describes a change of the cluster map for operators: which nodes join and leave, and what is copied
+where."""
 
 from __future__ import annotations
 
@@ -13,43 +14,43 @@ from allsource.cluster.membership.replica_names import node_of
 
 
 class Move(NamedTuple):
-    """A node begins a copy of a partition."""
+    """A node starts a new replica of a partition."""
 
     partition: int
     to: str
     instead_of: str
-    """Whose copy is dropped for it; empty if it is one copy more."""
+    """The node whose replica it replaces; empty if it is an additional replica."""
     sender: str
-    """Who should lead the partition meanwhile, and so sends the copy."""
+    """The node that should lead the partition meanwhile, and so sends the data."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The difference of two maps."""
+    """The difference between two maps."""
 
     joins: tuple[str, ...]
     leaves: tuple[str, ...]
     moves: tuple[Move, ...]
-    """Of the partitions of events; the map's own is small."""
+    """The moves of event partitions. The map's own partition is small and left out."""
     keeps: Mapping[str, tuple[int, int]]
-    """By node, how many partitions it keeps before and after."""
+    """By node, how many partitions it hosts before and after."""
     prefers: Mapping[str, tuple[int, int]]
-    """By node, how many partitions it is to lead before and after."""
+    """By node, for how many partitions it is the preferred leader before and after."""
     addresses: tuple[AddressChange, ...] = ()
 
     @property
     def changes_nothing(self) -> bool:
-        """Whether nobody comes, goes or changes its address, and nothing is copied or led by another."""
+        """Whether the members, addresses, replicas and leader counts all stay the same."""
         numbers = [*self.keeps.values(), *self.prefers.values()]
         differs = self.joins or self.leaves or self.moves or self.addresses
         return not differs and all(was == now for was, now in numbers)
 
     def bytes(self, sizes: Mapping[int, int]) -> int:
-        """How much is copied. `sizes`: of one copy of each partition."""
+        """The total bytes to copy. `sizes` gives the size of one replica of each partition."""
         return sum(sizes.get(move.partition, 0) for move in self.moves)
 
     def bytes_of_one_sender(self, sizes: Mapping[int, int]) -> int:
-        """How much the node sends that sends most; nodes send at the same time."""
+        """The most bytes that any one node sends. Nodes send in parallel."""
         sent: Counter[str] = Counter()
         for move in self.moves:
             sent[move.sender] += sizes.get(move.partition, 0)
@@ -84,7 +85,7 @@ def _moves(before: ClusterMap, after: ClusterMap, partition: int) -> list[Move]:
 
 
 def _only_in(one: ClusterMap, other: ClusterMap, partition: int) -> list[str]:
-    """The nodes whose copy of the partition is in one map alone."""
+    """The nodes whose replica of the partition is in `one` and not in `other`."""
     return [node_of(copy) for copy in one.replicas[partition] if copy not in other.replicas[partition]]
 
 

@@ -1,28 +1,28 @@
-"""What one process knows about its cluster: members, who is healthy, who should lead and who does.
+"""One process's view of its cluster: the members, their health, and each partition's preferred and current
+leader.
 
-Every process has a `NodeRegistry` of its own. Members come from the YAML, health from the process's own
-failure detector, leaderships from its own groups and from the beats of the others. Registries are not
-copied from node to node: fed the same facts, in any order, they agree, because placement is a pure function
-(`placement`).
+Every process has its own `NodeRegistry`. Members come from the config file, health from the process's
+failure detector, and leaders from its own groups and its peers' heartbeats. Registries are not replicated:
+given the same inputs in any order, they agree, because `placement` is a pure function.
 
-Who keeps which partition is placement's to say too, until a cluster map says it (`adopt`). Then the row
-behind the last partition, if there is one, is the control group's: it has an owner like any other, and
-counts for nothing when the others are dealt. Where a partition is changing hands, those lead it who vote
-about it (`set_voters`).
+Placement also decides which nodes host each partition, until a cluster map is adopted (`adopt`). A map has
+an extra row for the control group, which has a preferred leader like any other partition but is left out
+when the others are balanced. During a reassignment, the preferred leader is chosen among the current voters
+(`set_voters`).
 
-The registry is *fed*: it watches nobody itself. Its owner holds a `FailureDetector` beside it::
+The registry is passive and monitors no node itself. Its user feeds it from a `FailureDetector`::
 
     for peer, state in detector.tick(now):
         registry.set_node_health(peer, state != DOWN)
 
-So is whether a node that is heard gets what it is sent (`set_node_reached`), and whether it is ready to
+The user also reports whether messages reach a node (`set_node_reached`), and whether a node is ready to
 lead (`set_node_readiness`).
 
-Two things look alike and are not. `owner_of` (the user's `node_for_partition`) is who *should* lead,
-by placement; `leader_of` is who *does*, in the newest term heard of. Requests go to the leader; the
-owner is who the leadership is given to.
+Here *owner* means the **preferred leader**. `owner_of` (also `node_for_partition`) is the node that
+*should* lead; `leader_of` is the node that *does*, in the newest known term. Requests go to the leader, and
+the leadership is transferred to the preferred leader.
 
-Nothing here is for several threads; the daemon touches it from its event loop only.
+The registry is not thread-safe. The daemon uses it only from its event loop.
 """
 
 from __future__ import annotations
@@ -39,25 +39,25 @@ from allsource.storage.model.partition import PARTITION_COUNT
 
 
 class Readiness(Enum):
-    """Whether a node is ready to lead what placement would give it."""
+    """Whether a node is ready to lead the partitions that placement would give it."""
 
     WILLING = "willing"
     YIELDS = "yields"
     """It leads only where no other healthy replica can: its disk is nearly full."""
     LEAVES = "leaves"
-    """The same, and it does not stand for election either: it is shutting down."""
+    """Like YIELDS, and it does not campaign either: it is shutting down."""
 
 
 REPLICATION_FACTOR = 3
-"""Unless configured; never more than there are members."""
+"""The default. A partition never has more replicas than there are members."""
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A member as the registry describes it.
+    """A member, as the registry describes it.
 
-    `assigned_partitions` are those that it should lead; the registry fills them in, and an unhealthy
-    node has none. `incarnation` counts its process starts (0: not heard of yet).
+    `assigned_partitions` are those for which it is the preferred leader. The registry fills them in, and an
+    unhealthy node has none. `incarnation` counts the node's starts, and is 0 until it is known.
     """
 
     id: str
@@ -75,11 +75,12 @@ class Node:
 
 
 class NodeRegistry:
-    """See the module's page.
+    """The members of a cluster, their health, and the replicas and leaders of each partition.
 
-    `members` are ids that are registered from the start, healthy until told otherwise, and give the
-    order in which placement counts (the YAML's). Nodes beyond them follow in the order of their ids,
-    so that the order of registration never matters. `replication_factor` None means 3, or all if fewer.
+    `members` are node ids that are registered from the start, and healthy until reported otherwise. Their
+    order is the one that placement uses. Nodes that are registered later follow in the order of their ids,
+    so the order of registration never matters. `replication_factor` defaults to 3, or to the number of
+    members if that is lower.
     """
 
     def __init__(
@@ -92,30 +93,30 @@ class NodeRegistry:
         self.partition_count = partition_count
         self.replication_factor = replication_factor or REPLICATION_FACTOR
         self.version = 0
-        """Grows with every change that a reader could see."""
+        """Increases with every visible change."""
         self.leader_hints = LeaderHints()
-        """Whom the peers follow, by their beats."""
+        """The leaders that the peers report following."""
         self._rank = {member: rank for rank, member in enumerate(members)}
         self._nodes = {member: Node(member) for member in members}
         self._out_of_reach: set[str] = set()
         self._rows: placement.ReplicaSets | None = None
-        """Who keeps what by the cluster map; None: placement computes it."""
+        """The nodes of each partition according to the cluster map; None if placement computes them."""
         self._voters: dict[int, frozenset[str]] = {}
-        """Who votes about a partition, where the process knows."""
+        """The voters of each partition for which this process knows them."""
         self._replicas: placement.ReplicaSets = ()
         self._electorates: placement.ReplicaSets = ()
-        """By partition, those who may lead it, the preferred owner first."""
+        """By partition, the nodes that may lead it, the preferred leader first."""
         self._owners: placement.Owners = ()
         self._quorum: tuple[bool, ...] = ()
         self._leaders: list[str | None] = [None] * partition_count
         self._terms = [0] * partition_count
         self._membership_changed()
 
-    # -- facts fed in
+    # -- inputs
 
     def adopt(self, members: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-        """A cluster map: these nodes are the members, and `rows` says for each partition who keeps it, the
-        preferred owner first; what is known of those who stay, stays."""
+        """Use a cluster map: these members, and in `rows` the nodes of each partition, the preferred leader
+        first. The state of the remaining members is kept."""
         for node_id in self._nodes.keys() - set(members):
             self._forget_leaderships(node_id)
             self.leader_hints.forget(node_id)
@@ -129,18 +130,19 @@ class NodeRegistry:
         self._membership_changed()
 
     def set_voters(self, partition: int, voters: Iterable[str]) -> None:
-        """These nodes vote about a partition, as its own log says; none: not known any more."""
+        """Record a partition's voters according to its own log; empty if they are no longer known."""
         self._voters[partition] = frozenset(voters)
         if self._electorate(partition, self._replicas[partition]) != self._electorates[partition]:
             self._health_changed()
 
     def register_node(self, node: Node) -> None:
-        """Add a member, or replace what is known of it; its `assigned_partitions` are computed here."""
+        """Add a member or replace its record. The registry computes its `assigned_partitions`."""
         self._nodes[node.id] = node
         self._membership_changed()
 
     def unregister_node(self, node_id: str) -> bool:
-        """Remove a member for good (not: mark it down). False if it was not there."""
+        """Remove a member permanently (`set_node_health` marks one as down). False if it was not a
+        member."""
         if self._nodes.pop(node_id, None) is None:
             return False
         self._forget_leaderships(node_id)
@@ -148,7 +150,7 @@ class NodeRegistry:
         return True
 
     def set_node_health(self, node_id: str, healthy: bool) -> None:
-        """Take a node out of the running, or back in. An unknown id, or no change, does nothing."""
+        """Mark a node as healthy or down. An unknown id is ignored."""
         node = self._nodes.get(node_id)
         if node is not None and node.healthy != healthy:
             self._nodes[node_id] = replace(node, healthy=healthy)
@@ -157,11 +159,12 @@ class NodeRegistry:
             self._health_changed()
 
     def set_node_reached(self, node_id: str, reached: bool) -> None:
-        """Whether what this process sends the node arrives there; it may be heard and not be reached."""
+        """Record whether this process's messages reach the node. A node can be heard without being
+        reachable."""
         (self._out_of_reach.discard if reached else self._out_of_reach.add)(node_id)
 
     def set_node_readiness(self, node_id: str, readiness: Readiness) -> None:
-        """A node says whether it is ready to lead. An unknown id, or no change, does nothing."""
+        """Record whether a node is ready to lead. An unknown id is ignored."""
         node = self._nodes.get(node_id)
         if node is not None and node.readiness is not readiness:
             self._nodes[node_id] = replace(node, readiness=readiness)
@@ -178,10 +181,11 @@ class NodeRegistry:
         return self.readiness(node_id) is not Readiness.WILLING
 
     def record_incarnation(self, node_id: str, incarnation: int) -> bool:
-        """A handshake told a node's incarnation. False if a later one was told before.
+        """Record a node's incarnation from a handshake. False if the node is unknown or a later one is
+        known.
 
-        It says nothing about leaderships: *our* handshake with a restarted node may end long after
-        the others elected it. What an old process led is cleared by whoever hears of its end.
+        This does not clear the node's leaderships: *our* handshake with a restarted node may finish long
+        after the others have elected it. The code that learns of the old process's end clears them.
         """
         node = self._nodes.get(node_id)
         if node is None or incarnation < node.incarnation:
@@ -192,11 +196,10 @@ class NodeRegistry:
         return True
 
     def record_leader(self, partition: int, node_id: str | None, term: int) -> bool:
-        """Somebody leads a partition in a term, or (None) nobody that we know of does. Newest term wins.
+        """Record a partition's leader in a term, or None if no leader is known. True if anything changed.
 
-        Within one term there is one leader at most, so another name for the same term is not
-        believed; None clears it, for a leader may step down, and be heard of again, in its term.
-        True if anything changed.
+        The newest term wins. A term has at most one leader, so a second name for the same term is ignored.
+        None clears the leader, which may step down, or be heard from again, within its term.
         """
         self._check(partition)
         known_term, known = self._terms[partition], self._leaders[partition]
@@ -212,7 +215,7 @@ class NodeRegistry:
     # -- members
 
     def get_node(self, node_id: str) -> Node | None:
-        """What is known of a member; None if there is no such."""
+        """The member with this id, or None."""
         return self._nodes.get(node_id)
 
     def all_nodes(self) -> list[Node]:
@@ -225,44 +228,46 @@ class NodeRegistry:
 
     @property
     def node_count(self) -> int:
-        """How many members there are."""
+        """The number of members."""
         return len(self._nodes)
 
     @property
     def healthy_node_count(self) -> int:
-        """How many members are not down."""
+        """The number of members that are not down."""
         return len(self.healthy_nodes())
 
     def is_healthy(self, node_id: str) -> bool:
-        """Whether it is a member that is not down."""
+        """Whether the node is a member and is not down."""
         node = self._nodes.get(node_id)
         return node is not None and node.healthy
 
     def is_reached(self, node_id: str) -> bool:
-        """Whether it gets what this process sends it, if it lives; so it is until the contrary is known."""
+        """Whether this process's messages reach the node, provided that it is alive. True unless known
+        otherwise."""
         return node_id not in self._out_of_reach
 
     def readiness(self, node_id: str) -> Readiness:
-        """Whether a node is ready to lead, as it said last."""
+        """The readiness to lead that a node last reported."""
         node = self._nodes.get(node_id)
         return node.readiness if node is not None else Readiness.WILLING
 
     def is_cluster_healthy(self) -> bool:
-        """Whether every partition has a healthy replica that should lead it.
+        """Whether every partition has a healthy replica.
 
-        It says nothing about majorities: `quorum_is_up` does, for each partition.
+        This says nothing about majorities; `quorum_is_up` checks that for each partition.
         """
         return None not in self._owners[: self.partition_count]
 
     # -- partitions
 
     def node_for_partition(self, partition: int) -> str | None:
-        """The node that should lead a partition; None if no replica is healthy."""
+        """The preferred leader of a partition; None if no replica is healthy."""
         self._check(partition)
         return self._owners[partition]
 
     def owner_of(self, partition: int) -> str | None:
-        """`node_for_partition` under the name that the rest of the cluster uses."""
+        """The preferred leader, which need not be the current one (`leader_of`). Same as
+        `node_for_partition`."""
         return self.node_for_partition(partition)
 
     def partition_distribution(self) -> dict[str, tuple[int, ...]]:
@@ -270,7 +275,7 @@ class NodeRegistry:
         return {node.id: node.assigned_partitions for node in self._nodes.values()}
 
     def replicas_of(self, partition: int) -> tuple[str, ...]:
-        """The members that keep a partition, the preferred owner first. Health does not matter."""
+        """The members that host a partition, healthy or not, starting with the first choice for leader."""
         self._check(partition)
         return self._replicas[partition]
 
@@ -279,35 +284,35 @@ class NodeRegistry:
         return tuple(member for member in self.replicas_of(partition) if self.is_healthy(member))
 
     def hosted_by(self, node_id: str) -> tuple[int, ...]:
-        """The partitions that a member keeps."""
+        """The partitions that a member hosts."""
         return placement.hosted_by(node_id, self._replicas)
 
     def quorum_is_up(self, partition: int) -> bool:
-        """Whether a majority of those who vote about a partition is not down, in this node's view."""
+        """Whether a majority of a partition's voters is not down, in this node's view."""
         self._check(partition)
         return self._quorum[partition]
 
     def succession(self, partition: int) -> tuple[str, ...]:
-        """The order in which the voters should stand for election (`placement.succession`)."""
+        """The order in which the voters should campaign (`placement.succession`)."""
         self._check(partition)
         voters = self._electorates[partition]
         healthy = [member for member in voters if self.is_healthy(member)]
         return placement.succession(voters, self._owners[partition], healthy, self._yielding())
 
     def leader_of(self, partition: int) -> str | None:
-        """Who leads a partition in the newest term heard of; it may be down by now. None: not known."""
+        """The partition's leader in the newest known term, which may be down by now; None if unknown."""
         self._check(partition)
         return self._leaders[partition]
 
     def term_of(self, partition: int) -> int:
-        """The newest term in which a leader was heard of; 0 if none was."""
+        """The newest term recorded for the partition; 0 if there is none."""
         self._check(partition)
         return self._terms[partition]
 
-    # -- inside
+    # -- helpers
 
     def has(self, partition: int) -> bool:
-        """Whether there is such a partition; that of the cluster map is one too, if there is a map."""
+        """Whether the partition exists. Once a map is adopted, the map's own partition counts too."""
         return 0 <= partition < len(self._leaders)
 
     def _check(self, partition: int) -> None:

@@ -1,18 +1,20 @@
-"""Where a request goes: here, to another node, back to the peer that sent it, or nowhere, and then why.
+"""Request routing: serve a request here, forward it, send it back to the peer that forwarded it, or reject
+it.
 
-The router's word is final: `decide` is asked for each attempt of a request, and the service does what it
-says. The user's methods (`route_for_entity` and its kind) answer with nodes, for people and tools.
+The service calls `decide` for each attempt of a request and follows the decision. The methods for users and
+tools (`route_for_entity` and the like) return nodes.
 
-A write or a linearizable read goes to the leader that *is*, not to the owner that should be: only the
-leader can serve it, and between an election and the hand-over to the preferred owner the two differ.
-A leader that looks down is not tried, so that its requests wait for the next one here, where they can
-be answered, and not in a dead connection. One that lives and is not reached (its data connection does not
-carry) is asked through a peer that follows it, or named in a refusal (`NotOwner`), so that the caller may
-ask it. A node that leads a partition serves it, also when it sees no majority of its replicas: it can
-still give a retry its first answer, and refuses what is new, with a reason (`node.requests.write.batcher`).
+A write or a linearizable read goes to the current leader, which differs from the preferred leader between
+an election and the transfer that follows. If the leader appears to be down, requests wait on this node for
+the next leader, because here they can still get a response, unlike in a dead connection. If the leader is
+alive but its data connection is broken, the request is relayed through a peer that follows it, or rejected
+with `NotOwner`, which names the leader for the caller.
 
-A request that came from a peer makes no further hop, so that no request can go in circles. There is one
-exception, which a peer has to ask for: it cannot reach the leader, and this node can (`passes_on`).
+A leader serves its partition even when it sees no majority: it can still give a retry its original
+response, and it rejects new appends with a reason (`node.requests.write.batcher`).
+
+A request from a peer is not forwarded again, which prevents loops. The one exception is a relay: the peer
+cannot reach the leader and asks this node to (`passes_on`).
 """
 
 from __future__ import annotations
@@ -30,12 +32,12 @@ from allsource.storage.model.partition import EntityId, PartitionKey, partition_
 
 @dataclass(frozen=True, slots=True)
 class Here:
-    """This node serves it."""
+    """This node serves the request."""
 
 
 @dataclass(frozen=True, slots=True)
 class Forward:
-    """That node serves it; or (`passes_on`) it follows the one that does, which is out of reach here."""
+    """Forward the request to this node, which serves it or, with `passes_on`, relays it to the leader."""
 
     node_id: str
     passes_on: bool = False
@@ -43,18 +45,19 @@ class Forward:
 
 @dataclass(frozen=True, slots=True)
 class SendBack:
-    """It came from a peer, and this node is not the one to ask: let the peer route it anew."""
+    """The request came from a peer and this node cannot serve it: the peer must route it again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Unroutable:
-    """From here nobody can be asked now."""
+    """No node that could serve the request is reachable now."""
 
     error: Unavailable | NotOwner
 
     @property
     def is_worth_a_wait(self) -> bool:
-        """Whether somebody may serve it soon (an election is under way). If not, refuse it at once."""
+        """Whether the request should wait, because an election is in progress, instead of failing
+        immediately."""
         return isinstance(self.error, NoOwner)
 
 
@@ -65,29 +68,30 @@ SEND_BACK = SendBack()
 
 
 class Asked(Protocol):
-    """What of a request decides where it goes; `Context` has it."""
+    """The properties of a request that routing depends on. `Context` implements this."""
 
     @property
     def partition(self) -> int: ...
 
     @property
     def local(self) -> bool:
-        """A read that any replica may answer."""
+        """A read that any replica may serve."""
         ...
 
     @property
     def forwarded(self) -> bool:
-        """It came from a peer."""
+        """The request came from a peer."""
         ...
 
     @property
     def passes_on(self) -> bool:
-        """That peer asks for one more hop."""
+        """That peer asks this node to relay it."""
         ...
 
 
 class RequestRouter:
-    """See the module's page. `self_id` is the asking node; empty for a mere onlooker."""
+    """Routes requests by what a `NodeRegistry` knows. `self_id` is the routing node; empty for an outside
+    observer."""
 
     def __init__(
         self,
@@ -98,9 +102,9 @@ class RequestRouter:
         hosts: Callable[[int], bool] | None = None,
         hands_over: Callable[[int], bool] = lambda partition: False,
     ) -> None:
-        """`leads`: whether the asking node leads a partition. `hosts`: whether it has a copy that may be
-        read. Without them the registry is asked, which hears of a change a moment after the node itself.
-        `hands_over`: whether it is giving the leadership of a partition away."""
+        """The callbacks tell whether this node leads a partition (`leads`), has a readable replica of it
+        (`hosts`), or is transferring its leadership (`hands_over`). The first two default to the registry,
+        which learns of a change slightly later than the node itself."""
         self.registry = registry
         self.self_id = self_id
         self._leads = leads or (lambda partition: registry.leader_of(partition) == self_id != "")
@@ -111,7 +115,7 @@ class RequestRouter:
         """Forwarded local reads by partition. With one counter for all partitions, reads that are retried
         together could each return to the same replica for ever."""
 
-    # -- what the service asks
+    # -- for the request service
 
     def decide(self, asked: Asked) -> Decision:
         """Where an attempt of this request goes."""
@@ -131,20 +135,21 @@ class RequestRouter:
         return SEND_BACK
 
     def route(self, partition: int) -> Decision:
-        """Who serves a write or a linearizable read that did not come from a peer."""
+        """Route a write or a linearizable read that did not come from a peer."""
         return HERE if self._leads(partition) else self._elsewhere(partition)
 
     def route_again(self, partition: int) -> Decision:
-        """The same for requests that found nobody before. While this node is handing the partition over, it
-        would only give them back."""
+        """Like `route`, for requests that are waiting for a leader. They keep waiting while this node
+        transfers the leadership, because it would only return them."""
         decision = self.route(partition)
         if decision is HERE and self._hands_over(partition):
             return Unroutable(self._no_owner(partition, None))
         return decision
 
     def route_local(self, partition: int) -> Decision:
-        """Who serves a local read: this node if it has a copy, else each of the replicas that are not down
-        in turn. Where somebody leads who is to keep no copy any more, the others may have none yet."""
+        """Route a local read: to this node if it has a replica, else round-robin over the healthy replicas.
+        A leader that the map no longer names is preferred, because the new replicas may not have the data
+        yet."""
         if self._hosts(partition):
             return HERE
         registry = self.registry
@@ -169,15 +174,17 @@ class RequestRouter:
         return self.route_local(partition)
 
     def may_answer(self, peer: str) -> bool:
-        """Whether a peer that was sent a request can be expected to answer it: it lives, and is reached."""
+        """Whether a response from the peer can be expected: it is alive and reachable."""
         return self.registry.is_healthy(peer) and self.registry.is_reached(peer)
 
     def could_not_pass_on(self, partition: int, peer: str) -> None:
-        """A peer that was asked to pass a request on sent it back: ask it no more until its next beat."""
+        """A peer sent back a request that it was asked to relay: do not ask it again before its next
+        heartbeat."""
         self.registry.leader_hints.doubt(peer, partition)
 
     def _elsewhere(self, partition: int) -> Decision:
-        """This node does not lead, whatever the registry has heard of it."""
+        """Route a request that this node cannot serve, even if the registry still lists it as the
+        leader."""
         registry = self.registry
         leader = registry.leader_of(partition)
         lives = leader is not None and leader != self.self_id and registry.is_healthy(leader)
@@ -195,16 +202,16 @@ class RequestRouter:
             return Unroutable(_not_reached(partition, max(followed).leader))
         return Unroutable(self._no_owner(partition, leader))
 
-    # -- what people ask
+    # -- for users and tools
 
     def route_for_entity(self, entity_id: str) -> Node:
         """The node that serves an entity's writes. Raises `Unavailable`, naming the partition."""
         return self.route_for_partition(self._partition_of(entity_id))
 
     def route_for_partition(self, partition: int | PartitionKey) -> Node:
-        """The leader of a partition, or while none is known, the node that should lead it.
+        """The partition's leader, or its preferred leader while no healthy leader is known.
 
-        Raises `NoMajority` naming the partition if no replica of it is healthy.
+        Raises `NoMajority`, naming the partition, if none of its replicas is healthy.
         """
         number = partition.partition_id if isinstance(partition, PartitionKey) else partition
         leader = self.registry.leader_of(number)
@@ -216,9 +223,9 @@ class RequestRouter:
         return node
 
     def nodes_for_read(self, entity_id: str) -> list[Node]:
-        """The healthy nodes that keep an entity's events, the one that serves its writes first.
+        """The healthy nodes that host an entity's events, starting with the one that serves its writes.
 
-        Raises `NoMajority` naming the partition if there is none.
+        Raises `NoMajority`, naming the partition, if there is none.
         """
         partition = self._partition_of(entity_id)
         first = self.route_for_partition(partition)
@@ -237,10 +244,10 @@ class RequestRouter:
         return self.registry.partition_distribution()
 
     def is_available(self) -> bool:
-        """Whether every partition has a healthy replica that should lead it."""
+        """Whether every partition has a healthy replica."""
         return self.registry.is_cluster_healthy()
 
-    # -- inside
+    # -- helpers
 
     def _partition_of(self, entity_id: str) -> int:
         return partition_of(EntityId(entity_id), self.registry.partition_count)
@@ -254,7 +261,7 @@ class RequestRouter:
         return said.leader != self.self_id and self.registry.is_healthy(said.peer)
 
     def _bridge(self, followed: list[Followed]) -> Forward | None:
-        """The peer within reach that follows the newest leader, if there is one."""
+        """A relay through a reachable peer that follows the newest leader, if there is one."""
         reached = [one for one in followed if self.registry.is_reached(one.peer)]
         if not reached:
             return None
