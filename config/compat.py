@@ -105,7 +105,7 @@ MODULES: dict[str, str] = {
     "node.cli.transfer.pace": "cli.transfer.progress",
     "node.cli.users.given": "cli.users.grant_options",
     "node.formation.acquaintances": "node.bootstrap.incarnations",
-    "node.formation.copies": "node.bootstrap.local_replicas",
+    "node.formation.copies": "node.reconcile.local_replicas",
     "node.formation.encounters": "node.bootstrap.peer_events",
     "node.formation.formation": "node.bootstrap.join_state",
     "node.groups.desk": "node.consumer_groups.host",

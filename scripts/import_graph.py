@@ -1,11 +1,11 @@
-"""The import graph of the house: sub-rooms, arrows between them, arrows back, circles.
+"""Print the product's import graph and its cycles. Exit with status 1 if there is a cycle.
 
-    python scripts/import_graph.py            figures of each room and folder
-    python scripts/import_graph.py --arrows   every arrow too
+    python scripts/import_graph.py            counts and cycles for each package
+    python scripts/import_graph.py --arrows   every edge too
 
-A sub-room is a file or a folder directly inside a room; its page (`__init__.py`) is the room itself and
-not counted. An arrow says that something in one sub-room imports something in another, for types only or
-inside a function included. Needs nothing but Python.
+Each package has a graph of its children: the modules and subpackages directly inside it, without its
+`__init__.py`. An edge means that one child imports from another. Imports under `TYPE_CHECKING` and inside
+functions count. The script needs only the standard library.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from __future__ import annotations
 import argparse
 import ast
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -32,27 +32,27 @@ class Module(NamedTuple):
 
 
 class Import(NamedTuple):
-    """One imported name, where it stands, and whether it is there when the module is loaded."""
+    """One import: its target, its `file:line`, and whether it runs when the module is loaded."""
 
     target: str
     where: str
     at_load: bool
 
 
-def imported_as(room: str) -> str:
-    """The import name of a room."""
-    return "allsource" if room == "sdk" else f"allsource.{room}"
+def imported_as(top: str) -> str:
+    """The import name of a top-level folder."""
+    return "allsource" if top == "sdk" else f"allsource.{top}"
 
 
 @cache
 def modules() -> tuple[Module, ...]:
-    """Every module of the rooms."""
+    """Every module of the product."""
     found = []
-    for room in TOP_FOLDERS:
-        for path in sorted((ROOT / room).rglob("*.py")):
+    for top in TOP_FOLDERS:
+        for path in sorted((ROOT / top).rglob("*.py")):
             parts = list(path.relative_to(ROOT).with_suffix("").parts)
             is_package = parts[-1] == "__init__"
-            name = ".".join([imported_as(room), *(parts[1:-1] if is_package else parts[1:])])
+            name = ".".join([imported_as(top), *(parts[1:-1] if is_package else parts[1:])])
             found.append(Module(name, path, is_package))
     return tuple(found)
 
@@ -65,9 +65,9 @@ def names() -> frozenset[str]:
 
 @cache
 def imports_of(module: Module) -> tuple[Import, ...]:
-    """What the module imports anywhere in it, type checking and function bodies included.
+    """Every import of the module, including those under `TYPE_CHECKING` and inside functions.
 
-    `from a import b` counts as `a.b` if that is a module of ours, else as `a`.
+    `from a import b` counts as `a.b` if that is one of the product's modules, and as `a` otherwise.
     """
     tree = ast.parse(module.path.read_text())
     return tuple(sorted(set(_imports(tree, module, at_load=True))))
@@ -105,23 +105,23 @@ def _absolute(node: ast.ImportFrom, module: Module) -> str:
 
 
 def where_of(path: Path, node: ast.stmt | ast.expr) -> str:
-    """`file:line`, from the top."""
+    """`file:line`, relative to the repository's root."""
     return f"{path.relative_to(ROOT)}:{node.lineno}"
 
 
 def folders() -> list[str]:
-    """The import names of all rooms and folders, outermost first."""
+    """The import names of all packages, each before its subpackages."""
     return sorted(module.name for module in modules() if module.is_package)
 
 
 def children(folder: str) -> set[str]:
-    """What lies directly inside a folder, by the last part of its name."""
+    """The unqualified names of the modules and subpackages directly inside a package."""
     prefix = folder + "."
     return {name[len(prefix) :].partition(".")[0] for name in names() if name.startswith(prefix)}
 
 
 def arrows(folder: str) -> set[tuple[str, str]]:
-    """`(from, to)`, sub-rooms of one folder."""
+    """The `(importer, imported)` edges between the children of a package."""
     prefix = folder + "."
     found = set()
     for module in modules():
@@ -135,16 +135,21 @@ def arrows(folder: str) -> set[tuple[str, str]]:
 
 
 def cycles(folder: str) -> list[set[str]]:
-    """Groups of sub-rooms that reach each other."""
+    """The groups of a package's children that import each other, directly or indirectly."""
+    return cycles_in(arrows(folder))
+
+
+def cycles_in(graph: Iterable[tuple[str, str]]) -> list[set[str]]:
+    """The groups of vertices that can reach each other along these `(from, to)` edges."""
     edges: dict[str, set[str]] = {}
-    for here, there in arrows(folder):
+    for here, there in graph:
         edges.setdefault(here, set()).add(there)
-    reach = {room: _reachable(room, edges) for room in edges}
+    reach = {start: _reachable(start, edges) for start in edges}
     found: list[set[str]] = []
-    for room in sorted(reach):
-        circle = {other for other in reach[room] if room in reach.get(other, set())}
-        if circle and circle not in found:
-            found.append(circle)
+    for start in sorted(reach):
+        cycle = {other for other in reach[start] if start in reach.get(other, set())}
+        if cycle and cycle not in found:
+            found.append(cycle)
     return found
 
 
@@ -160,7 +165,7 @@ def _reachable(start: str, edges: dict[str, set[str]]) -> set[str]:
 
 
 def loaded_by(name: str) -> set[str]:
-    """Every module of ours that importing `name` loads, the pages of their folders included."""
+    """Every module of the product that importing `name` loads, including the parent packages."""
     by_name = {module.name: module for module in modules()}
     found: set[str] = set()
     todo = [name]
@@ -176,17 +181,17 @@ def loaded_by(name: str) -> set[str]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.split("\n\n")[0])
-    parser.add_argument("--arrows", action="store_true", help="print every arrow")
+    parser.add_argument("--arrows", action="store_true", help="print every edge")
     options = parser.parse_args()
-    print(f"{'folder':<32} sub-rooms  arrows  circles")
+    print(f"{'package':<32}  children   edges  cycles")
     bad = 0
     for folder in folders():
-        rooms, found, rings = children(folder), arrows(folder), cycles(folder)
-        if len(rooms) < 2:
+        inside, found, found_cycles = children(folder), arrows(folder), cycles(folder)
+        if len(inside) < 2:
             continue
-        bad += len(rings)
-        shown = "; ".join(" ".join(sorted(ring)) for ring in rings) or "-"
-        print(f"{folder:<32} {len(rooms):>9} {len(found):>7}  {shown}")
+        bad += len(found_cycles)
+        shown = "; ".join(" ".join(sorted(cycle)) for cycle in found_cycles) or "-"
+        print(f"{folder:<32} {len(inside):>9} {len(found):>7}  {shown}")
         if options.arrows:
             for here, there in sorted(found):
                 print(f"    {here} -> {there}")

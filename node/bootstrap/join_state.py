@@ -63,7 +63,7 @@ from allsource.cluster.protocol.incarnations import (
     Start,
     check_replica,
 )
-from allsource.node.bootstrap.local_replicas import founding_copies
+from allsource.node.reconcile.local_replicas import founding_copies
 from allsource.storage.model.errors import DiskFull
 from allsource.storage.model.forced import COPY_OFFSET, RESTORED
 from allsource.storage.model.identity import FOUNDING_ID

@@ -18,7 +18,7 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cluster.consensus.validation import SURPLUS
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM, ClusterMap
 from allsource.cluster.protocol.requests import ReadStream, StreamPage
-from allsource.node.bootstrap.local_replicas import LocalReplicas
+from allsource.node.reconcile.local_replicas import LocalReplicas
 from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
 from allsource.storage.model.log import PartitionState
 

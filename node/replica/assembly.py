@@ -24,11 +24,11 @@ from allsource.cluster.membership.router import RequestRouter
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.shell.replica import Links
 from allsource.config.schema import Settings
-from allsource.node.bootstrap.local_replicas import LocalReplicas
 from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.leadership import LeadershipNews
 from allsource.node.reconcile.controller import Controller
+from allsource.node.reconcile.local_replicas import LocalReplicas
 from allsource.node.reconcile.reconciler import Reconciler
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.member import ServingNode

@@ -30,9 +30,9 @@ from allsource.cluster.protocol.message_codec import (
 from allsource.cluster.protocol.payload import batch_prefix, unpack
 from allsource.cluster.protocol.requests import Request, Result
 from allsource.config.schema import Limits, NodeSettings, Settings, StorageSettings
-from allsource.node.bootstrap.local_replicas import founding_copies
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
+from allsource.node.reconcile.local_replicas import founding_copies
 from allsource.node.replica.assembly import Clocks, MapStore, ReplicaContext, build_member
 from allsource.node.replica.member import ServingNode
 from allsource.node.requests.queue import LockFreeEventQueue

@@ -11,8 +11,8 @@ from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
 from allsource.cluster.protocol.incarnations import NOT_A_MEMBER, REMOVED, Start
 from allsource.node.bootstrap.join_state import Bootstrap, JoinState
-from allsource.node.bootstrap.local_replicas import LocalReplicas
 from allsource.node.reconcile.controller import Change
+from allsource.node.reconcile.local_replicas import LocalReplicas
 from allsource.storage.memory import MemoryStorage
 from tests.node.maps import founded_by
 

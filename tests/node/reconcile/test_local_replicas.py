@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from allsource.node.bootstrap.local_replicas import LocalReplicas, founding_copies
+from allsource.node.reconcile.local_replicas import LocalReplicas, founding_copies
 
 
 class Disk:
