@@ -109,8 +109,13 @@ async def test_two_damaged_copies_of_five_are_both_replaced(tmp_path):
         n1 = member(nodes, "n1")
         wanted = changes.members_of(nodes.settings)
         await n1.controller.change(partial(changes.apply, wanted=wanted, replication_factor=5))
-        await until(lambda: all(member(nodes, node).core.votes(0) for node in nodes.running))
-        await until(lambda: not any(member(nodes, node).core.moves() for node in nodes.running))
+
+        def has_left_the_joint_configuration(node):
+            core = member(nodes, node).core
+            return core.votes(0) and core.groups[0].log.configuration[:3] == (voters, (), ())
+
+        voters = tuple(sorted(n1.reconciler.map.replicas[0]))
+        await until(lambda: all(map(has_left_the_joint_configuration, nodes.running)))
         damaged = [n1, member(nodes, "n2")]
         for one in damaged:
             one.driver.quarantine(0, Corrupt("a bad record"))
