@@ -13,7 +13,7 @@ from allsource.cli.loop import run_loop
 from allsource.cli.output import echo_json, echo_table, require_person, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.client import Client, ConsumerGroup, GroupState, NotFound, ParkedEvent
-from allsource.storage.model.groups import DELETED, check_group, group_of_stream, stream_of_group
+from allsource.storage.model.groups import check_group, group_exists, group_of_stream, stream_of_group
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.printable import printable
 from allsource.storage.subscriptions.subscription import Start
@@ -82,7 +82,7 @@ async def states_of_groups(client: Client) -> list[GroupState]:
     known = []
     for name in names:
         newest = (await client.read_stream(stream_of_group(name), limit=1, backward=True)).events[0]
-        if newest.type != DELETED:
+        if group_exists(newest.type):
             known.append(name)
     return list(await asyncio.gather(*[client.group(name).state() for name in known]))
 

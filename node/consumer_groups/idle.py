@@ -23,7 +23,7 @@ from allsource.cluster.protocol.requests import (
     StreamsPage,
 )
 from allsource.storage.model.arguments import NUMBER_MAX
-from allsource.storage.model.groups import DELETED, group_of_stream, mark_of_group, stream_of_group
+from allsource.storage.model.groups import group_exists, group_of_stream, mark_of_group, stream_of_group
 from allsource.storage.model.partition import GROUPS, partition_of
 
 LOOK_S = 30.0
@@ -87,7 +87,7 @@ class IdleGroups:
     def _found(self, ask: Callable[..., None], name: str, answer: object) -> None:
         if not isinstance(answer, StreamPage):
             return
-        if answer.events()[0].type == DELETED:
+        if not group_exists(answer.events()[0].type):
             self._handled.pop(name, None)
             return
         if name not in self._handled and len(self._handled) * self._partitions >= MARKS_MAX:

@@ -26,7 +26,6 @@ from allsource.client.calls import Call
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Backoff, Options, Poison
-from allsource.client.consuming.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.tables import Table
 from allsource.client.dispatch import Dispatcher
@@ -53,6 +52,7 @@ from allsource.storage.model.expected import Expectation
 from allsource.storage.model.groups import stream_of_group
 from allsource.storage.model.partition import partition_of, partition_of_tag
 from allsource.storage.model.subscriptions import selection_of
+from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.subscription import Start, Subscription
 
 PAGE_EVENTS = 1000

@@ -30,6 +30,12 @@ def is_group_event(stream: str, event_type: str) -> bool:
     return stream.startswith(GROUPS) and event_type in _TYPES
 
 
+def group_exists(newest_type: str) -> bool:
+    """Whether a group exists, given the type of the newest event in its own stream. An application's stream
+    from log format 1 may have the same name."""
+    return newest_type in (CREATED, PAUSED, RESUMED)
+
+
 def check_group(name: object) -> None:
     """Raise `InvalidRequest` unless a group may have this name."""
     check_name(name, "a group's name")

@@ -17,7 +17,6 @@ from typing import Any, Generic, TypeVar
 
 from allsource.client.consuming.errors import HandlerFailed
 from allsource.client.consuming.options import Context, Handle, Options
-from allsource.client.consuming.outputs import batch_handler
 from allsource.client.consuming.partition_worker import PartitionWorker
 from allsource.client.consuming.retry import GivenUp, persist
 from allsource.client.consuming.store import Access
@@ -26,7 +25,8 @@ from allsource.cluster.protocol.requests import MemberShare
 from allsource.storage.model.arguments import is_async, shown
 from allsource.storage.model.errors import InvalidRequest, OutcomeUnknown, Unavailable, WrongExpectedVersion
 from allsource.storage.model.events import Event, NewEvent
-from allsource.storage.model.groups import CREATED, DELETED, stream_of_group
+from allsource.storage.model.groups import CREATED, group_exists, stream_of_group
+from allsource.storage.subscriptions.outputs import batch_handler
 
 BEAT_S = 1.0
 LEAVING_S = 2.0
@@ -153,7 +153,7 @@ class Consumer(Generic[_H]):
             page = await persist(
                 lambda: self._access.store.read_stream(stream, limit=1, backward=True), self._stop
             )
-            if page.events[0].type == DELETED:
+            if not group_exists(page.events[0].type):
                 expected = page.current_version
                 with suppress(WrongExpectedVersion):  # another member was quicker, or it is paused
                     await persist(lambda: self._access.store.append(stream, created, expected), self._stop)

@@ -8,8 +8,8 @@ from uuid import NAMESPACE_OID, uuid5
 import pytest
 
 from allsource.client import Backoff, EventIdConflict, NewEvent, WrongExpectedVersion
-from allsource.client.consuming.outputs import batch_handler
 from allsource.storage.model.append import STREAMS_MAX
+from allsource.storage.subscriptions.outputs import batch_handler
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.test_consumers import Running
 from tests.waiting import until

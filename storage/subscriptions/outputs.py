@@ -2,9 +2,9 @@
 
 A node recognizes a retry by the first event id of each *part* of an append, and only if the whole append is
 repeated. That keeps bulk appends cheap, but a batch handler cannot repeat an append: after a crash, a
-failed attempt or a reset it gets other batches. So while a batch handler runs, the client sends each event
-as a part of its own, which indexes every id. If some ids are stored already, the node's `EventIdConflict`
-lists the events that are stored with the same content, and the client sends the rest again.
+failed attempt or a reset it gets other batches. So while a batch handler runs, the client and the
+repositories send each event as a part of its own, which indexes every id. If some ids are stored already,
+the `EventIdConflict` lists the events that are stored with the same content, and the rest is sent again.
 """
 
 from __future__ import annotations
