@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, BinaryIO
-from uuid import uuid4
 
 import click
 import msgspec
@@ -17,7 +16,14 @@ import msgspec
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note
 from allsource.cli.targets import Target, target_options
-from allsource.cli.transfer.lines import Header, SectionEnd, event_bytes, other_bytes
+from allsource.cli.transfer.lines import (
+    Header,
+    SectionEnd,
+    event_bytes,
+    founding_digest,
+    new_export_id,
+    other_bytes,
+)
 from allsource.cli.transfer.progress import ProgressLine, telling_trouble
 from allsource.cli.transfer.sections import (
     COMPRESSED,
@@ -150,7 +156,7 @@ class Export:
         found = what_is_in(path, file)
         if found is None:
             return sink_for(path, file), ""
-        foundings = {found.header.founding_id, header.founding_id} - {""}
+        foundings = {founding_digest(found.header.export), founding_digest(header.export)} - {""}
         if found.header.cluster_id != header.cluster_id or len(foundings) > 1:
             raise InvalidRequest(f"{path} has events of another cluster; name another file")
         if found.header.events != msgspec.to_builtins(self._what):
@@ -166,9 +172,8 @@ class Export:
     def _header(self, view: Mapping[str, Any]) -> Header:
         whole = self._start == "beginning" and not (self._selection.types or self._selection.not_types)
         return Header(
-            export=str(uuid4()),
+            export=new_export_id(view.get("founding_id", "")),
             cluster_id=view["cluster_id"],
-            founding_id=view.get("founding_id", ""),
             partitions=len(view["partitions"]),
             events=self._what,
             whole_streams=whole,

@@ -22,7 +22,9 @@ from __future__ import annotations
 import base64
 import binascii
 from functools import lru_cache
+from hashlib import blake2b
 from typing import Any, Literal, NamedTuple
+from uuid import uuid4
 
 import msgspec
 
@@ -42,12 +44,25 @@ class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     export: str
     """Its UUID, by which a cluster remembers how much of it was imported."""
     cluster_id: str
-    founding_id: str = ""
     partitions: int
     events: dict[str, Any]
     """The options that chose them; none: all."""
     whole_streams: bool
     """Whether every stream in it is there from its first event on, without gaps."""
+
+
+def new_export_id(founding_id: str) -> str:
+    """A random UUID of version 8 that ends in a digest of the founding id. The header has no field for that
+    id, because the `import` of 103af6a rejects unknown fields."""
+    drawn = str(uuid4())
+    if not founding_id:
+        return drawn
+    return f"{drawn[:14]}8{drawn[15:24]}{blake2b(founding_id.encode(), digest_size=6).hexdigest()}"
+
+
+def founding_digest(export_id: str) -> str:
+    """The digest in an export's id; empty if it has none."""
+    return export_id[24:] if export_id[14:15] == "8" else ""
 
 
 class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):

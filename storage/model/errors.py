@@ -55,6 +55,9 @@ BEGIN_ANEW = (
 )
 """Ends a message about damage to a whole store: what does help."""
 
+_SUBCODE = "subcode"
+"""On the wire, the detail that holds the code of a subclass which older releases do not know."""
+
 
 class AllsourceError(Exception):
     """Base of the family.
@@ -85,7 +88,8 @@ class AllsourceError(Exception):
         """The error that `to_wire` described; an unknown code becomes `OutcomeUnknown`."""
         match value:
             case [str() as code, str() as message, dict() as details]:
-                cls = _BY_CODE.get(code, OutcomeUnknown)
+                details = dict(details)
+                cls = _BY_CODE.get(str(details.pop(_SUBCODE, ""))) or _BY_CODE.get(code, OutcomeUnknown)
                 error = cls.__new__(cls)
                 AllsourceError.__init__(error, message, **{str(k): v for k, v in details.items()})
                 return error
@@ -127,6 +131,10 @@ class HistoryChanged(InvalidRequest):
     """The cursor or consistency token refers to events that a restore or a forced recovery has lost."""
 
     code = "history_changed"
+
+    def to_wire(self) -> list[Any]:
+        """Travels as `invalid`: release 103af6a would take an unknown code for a reason to retry."""
+        return [InvalidRequest.code, self.message, {**self.details, _SUBCODE: self.code}]
 
 
 class WrongExpectedVersion(Rejected):

@@ -14,6 +14,7 @@ import structlog
 from allsource.cli.app import run
 from allsource.cli.targets import DEFAULT_CONFIG, Target
 from allsource.cli.transfer.export import Export
+from allsource.cli.transfer.lines import new_export_id
 from allsource.cli.transfer.load import Import
 from allsource.cli.transfer.selection import start_of
 from allsource.cli.transfer.tail import Begin, Tail, shown_as
@@ -228,8 +229,7 @@ async def test_an_export_does_not_resume_in_a_cluster_that_was_founded_again(
     file = tmp_path / "all.jsonl"
     await append(target, 0, 3)
     await exported(target, file)
-    async with target.connect() as client:
-        founding_id = (await client.cluster())["founding_id"]
-    file.write_text(file.read_text().replace(founding_id, "0" * 32))
+    export_id = json.loads(file.read_text().partition("\n")[0])["export"]
+    file.write_text(file.read_text().replace(export_id, new_export_id("another founding")))
     with pytest.raises(InvalidRequest, match="another cluster"):
         await exported(target, file)
