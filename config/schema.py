@@ -20,6 +20,7 @@ from uuid import UUID, uuid5
 
 from allsource.config.backends import BACKENDS, Traits
 from allsource.config.values import (
+    EXAMPLE_SECRET,
     GIB,
     KIB,
     MIB,
@@ -130,6 +131,10 @@ class Limits:
     checkpoints_max: Annotated[int, Count(1, 1000)] = 16
     """Checkpoints per node. Each one keeps files that the store would otherwise delete."""
 
+    reserved_streams: Annotated[str, Choice(("refuse", "allow"))] = "refuse"
+    """Whether holders of the client secret can create streams whose names begin with `$`, other than
+    `$cluster` and `$audit`. A node upgraded from release 8472666 defaults to `allow`."""
+
 
 @dataclass(frozen=True)
 class HttpSettings:
@@ -145,6 +150,9 @@ class HttpSettings:
 
     programs_use_any_host: bool = False
     """Whether only browsers must use a known `Host`. Not a key of the file; see `upgraded`."""
+
+    compact_retries: bool = False
+    """Whether a retry also matches the compact JSON that release 8472666 stored. Not a key of the file."""
 
 
 @dataclass(frozen=True)
@@ -326,7 +334,10 @@ class Settings:
 
     @property
     def deprecated_client_keys(self) -> tuple[str, ...]:
-        """The cluster secrets, which clients may also use until the file sets a `client_secret`."""
+        """The nodes' keys, which clients may use too until the file names a `client_secret`. Two example
+        secrets do not count: both are public, and the examples of release 8472666 had only `secret`."""
+        if self.secret.startswith(EXAMPLE_SECRET) and self.client_secret.startswith(EXAMPLE_SECRET):
+            return (self.secret,)
         is_named = self.client_secret and "client_secret" not in self.left_out
         return () if is_named else (self.secret, self.previous_secret)
 

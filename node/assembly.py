@@ -49,7 +49,7 @@ from allsource.node.bootstrap.peer_events import PeerEvents
 from allsource.node.checkpoints import Checkpoints
 from allsource.node.http.admission import Admission
 from allsource.node.http.app import make_app
-from allsource.node.http.bodies import MSGPACK_VALUES
+from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK_VALUES
 from allsource.node.http.callers import Callers
 from allsource.node.http.error_log import ClientErrorLog
 from allsource.node.http.guards import Hosts
@@ -408,6 +408,7 @@ def _http_app(
         admission=admission,
         founding_id=part.view.founding_id,
     )
+    app[COMPACT_RETRIES] = settings.http.compact_retries
     app[MSGPACK_VALUES] = settings.http.msgpack_data == "values"
     return app
 

@@ -37,7 +37,7 @@ from allsource.storage.model.append import (
     too_many_bytes,
 )
 from allsource.storage.model.arguments import NUMBER_MAX, shown
-from allsource.storage.model.chunks import pack_chunks
+from allsource.storage.model.chunks import pack_chunks, unpack_chunks
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest, TooLarge
 from allsource.storage.model.events import (
@@ -50,6 +50,7 @@ from allsource.storage.model.events import (
     too_many_events,
 )
 from allsource.storage.model.expected import ANY, parse_expected
+from allsource.storage.model.json_text import compacted
 from allsource.storage.model.partition import check_own_stream, check_stream_id
 
 UUID_FORM = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
@@ -106,7 +107,7 @@ def request_of(
 ) -> AppendRequest:
     """The request of `POST /v1/append`, or of `POST /v1/streams/{stream}/events` with that `stream`."""
     if stream is not None:
-        check_own_stream(stream, parse_expected(draft.streams[0].expected))
+        _check_reserved(stream, parse_expected(draft.streams[0].expected), limits)
         parts = [_part(stream, draft.streams[0], "", limits)]
     elif draft.streams or draft.marks:
         parts = [_named_part(one, f"streams[{i}]", limits) for i, one in enumerate(draft.streams)]
@@ -123,6 +124,24 @@ def request_of(
     if size > limits.append_bytes_max:
         raise too_many_bytes(limits.append_bytes_max, size)
     return request
+
+
+def as_format_1_stored(request: AppendRequest) -> AppendRequest:
+    """The request with its JSON data and metadata encoded again, as the HTTP API of 8472666 stored them."""
+
+    def encoded_again(part: AppendPart) -> AppendPart:
+        events = [
+            (id_, type_, compacted(data) if encoding == JSON else data, compacted(metadata), encoding)
+            for id_, type_, data, metadata, encoding in unpack_chunks(part.chunks)
+        ]
+        return part._replace(chunks=pack_chunks(events, compress=False))
+
+    return request._replace(parts=tuple(map(encoded_again, request.parts)))
+
+
+def _check_reserved(stream: str, expected: int, limits: Limits) -> None:
+    if limits.reserved_streams != "allow":
+        check_own_stream(stream, expected)
 
 
 def _expected_tag(draft: AppendDraft) -> int:
@@ -147,7 +166,7 @@ def _named_part(draft: StreamDraft, where: str, limits: Limits) -> AppendPart:
     expected = parse_expected(draft.expected)
     try:
         check_stream_id(draft.stream)
-        check_own_stream(draft.stream, expected)
+        _check_reserved(draft.stream, expected, limits)
     except InvalidRequest as error:
         raise InvalidRequest(f"{where}.stream: {error.message}") from error
     return _part(draft.stream, draft, f"{where}.", limits)

@@ -37,13 +37,19 @@ from allsource.config.schema import Limits
 from allsource.node.http import json_bodies, msgpack_bodies
 from allsource.node.http import responses as answers
 from allsource.node.http.admission import Admission, UserAdmission
-from allsource.node.http.appends import AppendDraft, request_of
-from allsource.node.http.bodies import MSGPACK_VALUES, body_bytes_max, read_body, read_bytes
+from allsource.node.http.appends import AppendDraft, as_format_1_stored, request_of
+from allsource.node.http.bodies import (
+    COMPACT_RETRIES,
+    MSGPACK_VALUES,
+    body_bytes_max,
+    read_body,
+    read_bytes,
+)
 from allsource.node.http.callers import Unauthorized, caller_of
 from allsource.node.http.cloudevents.incoming import EFFORT, append_in, mode_of
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.queries import Query, mark_in, partition_in, stream_of, tag_in
-from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded
+from allsource.storage.model.errors import AllsourceError, EventIdConflict, InvalidRequest, Overloaded
 from allsource.storage.model.partition import partition_of, partition_of_tag, partitions_of
 
 DEFAULT_LIMIT = 100
@@ -114,15 +120,27 @@ class Streams:
         query = Query(request, "expected_version")
         stream = stream_of(request)
         asked = await self._read_append(request, stream, query.expected())
-        result = await self._ask(request, asked, query, AppendResult)
+        result = await self._append(request, asked, query)
         return answers.respond(request, answers.appended_to_stream(result), _status(result))
 
     async def append_several(self, request: web.Request) -> web.Response:
         """Append to several streams of one partition, all or nothing."""
         query = Query(request)
         asked = await self._read_append(request, None)
-        result = await self._ask(request, asked, query, AppendResult)
+        result = await self._append(request, asked, query)
         return answers.respond(request, answers.appended(result), _status(result))
+
+    async def _append(self, request: web.Request, asked: AppendRequest, query: Query) -> AppendResult:
+        try:
+            return await self._ask(request, asked, query, AppendResult)
+        except EventIdConflict:
+            if not request.app.get(COMPACT_RETRIES):
+                raise
+        # The ids are known, so this attempt stores nothing: it is a duplicate, or a conflict again.
+        compact = await connection_context_of(request).work(
+            EFFORT * asked.data_bytes(), partial(as_format_1_stored, asked)
+        )
+        return await self._ask(request, compact, query, AppendResult)
 
     async def _read_append(
         self, request: web.Request, stream: str | None, expected: str | int | None = None

@@ -10,11 +10,13 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
+from contextlib import suppress
 from math import isfinite
 from typing import Any, NoReturn
 
 import msgspec
 
+from allsource.config import compat
 from allsource.storage.model.arguments import shown
 from allsource.storage.model.errors import InvalidRequest
 
@@ -22,14 +24,51 @@ _AROUND_SHOWN = 30
 """Characters before and behind the place of a fault that an error shows."""
 
 
-def json_of(value: Any, what: str = "the value") -> bytes:
-    """A value of Python as compact JSON in UTF-8; raises `InvalidRequest`, where `what` is its name."""
+def json_of(value: Any, what: str = "the value", lenient: bool = False) -> bytes:
+    """A Python value as compact JSON in UTF-8. Raises `InvalidRequest`, which calls the value `what`.
+
+    `lenient`: with a `DeprecationWarning`, turn keys into strings and escape half a surrogate pair, as
+    release 8472666 did. Two keys that become the same string are still refused.
+    """
     try:
-        raw = _encode_quickly(value)  # it ends what has no end, and takes more than is JSON
+        raw = _encode_quickly(value)  # it rejects cycles, but accepts types that JSON lacks
         if _is_plain(value):
             return raw
     except (TypeError, ValueError, OverflowError, RecursionError):
-        pass  # the other way says what is wrong, or knows how
+        pass  # the standard encoder succeeds, or explains the fault
+    try:
+        return _encode_strictly(value, what)
+    except InvalidRequest:
+        if lenient:
+            with suppress(InvalidRequest, TypeError, ValueError, RecursionError):
+                raw = _encode_leniently(value)
+                parse_json(raw, what)
+                if compat.tolerates("json_values"):
+                    return raw
+        raise
+
+
+def json_bytes(value: Any) -> bytes:
+    """`json_of` as release 8472666 offered it."""
+    return json_of(value, lenient=True)
+
+
+def compacted(raw: bytes) -> bytes:
+    """JSON text as release 8472666 stored it: parsed and encoded again. Other bytes are unchanged."""
+    try:
+        return _encode_leniently(parse_json(raw, ""))
+    except (InvalidRequest, ValueError, RecursionError):
+        return raw
+
+
+def _encode_leniently(value: Any) -> bytes:
+    try:
+        return _encode(value).encode()
+    except UnicodeEncodeError:
+        return json.dumps(value, separators=(",", ":")).encode()
+
+
+def _encode_strictly(value: Any, what: str) -> bytes:
     try:
         raw = _encode(value).encode()
     except UnicodeEncodeError:

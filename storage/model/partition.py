@@ -60,12 +60,17 @@ def is_reserved(stream: str) -> bool:
     return stream[:1] == OWN and not stream.startswith(GROUPS)
 
 
+def may_create_reserved(stream: str, expected: int) -> bool:
+    """Whether an append with this expected version could create a reserved stream."""
+    return stream[:1] == OWN and is_reserved(stream) and expected in (ANY, NO_STREAM)
+
+
 def check_own_stream(stream: str, expected: int = ANY) -> None:
     """Raise `InvalidRequest` if an append with this expected version could create a reserved stream.
 
     Log format 1 reserved no names. Its streams accept appends that expect them to exist.
     """
-    if stream[:1] == OWN and is_reserved(stream) and expected in (ANY, NO_STREAM):
+    if may_create_reserved(stream, expected):
         raise InvalidRequest(
             f"stream {stream!r}: names that begin with {OWN} are the store's own; choose another name. To"
             ' append to such a stream of log format 1, expect its version or "exists"'

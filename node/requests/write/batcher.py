@@ -111,6 +111,7 @@ class Batcher:
         """`control`: the partition of the store's own stream, to which only nodes append. `tag_bytes_of`:
         how many bytes a user may store under one tag; None for any number."""
         self._control = control
+        self._allows_reserved = limits.reserved_streams == "allow"
         self._tag_bytes_of = tag_bytes_of
         self._instruments = instruments
         self._pace = ServiceRate()
@@ -215,7 +216,7 @@ class Batcher:
     def _check_some(self, context: RequestContext) -> None:
         """Check as much of a large append as is enough for one turn."""
         if self._checking is None or self._checking[0] is not context:
-            request, own = context.request, context.partition == self._control
+            request, own = context.request, self._allows_reserved or context.partition == self._control
             assert isinstance(request, AppendRequest)
             self._checking = context, check_append_in_steps(request, self._limits, own=own)
         steps, end = self._checking[1], self._now_us() + SHARED_PUMP_US
@@ -258,7 +259,8 @@ class Batcher:
         checked = context.checked
         try:
             if checked is None:
-                checked = check_append(request, self._limits, own=partition == self._control)
+                own = self._allows_reserved or partition == self._control
+                checked = check_append(request, self._limits, own=own)
         except Exception as error:
             self._refuse_unchecked(context, error)
             return
