@@ -1,11 +1,11 @@
-"""What each user uses of this node, held against its limits in the file of users.
+"""Enforces each user's limits from the users file on this node.
 
-Both doors ask here before they hand a request on. Events and bytes are charged when they are known: of an
-append before it happens, of a read when it is answered. Whoever has used too much is refused until that is
-paid, and told when to come again; the client library does so by itself, which slows an application down and
-fails none of its calls that have the time.
+Both APIs call this before they submit a request. An append's events and bytes are charged before it runs,
+and a read's when it returns. A user over the limit is rejected until the debt is paid off, and is told when
+to retry. The client library retries automatically, so the application slows down, and only calls that run
+out of time fail.
 
-Requests under way are `cluster.budgets.fair_share`' matter: those beyond the limit wait, and are not refused.
+`cluster.budgets.fair_share` limits requests in flight; those beyond that limit wait instead.
 """
 
 from __future__ import annotations
@@ -31,8 +31,11 @@ _RATES: tuple[LimitName, ...] = ("events_per_s", "bytes_per_s")
 
 
 class Accounts:
-    """See the module's page. `user_of`: the user of a name, as it is now. `now_us`: a monotonic clock.
-    `refused` is told each limit that somebody was refused for."""
+    """The connections and rate limits of all users on this node.
+
+    `user_of` looks up a user's current entry. `now_us` is a monotonic clock. `refused` is called with the
+    name of the limit for each rejection.
+    """
 
     def __init__(
         self,
@@ -47,15 +50,14 @@ class Accounts:
         self._of_connection: dict[Hashable, str] = {}
 
     def limits_of(self, name: str) -> Limits:
-        """Those of the user of this name, as they are now."""
+        """The user's current limits."""
         user = self._user_of(name)
         return NO_LIMITS if user is None else user.limits
 
     # -- connections
 
     def connected(self, connection: Hashable, name: str) -> Overloaded | None:
-        """The connection speaks for this user from now on. Why it may not stay, if so; then it does not
-        count."""
+        """Count the connection for this user. At the connection limit, return an error instead."""
         if self._of_connection.get(connection) == name:
             return None
         self.parted(connection)
@@ -65,7 +67,7 @@ class Accounts:
             self._refused("connections")
             return Overloaded(
                 f"user {name} has {account.connections} connections to this node, and may have {most}; "
-                "close one, or ask another node",
+                "close one, or use another node",
                 limit="connections",
                 retry_after_ms=CONNECT_AGAIN_MS,
             )
@@ -74,11 +76,11 @@ class Accounts:
         return None
 
     def user_behind(self, connection: Hashable) -> str | None:
-        """For whom the connection counts."""
+        """The user for whom the connection is counted."""
         return self._of_connection.get(connection)
 
     def parted(self, connection: Hashable) -> None:
-        """The connection has ended, or speaks for somebody else."""
+        """Stop counting the connection: it has closed or changed its user."""
         name = self._of_connection.pop(connection, None)
         if name is not None:
             self._accounts[name].connections -= 1
@@ -86,8 +88,10 @@ class Accounts:
     # -- requests
 
     def admit(self, name: str, request: Request, reply: Reply) -> Reply:
-        """How to answer a request of this user; raises `Overloaded` if the user has used too much. What
-        brings no events is always answered: who leads what, the beats of a consumer, its marks."""
+        """Charge a request and return the `Reply` to use. Raises `Overloaded` if the user is over a limit.
+
+        Requests that carry no events are always admitted: cluster status, consumer heartbeats and marks.
+        """
         limits = self.limits_of(name)
         if limits.events_per_s is None and limits.bytes_per_s is None:
             return reply
@@ -120,8 +124,8 @@ class Accounts:
                 self._refused(limit)
                 wait_ms = wait_us // 1000 + 1
                 raise Overloaded(
-                    f"user {name} has used more than its {limit} of this node, which is {rate.per_s}; "
-                    f"nothing was done, try again in {wait_ms} ms",
+                    f"user {name} has exceeded its {limit} limit of {rate.per_s} on this node; nothing "
+                    f"was done, try again in {wait_ms} ms",
                     limit=limit,
                     retry_after_ms=wait_ms,
                 )
@@ -131,7 +135,7 @@ CONNECT_AGAIN_MS = 1_000
 
 
 class _Account:
-    """What one user uses."""
+    """One user's connections and token buckets."""
 
     __slots__ = ("_limits", "connections", "rates")
 
@@ -141,7 +145,7 @@ class _Account:
         self._limits = NO_LIMITS
 
     def go_by(self, limits: Limits, now_us: int) -> None:
-        """From now on these limits count. Debts of changed ones are forgotten."""
+        """Apply these limits. A limit that changed starts without debt."""
         if limits is self._limits:
             return
         before, self._limits = self._limits, limits
@@ -155,7 +159,7 @@ class _Account:
                     self.rates[limit] = TokenBucket(per_s, now_us)
 
     def charge(self, events: int, size: int, now_us: int) -> None:
-        """So much was appended, or read."""
+        """Charge events and bytes that were appended or read."""
         for limit, rate in self.rates.items():
             rate.charge(events if limit == "events_per_s" else size, now_us)
 

@@ -1,11 +1,11 @@
-"""May this user ask this? The one place that decides, for both doors.
+"""Decides whether a user may make a request, for both APIs.
 
-Everything that a request touches must be covered by a grant of the role that it takes: an append touches
-its streams, their tags and its marks; a read its stream, its tag, or all streams that begin with its
-prefix. Nothing is looked up, so a refusal tells nothing of what there is.
+A grant of the required role must cover everything that the request touches. An append touches its streams,
+their tags and its marks. A read touches its stream, its tag, or all streams with its prefix. Nothing is
+looked up, so a denial does not reveal what exists.
 
-The store's own streams begin with `$`. Those of consumer groups are for who takes part in the group;
-`ops` reads them all, and sees how far each group is.
+System streams begin with `$`. Those of a consumer group are open to its consumers. The role `ops` may read
+all of them and see each group's progress.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ from allsource.storage.model.partition import GROUPS, OWN, STREAM_ID_BYTES_MAX, 
 
 
 class MissingGrant(NamedTuple):
-    """A role that a user does not have, and on what."""
+    """A role that a user lacks, and what it is needed on."""
 
     role: Role
     what: str = ""
-    """Such as `stream`; empty: the role itself, for it is granted on nothing in particular."""
+    """The kind of name, such as `stream`. Empty for a role that is not granted on names."""
     name: str = ""
 
     def __str__(self) -> str:
@@ -50,7 +50,7 @@ class MissingGrant(NamedTuple):
 
 
 def refusal(user: User, request: Request) -> AccessDenied | None:
-    """Why the user may not ask this; None if it may."""
+    """The error if the user may not make this request, else None."""
     if user.has_key:
         return None
     lack = LACKS[type(request)](user.rights, request)
@@ -58,9 +58,9 @@ def refusal(user: User, request: Request) -> AccessDenied | None:
 
 
 def denied(user: User, lack: MissingGrant) -> AccessDenied:
-    """The refusal, with what an operator would have to grant."""
+    """The error for a missing grant. It says what an operator would have to grant."""
     return AccessDenied(
-        f"user {user.name} may not do this: it takes {lack}, and no grant in the file of users gives that",
+        f"user {user.name} may not do this: it needs {lack}, which the users file does not grant",
         role=lack.role,
     )
 
@@ -71,7 +71,7 @@ def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
         if stream[:1] == OWN:
             group = group_behind(stream)
             if not group:
-                return MissingGrant("append", "the store's own stream", stream)
+                return MissingGrant("append", "the system stream", stream)
             if not rights.consume.covers(group):
                 return MissingGrant("consume", "group", group)
         elif not rights.append_streams.covers(stream):
@@ -99,7 +99,7 @@ def _read_own(rights: Rights, group: str) -> MissingGrant | None:
 
 def _read_partition(rights: Rights, request: ReadPartition) -> MissingGrant | None:
     if request.forward and request.from_position == NUMBER_MAX and not _has_nothing(rights):
-        return None  # behind every event: it only tells how many there are, as each answer does
+        return None  # reads past the last event, so it reveals only the event count, as any page does
     return _read_all(rights, request)
 
 
@@ -108,7 +108,7 @@ def _has_nothing(rights: Rights) -> bool:
 
 
 def _read_all(rights: Rights, request: ReadPartition | ListStreams) -> MissingGrant | None:
-    """All streams that begin with the prefix."""
+    """Check access to all streams with the prefix."""
     prefix = request.prefix
     if prefix[:1] == OWN:
         return _read_all_own(rights, prefix)
@@ -163,12 +163,13 @@ def _beat(rights: Rights, request: MemberBeat) -> MissingGrant | None:
 
 
 def _for_nodes(rights: Rights, request: PassOn | OnBehalf) -> MissingGrant | None:
-    """Only nodes are served it; whoever asks for it is told so, if the request itself is allowed."""
+    """Check the wrapped request. If that is allowed, the service still rejects the wrapper from a
+    client."""
     return LACKS[type(request.request)](rights, request.request)
 
 
 def _anybody(rights: Rights, request: DescribeCluster | Ping) -> MissingGrant | None:
-    """What a client needs to find its way. `veil` takes from it what is not for everybody."""
+    """Allow what every client needs for routing. `redaction` removes the privileged parts."""
     return None
 
 
@@ -186,5 +187,4 @@ LACKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     PassOn: _for_nodes,
     OnBehalf: _for_nodes,
 }
-"""What a user lacks for each kind of request. One without a row is answered to nobody who is asked for a
-grant."""
+"""The check for each type of request. A type without a row is never served to a user who needs grants."""

@@ -1,10 +1,10 @@
-"""The file of users (`auth.users_file`), read: a list, with all its faults at once.
+"""Parses the users file (`auth.users_file`), and reports all its errors at once.
 
 ::
 
     - name: orders
-      tokens: ["sha256:3de58269..."]       # two while they are changed; `allsource users` writes them
-      certificate: true                    # a client certificate with this name speaks for it too
+      tokens: ["sha256:3de58269..."]       # two during a rotation; `allsource users` writes them
+      certificate: true                    # a client certificate with this name also authenticates
       grants:
         - roles: [read, append]
           streams: ["order-*"]
@@ -32,7 +32,7 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.partition import OWN, check_beginning
 
 BYTES_MAX = 1 << 20
-"""Some thousands of users. Parsing takes a second then, beside the loop."""
+"""Enough for a few thousand users, which take about a second to parse, off the event loop."""
 
 _DIGEST = re.compile("sha256:([0-9a-f]{64})")
 _USER_KEYS = ("name", "tokens", "certificate", "grants", "limits")
@@ -41,7 +41,7 @@ _TRUTHS = {"true": True, "false": False}
 
 
 def read_users(path: Path) -> Users:
-    """The users in the file; raises `ConfigFault` with all its faults."""
+    """Read the users file. Raises `ConfigFault` with every error found."""
     faults: list[Fault] = []
     text = read_text(path, faults)
     users = users_in(text, faults) if text is not None else Users()
@@ -51,8 +51,8 @@ def read_users(path: Path) -> Users:
 
 
 def users_in(text: str, faults: list[Fault]) -> Users:
-    """The users that the text of a file names; what is wrong with it is added to `faults`: without
-    tokens, wherever in the file one stands, for faults end in logs."""
+    """Parse the text of a users file, adding errors to `faults`. Tokens are masked in the errors, which may
+    be logged."""
     found: list[Fault] = []
     users = _users_in(text, found)
     faults += [Fault(line, without_tokens(key), without_tokens(message)) for line, key, message in found]
@@ -71,12 +71,12 @@ def _users_in(text: str, faults: list[Fault]) -> Users:
 
 
 class _Reader:
-    """One reading of a file. After a fault it goes on, with nothing in the place of what is faulty."""
+    """Reads one users file. After an error it continues with an empty value."""
 
     def __init__(self, faults: list[Fault]) -> None:
         self._faults = faults
         self._taken: dict[str, str] = {}
-        """Names and digests, and the key of the user that has each."""
+        """The names and digests seen so far, each with the key that uses it."""
 
     def user(self, item: Item, key: str) -> User:
         """One user of the list."""
@@ -104,7 +104,7 @@ class _Reader:
         return []
 
     def _keys(self, item: Item, key: str, allowed: tuple[str, ...]) -> Keys | None:
-        """The mapping that the item is; None, and one fault, if it is none."""
+        """The item as a mapping. If it is not one, report an error and return None."""
         if not isinstance(item, Keys):
             self._fault(item, key, f"a mapping of {', '.join(allowed)}")
             return None
@@ -122,13 +122,13 @@ class _Reader:
         except ValueError:
             self._fault(found, f"{key}.name", Name().allowed)
             return ""
-        if without_tokens(name) != name:  # names are shown everywhere
-            self._fault(found, f"{key}.name", "a name, and no token")
+        if without_tokens(name) != name:  # names are printed and logged
+            self._fault(found, f"{key}.name", "a name that contains no token")
         self._take(name, found, f"{key}.name")
         return name
 
     def _take(self, what: str, item: Item, key: str) -> None:
-        """Two users have neither a name nor a token in common."""
+        """Report an error if another user has the same name or token."""
         if what in self._taken:
             self._faults.append(Fault(item.line, key, f"is the same as {self._taken[what]}"))
         self._taken.setdefault(what, key)
@@ -145,7 +145,7 @@ class _Reader:
                 message = f"found {what}; allowed: {allowed} (`allsource users` writes it)"
                 self._faults.append(Fault(one.line, f"{key}[{i}]", message))
             if i == TOKENS_MAX:
-                message = f"has more than {TOKENS_MAX}; take out those that are not used any more"
+                message = f"has more than {TOKENS_MAX}; remove those that are no longer used"
                 self._faults.append(Fault(one.line, key, message))
 
     def _truth(self, item: Item, key: str) -> bool:
@@ -165,8 +165,8 @@ class _Reader:
         )
         for role in () if grant.is_unscoped else sorted(grant.roles):
             if not any(getattr(grant, names) for names in NAMES_OF[role]):
-                where = " or ".join(NAMES_OF[role]) or "nothing in particular"
-                message = f"{role} is granted on {where}: give it in a grant of its own"
+                where = " or ".join(NAMES_OF[role]) or "no names"
+                message = f"{role} is granted on {where}: give it in a separate grant"
                 self._faults.append(Fault(keys.line, f"{key}.roles", message))
         return grant
 
@@ -189,9 +189,9 @@ class _Reader:
                 found.append(text)
             else:
                 self._fault(
-                    one, f"{key}[{i}]", f"a name, or its beginning and *; none that begins with {OWN}"
+                    one, f"{key}[{i}]", f"a name, or a prefix followed by *; it must not begin with {OWN}"
                 )
-        if isinstance(listed, Items) and not listed.items:  # it would cover everything, which nobody means
+        if isinstance(listed, Items) and not listed.items:  # it would cover everything
             message = "is empty; allowed: at least one. Leave the key out to cover everything"
             self._faults.append(Fault(listed.line, key, message))
         return tuple(found)
@@ -212,7 +212,7 @@ class _Reader:
 
 
 def _text(item: Item) -> str:
-    """What is written there; empty for a list, a mapping and nothing."""
+    """The item's text; empty for a list, a mapping or null."""
     return item.text or "" if isinstance(item, Text) else ""
 
 

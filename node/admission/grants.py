@@ -1,8 +1,8 @@
-"""What a user may do: roles, each granted on names.
+"""Grants: the roles of a user, each on a set of names.
 
-A *pattern* is a whole name, or the beginning of names with `*` behind it. A grant that lists no patterns
-covers everything; one that lists any covers what it lists. The store's own streams, which begin with `$`,
-are covered by no pattern: `refusal` knows them.
+A *pattern* is a full name, or a prefix followed by `*`. A grant without patterns covers everything;
+otherwise it covers only what its patterns match. No pattern covers the system streams, which begin with
+`$`; `authorization` handles those.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ Role = Literal["read", "append", "consume", "ops", "admin"]
 Names = Literal["streams", "tags", "groups"]
 
 ROLES: tuple[Role, ...] = get_args(Role)
-"""`read` and `append` events; `consume`: take part in consumer groups, and move marks; `ops`: metrics,
-checkpoints, what the store keeps for itself; `admin`: change the cluster's members."""
+"""`read` and `append`: events. `consume`: join consumer groups and move marks. `ops`: metrics, checkpoints
+and system streams. `admin`: change the cluster's members."""
 
 NAMES_OF: dict[Role, tuple[Names, ...]] = {
     "read": ("streams", "tags"),
@@ -24,7 +24,7 @@ NAMES_OF: dict[Role, tuple[Names, ...]] = {
     "ops": (),
     "admin": (),
 }
-"""Where a grant may narrow a role down to. A mark counts as a group of its name."""
+"""The kinds of name to which each role can be restricted. A mark counts as a group with its name."""
 
 
 class Grant(NamedTuple):
@@ -52,11 +52,11 @@ class Reach(NamedTuple):
         return name.startswith(self.beginnings) or name in self.whole
 
     def covers_all(self, beginning: str = "") -> bool:
-        """Whether every name that begins so is covered; without a beginning, every name."""
+        """Whether every name with this prefix is covered."""
         return beginning.startswith(self.beginnings)
 
     def includes(self, other: Reach) -> bool:
-        """Whether everything is covered that the other one covers."""
+        """Whether this covers everything that `other` covers."""
         return all(map(self.covers, other.whole)) and all(map(self.covers_all, other.beginnings))
 
     @property
@@ -66,10 +66,10 @@ class Reach(NamedTuple):
 
 
 class Rights(NamedTuple):
-    """All grants of a user, put together for quick answers."""
+    """All grants of a user, merged for fast checks."""
 
     roles: frozenset[Role]
-    """Those that the user has on anything."""
+    """The roles that the user has on at least one name."""
     read_streams: Reach
     read_tags: Reach
     append_streams: Reach
@@ -78,7 +78,7 @@ class Rights(NamedTuple):
 
     @classmethod
     def of(cls, grants: Iterable[Grant]) -> Rights:
-        """What these grants give together."""
+        """Merge these grants."""
         grants = tuple(grants)
         return cls(
             frozenset(role for grant in grants for role in grant.roles),
@@ -90,7 +90,7 @@ class Rights(NamedTuple):
         )
 
     def include(self, others: Rights) -> bool:
-        """Whether they give all that the others give, in whichever words."""
+        """Whether these rights cover all of `others`, however the grants were written."""
         return others.roles <= self.roles and all(
             mine.includes(its) for mine, its in zip(self[1:], others[1:], strict=True)
         )

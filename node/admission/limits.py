@@ -1,4 +1,4 @@
-"""How much of a node a user may have: the limits of its entry in the file of users."""
+"""The per-user limits that the users file can set."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ LimitName = Literal["connections", "inflight", "bytes_per_s", "events_per_s", "t
 
 
 class Limits(NamedTuple):
-    """What a user may have of each node that it reaches; None: whatever there is."""
+    """A user's limits on each node. None means unlimited."""
 
     connections: int | None = None
-    """Over both ports."""
+    """Connections to both ports together."""
     inflight: int | None = None
-    """Requests under way, over all connections. Further ones wait."""
+    """Requests in flight, over all connections. Further ones wait."""
     bytes_per_s: int | None = None
-    """Of events that are appended, and that reads bring."""
+    """Bytes of events appended and read."""
     events_per_s: int | None = None
     tag_bytes: int | None = None
-    """That it may store under one tag, at all nodes together (`requests.stored`)."""
+    """Bytes stored under one tag, across the whole cluster."""
 
 
 NO_LIMITS = Limits()
@@ -33,4 +33,4 @@ KINDS: Mapping[str, Kind] = {
     "events_per_s": Count(1, 1_000_000_000),
     "tag_bytes": Size(KIB, 1 << 60),
 }
-"""What may be written for each."""
+"""The syntax and range of each limit."""

@@ -1,9 +1,8 @@
-"""What a user is not shown of an answer that it may have.
+"""Removes from a response what the user may not see.
 
-A read of a whole partition, and a list of all streams, come upon the store's own streams; the picture of
-the cluster tells how much is stored. Who may read what the store keeps for itself (`ops`) is shown all of
-it. For others, events of its own streams are blank: their positions stay, because who follows a partition
-counts them.
+A read of a whole partition and a list of all streams include system streams, and the cluster status shows
+how much is stored. Users with the role `ops` see all of this. For other users, the events of system streams
+are blanked. They keep their positions, because subscribers to a partition count them.
 """
 
 from __future__ import annotations
@@ -30,9 +29,9 @@ from allsource.storage.model.events import NewEvent
 from allsource.storage.model.partition import OWN
 
 HIDDEN_STREAM, HIDDEN_TYPE = "$hidden", "Hidden"
-"""In the place of a stream's name, and of its events' types."""
+"""The placeholders for a hidden stream's name and its event types."""
 _BEHIND_OWN = f"{OWN}\U0010ffff"
-"""Behind the names of all streams of the store's own."""
+"""Sorts after the name of every system stream."""
 _INSTRUMENTS = {"stored_bytes": 0}
 _OF_PARTITION = {"commit_index": 0, "last_position": 0, "damaged": None}
 
@@ -40,13 +39,13 @@ Reply = Callable[[Result | AllsourceError], None]
 
 
 def veiled(user: User, request: Request, reply: Reply) -> Reply:
-    """How to answer the user: `reply` itself, unless something has to be taken from the answer."""
+    """Wrap `reply` to redact the response, or return it unchanged if nothing needs hiding."""
     if type(request) not in _VEILED or user.has_key or user.has("ops"):
         return reply
     if isinstance(request, DescribeCluster) and user.has("admin"):
-        return reply  # who moves partitions has to see how far they are
+        return reply  # an admin needs to see the progress of moves
     if isinstance(request, ReadPartition | ListStreams) and request.prefix[:1] == OWN:
-        return reply  # the user has asked for them, and may
+        return reply  # the user asked for system streams and was authorized
 
     return lambda outcome: reply(veil(outcome))
 
@@ -55,7 +54,7 @@ _VEILED = (ReadPartition, ListStreams, DescribeCluster)
 
 
 def veil(outcome: Result | AllsourceError) -> Result | AllsourceError:
-    """The answer without what is not for everybody."""
+    """The response without its privileged parts."""
     if isinstance(outcome, PartitionPage):
         runs = outcome.runs
         if any(run.stream[:1] == OWN for run in runs):
@@ -83,7 +82,7 @@ def _blank_chunk(count: int) -> Chunk:
 
 
 def _for_everybody(view: dict[str, Any]) -> dict[str, Any]:
-    """Where the nodes are and who leads what, without how much there is."""
+    """The cluster status with addresses and leaders, but without sizes and positions."""
     partitions = [{**one, **_OF_PARTITION} for one in view["partitions"]]
     moves = [
         {**move, "catching_up": [{**one, "missing_entries": None} for one in move["catching_up"]]}

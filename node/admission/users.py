@@ -1,4 +1,4 @@
-"""Who there is: users with their credentials and grants, and who has lost something by a change."""
+"""Users with their credentials and grants, and what a change of the users file revokes."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ class User:
     tokens: tuple[str, ...] = field(default=(), repr=False)
     """The digests of its tokens: two at most."""
     certificate: bool = False
-    """Whether a client certificate with this name speaks for it."""
+    """Whether a client certificate with this name authenticates as the user."""
     grants: tuple[Grant, ...] = ()
     limits: Limits = NO_LIMITS
     has_key: bool = False
-    """Nobody of the file, but who has shown a key of the cluster: may ask whatever a request can say."""
+    """The caller presented the client secret or the cluster secret, and may make any request."""
 
     @cached_property
     def rights(self) -> Rights:
-        """The grants, put together."""
+        """The merged grants."""
         return Rights.of(self.grants)
 
     def has(self, role: Role) -> bool:
@@ -37,13 +37,13 @@ class User:
 
     @property
     def credentials(self) -> tuple[str, ...]:
-        """What proves that somebody speaks for it: digests, and `CERTIFICATE`."""
+        """What authenticates as this user: the token digests, and `CERTIFICATE` if allowed."""
         return (*self.tokens, CERTIFICATE) if self.certificate else self.tokens
 
 
 WITH_CLIENTS_KEY = User("(the clients' key)", has_key=True)
 WITH_NODES_KEY = User("(the nodes' key)", grants=(Grant(frozenset(("ops", "admin"))),), has_key=True)
-"""Who has signed a request with it (`config.admin_key`). The names are such as no user can have."""
+"""The caller of a signed request (`config.admin_key`). No real user can have either name."""
 
 
 class Users:
@@ -64,22 +64,21 @@ class Users:
         return self._by_name.get(name)
 
     def with_token(self, text: str) -> User | None:
-        """The user whose token this is. What is compared are digests, so nobody learns a token by a
-        clock."""
+        """The user who has this token. Digests are compared, so timing reveals nothing about a token."""
         return self._by_digest.get(digest_of(text))
 
     def digests_of(self, user: str) -> Sequence[str]:
-        """Those of the user's tokens (`user_proof.KnownUsers`)."""
+        """The digests of the user's tokens (`KnownUsers`)."""
         found = self._by_name.get(user)
         return found.tokens if found is not None else ()
 
     def is_certified(self, user: str) -> bool:
-        """Whether a certificate speaks for the user."""
+        """Whether a certificate authenticates as the user."""
         found = self._by_name.get(user)
         return found is not None and found.certificate
 
     def keeps(self, before: User, credential: str) -> bool:
-        """Whether somebody who came with this credential still has all that the user had `before`."""
+        """Whether the credential is still valid and its user still has all the rights of `before`."""
         now = self._by_name.get(before.name)
         if now is None or credential not in now.credentials:
             return False
@@ -87,7 +86,7 @@ class Users:
 
 
 def changes(before: Users, after: Users) -> str:
-    """What a new file of users changes, as words for the log; empty if nothing."""
+    """Describe for the log what a new users file changes. Empty if nothing changed."""
     names = {user.name for user in before}, {user.name for user in after}
     changed = {name for name in names[0] & names[1] if before.named(name) != after.named(name)}
     told = {"added": names[1] - names[0], "removed": names[0] - names[1], "changed": changed}

@@ -1,7 +1,7 @@
-"""The users that a node goes by: those of its file, looked at again when that has changed.
+"""Holds a node's current users, and reloads the users file when it changes.
 
-A faulty file is told in the log once, and the users stay as they were. Whoever has lost something by a
-change is told so by `on_change`: the doors end their connections.
+An invalid file is logged once, and the previous users stay in effect. After a reload, the `on_change`
+callbacks let both APIs close the connections whose credential or grants were revoked.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from allsource.node.admission.users import User, Users, changes
 from allsource.node.observe.audit import Audit
 
 LOOK_S = 1.0
-"""How often the node looks whether the file has changed."""
+"""How often the node checks the file for changes."""
 SETTLE_S = 0.05
-"""A file that is the same for so long after it was read was not read in the middle of being written."""
+"""A file that stays unchanged this long after a read was not read in the middle of a write."""
 
 
 class _Stamp(NamedTuple):
-    """What is another one when a file was changed or replaced."""
+    """File metadata that changes when the file is modified or replaced."""
 
     inode: int
     changed_ns: int
-    """Its owner and mode count too: a file that could not be read may be readable now."""
+    """The ctime also covers owner and mode: an unreadable file may have become readable."""
     size: int
 
     @classmethod
@@ -46,8 +46,11 @@ _UNREAD = _Stamp(0, 0, 0)
 
 
 class UsersWatcher:
-    """See the module's page. `user_proof.KnownUsers` for handshakes. Making one reads the file: it raises
-    `ConfigFault`, for a node that does not know who may do what serves nobody."""
+    """The current users; also the `KnownUsers` for handshakes.
+
+    The constructor reads the file and raises `ConfigFault` if it is invalid, because a node must not serve
+    without knowing its users.
+    """
 
     def __init__(self, path: Path, audit: Audit) -> None:
         self._path = path
@@ -55,26 +58,26 @@ class UsersWatcher:
         self._seen = _Stamp.of(path)
         self.now = read_users(path)
         self.on_change: list[Callable[[Users, Users], None]] = []
-        """Who is told of new users, with those before them."""
+        """Called with the old and the new users after each reload."""
         self._hurry = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Begin to look at the file now and then."""
+        """Start polling the file."""
         self._task = asyncio.get_running_loop().create_task(self._look_for_ever(), name="users")
 
     async def stop(self) -> None:
-        """Look no more."""
+        """Stop polling."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait((self._task,))
 
     def hurry(self) -> None:
-        """Read the file at once, changed or not: somebody wants to hear what it is worth."""
+        """Reload the file now, changed or not, so that the log reports the result."""
         self._hurry.set()
 
     def named(self, name: str) -> User | None:
-        """The user of this name, now."""
+        """The current entry of the user with this name."""
         return self.now.named(name)
 
     def digests_of(self, user: str) -> Sequence[str]:
@@ -92,8 +95,8 @@ class UsersWatcher:
                 self._hurry.clear()
                 self._seen = _UNREAD
             try:
-                after = await asyncio.to_thread(self._read_anew)  # to parse many users takes a while
-            except (ConfigFault, RuntimeError) as fault:  # or no thread could be started: not the last look
+                after = await asyncio.to_thread(self._read_anew)  # parsing many users is slow
+            except (ConfigFault, RuntimeError) as fault:  # or no thread could be started; keep polling
                 self._audit.acted(
                     "", "", "reload users", "faulty: they stay as they were", fault=str(fault)
                 )
@@ -102,7 +105,7 @@ class UsersWatcher:
                     self._go_by(after)
 
     def _read_anew(self) -> Users | None:
-        """The users of a file that has changed since it was seen last; raises `ConfigFault`."""
+        """The users if the file has changed since the last read, else None. Raises `ConfigFault`."""
         stamp = _Stamp.of(self._path)
         if stamp == self._seen:
             return None
@@ -113,7 +116,7 @@ class UsersWatcher:
             found = fault
         time.sleep(SETTLE_S)
         if _Stamp.of(self._path) != stamp:
-            return None  # it is being written: the next look is for that
+            return None  # it is being written; the next poll reads it
         self._seen = stamp
         if isinstance(found, ConfigFault):
             raise found

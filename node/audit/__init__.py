@@ -1,17 +1,15 @@
-"""audit: the store's own stream `$audit`, in which it can be read who did what to it.
+"""The system stream `$audit`, which records administrative actions and rejected credentials.
 
-What lives here
-    record     what an event of the stream says                                                  pure
-    allowance  how many there may be                                                             pure
-    trail      brings records into the stream, beside the node's work
+* `record`: the content of an audit event (pure).
+* `rate_limit`: bounds the number of records (pure).
+* `trail`: appends the records in the background.
 
-What is written down, and when, is decided by `observe.audit`: each record is a line of the node's log too.
+`observe.audit` decides what is recorded and when; each record is also a line in the node's log.
 
-Trade-offs
-    *The stream is in the control partition*, beside `$cluster`. Every node follows that, so no machine has
-    the only copy, and whoever reads or subscribes to all events of applications gets none of these. In
-    return a cluster that is restored from checkpoints begins a new one.
+The stream is in the control partition, like `$cluster`. Every node replicates that partition, so no machine
+has the only copy, and applications that read all events do not see these. The cost is that a cluster
+restored from checkpoints starts a new stream.
 
-    *The act comes first.* It waits for no record, and is done where none can be stored. What that costs is
-    counted, and the next record says so.
+An action never waits for its record, and runs even if the record cannot be stored. Dropped records are
+counted, and the next stored record reports the count.
 """

@@ -1,29 +1,29 @@
-"""How many records of a kind a node may store, so that nobody fills a disk by being refused.
+"""Limits a node's audit records of each kind, so that rejected requests cannot fill a disk.
 
-In a day that is `AT_ONCE` and one for each `EVERY_S`: 2,980 of each kind, 8,940 of all three. A record
-takes some 400 bytes, and never more than 4 KiB (`record`). So a node that is under attack day and night
-adds 4 MB a day to what each node has.
+The limit is a burst of `AT_ONCE` plus one per `EVERY_S`: 2,980 records of each kind a day, or 8,940 in all.
+A record takes about 400 bytes and at most 4 KiB (`record`), so a node under constant attack adds about 4 MB
+a day to every node's store.
 """
 
 from __future__ import annotations
 
 AT_ONCE = 100
-"""Records that may come in a moment, after a quiet time."""
+"""The largest burst of records."""
 EVERY_S = 30.0
-"""After so long there may be one more."""
+"""The time after which one more record is allowed."""
 
 
 class RecordLimiter:
-    """That of one kind. Times are seconds of any clock that never goes back."""
+    """The rate limiter for one kind of record. Times are monotonic seconds."""
 
     __slots__ = ("_whole_at_s",)
 
     def __init__(self) -> None:
         self._whole_at_s = float("-inf")
-        """When there may be `AT_ONCE` again."""
+        """When a full burst is available again."""
 
     def takes(self, now_s: float) -> bool:
-        """Whether there may be one more now. If so, it counts."""
+        """Whether one more record is allowed now. If so, it is counted."""
         whole_at_s = max(self._whole_at_s, now_s) + EVERY_S
         if whole_at_s - now_s > AT_ONCE * EVERY_S:
             return False

@@ -1,16 +1,17 @@
-"""What an event of `$audit` says. Its type is `ActDone`, `ActFailed` or `TurnedAway`, its data a JSON
-object::
+"""The content of an event in `$audit`.
 
-    at        when, by the clock of the node that saw it
-    node      which node that was
-    who       the user, or the key that was shown; "(nobody)" where nobody is asked for a name
-    address   from where; empty for what a node does by itself
+Its type is `ActDone`, `ActFailed` or `TurnedAway`, and its data is a JSON object::
+
+    at        the time, by the clock of the recording node
+    node      the recording node
+    who       the user, or the secret that was presented; "(nobody)" without authentication
+    address   the caller's address; empty for the node's own actions
     what      such as "remove n3", "make checkpoint daily", "ask over HTTP"
-    result    "done", the code of the error, or what was wrong with the credential
-    times     of who was turned away: how often since that address's record before
-    missing   if there are any: so many records of this node, before this one, are in its log alone
+    result    "done", the error code, or what was wrong with the credential
+    times     for `TurnedAway`: the rejections since that address's previous record
+    missing   if any: how many earlier records of this node are only in its log
 
-and what else is known of the act, such as `users`: those that a new file adds, removes and changes.
+An action may add fields, such as `users`: the users that a reloaded file adds, removes and changes.
 """
 
 from __future__ import annotations
@@ -25,21 +26,21 @@ from allsource.storage.model.printable import printable
 from allsource.storage.model.times import rfc3339
 
 TEXT_BYTES_MAX = 300
-"""Of each text. The line in the log has all of it."""
+"""The limit for each string. The log line has the full text."""
 
 
 class Record(NamedTuple):
-    """One event to be. `facts`: what it says beside where and when, `fitting`."""
+    """An audit event to be stored. `facts` holds the fields besides node and time, after `fitting`."""
 
     kind: str
     node: str
     at_us: int
     facts: Mapping[str, object]
     missing: int = 0
-    """Records before it that are not stored."""
+    """Earlier records that were dropped."""
 
     def event(self) -> NewEvent:
-        """The event, with an id of its own."""
+        """The event, with a new id."""
         data = {"at": rfc3339(self.at_us), "node": self.node, **self.facts}
         if self.missing:
             data["missing"] = self.missing
@@ -47,7 +48,7 @@ class Record(NamedTuple):
 
 
 def fitting(facts: Mapping[str, object]) -> dict[str, object]:
-    """The facts with texts that are fit to be shown, and no longer than `TEXT_BYTES_MAX`."""
+    """The fields, with strings made printable and truncated to `TEXT_BYTES_MAX`."""
     return {key: _cut(value) if isinstance(value, str) else value for key, value in facts.items()}
 
 

@@ -1,9 +1,9 @@
-"""Brings records into the stream `$audit`, behind the node's back: nothing waits for it.
+"""Appends audit records to the stream `$audit` in the background.
 
-`take` only puts a record into a queue. A task appends one after the other, as a client's append goes to
-whoever leads, and again with the same event id until it is known to be stored. Where there is no majority,
-records wait in memory. What finds no room there, or is too much (`allowance`), is counted: the log tells of
-it, and so does the next record that is stored.
+`take` only queues a record. A task appends the records one at a time through the normal write path, and
+retries each with the same event id until it is committed. Without a quorum, records wait in memory. Records
+that exceed the queue or the rate limit (`rate_limit`) are dropped; the log and the next stored record
+report how many.
 """
 
 from __future__ import annotations
@@ -26,15 +26,15 @@ from allsource.storage.model.expected import ANY
 from allsource.storage.model.partition import AUDIT_STREAM
 
 WAITING_MAX = 500
-"""Records in memory; with 4 KiB each, 2 MB."""
+"""The queue's capacity: at most 2 MB, at 4 KiB per record."""
 PAUSE_S = 0.5
-"""Between two attempts."""
+"""The delay between two attempts."""
 TIMEOUTS_US = 10_000_000
-"""The log tells of records that have waited for so long."""
+"""Records that have waited this long are reported in the log."""
 
 
 class AuditTrail:
-    """See the module's page. All but `start` is for the node's loop."""
+    """The queue of audit records and the task that stores them. Use it on the node's event loop."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class AuditTrail:
         steady_us: Callable[[], int],
         wall_us: Callable[[], int],
     ) -> None:
-        """`submit` gives None while this node takes no part. `steady_us`: a clock that never goes back."""
+        """`submit` returns None until this node has joined. `steady_us` is a monotonic clock."""
         self._node_id = node_id
         self._submit = submit
         self._log = log
@@ -54,14 +54,14 @@ class AuditTrail:
         self._allowances = {kind: RecordLimiter() for kind in KINDS}
         self._waiting: asyncio.Queue[Record] = asyncio.Queue(WAITING_MAX)
         self._missing = 0
-        """Records that are left out, and of which no later one will tell yet."""
+        """Dropped records that no queued record reports yet."""
         self._untold = 0
-        """Records that were taken, and of which the stream does not tell yet, one way or the other."""
+        """Records taken that are neither stored nor reported as missing in the stream yet."""
         self._left_out, self._held_up = LogBackoff(steady_us), LogBackoff(steady_us)
         self._task: asyncio.Task[None] | None = None
 
     def take(self, kind: str, facts: Mapping[str, object]) -> None:
-        """Have this stored, if there is room for it. Returns at once, and raises nothing."""
+        """Queue a record, or drop it if it exceeds a limit. Never blocks or raises."""
         self._untold += 1
         if self._waiting.full() or not self._allowances[kind].takes(self._steady_us() / 1_000_000):
             self._leave_out(1)
@@ -74,29 +74,31 @@ class AuditTrail:
         self._missing += records
         if self._left_out.holds():
             self._log.warning(
-                f"records are missing in {AUDIT_STREAM}: they are in this log alone", records=self._missing
+                f"records are missing in {AUDIT_STREAM}: they appear only in this log",
+                records=self._missing,
             )
 
-    # -- life
+    # -- lifecycle
 
     def start(self) -> None:
-        """Begin to store what is taken."""
+        """Start storing queued records."""
         self._task = asyncio.get_running_loop().create_task(self._store_for_ever(), name="audit")
 
     async def flush(self, timeout_s: float) -> None:
-        """Return when everything is stored that was taken, or after that time."""
+        """Wait until every queued record is stored, or until the timeout."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._waiting.join()
 
     async def stop(self) -> None:
-        """Store nothing more. The log tells how many records that leaves out."""
+        """Stop storing, and log how many records remain unstored."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait((self._task,))
         if self._untold:
             self._log.warning(
-                f"stops before all is stored in {AUDIT_STREAM}: the rest is in this log alone",
+                f"stopping before all records are stored in {AUDIT_STREAM}: the rest appear only in this "
+                "log",
                 records=self._untold,
             )
 
@@ -112,7 +114,7 @@ class AuditTrail:
             self._waiting.task_done()
 
     async def _is_stored(self, record: Record) -> bool:
-        """Store it, however long that takes; False if it is refused for good."""
+        """Store a record, retrying without limit. Returns False if it is rejected permanently."""
         chunks = pack_events([record.event()], compress=False)
         request = AppendRequest((AppendPart(AUDIT_STREAM, ANY, chunks),))
         since_us = self._steady_us()
@@ -122,7 +124,7 @@ class AuditTrail:
             except (Unavailable, OutcomeUnknown) as error:
                 self._tell_of_waiting(since_us, error)
                 await asyncio.sleep(PAUSE_S)
-            except AllsourceError as error:  # such as a limit for events that is smaller than this one
+            except AllsourceError as error:  # for example, the record exceeds the event size limit
                 self._log.error(f"a record cannot be stored in {AUDIT_STREAM}", reason=error.message)
                 return False
             else:
@@ -131,7 +133,7 @@ class AuditTrail:
     async def _append(self, request: AppendRequest) -> None:
         submit = self._submit()
         if submit is None:
-            raise NoOwner("this node takes no part in the cluster yet")
+            raise NoOwner("this node has not joined the cluster yet")
         await asked(submit, request, AppendResult)
 
     def _tell_of_waiting(self, since_us: int, error: AllsourceError) -> None:

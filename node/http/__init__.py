@@ -1,30 +1,49 @@
-"""The HTTP door: JSON (or msgpack) in, one question to the service, an answer with an honest status.
+"""The HTTP API: parses a request, submits it to the service, and turns the result into a response.
 
-It lives here so that nothing else has to know HTTP. A request is read strictly (`bodies`, `queries`,
-`appends`), becomes one of `cluster.protocol.requests`, goes to the service, and its result or error
-becomes a body (`answers`) or an error with the status that tells the caller what to do next (`errors`).
-The door decides nothing about partitions, owners or versions, keeps no state, and never sees storage.
+No other package of the node knows HTTP. This one makes no decision about partitions, leaders or versions
+and never touches storage. Its own state is the open connections, their memory budget, the per-user queues
+and one parser thread.
 
-Whoever reaches the port may send anything, so what that costs is bounded before it is paid::
+Connections. Anyone who can reach the port can send anything, so every cost is bounded in advance::
 
-    listener     accepts as many connections as there are places (`budgets.descriptors`)
-    connection   each has a phase with a deadline or a least rate (`timeouts`), and counts what it holds
-    door         places, bytes (`limits.held_bytes_max`) and turns of the loop (`Ration`) of all together
-    guards       known hosts, no pages of other origins
-    bodies       JSON or msgpack, not compressed, not larger than an append can be
-    rawjson, json_bodies, msgpack_bodies   decoded by shape; large ones beside the loop
-    complaints   what the log hears of callers: one short line of each kind now and then
+    server               runs the application on one address
+    listener             connection slots, and the memory and loop budgets that connections share
+    connection           one connection: its phase, buffered bytes and protocol errors
+    connection_context   what handlers report to their connection
+    timeouts             the deadline or minimum rate of each phase
+    byte_budget          the memory limit (`limits.held_bytes_max`)
+    error_log            rate-limited log lines about clients
 
-What the door takes and answers is told by the door itself (`openapi`): `GET /v1/openapi.json`. Events of
-other systems come and go as CloudEvents (`cloudevents`).
+Requests::
 
-Trade-offs made here:
+    app                  the routes, probes and middleware
+    guards               Host and Origin checks, request signatures, the founding id
+    callers              authentication
+    admission            authorization and per-user limits
+    auditing             audit records of administrative requests
+    queries              path and query parameters
+    bodies               reads a body: JSON or msgpack, uncompressed, of bounded size
+    rawjson, json_bodies, msgpack_bodies    decode bodies by shape; large ones in a thread
+    appends              validates a decoded append
+    responses, errors    results and errors as responses
+    shapes, schemas      the types and JSON Schemas of bodies
 
-* JSON data is kept byte for byte: numbers, order of keys and white space are the writer's. So other white
-  space in a retry makes another event of it, which is answered as a conflict of ids.
-* Bodies are decoded by their shape, and data is checked and skipped, never built (`rawjson`,
-  `msgpack_bodies`): what a few bytes may become is bounded by what they are.
-* Unknown keys and query parameters are refused. A misspelt `expected_version` that was ignored would
-  append without the check that its sender relied on.
-* aiohttp costs some 100-200 us of CPU for each request. Who needs more speed uses the msgpack port.
+Routes::
+
+    streams              appends, reads and cluster status
+    cluster              the cluster map and membership changes
+    checkpoints          checkpoints and consistent cuts
+    subscriptions/       Server-Sent Events and WebSocket
+    cloudevents/         CloudEvents in and out
+    openapi/             the API's description of itself
+
+Trade-offs:
+
+* JSON data is stored byte for byte, with the writer's numbers, key order and white space. A retry with
+  different white space is therefore a different event, and gets an id conflict.
+* Event data is validated and skipped, never built into objects, so memory use is bounded by the body's
+  size.
+* Unknown keys and query parameters are rejected. Ignoring a misspelt `expected_version` would append
+  without the check that the sender relies on.
+* aiohttp costs about 100-200 us of CPU per request. The native port is faster.
 """

@@ -1,8 +1,7 @@
-"""What every request passes between the HTTP door and the service: is it granted, is it within its user's
-limits, and whose turn is it?
+"""Admits HTTP requests to the service: checks grants and per-user limits, and queues for a slot.
 
-The native door does the same in `node.native`, and requests wait in its connections. Here each has a task
-that waits.
+`node.native` does the same for the native API, where requests wait in their connections. Here each request
+waits in its own task.
 """
 
 from __future__ import annotations
@@ -23,8 +22,8 @@ from allsource.storage.model.errors import AllsourceError, Overloaded
 
 
 class Admission:
-    """What users have under way at this node, and used of it. `now_us`: a monotonic clock. `refused` hears
-    of each request that does not get through."""
+    """The users' queues and accounts on this node. `now_us` is a monotonic clock. `refused` is called for
+    each rejected request."""
 
     def __init__(
         self,
@@ -48,7 +47,7 @@ class Admission:
 
 
 class Entry(NamedTuple):
-    """A request whose turn it is: what is left of its time, how to answer it, and who asks."""
+    """An admitted request: its remaining time, its reply callback and its user."""
 
     timeout_ms: int
     reply: Reply
@@ -56,7 +55,7 @@ class Entry(NamedTuple):
 
 
 class UserAdmission:
-    """The way of one user's requests to the service. Without a `admission` nobody waits."""
+    """Admits the requests of one user. Without an `admission`, no request waits."""
 
     def __init__(self, user: User, admission: Admission | None) -> None:
         self._user = user
@@ -65,19 +64,21 @@ class UserAdmission:
         self._queue = None if admission is None else admission.queue_of(self._name)
 
     def allows(self, request: Request) -> bool:
-        """Whether the user may ask this."""
+        """Whether the user may make this request."""
         return refusal(self._user, request) is None
 
     def check(self, request: Request) -> None:
-        """Raise `AccessDenied` unless the user may ask this."""
+        """Raise `AccessDenied` unless the user may make this request."""
         if (refused := refusal(self._user, request)) is not None:
             if self._admission is not None:
                 self._admission.refused(refused)
             raise refused
 
     async def enter(self, request: Request, timeout_ms: int, reply: Reply) -> Entry:
-        """Wait until it is the request's turn; the service has to answer it then. Raises as `check`, or
-        `Overloaded` if the user has used too much, or its turn does not come in time."""
+        """Wait for an in-flight slot, which is released when the returned `reply` is called.
+
+        Raises `AccessDenied`, or `Overloaded` if the user is over a limit or no slot is free in time.
+        """
         self.check(request)
         reply = veiled(self._user, request, reply)
         admission, queue = self._admission, self._queue
@@ -98,12 +99,13 @@ class UserAdmission:
         return Entry(left_ms, answered, self._name)
 
     def rests(self, more: int) -> None:
-        """So many more of its requests (or fewer) wait for news: they take no place."""
+        """Release the slots of `more` requests that start a long poll; a negative number takes slots
+        back."""
         if self._queue is not None:
             self._queue.share.ended(more)
 
     def _admitted(self, request: Request, reply: Reply, accounts: Accounts, queue: _Queue) -> Reply:
-        """As `Accounts.admit`; who is refused gives back the place that it was given."""
+        """Like `Accounts.admit`, but releases the request's slot on rejection."""
         try:
             return accounts.admit(self._user.name, request, reply)
         except Overloaded:
@@ -112,8 +114,10 @@ class UserAdmission:
 
 
 class _Queue:
-    """One user's requests over HTTP that wait for their turn (`shares.Waiter`). Who came first goes first,
-    and is given the place itself: one that was only promised would go to whoever asks just then."""
+    """One user's HTTP requests that wait for a slot, first come first served (`fair_share.Waiter`).
+
+    A freed slot is handed directly to the first waiter, so a newer request cannot take it.
+    """
 
     def __init__(self, share: UserWindow, now_us: Callable[[], int]) -> None:
         self.share = share
@@ -121,7 +125,7 @@ class _Queue:
         self._turns: deque[tuple[Request, asyncio.Future[None]]] = deque()
 
     async def turn(self, request: Request, timeout_ms: int) -> int:
-        """Return when the request counts as under way, with what is left of its time in milliseconds."""
+        """Wait for a slot, and return the request's remaining time in milliseconds."""
         begun_us = self._now_us()
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._turns.append((request, turn))
@@ -132,18 +136,21 @@ class _Queue:
             async with asyncio.timeout(timeout_ms / 1000):
                 await turn
         except BaseException as error:
-            if not turn.cancelled():  # its turn came in the same moment
+            if not turn.cancelled():  # it was given a slot at the same moment
                 self.share.ended(1)
             if isinstance(error, TimeoutError):
-                raise Overloaded("its time was over before its turn; nothing was done") from None
+                raise Overloaded(
+                    "the request timed out while waiting for an in-flight slot; nothing was done, retry "
+                    "later"
+                ) from None
             raise
         return max(1, timeout_ms - (self._now_us() - begun_us) // 1000)
 
     def go_on(self) -> None:
-        """Let those begin for whom there is room."""
+        """Start as many waiting requests as there are free slots."""
         while self._turns:
             request, turn = self._turns[0]
-            if not turn.done():  # else nobody waits for it any more
+            if not turn.done():  # else it has timed out or was cancelled
                 if self.share.room(self, self._now_us(), request) <= 0:
                     return
                 self.share.under_way += 1

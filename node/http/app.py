@@ -1,6 +1,6 @@
-"""The HTTP application: routes, probes, and what happens to every request and answer.
+"""The HTTP application: routes, probes, and the middleware that every request passes.
 
-Probes are not part of the service: a node that cannot serve anything must still say so.
+The probes bypass the service, so that a node that cannot serve can still report it.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import PARTITION_COUNT
 
 METRICS_EFFORT = 32 << 10
-"""To render `/metrics` takes some 4 ms, like parsing so many bytes: two in a turn of the loop."""
+"""The cost of rendering `/metrics` (about 4 ms) in bytes parsed: two scrapes per loop iteration."""
 
 _PATTERN = re.compile(r":[^}]*}")
-"""What a path parameter must match, for aiohttp: no reader of a list of routes needs it."""
+"""aiohttp's pattern in a path parameter, which is removed from the list of routes."""
 
 
 def make_app(
@@ -59,13 +59,18 @@ def make_app(
     admission: Admission | None = None,
     founding_id: Callable[[], str] = str,
 ) -> web.Application:
-    """The application. `metrics_render` gives a body and its content type; `readiness` names, one sentence
-    each, what this node still waits for (nothing: it is ready). `answered` is told the status of each
-    answer. Without `checkpoints` there is no `/v1/checkpoints`. `controller` changes the members for who
-    signs with one of `secrets`, the nodes' keys; without one nobody can. `hosts` are the names under which
-    a browser may ask. `callers` finds out who asks; without it nobody is asked for a name.
-    With a `admission` users have limits, and wait for each other. `founding_id` gives the cluster's, or
-    an empty string while this node has none."""
+    """Build the application.
+
+    - `metrics_render` returns a body and its content type.
+    - `readiness` returns one sentence for each thing that the node still waits for; none means ready.
+    - `answered` is called with the status of each response.
+    - `checkpoints` enables `/v1/checkpoints`.
+    - `controller` applies membership changes signed with one of the cluster `secrets`.
+    - `hosts` are the accepted `Host` names.
+    - `callers` authenticates requests; without it, no credential is required.
+    - `admission` applies per-user limits and fair queueing.
+    - `founding_id` returns the cluster's founding id, or an empty string while this node has none.
+    """
     every_answer = _every_answer(answered, default_complaints(), hosts or Hosts(), callers, founding_id)
     audit = audit or default_audit()
     app = web.Application(middlewares=[every_answer], client_max_size=0)
@@ -113,7 +118,7 @@ def _own_routes(
 def _described(
     others: Sequence[str], limits: Limits, partitions: int, *, asks_who: bool
 ) -> list[web.RouteDef]:
-    """The routes that say what there is, beside the `others`."""
+    """The routes that describe the API: the index, OpenAPI and AsyncAPI. `others` are all other routes."""
     routes = [*others, "GET /v1", f"GET {OPENAPI}", f"GET {ASYNCAPI}"]
     description = msgspec.json.encode(document(routes, limits, partitions, asks_who=asks_who))
     of_subscriptions = msgspec.json.encode(asyncapi.document(partitions))
@@ -147,7 +152,7 @@ def _every_answer(
     callers: Callers | None,
     founding_id: Callable[[], str],
 ) -> Middleware:
-    """Every answer passes here: whatever a handler raises becomes the one shape, never a traceback."""
+    """The middleware: runs the guards, and turns any exception into an error response."""
 
     async def answer_to(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
@@ -162,14 +167,14 @@ def _every_answer(
         except web.HTTPException as error:
             return http_error(request, error)
         except Exception as error:  # the last line of defence
-            complaints.defect("unexpected error in the HTTP door", error, path=request.path[:200])
+            complaints.defect("unexpected error in the HTTP API", error, path=request.path[:200])
             return internal_error(request)
 
     @web.middleware
     async def every_answer(request: web.Request, handler: Handler) -> web.StreamResponse:
         connection_context_of(request).begun(request.can_read_body)
         response = await answer_to(request, handler)
-        if not request.content.is_eof():  # the next request would begin in the middle of this one's body
+        if not request.content.is_eof():  # the rest of this body would be parsed as the next request
             response.force_close()
         answered(response.status)
         return response

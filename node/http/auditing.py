@@ -1,4 +1,4 @@
-"""What operators do over HTTP, written down: who, from where, what, and what came of it."""
+"""Writes audit records for administrative HTTP requests: who, from where, what, and the result."""
 
 from __future__ import annotations
 
@@ -24,12 +24,15 @@ async def written_down(
     *,
     repeats: bool = False,
 ) -> _T:
-    """What the act returns or raises. `user`: who does it, if that is not the request's caller. `repeats`:
-    a program does it, and asks each second until it may."""
+    """Await `act` and audit its outcome.
+
+    `user` overrides the request's caller. `repeats` marks an action that a program retries every second,
+    whose failures are logged at a limited rate.
+    """
     who, address = (user or caller_of(request).user).name, request.remote or ""
     try:
         found = await act
-    except Exception as error:  # one of ours has a code too: what was begun may stand
+    except Exception as error:  # audit internal errors too: the action may have taken effect
         code = error.code if isinstance(error, AllsourceError) else AllsourceError.code
         (audit.turned_away if repeats else audit.acted)(who, address, what, code)
         raise

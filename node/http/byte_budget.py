@@ -1,10 +1,10 @@
-"""Bytes that the HTTP door may hold."""
+"""The memory budget of the HTTP API."""
 
 from __future__ import annotations
 
 
 class ByteBudget:
-    """Bytes that may be held at one time, by all together."""
+    """The bytes that all connections together may hold at one time."""
 
     def __init__(self, most: int) -> None:
         self.most = most
@@ -15,5 +15,5 @@ class ByteBudget:
         return max(0, self.most - self.held)
 
     def change(self, by: int) -> None:
-        """Hold so many more, or fewer: whether there is room is asked before."""
+        """Adjust the bytes held. The caller checks `room` first."""
         self.held += by

@@ -1,13 +1,14 @@
-"""Who asks, where the cluster knows users: found before a request's body is read.
+"""Authenticates HTTP requests if the cluster has a users file, before the handler reads the body.
 
-One of these speaks for a request, in this order::
+The first of these credentials that is present decides::
 
-    X-Allsource-Signature: ...        sealed with the nodes' key (`config.admin_key`): may do everything
-    Authorization: Bearer TOKEN       a user's token, or the clients' key: may read, append and consume
-    everything the connection's certificate      names a user
+    X-Allsource-Signature: ...      signed with the cluster secret (`config.admin_key`): may do everything
+    Authorization: Bearer TOKEN     a user's token, or the client secret, which may read, append and
+                                    consume everything
+    the connection's certificate    names a user
 
-Only the probes are answered without any. What each route takes is in `ROLE_OF`; what a user may ask the
-service is `access.refusal`'s to say.
+Only the probes need no credential. `ROLE_OF` gives the role that each route requires;
+`node.admission.authorization` decides on requests to the service.
 """
 
 from __future__ import annotations
@@ -33,10 +34,10 @@ from allsource.node.observe.audit import Audit
 from allsource.storage.model.errors import Rejected
 
 SEALED_BYTES_MAX = 64 << 10
-"""Of a body that comes with a seal: it is read before anybody knows whose it is."""
+"""The limit for a signed body, which has to be read before the caller is authenticated."""
 
 PROBES = frozenset(("GET /health/live", "GET /health/ready"))
-"""Answered to everybody."""
+"""The routes that need no authentication."""
 
 ROLE_OF: Mapping[str, Role | None] = {
     "GET /v1": None,
@@ -64,48 +65,50 @@ ROLE_OF: Mapping[str, Role | None] = {
     "DELETE /v1/checkpoints/{name}": "ops",
     "GET /metrics": "ops",
 }
-"""The role that a route takes. None: any user may ask, and what is asked for decides."""
+"""The role that each route requires. None: any user may call it, subject to the grants for the request."""
 
 
 class Unauthorized(Rejected):
-    """Nobody known asks: send `Authorization: Bearer TOKEN`."""
+    """The credential is missing or invalid: send `Authorization: Bearer TOKEN`."""
 
     code = "unauthorized"
 
 
 class Caller(NamedTuple):
-    """Who asks, and what has proved it."""
+    """An authenticated caller and its credential."""
 
     user: User
     credential: str = ""
     users: UsersWatcher | None = None
-    """Those of whom it was one; None where nobody is known by name."""
+    """The users file that the caller is listed in; None for a caller without a user entry."""
 
     def counts(self, now: Users) -> bool:
-        """Whether the caller still has all that it had when it came."""
+        """Whether the caller still has its credential and all the rights that it was admitted with."""
         return self.user.has_key or now.keeps(self.user, self.credential)
 
     def check_again(self) -> None:
-        """Raise `Unauthorized` if the caller has lost something since it was admitted. Whoever has waited,
-        for a body, a turn or an answer, asks this before it acts or shows anything."""
+        """Raise `Unauthorized` if the credential or a grant was revoked since the caller was admitted.
+
+        After waiting for a body, a slot or a result, call this before acting or responding.
+        """
         if self.users is not None and not self.counts(self.users.now):
-            raise Unauthorized("what you have shown counts no more, or a grant was taken away")
+            raise Unauthorized("your credential or one of your grants was revoked")
 
 
 _CALLER = web.RequestKey("caller", Caller)
 _ANYBODY = Caller(User("", grants=(Grant(frozenset(("ops",))),), has_key=True))
-"""Who asks where nobody is known by name. Changes of the members are signed there too."""
+"""The caller if there is no users file. Membership changes must still be signed."""
 
 
 def caller_of(request: web.BaseRequest) -> Caller:
-    """Who asks."""
+    """The caller of a request."""
     found: Caller = request.get(_CALLER, _ANYBODY)
     return found
 
 
 class Callers:
-    """See the module's page. `client_secrets` and `secrets`: the clients' and the nodes' keys, and those
-    before them. `accounts` counts the users' connections."""
+    """Authenticates requests. `client_secrets` and `secrets` hold the current and previous client and
+    cluster secrets. `accounts` counts the users' connections."""
 
     def __init__(
         self,
@@ -122,7 +125,8 @@ class Callers:
         self._audit = audit
 
     async def admit(self, request: web.Request) -> None:
-        """Find out who asks; raises `Unauthorized`, or `AccessDenied` if that takes a role."""
+        """Authenticate a request. Raises `Unauthorized`, or `AccessDenied` if the route's role is
+        missing."""
         route = _route_of(request)
         if route in PROBES:
             return
@@ -139,7 +143,7 @@ class Callers:
         request[_CALLER] = caller
 
     def _count(self, request: web.Request, user: str, accounts: Accounts) -> None:
-        """The connection speaks for this user; raises `Overloaded` if it has too many."""
+        """Count the connection for this user. Raises `Overloaded` at the user's connection limit."""
         holder = connection_context_of(request)
         is_new = accounts.user_behind(holder) is None
         if (refused := accounts.connected(holder, user)) is not None:
@@ -154,7 +158,7 @@ class Callers:
             fault = fault_of(given, self._secrets, request.method, request.raw_path, body)
             if fault is not None:
                 self._turn_away(
-                    request, f"what proves that you know the nodes' key does not count: {fault}"
+                    request, f"the request is not validly signed with the cluster secret: {fault}"
                 )
             return Caller(WITH_NODES_KEY)
         if "Authorization" in request.headers:
@@ -172,7 +176,7 @@ class Callers:
         return None if user is None else Caller(user, digest_of(text), self.users)
 
     def _turn_away(self, request: web.Request, why: str = "") -> NoReturn:
-        """Tell the caller, and the audit now and then."""
+        """Audit the failed authentication and raise `Unauthorized`."""
         token = read_access_token(_bearer_in(request))
         is_given = bool({SIGNATURE_HEADER, "Authorization"} & request.headers.keys())
         self._audit.turned_away(
@@ -182,15 +186,15 @@ class Callers:
             "wrong key or token" if is_given else "no token",
         )
         raise Unauthorized(
-            why or "what you have shown is not known here: another token, or one that was taken out"
+            why or "the token is not valid for this cluster: it is wrong, or was revoked"
             if is_given
-            else "this cluster knows its users: send 'Authorization: Bearer TOKEN'"
-            " (`allsource users add` makes a token)"
+            else "this cluster requires authentication: send 'Authorization: Bearer TOKEN' (`allsource "
+            "users add` creates a token)"
         )
 
 
 def _route_of(request: web.Request) -> str:
-    """`METHOD /path` as in the table; empty where there is nothing to be had."""
+    """The route as `METHOD /path`; empty if no route matched."""
     info = request.match_info
     if info.http_exception is not None or info.route.resource is None:
         return ""

@@ -1,4 +1,4 @@
-"""`/v1/checkpoints`: have this node copy what it has stored, and list the copies.
+"""`/v1/checkpoints` and `/v1/cut`: create, list and remove this node's checkpoints.
 
 ::
 
@@ -6,16 +6,16 @@
         200 {"node", "commit_indexes": [index or null, ...]}; see `node.cut`
     POST /v1/checkpoints {"name": "before-upgrade", "cut"?: [index, ...]}
         201 {"name", "node", "path", "taken", "size_bytes"}
-        400 no such name can be given · 409 it is taken, or there are too many · 501 not with this backend
-        503 the disk is nearly full, or another checkpoint is being made
-        500 "checkpoint_failed": it cannot be made there, and nothing of it is left
+        400 invalid name · 409 the name exists, or too many checkpoints · 501 unsupported by the backend
+        503 the disk is nearly full, or another checkpoint is in progress
+        500 "checkpoint_failed": it could not be created, and nothing of it remains
     GET  /v1/checkpoints
-        200 {"node", "checkpoints": [...]}; "taken" is null of one that was opened as a repository
+        200 {"node", "checkpoints": [...]}; "taken" is null for one that was opened as a repository
     DELETE /v1/checkpoints/{name}
-        200 what it was · 404 there is none
-        500 "checkpoint_failed": it is in use, or no checkpoint any more
+        200 the removed checkpoint · 404 not found
+        500 "checkpoint_failed": it is in use, or is no longer a checkpoint
 
-A request is about the node that it is sent to, and is never forwarded.
+A request concerns only the node that receives it, and is never forwarded.
 """
 
 from __future__ import annotations
@@ -38,7 +38,12 @@ from allsource.storage.model.entry import NUMBERS_END
 BODY_BYTES_MAX = 32 << 10
 """Enough for a name and a cut of 1024 partitions."""
 
-_Name = Annotated[str, msgspec.Meta(description="The folder's name.", extra_json_schema=schemas.CHECKPOINT)]
+_Name = Annotated[
+    str,
+    msgspec.Meta(
+        description="The name of the checkpoint's directory.", extra_json_schema=schemas.CHECKPOINT
+    ),
+]
 _Cut = Annotated[
     list[Annotated[int, msgspec.Meta(ge=1, lt=NUMBERS_END)]],
     msgspec.Meta(description="The commit index of each partition at one instant. Restore ends there."),
@@ -59,7 +64,7 @@ class ReadCut(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Checkpoints(Protocol):
-    """What the door needs of the node; `node.checkpoints` is it."""
+    """What these routes need from the node; `node.checkpoints` implements it."""
 
     async def commit_indexes(self, *, hold: bool) -> dict[str, Any]: ...
 

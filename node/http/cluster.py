@@ -1,4 +1,4 @@
-"""`/v1/cluster/...`: read the cluster map, and change who belongs to the cluster.
+"""`/v1/cluster/...`: read the cluster map and change the members.
 
 ::
 
@@ -8,13 +8,14 @@
     POST /v1/cluster/remove   {"map_version", "node", "dead"?: bool}
     POST /v1/cluster/replace  {"map_version", "node"}
     POST /v1/cluster/join     {"id", "host", "port", "http_port", "zone"?, "replica_id", "partitions",
-                               "replication_factor"}     from a node that wants to belong to the cluster
-        200 the cluster map, after the change · 403 not signed with the nodes' key · 400 what to do instead
-        409 "map_changed": the map has another version by now, so the plan may not be what was agreed to
+                               "replication_factor"}     sent by a new node
 
-What a change means is decided by `cluster.membership.changes`; that it happens once and everywhere is the
-steward's part. A change is signed, and names the version of the map that it was planned for: who reads it
-on its way can neither change it nor use it again. (To join twice changes nothing.)
+    200 the cluster map after the change · 403 not signed with the cluster secret · 400 invalid change
+    409 "map_changed": the map has a newer version, so the approved plan may be out of date
+
+`cluster.membership.changes` computes the new map, and the controller commits it exactly once. A change is
+signed and names the map version that it was planned for, so an eavesdropper can neither alter nor replay
+it. (Joining twice has no effect.)
 """
 
 from __future__ import annotations
@@ -41,13 +42,13 @@ from allsource.node.observe.audit import Audit
 from allsource.storage.model.errors import InvalidRequest, NoOwner
 
 CHANGE_BYTES_MAX = 64 << 10
-"""Fifteen members with the longest names that there are need half of it."""
+"""Twice the size of fifteen members with the longest allowed names."""
 
 Change = Callable[[ClusterMap], ClusterMap]
 
 
 class Controller(Protocol):
-    """What the door needs of the node; `node.reconcile.controller` is it."""
+    """What these routes need from the node; `node.reconcile.controller` implements it."""
 
     @property
     def map(self) -> ClusterMap:
@@ -68,7 +69,7 @@ class Controller(Protocol):
 
 
 _Factor = Annotated[
-    int, msgspec.Meta(ge=1, le=NODES_MAX, description="On how many members each partition is.")
+    int, msgspec.Meta(ge=1, le=NODES_MAX, description="The number of replicas of each partition.")
 ]
 _Port = Annotated[int, msgspec.Meta(extra_json_schema={"minimum": 1, "maximum": 65_535})]
 _Name = Annotated[str, msgspec.Meta(extra_json_schema={"pattern": "^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$"})]
@@ -78,7 +79,7 @@ _Version = Annotated[
 
 
 class ListedMember(msgspec.Struct, forbid_unknown_fields=True):
-    """A member as a cluster's file has it."""
+    """A member as listed in the config file."""
 
     id: _Name
     host: str
@@ -88,7 +89,7 @@ class ListedMember(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Newcomer(ListedMember, forbid_unknown_fields=True, kw_only=True):
-    """A node that wants to belong to the cluster, with what its file says of the cluster."""
+    """A node that asks to join, with the cluster settings from its config file."""
 
     replica_id: Annotated[str, msgspec.Meta(description="The id of its data directory.")]
     partitions: int
@@ -100,21 +101,21 @@ class _Change(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class ApplyMembers(_Change, forbid_unknown_fields=True, kw_only=True):
-    """All members that there are to be."""
+    """The complete list of target members."""
 
     members: list[ListedMember]
     replication_factor: _Factor
 
 
 class RemoveMember(_Change, forbid_unknown_fields=True, kw_only=True):
-    """The member that is to leave."""
+    """The member to remove."""
 
     node: str
-    dead: Annotated[bool, msgspec.Meta(description="It is down, and is to be out at once.")] = False
+    dead: Annotated[bool, msgspec.Meta(description="The member is down: remove it immediately.")] = False
 
 
 class ReplaceMember(_Change, forbid_unknown_fields=True, kw_only=True):
-    """The member whose data directory is gone for good."""
+    """The member whose data directory is permanently lost."""
 
     node: str
 
@@ -125,13 +126,13 @@ _Wish = TypeVar("_Wish", bound=msgspec.Struct)
 def cluster_routes(
     secrets: Sequence[str], controller: Callable[[], Controller | None], audit: Audit
 ) -> list[web.RouteDef]:
-    """The five rows. `secrets`: the nodes' key, and the one before while it is changed. `controller` gives
-    None while this node takes no part."""
+    """The five routes. `secrets` holds the cluster secret and, during a rotation, the previous one.
+    `controller` returns None until this node has joined."""
 
     def present() -> Controller:
         found = controller()
         if found is None:
-            raise NoOwner("this node takes no part in the cluster yet; ask another one")
+            raise NoOwner("this node has not joined the cluster yet; use another node")
         return found
 
     async def shown(request: web.Request) -> web.Response:
@@ -197,8 +198,8 @@ async def _replace(controller: Controller, wish: ReplaceMember) -> ClusterMap:
 async def _join(controller: Controller, wish: Newcomer) -> ClusterMap:
     if wish.partitions != controller.map.partitions:
         raise InvalidRequest(
-            f"this cluster has {controller.map.partitions} partitions for its life, not {wish.partitions}:"
-            f" change the file of {wish.id}"
+            f"this cluster has {controller.map.partitions} partitions, not {wish.partitions}, and the "
+            f"number cannot change: correct the config file of {wish.id}"
         )
     newcomer = _member(wish, wish.replica_id)
     return await controller.change(
@@ -213,7 +214,7 @@ def _whom(wish: msgspec.Struct) -> str:
 
 
 def _member(one: ListedMember, replica_id: str = "") -> Member:
-    """The member that a body describes, if its values are such as a cluster's file may have."""
+    """The member that a body describes, validated like a node in the config file."""
     for key, knob in fields_of(NodeSettings).items():
         if text := str(getattr(one, key, "")):
             try:

@@ -1,14 +1,14 @@
-"""One HTTP connection: aiohttp's protocol, with an account of what it holds and how long it takes.
+"""One HTTP connection: aiohttp's protocol, plus memory accounting and timeouts.
 
-Three things are done here that aiohttp leaves open:
+This class adds three things that aiohttp lacks:
 
-* **Time and bytes.** What the connection is doing is a `Phase`; the door looks at all connections once
-  a second and drops those that are overdue (`timeouts`). Every byte that arrived and is not answered
-  yet, and every byte of an answer that was not read yet, is counted against the door's budget.
-* **Turns.** What a socket brings is handed to aiohttp in this turn of the loop or a later one (`Ration`).
-* **Errors.** aiohttp answers what it cannot parse by itself, without the application: a page that
-  repeats what the client sent, and a traceback in the log. Here it gets the door's error shape and the
-  log a short line now and then; whatever a socket brings raises no further than this class.
+* **Timeouts and memory limits.** A connection is in one `Phase`. The listener checks all connections once a
+  second and drops the overdue ones (`timeouts`). Received bytes that have no response yet, and unread
+  response bytes, count against the listener's budget.
+* **Time slicing.** Received data goes to aiohttp in this loop iteration or a later one (`AcceptBudget`).
+* **Protocol errors.** For input that it cannot parse, aiohttp would echo the input and log a traceback.
+  Here the client gets the common error shape, and the log a rate-limited line. No exception caused by input
+  escapes this class.
 """
 
 from __future__ import annotations
@@ -32,26 +32,26 @@ from allsource.node.http.timeouts import Phase, TimeoutWatch
 _T = TypeVar("_T")
 
 LINGER_S = 2.0
-"""How long the rest of an unwanted body is read and thrown away, so that its sender sees the answer."""
+"""How long the rest of a rejected body is read and discarded, so that the sender sees the response."""
 
 AHEAD_MAX = 64 << 10
-"""Bytes of further requests that may come before the answer to the one that is under way."""
+"""Bytes of pipelined requests that may arrive before the current request has its response."""
 
 UNSENT_BYTES = 128 << 10
-"""What the kernel may have of an answer before it is sent. It would take megabytes, and then for a minute
-nothing more of a reader who gets on: it asks for more when half of this has left."""
+"""The kernel's limit for unsent response bytes. By default it takes megabytes and asks for more only when
+half is sent, so a slow but steady reader would appear stalled for a minute."""
 UNTAKEN_BYTES = 64 << 10
-"""Of an answer: what a transport may have before those who write to it wait."""
+"""Response bytes that a transport may buffer before writers wait."""
 TAKEN_S = 0.001
-"""After this it is looked whether an answer was taken, and then each time a quarter later: so the next
-request waits little longer than it must."""
+"""The first delay in polling whether a response was read. Each delay is a quarter longer, so the next
+request waits little longer than necessary."""
 
 MESSAGES_BYTES = 4 << 10
-"""Of what a WebSocket's client says, in one turn of the loop: they may be 700 pings, which take as long
-as a turn's packets."""
+"""Bytes from a WebSocket client that are handled per loop iteration. They may be 700 pings, which take as
+long as one iteration's packets."""
 
 _NO_ROOM_BODY = (
-    b'{"error":"overloaded","message":"this node holds as many bytes for HTTP requests as it may; '
+    b'{"error":"overloaded","message":"this node has reached its memory limit for HTTP requests; '
     b'nothing was done, try again later","definite":true}\n'
 )
 _NO_ROOM = (
@@ -61,7 +61,7 @@ _NO_ROOM = (
 
 
 class HttpConnection(web.RequestHandler, ConnectionContext):
-    """See the module's page."""
+    """An aiohttp connection with timeouts, memory accounting and time slicing."""
 
     def __init__(
         self,
@@ -77,7 +77,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
             access_log=None,  # type: ignore[arg-type]  # None turns it off; aiohttp's annotation forgets that
             keepalive_timeout=10 * door.timeouts.idle_s,  # ours is shorter
             lingering_time=LINGER_S,
-            auto_decompress=False,  # 16 KiB can become 16 MiB: `bodies` refuses what is compressed
+            auto_decompress=False,  # 16 KiB can become 16 MiB: `bodies` rejects compression
         )
         self._door = door
         self._certificates = certificates
@@ -89,7 +89,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         self._queued: deque[bytes] = deque()
         self._is_paused = False
         self._end: Callable[[], object] | None = None
-        """What to call at the end, where an answer goes on without one."""
+        """For a streaming response: called when the connection closes."""
         self._at_end: list[Callable[[], object]] = []
 
     # -- from the transport
@@ -115,7 +115,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        if not data:  # aiohttp asks itself to look again at what it has buffered
+        if not data:  # aiohttp calls this to process its own buffer again
             self._feed(data)
         elif self._account_for(len(data)):
             for packet in [data] if self._end is None else _pieces(data):
@@ -128,14 +128,14 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
     def set_parser(
         self, parser: WebSocketReader, data_received_cb: Callable[[], None] | None = None
     ) -> None:
-        """aiohttp speaks WebSocket from now on. What the client has said too early takes its turns too."""
+        """Switch to WebSocket. Data that the client sent early is time-sliced too."""
         early, self._message_tail = _pieces(self._message_tail), b""
         super().set_parser(parser, data_received_cb)
         self._queued.extendleft(reversed(early))
         self._ask_for_turns(early)
 
     def _cost(self, packet: bytes) -> int:
-        """Of the packets of a turn."""
+        """The packet's cost, in units of `PACKETS_PER_TURN`."""
         return 1 + len(packet) // (
             PACKET_BYTES if self._end is None else MESSAGES_BYTES // PACKETS_PER_TURN
         )
@@ -170,19 +170,19 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         if self._queued and self.transport is not None:
             self.transport.pause_reading()
 
-    # -- what it holds
+    # -- memory accounting
 
     def _account_for(self, size: int) -> bool:
-        """Whether what has arrived may be kept; else the connection is ending."""
+        """Charge received bytes to the budget. Returns False if the connection is closed instead."""
         phase = self._watch.phase
         if phase is Phase.CLOSING or self._end is not None:
-            return True  # it is thrown away, or read at once: grants of a WebSocket
+            return True  # discarded, or handled at once (WebSocket credit)
         if phase is Phase.IDLE:
             self._enter(Phase.HEAD)
         elif phase in (Phase.WORKING, Phase.ANSWER):
             self._ahead += size
             if self._ahead > AHEAD_MAX:
-                self.drop("HTTP: a client sent too much ahead of its answers")
+                self.drop("HTTP: a client pipelined too many bytes; connection closed")
                 return False
         self._watch.moved(size)
         if size > self._door.budget.room():
@@ -192,13 +192,15 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         return True
 
     def _refuse_for_want_of_room(self) -> None:
-        self._door.complaints.client("HTTP: no room for what clients send", held=self._door.budget.held)
+        self._door.complaints.client(
+            "HTTP: memory limit reached; connection closed", held=self._door.budget.held
+        )
         if self._watch.phase in (Phase.HEAD, Phase.BODY) and self.transport is not None:
-            self.transport.write(_NO_ROOM)  # no answer has been begun
+            self.transport.write(_NO_ROOM)  # no response has started
             self._enter(Phase.CLOSING)
             self.force_close()
         else:
-            self.drop("HTTP: no room for what clients send")
+            self.drop("HTTP: memory limit reached; connection closed")
 
     def _hold(self, size: int) -> None:
         self._door.budget.change(size - self._held)
@@ -208,11 +210,11 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         self._watch.enter(phase, self._clock())
         makes_room = phase in (Phase.IDLE, Phase.HEAD)
         if phase is Phase.CLOSING and self.transport is not None:
-            makes_room = not self.transport.get_write_buffer_size()  # with TLS, a goodbye is waited for
+            makes_room = not self.transport.get_write_buffer_size()  # TLS waits for close_notify
         self._door.is_waiting(self, makes_room)
 
     def look(self, now: float) -> None:
-        """Once a second: drop the connection if it has used up the door's patience."""
+        """Called once a second. Drops the connection if it has timed out."""
         transport = self.transport
         if transport is None:
             return
@@ -226,19 +228,19 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
             self.drop("HTTP: a connection was too slow")
 
     def drop(self, why: str) -> None:
-        """End the connection at once, whatever it is doing."""
+        """Abort the connection, whatever its phase."""
         self._door.complaints.client(why, phase=self._watch.phase.value)
         if self.transport is not None:
             self.transport.abort()
 
-    # -- Holder: what a request's handlers tell
+    # -- ConnectionContext: calls from request handlers
 
     def begun(self, has_body: bool) -> None:
         self._ahead = 0
         self._enter(Phase.BODY if has_body else Phase.WORKING)
 
     def room_for(self, size: int) -> bool:
-        return size <= self._door.budget.room() + self._held  # some of it has come already
+        return size <= self._door.budget.room() + self._held  # part of it has already arrived
 
     def received(self) -> None:
         self._enter(Phase.WORKING)
@@ -257,7 +259,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
 
     def has_room_ahead(self) -> bool:
         budget = self._door.budget
-        return budget.held < budget.most // 2  # the rest is for requests; and a page of any size gets in
+        return budget.held < budget.most // 2  # the rest is for requests; any one page is admitted
 
     def hold_ahead(self, more: int) -> None:
         if self.transport is not None:
@@ -284,9 +286,11 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         self._enter(Phase.ANSWER)
 
     async def taken(self) -> None:
-        """Without TLS aiohttp has waited for that. But TLS takes all that is written at once, however
-        slowly it leaves, and the connection was ended as one that has got its last answer, in the middle of
-        it."""
+        """Wait until the client has read most of the response.
+
+        Without TLS, aiohttp has already waited. The TLS layer accepts all writes at once, so without this
+        wait the closing timeout could cut off a slow reader in the middle of its last response.
+        """
         wait_s = TAKEN_S
         while self.transport is not None and self.transport.get_write_buffer_size() > UNTAKEN_BYTES:
             await asyncio.sleep(wait_s)
@@ -304,18 +308,18 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
     # -- errors that the application does not see
 
     async def start(self) -> None:
-        """aiohttp's task of the connection; without this, what it raises is printed with a traceback."""
+        """Run aiohttp's connection task, and log its exceptions without a traceback."""
         try:
             await super().start()
         except Exception as error:
-            if self.transport is not None:  # else it was lost in the moment in which a request arrived
-                self._door.complaints.defect("HTTP: a connection went wrong", error)
+            if self.transport is not None:  # else the client disconnected just as a request arrived
+                self._door.complaints.defect("HTTP: a connection failed", error)
                 self.force_close()
 
     async def finish_response(
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
-        if isinstance(resp, web.HTTPException):  # of aiohttp's own, before the application: `Expect: x`
+        if isinstance(resp, web.HTTPException):  # raised by aiohttp itself, as for `Expect: x`
             resp = http_error(request, resp)
         return await super().finish_response(request, resp, start_time)
 
@@ -326,16 +330,18 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """The answer to what is no HTTP (400), and to what the application let through (500; it lets
-        nothing through: `errors`). Nothing that the client sent is in it."""
+        """Respond to invalid HTTP (400), or to an exception that escaped the middleware (500). The response
+        never echoes the client's input."""
         if request.writer.output_size > 0:
-            raise ConnectionError("an answer was begun already; the connection ends")
+            raise ConnectionError("the response has already started; closing the connection")
         if status < 500:
-            self._door.complaints.client("HTTP: what a client sent is not HTTP", peer=request.remote)
+            self._door.complaints.client(
+                "HTTP: a client sent a request that is not HTTP", peer=request.remote
+            )
             body = {
                 "error": "malformed_request",
-                "message": "this is not HTTP/1.1 as RFC 9112 has it, or a header is too long; "
-                "the connection is closed",
+                "message": "the request is not valid HTTP/1.1 (RFC 9112), or a header is too long; the "
+                "connection is closed",
                 "definite": True,
             }
             response = respond(request, body, status)

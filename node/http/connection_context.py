@@ -1,5 +1,4 @@
-"""What a request's handlers tell its connection, so that it knows what it is doing and what is held for
-it."""
+"""The calls through which request handlers report their phase and memory use to the connection."""
 
 from __future__ import annotations
 
@@ -12,64 +11,64 @@ _T = TypeVar("_T")
 
 
 class ConnectionContext:
-    """The connection of a request. This base keeps no account; a test's server has such connections."""
+    """The connection of a request. This base class does no accounting; test servers use it as it is."""
 
     __slots__ = ()
 
     certified = ""
-    """The user whom the client's certificate names, if it has shown one."""
+    """The user that the client's certificate names, if it presented one."""
 
     def begun(self, has_body: bool) -> None:
-        """A request's head is complete and a handler has it."""
+        """The request's headers are complete and a handler has started."""
 
     def room_for(self, size: int) -> bool:
-        """Whether a body of so many bytes may be held."""
+        """Whether the budget has space for a body of this size."""
         return True
 
     def received(self) -> None:
         """The body is complete."""
 
     async def turn(self, size: int) -> None:
-        """Return when the loop has a turn for something that takes as long as parsing so many bytes."""
+        """Wait for a time slice for work that takes as long as parsing `size` bytes."""
 
     async def work(self, size: int, run: Callable[[], _T]) -> _T:
-        """What `run` returns or raises: something that takes the longer, the larger `size` is, and touches
-        nothing that the loop's thread changes. It may run in another thread."""
+        """Call `run`, whose cost is proportional to `size`. It may run in another thread, so it must not
+        touch state that the event loop changes."""
         return run()
 
     def hold_page(self, size: int) -> bool:
-        """A page of events was read: hold so many bytes for it, if there is room."""
+        """Charge a page of events to the budget. Returns False if it does not fit."""
         return True
 
     def has_room_ahead(self) -> bool:
-        """Whether a subscription may hold another page that its client has not taken yet."""
+        """Whether a subscription may buffer another page."""
         return True
 
     def hold_ahead(self, more: int) -> None:
-        """Hold so many more bytes, or fewer, of such pages."""
+        """Adjust the bytes charged for a subscription's buffered pages."""
 
     def follows(self, end: Callable[[], object]) -> bool:
-        """The answer will go on without an end: `end` is called when the connection has ended. False if too
-        many do so already."""
+        """Register a streaming response; `end` is called when the connection closes. Returns False if there
+        are too many already."""
         return True
 
     def at_end(self, end: Callable[[], object]) -> None:
-        """Call this when the connection has ended."""
+        """Call `end` when the connection closes."""
 
     def answering(self, size: int) -> None:
-        """An answer of this size is being written; nothing else is held for the request any more."""
+        """A response of this size is being written. It replaces all else charged to the request."""
 
     async def taken(self) -> None:
-        """Return when the caller has taken the answer, but for a little."""
+        """Wait until the client has read nearly all of the response."""
 
     def answered(self, *, is_last: bool) -> None:
-        """The answer was written, as far as the socket took it; the last one if `is_last`."""
+        """The response was handed to the socket. `is_last` says that the connection will close."""
 
 
 _NOBODY = ConnectionContext()
 
 
 def connection_context_of(request: web.BaseRequest) -> ConnectionContext:
-    """Who holds a request."""
+    """The context of the request's connection."""
     protocol = request.protocol
     return protocol if isinstance(protocol, ConnectionContext) else _NOBODY

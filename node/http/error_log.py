@@ -1,8 +1,8 @@
-"""What the HTTP door tells the log about its callers: one short line, and not often.
+"""Rate-limited log lines about HTTP clients.
 
-Whoever reaches the port decides how often something goes wrong here, and what is in it. So a line has a few
-short facts, never a body, a header or a traceback, and each kind of line is written once in
-`QUIET_S`, with the number of those that were not written in between. Rendering costs microseconds.
+Anyone who can reach the port controls how often errors occur and what they contain. A line therefore has a
+few short fields and never a body, a header or a traceback. Each kind of line is written at most once per
+`QUIET_S`, with the number of suppressed lines. Rendering a line takes microseconds.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _FRAMES_MAX = 3
 
 
 class ClientErrorLog:
-    """A log that says each kind of thing at most once in `QUIET_S`. `clock` gives monotonic seconds."""
+    """A log that writes each kind of line at most once per `QUIET_S`. `clock` returns monotonic seconds."""
 
     def __init__(self, log: FilteringBoundLogger, clock: Callable[[], float] = time.monotonic) -> None:
         self._log = log
@@ -33,12 +33,12 @@ class ClientErrorLog:
         self._unsaid: dict[str, int] = {}
 
     def client(self, event: str, **facts: object) -> None:
-        """A caller did something that a healthy one does not. The kinds (`event`) are few and ours."""
+        """Log a client's misbehaviour. `event` must be one of a few fixed strings."""
         if self._may_say(event):
             self._log.warning(event, **facts, **self._since(event))
 
     def defect(self, event: str, error: BaseException, **facts: object) -> None:
-        """Something that must not happen happened: what, and where, without what the variables held."""
+        """Log an unexpected exception with its type and location, but no values of variables."""
         if self._may_say(event):
             self._log.error(
                 event,
@@ -69,8 +69,8 @@ def _where(error: BaseException) -> str:
 
 
 class _Handler(logging.Handler):
-    """Takes what aiohttp logs. It logs only what it could not handle: with the request's repr as an
-    argument and a traceback, both of which a client can make long."""
+    """Receives aiohttp's log records. They hold the request's repr and a traceback, both of which a client
+    can make long."""
 
     def __init__(self, complaints: ClientErrorLog) -> None:
         super().__init__()
@@ -79,18 +79,18 @@ class _Handler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         error = record.exc_info[1] if record.exc_info else None
         if error is None:
-            self._complaints.client("HTTP: a connection went wrong")
+            self._complaints.client("HTTP: a connection failed")
         else:
-            self._complaints.defect("HTTP: a connection went wrong", error)
+            self._complaints.defect("HTTP: a connection failed", error)
 
 
 def aiohttp_logger(complaints: ClientErrorLog) -> logging.Logger:
-    """A logger for aiohttp that complains and does nothing else; it is in no hierarchy."""
+    """A standalone logger for aiohttp that writes only to the `ClientErrorLog`."""
     logger = logging.Logger("allsource.http", logging.WARNING)
     logger.addHandler(_Handler(complaints))
     return logger
 
 
 def default_complaints() -> ClientErrorLog:
-    """Complaints to the process's log."""
+    """A `ClientErrorLog` that writes to the process's log."""
     return ClientErrorLog(structlog.get_logger("allsource.http"))

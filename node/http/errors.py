@@ -1,12 +1,12 @@
-"""Every error as one JSON shape, with the HTTP status that tells its reader what to do.
+"""Error responses: one JSON shape, and an HTTP status that tells the caller what to do.
 
 ::
 
-    {"error": code, "message": what happened and what to do, "definite": did it surely not happen, ...}
+    {"error": code, "message": what happened and what to do, "definite": whether it had no effect, ...}
 
-The status is a summary for proxies and for people who use curl; programs test `error` and `definite`.
-503 always means that nothing happened and the same request may succeed later (`Retry-After`);
-504 alone means that it may have happened.
+The status is a summary for proxies and curl users; programs test `error` and `definite`. 503 always means
+that nothing happened and the same request may succeed later (`Retry-After`). 504 means that the outcome is
+unknown.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ STATUS_OF = {
 """The status of a class and, unless they have their own, of its subclasses. Any other error is 500."""
 
 RETRY_AFTER_S = 1
-"""Elections take a tenth of this; it is the shortest wait that the header can name."""
+"""The shortest wait that the header can express. An election takes about a tenth of it."""
 
 
 def status_of(error: AllsourceError) -> int:
@@ -79,13 +79,13 @@ def status_of_kind(kind: type[AllsourceError]) -> int:
 
 
 def error_body(error: AllsourceError) -> dict[str, Any]:
-    """The error in its one shape. Details never hide the first three keys."""
+    """The body of an error response. Details never override the first three keys."""
     body = {"error": error.code, "message": error.message, "definite": error.definite}
     return {**body, **error.details, **body}
 
 
 def error_response(request: web.Request, error: AllsourceError) -> web.Response:
-    """The answer to a request that ended in `error`."""
+    """The response to a request that failed with `error`."""
     status = status_of(error)
     headers = {"Retry-After": str(retry_after_s(error))} if status == 503 else None
     if status == 401:
@@ -97,13 +97,13 @@ def error_response(request: web.Request, error: AllsourceError) -> web.Response:
 
 
 def retry_after_s(error: AllsourceError) -> int:
-    """In how many seconds there is a chance: when those that are in front should have been served."""
+    """The `Retry-After` value: the error's own estimate of the wait, rounded up to seconds."""
     wait_ms = error.details.get("retry_after_ms", error.details.get("wait_ms"))
     return max(RETRY_AFTER_S, -(-wait_ms // 1000)) if isinstance(wait_ms, int) else RETRY_AFTER_S
 
 
 def internal_error(request: web.BaseRequest) -> web.Response:
-    """The answer when something happened that must not happen."""
+    """The response to an unexpected exception."""
     message = (
         "an unexpected error, logged by the node; an append may have happened: retry with the same ids"
     )
@@ -111,18 +111,20 @@ def internal_error(request: web.BaseRequest) -> web.Response:
 
 
 def http_error(request: web.BaseRequest, error: web.HTTPException) -> web.Response:
-    """aiohttp's own refusals (no such route, wrong method, body too large) in our shape."""
+    """Convert aiohttp's own errors (no such route, wrong method, body too large) to the common shape."""
     headers: dict[str, str] = {}
     if isinstance(error, web.HTTPMethodNotAllowed):
         code, allowed = "method_not_allowed", ", ".join(sorted(error.allowed_methods))
         message = f"{request.method} is not allowed here; use {allowed}"
         headers["Allow"] = allowed
     elif isinstance(error, web.HTTPRequestEntityTooLarge):
-        code, message = "too_large", "the body is larger than this node takes; split the append"
+        code, message = "too_large", "the body exceeds this node's size limit; split the append"
     elif error.status == 404:
         code = "no_such_route"
         path = request.path[:200]
-        message = f"there is nothing at {path}; GET /v1 lists what there is, stream ids are URL-encoded"
+        message = (
+            f"there is nothing at {path}; GET /v1 lists the routes, and stream ids must be URL-encoded"
+        )
     else:
-        code, message = "http_error", error.reason  # never its text, which may repeat a header
+        code, message = "http_error", error.reason  # never its text, which may echo a header
     return respond(request, {"error": code, "message": message, "definite": True}, error.status, headers)

@@ -1,16 +1,15 @@
-"""Who may ask through a browser: nobody but pages that this node itself would have served. And who may
-change the cluster's members: whoever knows the nodes' key (`config.admin_key`).
+"""Request guards: against foreign web pages, unsigned membership changes and a wrong founding id.
 
-Where the cluster knows no users (`callers`), the HTTP port asks for no password. On a developer's machine
-or inside a network that is no reason for a page somewhere on the web to append events or make
-checkpoints, which a browser would do for it:
+Without a users file (`callers`), the HTTP API requires no credentials. A page on the web must still not be
+able to make a browser append events or create checkpoints on a local or internal node:
 
-* a **cross-origin** request is known by `Origin` and `Sec-Fetch-Site`, which scripts cannot change.
-  (Without these, a page could only send text/plain or a form, and `bodies` refuses both from a browser.)
-* **DNS rebinding** makes the node same-origin with a page: the page's own name is pointed at the node's
-  address. The name stands in `Host`. So names are served that are known: `localhost`, those of the
-  configuration and this machine's. An address that is written as numbers cannot be rebound, and is
-  always served.
+* A **cross-origin** request is recognized by `Origin` and `Sec-Fetch-Site`, which scripts cannot change.
+  (Without these, a page could only send text/plain or a form, and `bodies` rejects both from a browser.)
+* **DNS rebinding** points the page's own name at the node's address, which makes the node same-origin. That
+  name appears in `Host`, so only known names are served: `localhost`, those in the config file and this
+  machine's. An IP address cannot be rebound and is always served.
+
+A membership change must be signed with the cluster secret (`config.admin_key`).
 """
 
 from __future__ import annotations
@@ -31,19 +30,19 @@ _OWN_SITES = ("none", "same-origin")
 
 
 class HostRefused(Rejected):
-    """The `Host` of a request is no name of this node."""
+    """The request's `Host` is not a name of this node."""
 
     code = "host_refused"
 
 
 class CrossSite(Rejected):
-    """A page of another origin asked."""
+    """The request came from a web page of another origin."""
 
     code = "cross_site"
 
 
 class NotSigned(Rejected):
-    """A change of the members came without the proof that its sender knows the nodes' key."""
+    """A membership change was not signed with the cluster secret."""
 
     code = "not_signed"
 
@@ -55,8 +54,10 @@ class WrongCluster(Rejected):
 
 
 class Hosts:
-    """The names under which a node is served; `*.example.org` is each name below it, `*` is any.
-    With `only_for_browsers`, other programs may use any name (`compat.FORMS`, `any_host`)."""
+    """The host names that a node accepts. `*.example.org` matches every subdomain, and `*` any name.
+
+    With `only_for_browsers`, other programs may use any name (`compat.FORMS`, `any_host`).
+    """
 
     def __init__(self, names: Iterable[str] = (), *, only_for_browsers: bool = False) -> None:
         self.only_for_browsers = only_for_browsers
@@ -81,19 +82,21 @@ class Hosts:
 
 
 def check_source(headers: Mapping[str, str], hosts: Hosts) -> None:
-    """Raise `HostRefused` or `CrossSite` if a browser may have been led here. Programs that send none of
-    the headers are served."""
+    """Raise `HostRefused` or `CrossSite` if a foreign page may have caused the request. A request with none
+    of these headers passes."""
     host = headers.get("Host")
     if host and _name_of(host) not in hosts and (not hosts.only_for_browsers or _may_be_browser(headers)):
         shown = host[:100]
         raise HostRefused(
-            f"this node does not serve under the name {shown!r}; if it should, add the name to "
-            "http.allowed_hosts in the configuration"
+            f"this node does not accept the host name {shown!r}; to allow it, add it to "
+            "http.allowed_hosts in the config file"
         )
     site = headers.get("Sec-Fetch-Site", "none").lower()
     origin = headers.get("Origin")
     if site not in _OWN_SITES or (origin is not None and not _same(origin, host or "")):
-        raise CrossSite("a web page of another origin may not use this API; a program sends no Origin")
+        raise CrossSite(
+            "a web page of another origin may not use this API; other clients should send no Origin header"
+        )
 
 
 def check_founding(meant: str, ours: str) -> None:
@@ -110,12 +113,12 @@ def check_founding(meant: str, ours: str) -> None:
 def check_signed(
     headers: Mapping[str, str], secrets: Iterable[str], method: str, target: str, body: bytes
 ) -> None:
-    """Raise `NotSigned` unless the request carries its seal."""
+    """Raise `NotSigned` unless the request has a valid signature."""
     fault = fault_of(headers.get(SIGNATURE_HEADER, ""), secrets, method, target, body)
     if fault is not None:
         raise NotSigned(
-            f"who changes the cluster's members signs it with the nodes' key ({SIGNATURE_HEADER}):"
-            f" `allsource cluster` does, with the cluster's file. Here {fault}"
+            f"a membership change must be signed with the cluster secret ({SIGNATURE_HEADER}), but "
+            f"{fault}. `allsource cluster` signs its requests with the secret in the config file"
         )
 
 
@@ -132,7 +135,7 @@ def _name_of(host: str) -> str:
 
 
 def _same(origin: str, host: str) -> bool:
-    """Whether an origin is the one that was asked. A proxy may have changed the scheme."""
+    """Whether the origin matches the `Host`. The scheme is ignored, because a proxy may change it."""
     try:
         parts = urlsplit(origin)
         port = parts.port

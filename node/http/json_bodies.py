@@ -1,5 +1,4 @@
-"""JSON bodies: their shape, and how they become drafts of an append (`appends`, where the grammar
-stands)."""
+"""The shapes of JSON bodies, and their decoding into drafts. `appends` has the grammar."""
 
 from __future__ import annotations
 
@@ -24,30 +23,32 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, EVENT_TYPE_BYTES_MAX
 
 _SHORT = 1024
-"""Bytes of a value that is an id, a type, a stream or the like, as it is written: each character may be an
-escape of six."""
+"""The size limit of an id, type, stream name or similar value as written. A character may be a six-byte
+escape."""
 
 
 def _said(text: str, schema: schemas.Schema | None = None) -> msgspec.Meta:
-    """What the API's description says of a value that is kept as it came, and checked later."""
+    """The OpenAPI description of a value that is decoded raw and validated later."""
     return msgspec.Meta(description=text, extra_json_schema=schema)
 
 
 _Type = Annotated[Raw, _said(f"1 to {EVENT_TYPE_BYTES_MAX} bytes of UTF-8.", schemas.EVENT_TYPE)]
 _Data = Annotated[Raw, _said("Any JSON value. It is kept byte for byte.")]
-_Metadata = Annotated[Raw, _said("Any JSON value; null: none.")]
+_Metadata = Annotated[Raw, _said("Any JSON value; null means no metadata.")]
 _Id = Annotated[
     Raw,
     _said(
-        "A UUID. Send one, and the append can be repeated safely, for ever; without it, a repetition is a "
+        "A UUID that makes the append idempotent, with no time limit. Without it, a retry stores a "
         "second event.",
         schemas.EVENT_ID,
     ),
 ]
-_Encoding = Annotated[Raw, _said("`base64`: the value is a string that holds bytes.", schemas.ENCODING)]
+_Encoding = Annotated[
+    Raw, _said("`base64`: the value is a string of base64-encoded bytes.", schemas.ENCODING)
+]
 _Stream = Annotated[Raw, _said("1 to 128 bytes of UTF-8.", schemas.OWN_NAME)]
 _Expected = Annotated[
-    Raw, _said("At which version the stream must be, else `wrong_expected_version`.", schemas.EXPECTED)
+    Raw, _said("The version that the stream must have, else `wrong_expected_version`.", schemas.EXPECTED)
 ]
 _ExpectedTag = Annotated[
     Raw,
@@ -58,21 +59,23 @@ _ExpectedTag = Annotated[
     ),
 ]
 _Mark = Annotated[Raw, _said("1 to 128 bytes of UTF-8.", schemas.NAME)]
-_Position = Annotated[Raw, _said("Further than it is, else `mark_refused`.", schemas.COUNT)]
+_Position = Annotated[
+    Raw, _said("Must be past the mark's current position, else `mark_refused`.", schemas.COUNT)
+]
 _Generation = Annotated[
     Raw,
     _said(
-        "With a higher one than before, the position may be any; with a lower one nobody moves the mark.",
+        "A fencing token. A higher one than before allows any position; a lower one is rejected.",
         {**schemas.COUNT, "default": 0},
     ),
 ]
 _Partition = Annotated[
-    Raw, _said("Whose marks they are. Needed where there are no streams.", schemas.OPTIONAL_COUNT)
+    Raw, _said("The partition of the marks. Required if there are no streams.", schemas.OPTIONAL_COUNT)
 ]
 
 
 class NewEvent(rawjson.Item):
-    """An event that is to be appended."""
+    """An event to append."""
 
     type: _Type
     data: _Data
@@ -86,7 +89,7 @@ _NewEvents = Annotated[list[NewEvent], msgspec.Meta(extra_json_schema={"minItems
 
 
 class AppendToStream(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    """An append to the stream in the path, all or nothing."""
+    """An atomic append to the stream in the path."""
 
     events: _NewEvents
     expected_version: _Expected | UnsetType = UNSET
@@ -101,7 +104,7 @@ class StreamAppend(rawjson.Item):
 
 
 class MarkMove(rawjson.Item):
-    """A mark, and where it is to be."""
+    """A mark and its new position."""
 
     name: _Mark
     position: _Position
@@ -109,7 +112,7 @@ class MarkMove(rawjson.Item):
 
 
 class Append(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    """An append to several streams of one partition, which may move marks of it, all or nothing."""
+    """An atomic append to several streams of one partition, which may also move its marks."""
 
     streams: list[StreamAppend] | UnsetType = UNSET
     expected_tag: _ExpectedTag | UnsetType = UNSET
@@ -123,7 +126,7 @@ def one_stream(body: bytes, events_max: int) -> AppendDraft:
 
 
 def several_streams(body: bytes, events_max: int) -> AppendDraft:
-    """The body of an append to several."""
+    """The body of an append to several streams."""
     # Streams are counted too, and each has an event.
     found = rawjson.decode(body, Append, 2 * events_max + MARKS_MAX)
     streams = [_stream(fields, f"streams[{i}].") for i, fields in enumerate(found.get("streams", ()))]
@@ -167,7 +170,7 @@ def _content(fields: dict[str, Any], key: str, encoding_key: str, where: str) ->
 def base64_in(raw: bytes, where: str) -> bytes:
     """The characters of a JSON string that is to hold base64."""
     if raw[:1] != b'"':
-        raise InvalidRequest(f"{where}: base64 is a string")
+        raise InvalidRequest(f"{where}: base64 must be a string")
     # Base64 has no character that must be escaped; only `\\/` is an escape that some encoders write.
     return raw[1:-1].replace(b"\\/", b"/")
 

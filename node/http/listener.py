@@ -1,4 +1,4 @@
-"""What the connections of one HTTP door share: places, bytes, turns of the loop, patience, and the log."""
+"""The resources that HTTP connections share: slots, memory, loop time, timeouts and the error log."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ from allsource.node.http.timeouts import Timeouts
 _T = TypeVar("_T")
 
 PACKETS_PER_TURN = 16
-"""Packets that are handed to aiohttp in one turn of the loop: at some 200 us for a small request, 3 ms."""
+"""Packets handed to aiohttp per loop iteration: 3 ms, at about 200 us per small request."""
 
 PACKET_BYTES = 64 << 10
-"""A packet with more than this counts for several."""
+"""A larger packet counts as several."""
 
 INLINE_BYTES = 16 << 10
-"""What is larger than this is parsed, or made an answer of, in the door's own thread: ten thousand events
-take a tenth of a second, and the loop has heartbeats to send. There is one such thread, so that only one of
-them has memory and the interpreter at a time; it lets go of the interpreter as often as
-`daemon.SWITCH_INTERVAL_S` says. Handing over costs some 100 us, about what so many bytes take."""
+"""Larger bodies are parsed or rendered in the listener's thread: ten thousand events take a tenth of a
+second, and the loop must keep sending heartbeats. There is only one such thread, so only one large body
+uses memory and the GIL at a time; it releases the GIL every `daemon.SWITCH_INTERVAL_S`. The hand-over costs
+about 100 us, roughly the cost of this many bytes."""
 
 BYTES_PER_TURN = 64 << 10
-"""What is parsed, or made answers of, on the loop in one of its turns: a few milliseconds at most."""
+"""Bytes parsed or rendered on the loop per iteration: a few milliseconds at most."""
 
 
 class ListenerLimits(NamedTuple):
-    """What a door may have at one time."""
+    """The limits of one listener."""
 
     connections_max: int = 1024
     held_bytes_max: int = 256 << 20
@@ -43,17 +43,17 @@ class ListenerLimits(NamedTuple):
 
 
 class Occupant(Protocol):
-    """A connection, as far as its door deals with it."""
+    """What the listener needs from a connection."""
 
     def look(self, now: float) -> None:
-        """Called once a second: a connection that is overdue ends itself."""
+        """Called once a second. An overdue connection closes itself."""
 
     def drop(self, why: str) -> None:
-        """End at once, whatever is under way."""
+        """Abort the connection, even with a request in flight."""
 
 
 class HttpListener:
-    """The open connections of a door and what they may have."""
+    """The open HTTP connections and their shared budgets."""
 
     def __init__(self, limits: ListenerLimits, complaints: ClientErrorLog, loop: AbstractEventLoop) -> None:
         self.connections_max = limits.connections_max
@@ -65,9 +65,9 @@ class HttpListener:
         self.logger: logging.Logger = aiohttp_logger(complaints)
         self.connections: set[Occupant] = set()
         self.followers = 0
-        """Connections whose answer goes on without an end."""
+        """Connections with a streaming response."""
         self.followers_max = limits.connections_max // 2
-        """Others must find a place too, probes for one."""
+        """Leaves slots for other requests, such as probes."""
         self.on_place: Callable[[], None] = lambda: None
         """Called when a connection has ended."""
         self._waiting: OrderedDict[Occupant, None] = OrderedDict()
@@ -77,41 +77,41 @@ class HttpListener:
         self._timer: TimerHandle | None = loop.call_later(limits.timeouts.look_s, self._look)
 
     async def work(self, size: int, run: Callable[[], _T]) -> _T:
-        """What `run` returns or raises, which takes longer for a larger `size`: here when this loop has a
-        turn for it, or in the door's thread if it is too large for that."""
+        """Call `run`, whose cost is proportional to `size`: on the loop when there is a time slice, or in
+        the listener's thread if it is large."""
         if size > INLINE_BYTES:
             return await self._loop.run_in_executor(self._thread, run)
         await self.bytes.turn(size)
         return run()
 
     def close(self) -> None:
-        """Stop looking at connections, and end the door's thread."""
+        """Stop checking connections, and shut down the listener's thread."""
         self._thread.shutdown(wait=False, cancel_futures=True)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    # -- places: one for each descriptor
+    # -- slots: one per file descriptor
 
     @property
     def is_full(self) -> bool:
-        """Whether all places are taken."""
+        """Whether all slots are taken."""
         return self._places_taken >= self.connections_max
 
     def take_place(self) -> bool:
-        """Take a place for a connection that is about to be accepted. If all are taken, the one that waits
-        longest, for a request or a last goodbye, is closed to make room; False if none waits."""
+        """Take a slot for a connection that is about to be accepted. If none is free, evict the connection
+        that has waited longest for a request or for closing. Returns False if there is none to evict."""
         if self.is_full:
             if not self._waiting:
                 return False
             oldest, _ = self._waiting.popitem(last=False)
-            # Its descriptor is free in the next turn; `descriptors.RESERVED` has room for that long.
-            oldest.drop("HTTP: an idle connection made room for a new one")
+            # Its descriptor is freed in the next loop iteration; `descriptors.RESERVED` covers the gap.
+            oldest.drop("HTTP: connection limit reached; closed an idle connection")
         self._places_taken += 1
         return True
 
     def give_place(self) -> None:
-        """A connection is gone, or was never made."""
+        """Release a slot."""
         self._places_taken -= 1
         self.on_place()
 
@@ -120,11 +120,11 @@ class HttpListener:
         self.complaints.defect("HTTP: a connection could not be accepted", error)
 
     def greet(self, guest: PendingHandshake) -> None:
-        """A TLS handshake begins. It makes room like one that waits for a request."""
+        """A TLS handshake starts. It can be evicted like a connection that waits for a request."""
         self.opened(guest)
 
     def greeted(self, guest: PendingHandshake, refusal: str) -> None:
-        """It is over."""
+        """A TLS handshake has ended; `refusal` is empty on success."""
         self.connections.discard(guest)
         self._waiting.pop(guest, None)
         if refusal:
@@ -137,7 +137,7 @@ class HttpListener:
         self._waiting[connection] = None
 
     def is_waiting(self, connection: Occupant, waiting: bool) -> None:
-        """Whether the connection waits for a request or for its end, and since now."""
+        """Mark the connection as evictable from now on, or as busy."""
         self._waiting.pop(connection, None)
         if waiting and connection in self.connections:
             self._waiting[connection] = None

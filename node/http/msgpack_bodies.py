@@ -1,7 +1,7 @@
-"""msgpack bodies: read value by value, each where it belongs, into drafts of an append (`appends`).
+"""Decodes msgpack bodies value by value into drafts of an append (`appends`).
 
-Nothing is unpacked "whatever it is": a map or list where none belongs is refused at its first byte, so that
-sixteen megabytes of empty arrays cost what the first of them costs. Keys that stand twice are seen, too.
+Nothing is unpacked generically. A map or list in the wrong position is rejected at its first byte, so
+sixteen megabytes of empty arrays cost no more than one. Duplicate keys are detected too.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def one_stream(body: bytes, events_max: int, value_bytes_max: int = 0) -> Append
 
 
 def several_streams(body: bytes, events_max: int, value_bytes_max: int = 0) -> AppendDraft:
-    """The body of an append to several."""
+    """The body of an append to several streams."""
     reader = _Reader(body, events_max, value_bytes_max)
     known = {
         "streams": reader.streams,
@@ -56,7 +56,7 @@ _Read = Callable[[str], Any]
 
 
 class _Reader:
-    """One body. Methods named after a thing read that thing; their argument is its place, for errors."""
+    """Reads one body. Each method reads what it is named after; `where` is the location for errors."""
 
     def __init__(self, body: bytes, events_max: int, value_bytes_max: int = 0) -> None:
         self._value_bytes_max = value_bytes_max
@@ -67,7 +67,7 @@ class _Reader:
         self._events_left = events_max
 
     def whole(self, read: Callable[[], Any]) -> Any:
-        """What `read` reads, if that is all there is; raises `InvalidRequest`."""
+        """Call `read`, and raise `InvalidRequest` unless it consumes the whole body."""
         try:
             found = read()
         except msgpack.OutOfData as error:
@@ -76,11 +76,11 @@ class _Reader:
             what = str(error)[:200] or type(error).__name__
             raise InvalidRequest(f"the body is not valid msgpack: {what}") from error
         if self._unpacker.tell() != len(self._body):
-            raise InvalidRequest("the body is not valid msgpack: something follows behind its value")
+            raise InvalidRequest("the body is not valid msgpack: extra data follows its value")
         return found
 
     def fields(self, known: Mapping[str, _Read], where: str) -> dict[str, Any]:
-        """A map of ours."""
+        """A map with the `known` keys."""
         what = where[:-1] or "the body"
         if not self._next_is(0x80, 0x8F, 0xDE, 0xDF):
             raise InvalidRequest(f"{what} must be an object with {', '.join(sorted(known))}")
@@ -91,7 +91,7 @@ class _Reader:
                 shown = str(key)[:100]
                 raise InvalidRequest(f"{what}: unknown key {shown!r}; known are {', '.join(sorted(known))}")
             if key in found:
-                raise InvalidRequest(f"{where}{key}: the key {key!r} stands twice in one object")
+                raise InvalidRequest(f"{where}{key}: the key {key!r} appears twice in one object")
             found[key] = known[key](f"{where}{key}")
         return found
 
@@ -111,7 +111,7 @@ class _Reader:
         return msgpack.unpackb(self._body[start : start + size], max_ext_len=0)
 
     def items(self, read: _Read, where: str) -> list[Any]:
-        """A list of ours. Each item ends up being an event or having one."""
+        """A list in which each item is an event or contains one."""
         claimed = self.length(where)
         if claimed > self._events_left:
             asked = self._events_max - self._events_left + claimed
@@ -119,7 +119,7 @@ class _Reader:
         return [read(f"{where}[{i}].") for i in range(claimed)]
 
     def length(self, where: str) -> int:
-        """The length that a list of ours claims."""
+        """The declared length of a list."""
         if not self._next_is(0x90, 0x9F, 0xDC, 0xDD):
             raise InvalidRequest(f"{where}: must be a list of at least one")
         claimed: int = self._unpacker.read_array_header()
@@ -192,11 +192,12 @@ def _content(fields: Mapping[str, Any], key: str, encoding_key: str, where: str)
     value, encoding = fields[key], content_encoding(fields.get(encoding_key), f"{where}{encoding_key}")
     if encoding == "base64":
         if not isinstance(value, str):
-            raise InvalidRequest(f"{where}{key}: base64 is a string")
+            raise InvalidRequest(f"{where}{key}: base64 must be a string")
         return Content(value.encode(), BINARY, is_base64=True)
     if not isinstance(value, bytes):
         raise InvalidRequest(
-            f'{where}{key}: in msgpack this is bin: any bytes, or JSON text with "{encoding_key}": "json"'
+            f'{where}{key}: in msgpack this must be bin: any bytes, or JSON text with "{encoding_key}": '
+            '"json"'
         )
     if encoding is None:
         return Content(value, BINARY)

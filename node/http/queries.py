@@ -1,6 +1,6 @@
-"""What a URL says: stream ids, partitions, query parameters, and how long the caller will wait.
+"""Parses a URL: stream ids, partitions, query parameters and the timeout.
 
-A parameter that is unknown, given twice or out of range is refused with what is allowed.
+An unknown, repeated or out-of-range parameter is rejected with a message that says what is allowed.
 """
 
 from __future__ import annotations
@@ -65,13 +65,13 @@ def partition_in(request: web.Request, partitions: int) -> int:
 
 
 class Query:
-    """The query parameters of one request, checked as they are asked for."""
+    """The query parameters of one request. Each value is validated when it is read."""
 
     def __init__(self, request: web.Request, *known: str, repeated: Sequence[str] = ()) -> None:
         """`repeated`: those that may be given several times."""
         try:
             unquote_to_bytes(request.rel_url.raw_query_string).decode()
-        except UnicodeDecodeError as error:  # such a value would be taken as it is written: `caf%E9`
+        except UnicodeDecodeError as error:  # aiohttp would keep such a value undecoded: `caf%E9`
             raise InvalidRequest("the query is not UTF-8 when it is decoded") from error
         allowed = ("timeout", *known, *repeated)
         for name in request.query:
@@ -97,7 +97,7 @@ class Query:
         """Whether the parameter has its `default` value; it may also be `other`."""
         text = self._values.get(name, default)
         if text not in (default, other):
-            raise InvalidRequest(f'query parameter {name!r} is "{default}" or "{other}", not {text!r}')
+            raise InvalidRequest(f'query parameter {name!r} must be "{default}" or "{other}", not {text!r}')
         return text == default
 
     def text(self, name: str) -> str:
@@ -117,11 +117,11 @@ class Query:
             return as_microseconds(datetime.fromisoformat(text))
         except (ValueError, InvalidRequest):
             raise InvalidRequest(
-                f"query parameter {name!r} is a time like 2026-01-31T12:00:00Z, not {text!r}"
+                f"query parameter {name!r} must be a time like 2026-01-31T12:00:00Z, not {text!r}"
             ) from None
 
     def beginning(self, name: str) -> str:
-        """What the names of streams may begin with, or be compared with."""
+        """A prefix of stream names, or a bound to compare them with."""
         text = self._values.get(name, "")
         check_beginning(text, f"query parameter {name!r}")
         return text
@@ -136,7 +136,7 @@ class Query:
         """The event types that a parameter names, which may be given several times."""
         found = tuple(self._values.getall(name, ()))
         if len(found) > TYPES_MAX:
-            raise InvalidRequest(f"query parameter {name!r} is given at most {TYPES_MAX} times")
+            raise InvalidRequest(f"query parameter {name!r} may be given at most {TYPES_MAX} times")
         for one in found:
             check_event_type(one)
         return found
@@ -149,10 +149,12 @@ class Query:
 
 
 def milliseconds(text: str) -> int:
-    """How long a caller waits, as it says it; raises `InvalidRequest`."""
+    """Parse a timeout. Raises `InvalidRequest`."""
     match = _DURATION.fullmatch(text)
     if match:
         found = int(match[1]) * (1000 if match[2] == "s" else 1)
         if found <= TIMEOUT_MS_MAX:
             return found
-    raise InvalidRequest(f"a timeout is 1ms to {TIMEOUT_MS_MAX // 1000}s, like 1500ms or 2s, not {text!r}")
+    raise InvalidRequest(
+        f"a timeout must be 1ms to {TIMEOUT_MS_MAX // 1000}s, like 1500ms or 2s, not {text!r}"
+    )

@@ -1,23 +1,21 @@
-"""JSON whose values stay as they were written.
+"""Decodes JSON while keeping event data exactly as written.
 
-An event's data is its writer's: `123456789012345678901234567890.1234`, `1e999`, the order of keys,
-white space and `"\\ud800"` mean something to somebody, and a parser that builds values keeps none of
-them. It also builds a million objects out of three megabytes of `[]`. So a body is decoded by its shape
-(msgspec, in C): the objects and lists that are ours become structs, and everything else is skipped
-over, checked and kept as bytes (`Raw`).
+A parser that builds values would change `123456789012345678901234567890.1234`, `1e999`, key order, white
+space and `"\\ud800"`. It would also build a million objects from three megabytes of `[]`. So msgspec
+decodes a body by its shape: the API's own objects and lists become structs, and everything else is
+validated and kept as bytes (`Raw`).
 
-Two things msgspec does not do are done here:
+This module adds two things that msgspec lacks:
 
-* **A key that stands twice** in an object of ours is refused (RFC 8259 §4: parsers differ in which one they
-  take). `_Walk` goes along the text again beside the structs. Each value must stand in the text where the
-  walk expects it, and where two complete JSON values begin at one place and end before a comma or bracket,
-  they are the same value; so the walk either stays in step and sees every key, or finds that a later value
-  has taken the place of an earlier one.
-* **Half a surrogate pair** (`"\\ud800"`) is a JSON string's right (§8.2), and msgspec refuses it. When
-  a text is refused and has such escapes, it is decoded once more with `\\u0061` in their places, which
-  are as long; the bytes that are kept are those of the text.
+* **Duplicate keys** in the API's objects are rejected, because parsers disagree on which one wins (RFC 8259
+  §4). `_Walk` scans the text a second time alongside the structs and expects each value at a known offset.
+  Two complete JSON values that start at the same offset and end before a comma or bracket are identical. So
+  the walk either stays in step and sees every key, or finds that a later value replaced an earlier one.
+* **Lone surrogates** (`"\\ud800"`) are legal in JSON strings (§8.2), but msgspec rejects them. A rejected
+  text with such escapes is decoded again with each replaced by `\\u0061`, which has the same length. The
+  stored bytes come from the original text.
 
-Nothing here takes more than a few nanoseconds for a byte, whatever the bytes are.
+No input costs more than a few nanoseconds per byte.
 """
 
 from __future__ import annotations
@@ -36,11 +34,11 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import too_many_events
 
 DEPTH_ROOM = 300
-"""Python 3.11 lets C code recurse about a thousand deep, its own frames included (later ones some ten
-thousand). What comes in must leave so much of that unused, so that it can go out again by any path."""
+"""Python 3.11 lets C code recurse about a thousand levels, including Python frames (later versions about
+ten thousand). Input must leave this many levels unused, so that every path can output it again."""
 
 SURROGATES_MAX = 10_000
-"""Escapes of surrogates in one text that has half a pair: each takes a microsecond."""
+"""The limit on surrogate escapes in a text that has a lone one. Each takes a microsecond."""
 
 OPEN_KEYS_MAX = 100
 
@@ -64,7 +62,7 @@ _T = TypeVar("_T", bound=msgspec.Struct)
 
 
 class _Room(threading.local):
-    """How many more items may be made in the decoding that is under way: there is one in each thread."""
+    """How many more items the current thread's decoding may create."""
 
     left = 0
     most = 0
@@ -74,8 +72,8 @@ _room = _Room()
 
 
 class Item(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    """An object in a list of ours. Counted as it is made: msgspec looks at a list's length when it is
-    too late, and twelve megabytes have room for 600,000 small ones."""
+    """An object in one of the API's lists. Items are counted as they are created, because msgspec checks a
+    list's length only afterwards, and twelve megabytes can hold 600,000 small ones."""
 
     def __post_init__(self) -> None:
         _room.left -= 1
@@ -88,22 +86,21 @@ class OpenItem(Item, forbid_unknown_fields=False):
 
 
 def decode(text: bytes, shape: type[_T], items_max: int) -> dict[str, Any]:
-    """The object in the text as a dictionary: of each struct in `shape` a dictionary, of each list a
-    list, of each `Raw` the bytes of the value. Raises `InvalidRequest` with the place, and `TooLarge`
-    if there are more than `items_max` `Item`s."""
+    """Decode an object by `shape`: structs become dictionaries, lists stay lists, and each `Raw` becomes
+    bytes. Raises `InvalidRequest` with the location, or `TooLarge` for more than `items_max` `Item`s."""
     found, plain = _shaped(text, shape, items_max)
     return _Walk(text, plain).tree(found)
 
 
 def decode_each(text: bytes, shape: type[Item], items_max: int) -> Iterator[dict[str, Any]]:
-    """The objects of the list in the text, one after the other, each as `decode` has them: what a caller
-    makes of one takes the place of its dictionary before there is the next one."""
+    """Decode a list and yield its objects as `decode` would return them, so that only one dictionary exists
+    at a time."""
     found, plain = _shaped(text, list[shape], items_max)  # type: ignore[valid-type]
     return _Walk(text, plain).items(found)
 
 
 def _shaped(text: bytes, shape: Any, items_max: int) -> tuple[Any, bytes]:
-    """What msgspec makes of the text, and what it was given."""
+    """The decoded value, and the text that msgspec was given."""
     _check_utf8(text)
     try:
         _room.most = items_max
@@ -117,7 +114,7 @@ def _shaped(text: bytes, shape: Any, items_max: int) -> tuple[Any, bytes]:
 
 
 def is_json(text: bytes) -> bool:
-    """Whether the bytes are one JSON value, which can stand in a document as they are."""
+    """Whether the bytes are one JSON value that can be embedded in a document unchanged."""
     try:
         _check_utf8(text)
         _decode(text, _skip)
@@ -151,7 +148,7 @@ def _decoder(shape: Any) -> Any:
 
 
 def _decode(text: bytes, decoder: Any) -> tuple[Any, bytes]:
-    """What the decoder makes of the text, and the text that it was given."""
+    """The decoded value, and the text that the decoder was given."""
     try:
         _room.left = _room.most
         return decoder(text), text
@@ -166,7 +163,7 @@ def _decode(text: bytes, decoder: Any) -> tuple[Any, bytes]:
 
 
 def _without_surrogates(text: bytes) -> bytes | None:
-    """The text with `\\u0061` in the place of each escape of a surrogate; None if it has none."""
+    """The text with each surrogate escape replaced by `\\u0061`; None if it has none."""
     escapes = text.count(b"\\ud") + text.count(b"\\uD")
     if escapes > SURROGATES_MAX:
         raise InvalidRequest(
@@ -182,8 +179,8 @@ def _without_surrogates(text: bytes) -> bytes | None:
 
 
 def _check_utf8(text: bytes) -> None:
-    """Raise `InvalidRequest` unless the bytes are UTF-8. In steps: a string of all may take four times
-    the room."""
+    """Raise `InvalidRequest` unless the bytes are UTF-8. Decodes in steps, because the whole string could
+    take four times the memory."""
     if text.isascii():
         return
     decoder = codecs.getincrementaldecoder("utf-8")()
@@ -205,7 +202,7 @@ _WORDING = (
 
 
 def _placed(message: str) -> str:
-    """msgspec's message in our words, with our way to name a place: `events[0]: ...`."""
+    """Reword msgspec's message, and put the location first: `events[0]: ...`."""
     match = _PLACE.match(message)
     what, where = (match[1], match[2]) if match else (message, "")
     for pattern, words in _WORDING:
@@ -214,8 +211,8 @@ def _placed(message: str) -> str:
 
 
 class _Walk:
-    """Along a text, beside what was decoded from it. `plain` is as long as `text`, and is what was
-    decoded."""
+    """Scans a text alongside the structs decoded from it. `plain` is what was decoded; it has the same
+    length as `text`."""
 
     def __init__(self, text: bytes, plain: bytes) -> None:
         self._text = text
@@ -254,14 +251,14 @@ class _Walk:
                 self._at = start
                 found[name] = self._list(value, f"{where}{name}")
                 end = self._at
-            else:  # a list whose place another one took, in which this key is not
+            else:  # a duplicate key replaced this object with one that lacks the key
                 raise _twice(f"{where}{name}")
             match = _in_step(_NEXT_KEY.match(plain, end), where)
         self._at = match.end()
         return found
 
     def _scalar(self, start: int, where: str, before: int) -> bytes:
-        """The value of a key that an `OpenItem` does not know; it has so many `before` it."""
+        """The value of an unknown key of an `OpenItem`. `before` counts the preceding keys."""
         if before >= OPEN_KEYS_MAX:
             raise InvalidRequest(f"{where[:_MESSAGE_MAX]}: an object has at most {OPEN_KEYS_MAX} keys here")
         match = _SCALAR.match(self._plain, start)
@@ -291,4 +288,4 @@ def _in_step(match: re.Match[bytes] | None, where: str) -> re.Match[bytes]:
 
 
 def _twice(where: str) -> InvalidRequest:
-    return InvalidRequest(f"{where[:_MESSAGE_MAX] or 'the body'}: a key stands twice in one object")
+    return InvalidRequest(f"{where[:_MESSAGE_MAX] or 'the body'}: a key appears twice in one object")

@@ -1,8 +1,8 @@
-"""Results as bodies: JSON, or the same maps as msgpack for callers that send `Accept: application/msgpack`.
+"""Renders results as JSON, or as the same maps in msgpack for `Accept: application/msgpack`.
 
-Stored JSON is spliced into a JSON answer byte for byte, after a look whether it *is* JSON: the msgpack port
-does not parse what its clients call JSON, and a body must not be broken by what one of them stored. What is
-not JSON goes out as base64. In msgpack, data is bin, and `"encoding": "json"` says that it is JSON text.
+Stored JSON is spliced into a JSON response byte for byte, after a check that it is valid: the native port
+does not parse what its clients label as JSON, and such data must not break a response. Anything else is
+sent as base64. In msgpack, data is bin, and `"encoding": "json"` marks JSON text.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ from allsource.storage.model.times import rfc3339
 
 JSON_TYPE = "application/json"
 _MSGPACK_OF_VALUES = f"{MSGPACK};values"
-"""A form of pages. Its media type is that of msgpack."""
+"""A page format with JSON data as msgpack values. Its media type is that of msgpack."""
 _quote = json.encoder.encode_basestring
 
 
 class Answer(web.Response):
-    """An answer that tells its connection when it begins and ends to be written."""
+    """A response that reports the start and end of its writing to the connection."""
 
     async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
         self._holder = connection_context_of(request)
@@ -77,18 +77,18 @@ def respond(
     status: int = 200,
     headers: Mapping[str, str] | None = None,
 ) -> web.Response:
-    """An answer in the form that the caller accepts."""
+    """A response in the format that the caller accepts."""
     if wants_msgpack(request):
         return answer(_pack(value, default=str), MSGPACK, status, headers)
     text = json.dumps(value, separators=(",", ":"), ensure_ascii=False, default=str)
-    # Ends its line: a terminal prints its prompt behind what curl shows.
+    # End with a newline, so that a shell prompt does not follow curl's output on the same line.
     return answer(text.encode(errors="replace") + b"\n", JSON_TYPE, status, headers)
 
 
 def answer(
     body: bytes, form: str, status: int = 200, headers: Mapping[str, str] | None = None
 ) -> web.Response:
-    """An answer with a body that is made already. `form`: its media type."""
+    """A response with an already rendered body. `form` is its media type."""
     return Answer(body=body, status=status, headers=headers, content_type=form.partition(";")[0])
 
 
@@ -100,7 +100,7 @@ def form_of(request: web.Request) -> str:
 
 
 def facts_beside(request: web.BaseRequest, form: str, next_from: int) -> dict[str, str]:
-    """Headers for what a list of CloudEvents has no place for: the address of the next page (RFC 8288)."""
+    """The `Link` header to the next page (RFC 8288), for which a CloudEvents batch has no field."""
     if form != CLOUD_EVENTS or not next_from:
         return {}
     query = request.rel_url.update_query({"from": str(next_from)}).raw_query_string
@@ -122,7 +122,7 @@ def _page(form: str, facts: Mapping[str, Any], events: list[Event]) -> bytes:
 
 
 def wants_msgpack(request: web.BaseRequest) -> bool:
-    """Whether the caller asked for msgpack; without a word it gets JSON."""
+    """Whether the caller asked for msgpack. The default is JSON."""
     return MSGPACK in request.headers.get("Accept", "")
 
 
@@ -165,7 +165,7 @@ def stream_facts(page: StreamPage | StreamInfo) -> StreamFacts:
 
 
 def stream_list(streams: Sequence[StreamInfo], limit: int) -> StreamList:
-    """The body of `GET /v1/streams`; a list as long as asked for may go on behind its last stream."""
+    """The body of `GET /v1/streams`. A full page may have a next page."""
     return {
         "next_after": streams[-1].stream if len(streams) == limit else None,
         "streams": list(map(stream_facts, streams)),
@@ -173,7 +173,7 @@ def stream_list(streams: Sequence[StreamInfo], limit: int) -> StreamList:
 
 
 def stream_page(form: str, page: StreamPage, asked: ReadStream) -> bytes:
-    """The body of the answer to a read of a stream; `next_from` is null when there is nothing further."""
+    """The body for a page of a stream. `next_from` is null on the last page."""
     facts = {
         "stream": page.stream,
         "partition": page.partition,
@@ -184,7 +184,7 @@ def stream_page(form: str, page: StreamPage, asked: ReadStream) -> bytes:
 
 
 def tag_page(form: str, page: TagPage, asked: ReadTag) -> bytes:
-    """The body of the answer to a read by tag."""
+    """The body for a page of a tag."""
     facts = {
         "tag": page.tag,
         "partition": page.partition,
@@ -199,7 +199,7 @@ def _wanted(page: StreamPage | PartitionPage | TagPage, asked: PageRead) -> list
 
 
 def mark(state: MarkState) -> MarkFacts:
-    """The body of the answer to a read of a mark; `token` is null if it was never moved."""
+    """The body for a mark. `token` is null if the mark was never moved."""
     return {
         "partition": state.partition,
         "name": state.name,
@@ -210,7 +210,7 @@ def mark(state: MarkState) -> MarkFacts:
 
 
 def partition_page(form: str, page: PartitionPage, asked: ReadPartition) -> bytes:
-    """The body of the answer to a read of a partition."""
+    """The body for a page of a partition."""
     facts = {
         "partition": page.partition,
         "last_position": page.last_position,
@@ -220,7 +220,7 @@ def partition_page(form: str, page: PartitionPage, asked: ReadPartition) -> byte
 
 
 def event_json(event: Event) -> bytes:
-    """One event. Its data stands in it as it was written, if it is JSON."""
+    """One event as JSON. Valid JSON data is embedded exactly as written."""
     extra = b""
     if event.encoding == BINARY or not is_json(event.data):
         data, extra = _base64(event.data), b',"encoding":"base64"'

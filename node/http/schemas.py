@@ -1,8 +1,8 @@
-"""JSON Schemas of values that callers send, for the description of the API (`openapi`).
+"""JSON Schemas of the values that callers send, for the OpenAPI document.
 
-They decide nothing. The rules themselves stand where a value is checked (`storage.model`, `appends`,
-`queries`), for JSON Schema has no words for some of them: it counts characters, and a name has so many
-bytes. Tests send what these schemas allow, and what they forbid.
+They only describe. Validation happens in `storage.model`, `appends` and `queries`, because JSON Schema
+cannot express every rule: it counts characters, for example, and names are limited in bytes. Tests send
+both values that these schemas allow and values that they forbid.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _SPACE = r"\u0020\u00a0\u1680\u2000-\u200a\u2028\u2029\u202f\u205f\u3000"
 
 
 def _name(not_first: str = "") -> Schema:
-    """A name, that does not begin with one of these characters."""
+    """A name that does not begin with a character in `not_first`."""
     inner, last = f"[^{_CONTROL}]", f"[^{_CONTROL}{_SPACE}]"
     return {
         "type": "string",
@@ -32,7 +32,7 @@ def _name(not_first: str = "") -> Schema:
 
 
 BEGINNING = f"^[^{_CONTROL}]*$"
-"""Of what a name may begin with, or be compared with."""
+"""The pattern of a name prefix or a bound."""
 NAME = _name()
 """A stream that is read, or a mark: at most 128 bytes of UTF-8."""
 OWN_NAME = _name(not_first="$")

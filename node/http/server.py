@@ -16,10 +16,10 @@ from allsource.storage.model.errors import AllsourceError
 
 BACKLOG = 256
 SHUTDOWN_TIMEOUT_S = 2.0
-"""How long `HttpServer.stop` waits for answers that are still being given."""
+"""How long `HttpServer.stop` waits for responses in flight."""
 
 _PLAIN_BODY = (
-    b'{"error":"tls_needed","message":"this port speaks TLS: ask it with https://","definite":true}\n'
+    b'{"error":"tls_needed","message":"this port requires TLS: connect with https://","definite":true}\n'
 )
 _PLAIN_ANSWER = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/json\r\nConnection: close\r\n"
@@ -28,7 +28,7 @@ _PLAIN_ANSWER = (
 
 
 class HttpServer:
-    """See the module's page. `start`, then `port` is the real one; `stop` ends everything."""
+    """Serves an application on one address. `port` is valid after `start`."""
 
     def __init__(
         self,
@@ -64,11 +64,11 @@ class HttpServer:
 
     @property
     def held_bytes(self) -> int:
-        """Bytes that are held for requests that are not answered, and answers that are not read."""
+        """Bytes held for pending requests and unread responses."""
         return self._door.budget.held if self._door is not None else 0
 
     async def start(self) -> None:
-        """Listen. Raises `AllsourceError` with what to do when the address cannot be had."""
+        """Start listening. Raises `AllsourceError` with advice if the address cannot be bound."""
         await self._runner.setup()
         loop, server = asyncio.get_running_loop(), self._runner.server
         assert server is not None
@@ -92,7 +92,7 @@ class HttpServer:
             ) from error
 
     async def stop(self) -> None:
-        """Stop listening, let the answers under way finish, close the connections."""
+        """Stop listening, let the responses in flight finish, and close the connections."""
         if self._listener is not None:
             self._listener.close()
             await self._listener.wait_closed()

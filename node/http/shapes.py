@@ -1,8 +1,7 @@
-"""The bodies of answers, as types: what makes an answer is checked against them, and the description of the
-API (`openapi`) is made of them.
+"""The types of response bodies. mypy checks the response functions against them, and the OpenAPI document
+is generated from them.
 
-A key that may be missing is `NotRequired`. Callers are to ignore keys that they do not know: later versions
-may say more.
+An optional key is `NotRequired`. Callers must ignore unknown keys, since later versions may add some.
 """
 
 from __future__ import annotations
@@ -17,9 +16,11 @@ _Time = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
 _Partition = Annotated[int, Meta(ge=0, description="The partition's number.")]
 _Version = Annotated[int, Meta(ge=1, description="Counts from 1 in its stream, without gaps.")]
 _Position = Annotated[int, Meta(ge=1, description="Counts from 1 in its partition, without gaps.")]
-_Token = Annotated[str, Meta(description="Opaque: a read with it, on any node, sees this append.")]
+_Token = Annotated[
+    str, Meta(description=("An opaque consistency token. A read with it sees this append on any node."))
+]
 _NextFrom = Annotated[
-    int | None, Meta(description="The `from` of the next page; null: there is nothing further now.")
+    int | None, Meta(description="The `from` of the next page; null if there are no more events yet.")
 ]
 
 
@@ -32,7 +33,7 @@ class AppendedPart(TypedDict):
 
 
 class AppendedToStream(AppendedPart):
-    """The answer to an append to one stream; a retry gets the same."""
+    """The result of an append to one stream. A retry gets the same result."""
 
     partition: _Partition
     first_position: _Position
@@ -41,8 +42,8 @@ class AppendedToStream(AppendedPart):
 
 
 class Appended(TypedDict):
-    """The answer to an append to several streams; a retry gets the same. If it moved marks alone, it has no
-    streams, and its last position is that before its first one."""
+    """The result of an append to several streams. A retry gets the same result. If the append only moved
+    marks, `streams` is empty and `last_position` is `first_position` - 1."""
 
     streams: list[AppendedPart]
     partition: _Partition
@@ -63,16 +64,17 @@ class StoredEvent(TypedDict):
     tag_number: NotRequired[Annotated[int, Meta(ge=1, description="Counts from 1 under the tag.")]]
     type: str
     timestamp: _Time
-    data: Annotated[Any, Meta(description="As it was written; a string if `encoding` is there.")]
-    metadata: Annotated[Any, Meta(description="null: there is none.")]
+    data: Annotated[Any, Meta(description="Exactly as written; a string if `encoding` is present.")]
+    metadata: Annotated[Any, Meta(description="Null if the event has no metadata.")]
     encoding: NotRequired[
         Annotated[
-            str, Meta(description="`data` is base64 of bytes.", extra_json_schema={"const": "base64"})
+            str, Meta(description="`data` is base64-encoded bytes.", extra_json_schema={"const": "base64"})
         ]
     ]
     metadata_encoding: NotRequired[
         Annotated[
-            str, Meta(description="`metadata` is base64 of bytes.", extra_json_schema={"const": "base64"})
+            str,
+            Meta(description="`metadata` is base64-encoded bytes.", extra_json_schema={"const": "base64"}),
         ]
     ]
 
@@ -91,7 +93,7 @@ class StreamList(TypedDict):
     """Streams in the order of their ids' UTF-8 bytes."""
 
     next_after: Annotated[
-        str | None, Meta(description="The `after` of the next page; null: there is nothing further now.")
+        str | None, Meta(description="The `after` of the next page; null if there are no more streams.")
     ]
     streams: list[StreamFacts]
 
@@ -113,7 +115,12 @@ class PartitionPage(TypedDict):
     last_position: _Count
     next_from: Annotated[
         int | None,
-        Meta(description="The `from` of the next page, even if it is to come; null at the beginning."),
+        Meta(
+            description=(
+                "The `from` of the next page, even if its events do not exist yet; null when a backward "
+                "read reaches the start."
+            )
+        ),
     ]
     events: list[StoredEvent]
 
@@ -123,23 +130,23 @@ class TagPage(TypedDict):
 
     tag: str
     partition: _Partition
-    last_number: Annotated[int, Meta(ge=0, description="That of the tag's newest event; 0: none.")]
+    last_number: Annotated[int, Meta(ge=0, description="The number of the tag's newest event, or 0.")]
     next_from: _NextFrom
     events: list[StoredEvent]
 
 
 class MarkFacts(TypedDict):
-    """Where a mark is; `position` and `generation` are 0 if nobody ever moved it."""
+    """A mark. `position` and `generation` are 0 if it was never moved."""
 
     partition: _Partition
     name: str
     position: _Count
     generation: _Count
-    token: Annotated[str | None, Meta(description="Null if nobody ever moved it.")]
+    token: Annotated[str | None, Meta(description="Null if the mark was never moved.")]
 
 
 class CheckpointFacts(TypedDict):
-    """A copy of what a node has stored."""
+    """A checkpoint: a copy of a node's store."""
 
     name: str
     node: str
@@ -149,7 +156,7 @@ class CheckpointFacts(TypedDict):
 
 
 class CommitIndexes(TypedDict):
-    """One node's share of a consistent cut."""
+    """One node's part of a consistent cut."""
 
     node: str
     commit_indexes: Annotated[
@@ -158,49 +165,51 @@ class CommitIndexes(TypedDict):
 
 
 class CheckpointList(TypedDict):
-    """The checkpoints of the node that was asked."""
+    """The checkpoints of the responding node."""
 
     node: str
     checkpoints: list[CheckpointFacts]
 
 
 class NodeView(TypedDict):
-    """A member, as the node that was asked sees it."""
+    """A member, as the responding node sees it."""
 
     id: str
     state: Annotated[str, Meta(extra_json_schema={"enum": ["up", "suspect", "down"]})]
-    silent_s: Annotated[int, Meta(description="For how many seconds this node has not heard of it.")]
+    silent_s: Annotated[int, Meta(description="Seconds since this node last heard from the member.")]
     membership: Annotated[str, Meta(extra_json_schema={"enum": ["joining", "member", "leaving"]})]
     zone: str
-    yields: Annotated[bool, Meta(description="It gives its leaderships away.")]
-    damaged: Annotated[list[int], Meta(description="The partitions whose copy it has given up.")]
-    incarnation: Annotated[int, Meta(description="Its starts.")]
+    yields: Annotated[bool, Meta(description="The member is handing its leaderships to other nodes.")]
+    damaged: Annotated[
+        list[int], Meta(description=("The partitions whose replica on the member is corrupt."))
+    ]
+    incarnation: Annotated[int, Meta(description="How many times the member has started.")]
     address: str
     http_address: str
 
 
 class PartitionView(TypedDict):
-    """A partition, as the node that was asked sees it."""
+    """A partition, as the responding node sees it."""
 
     partition: _Partition
     owner: str | None
     term: _Count
-    replicas: Annotated[list[str], Meta(description="The nodes whose copies count now.")]
-    wanted: Annotated[list[str], Meta(description="Those that are to keep it, the preferred owner first.")]
-    commit_index: Annotated[int, Meta(description="Of this node's own copy.")]
-    last_position: Annotated[int, Meta(description="Of this node's own copy.")]
-    damaged: Annotated[str | None, Meta(description="What was found in the copy here.")]
+    replicas: Annotated[list[str], Meta(description="The nodes that currently have a voting replica.")]
+    wanted: Annotated[list[str], Meta(description="The target replicas, with the preferred leader first.")]
+    commit_index: Annotated[int, Meta(description="The commit index of this node's replica.")]
+    last_position: Annotated[int, Meta(description="The last position in this node's replica.")]
+    damaged: Annotated[str | None, Meta(description="The corruption found in this node's replica.")]
 
 
 class CatchingUp(TypedDict):
-    """A new copy that does not have everything yet."""
+    """A new replica that is still catching up."""
 
     node: str
-    missing_entries: Annotated[int | None, Meta(description="Null if the node has not said.")]
+    missing_entries: Annotated[int | None, Meta(description="Null if the node has not reported it.")]
 
 
 class MoveView(TypedDict):
-    """A partition whose copies are not yet where the cluster map wants them."""
+    """A partition whose replicas have not yet moved to their target nodes."""
 
     partition: _Partition
     voters: list[str]
@@ -209,7 +218,7 @@ class MoveView(TypedDict):
 
 
 class ClusterView(TypedDict):
-    """Nodes, partitions and promises, as the node that was asked sees them."""
+    """Nodes, partitions and durability, as the responding node sees them."""
 
     node: str
     pid: int
@@ -229,30 +238,30 @@ class ClusterView(TypedDict):
 
 
 class Index(TypedDict):
-    """What there is at a node."""
+    """The API's version and routes."""
 
     api: str
     version: int
     asyncapi: str
-    openapi: Annotated[str, Meta(description="The path of this description.")]
-    routes: Annotated[list[str], Meta(description="A method and a path each.")]
+    openapi: Annotated[str, Meta(description="The path of the OpenAPI document.")]
+    routes: Annotated[list[str], Meta(description="Each is a method and a path.")]
 
 
 class Health(TypedDict):
-    """The answer of a probe."""
+    """The response of a probe."""
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["live", "ready"]})]
 
 
 class Error(TypedDict):
-    """Every error. Its code may come with further facts, such as `expected` and `actual`."""
+    """An error. Some codes add fields, such as `expected` and `actual`."""
 
-    error: Annotated[str, Meta(description="The code, for programs.")]
+    error: Annotated[str, Meta(description="The error code, for programs.")]
     message: Annotated[str, Meta(description="What happened, and what to do.")]
-    definite: Annotated[bool, Meta(description="The request surely had no effect.")]
+    definite: Annotated[bool, Meta(description="True if the request certainly had no effect.")]
 
 
 class NotReady(Error):
     """What a node is waiting for."""
 
-    missing: NotRequired[Annotated[list[str], Meta(description="A sentence each.")]]
+    missing: NotRequired[Annotated[list[str], Meta(description="One sentence for each unmet condition.")]]

@@ -1,9 +1,8 @@
-"""How long a connection may take for what it is doing. Pure: times and bytes are told.
+"""The timeouts of an HTTP connection. Pure: the caller supplies times and byte counts.
 
-A caller that sends or reads nothing costs a place and what it holds; one that sends or reads a byte now
-and then costs the same. So a head must be complete in time, and a body or an answer must get on: in
-each window so many bytes. Who waits for an answer of ours waits as long as the request's own deadline
-says.
+A stalled client occupies a slot and memory, and so does one that trickles a byte now and then. Headers must
+therefore arrive within a deadline, and a body or response must move a minimum number of bytes in each
+window. While the node works on a request, only the request's own timeout applies.
 """
 
 from __future__ import annotations
@@ -27,36 +26,36 @@ class Timeouts(NamedTuple):
     """Times in seconds."""
 
     head_s: float = 10.0
-    """From the connection, or from the first byte of a further request, to the end of the head."""
+    """From connecting, or from the first byte of a later request, to the end of the headers."""
     idle_s: float = 75.0
-    """Between two requests: more than the 60 s that proxies keep their connections for."""
+    """Between two requests. It exceeds the 60 s for which proxies keep idle connections."""
     window_s: float = 5.0
     bytes_per_s: int = 16 << 10
-    """In each window a body or an answer must have got on by this: a slow mobile network does."""
+    """The minimum rate of a body or response in each window. A slow mobile network reaches it."""
     closing_s: float = 10.0
     look_s: float = 1.0
-    """How often connections are looked at; less than a window."""
+    """How often connections are checked. Less than a window."""
 
 
 class TimeoutWatch:
-    """The clock of one connection. `now` is in monotonic seconds everywhere."""
+    """Tracks one connection's phase and progress. `now` is in monotonic seconds."""
 
     def __init__(self, timeouts: Timeouts, now: float) -> None:
         self._timeouts = timeouts
         self.enter(Phase.HEAD, now)
 
     def enter(self, phase: Phase, now: float) -> None:
-        """The connection does something else from now on."""
+        """Start a new phase."""
         self.phase = phase
         self._since = now
         self._moved = 0
 
     def moved(self, size: int) -> None:
-        """So many bytes were received or read."""
+        """Count bytes that the client sent or read."""
         self._moved += size
 
     def is_overdue(self, now: float) -> bool:
-        """Whether the connection has used up our patience. To be asked more often than once in a window."""
+        """Whether the connection has timed out. Call it more than once per window."""
         waited, timeouts = now - self._since, self._timeouts
         match self.phase:
             case Phase.HEAD:

@@ -1,11 +1,10 @@
-"""The msgpack door: requests of native clients and of forwarding peers, handed to the service.
+"""The native API: passes requests of native clients and of forwarding peers to the service.
 
-What lives here: the glue between the peer protocol's server (`cluster.transport.server`) and the service,
-and nothing else. Frames, handshakes, batches and back-pressure are the transport's; routing, deadlines
-and outcomes are the service's. Consensus messages come in by the same port and pass straight through to
-the member.
+`handler` connects the peer protocol's server (`cluster.transport.server`) to the service. For a user's
+request it also checks grants, applies per-user limits and redacts the response (`node.admission`). The
+transport handles frames, handshakes, batching and backpressure; the service handles routing, deadlines and
+outcomes. Consensus messages arrive on the same port and pass straight through to the replicas.
 
-The trade-off: clients and peers share one port and one frame grammar, so that a forwarded request is
-the very request that the client sent. In return the door must keep them apart in one respect: what
-came from a peer is `forwarded`, and goes no further.
+Clients and peers share one port and one frame format, so a forwarded request is exactly what the client
+sent. A request from a peer is marked `forwarded`, and is not forwarded again unless it is a `PassOn`.
 """

@@ -1,4 +1,4 @@
-"""The server's handler: one line for each thing that can come in, and what a user may ask."""
+"""Dispatches what arrives on the native port, and authorizes users' requests."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from allsource.storage.model.errors import AllsourceError, Overloaded
 
 
 class Connection(Hashable, Protocol):
-    """The part of a server connection that answers go to."""
+    """The part of a server connection that takes responses."""
 
     closing: bool
     user: str
@@ -31,7 +31,7 @@ class Connection(Hashable, Protocol):
 
 
 class _Answer:
-    """The `Reply` to one request. A `partial` would be four objects for each."""
+    """The `Reply` to one request. A `partial` would allocate four objects per request."""
 
     __slots__ = ("_connection", "_request_id")
 
@@ -44,9 +44,11 @@ class _Answer:
 
 
 class NativeHandler:
-    """See the room's page. What peers say of consensus before this node takes part is dropped by its
-    part. `user_of`: the user of a name, as it is now. `accounts`: what users have used of this node.
-    `refused` hears of each request that is refused here."""
+    """Handles requests, consensus messages and heartbeats from the native port.
+
+    `part` drops consensus messages until this node has joined. `user_of` looks up a user's current entry.
+    `accounts` tracks per-user limits. `refused` is called for each request rejected here.
+    """
 
     def __init__(
         self,
@@ -66,7 +68,7 @@ class NativeHandler:
         """A request of a client, or (`forwarded`) of a peer."""
         reply: Reply = _Answer(connection, request_id)
         if connection.user:
-            user = self._user_of(connection.user) or User(connection.user)  # one that is gone has no grants
+            user = self._user_of(connection.user) or User(connection.user)  # a removed user has no grants
             if (refused := refusal(user, request)) is not None:
                 self._refused(refused)
                 reply(refused)
@@ -89,7 +91,7 @@ class NativeHandler:
         )
 
     def eased(self, connection: Connection) -> None:
-        """A connection takes answers again, or has ended."""
+        """A connection is writable again, or has closed."""
         if connection.closing and self._accounts is not None:
             self._accounts.parted(connection)
         self._part.now.eased(connection)
@@ -108,13 +110,13 @@ class NativeHandler:
 
 
 def refusal_of(accounts: Accounts, connection: Connection) -> ProtocolError | None:
-    """Why a user may have no further connection, if so."""
+    """Count a user's new connection. Returns an error if the user is at the connection limit."""
     refused = accounts.connected(connection, connection.user) if connection.user else None
     return None if refused is None else ProtocolError("too_many_connections", refused.message)
 
 
 class Client(Protocol):
-    """The part of a server connection that may have to end."""
+    """The part of a server connection that is needed to close it."""
 
     @property
     def hello(self) -> Hello | None: ...
@@ -123,10 +125,10 @@ class Client(Protocol):
 
 
 def end_revoked(connections: Iterable[Client], before: Users, after: Users) -> None:
-    """Hang up on who has come with a credential that counts no more, or has lost a grant."""
+    """Close the connections whose credential was revoked or whose user lost a grant."""
     for connection in connections:
         hello = connection.hello
         user = before.named(hello.user) if hello is not None and hello.user else None
         if hello is not None and user is not None and not after.keeps(user, hello.credential):
-            why = f"what user {user.name} has shown counts no more, or a grant was taken away"
+            why = f"the credential or a grant of user {user.name} was revoked"
             connection.fail(ProtocolError("revoked", f"{why}; connect again"))

@@ -1,10 +1,10 @@
-"""What is written down of people: administrative acts, and who was turned away at a door.
+"""Logs administrative actions and rejected credentials.
 
-Each is a line of the log of one shape: the event `audit`, with `who`, `address`, `what` and `result`.
-Acts are few, and each has its line. Who is turned away decides how often, so an address has a line in
-`QUIET_S`, with how often it was since the last one.
+Each is a log line with the event `audit` and the keys `who`, `address`, `what` and `result`. Actions are
+rare, so each gets a line. An attacker controls how often credentials are rejected, so each address gets at
+most one line per `QUIET_S`, with a count.
 
-What has a line is given to `keep` as well, which brings it into the stream `$audit` (`node.audit`).
+Every logged record is also passed to `keep`, which appends it to the stream `$audit` (`node.audit`).
 """
 
 from __future__ import annotations
@@ -18,28 +18,28 @@ from structlog.typing import FilteringBoundLogger
 
 QUIET_S = 10.0
 ADDRESSES_MAX = 256
-"""Addresses that are told apart. Beyond them all others share a line."""
+"""Addresses that are tracked separately. All further ones share one line."""
 OTHERS = "(others)"
 NOBODY = "(nobody)"
-"""Who did it, where nobody is asked for a name."""
+"""The actor when the caller is not authenticated."""
 
 DONE, FAILED, TURNED_AWAY = KINDS = ("ActDone", "ActFailed", "TurnedAway")
-"""The types of the events that records become."""
+"""The event types of audit records."""
 
 
 class _Told(NamedTuple):
-    """When the log was last told of an address, and how often it was turned away since."""
+    """When an address was last logged, and how often it was rejected since."""
 
     at_s: float
     times: int
 
 
 Keep = Callable[[str, Mapping[str, object]], None]
-"""Takes one of `KINDS` and what the record says. Returns at once, and raises nothing."""
+"""Takes one of `KINDS` and the record's fields. Must not block or raise."""
 
 
 class Audit:
-    """See the module's page. `clock` gives monotonic seconds."""
+    """The audit log. `clock` returns monotonic seconds."""
 
     def __init__(
         self,
@@ -53,14 +53,16 @@ class Audit:
         self._told: dict[str, _Told] = {}
 
     def acted(self, who: str, address: str, what: str, result: str, **facts: object) -> None:
-        """Somebody did something that only operators do, or tried to. `result`: `done`, or what else."""
+        """Record an administrative action or an attempt at one. `result` is `done` or the failure."""
         told = {"who": who or NOBODY, "address": address, "what": what, "result": result, **facts}
         self._log.info("audit", **told)
         self._keep(DONE if result == "done" else FAILED, told)
 
     def turned_away(self, who: str, address: str, what: str, result: str) -> None:
-        """Somebody came with a wrong credential, or none, or a program asks again and again for what it may
-        not have. `who`: as they say themselves."""
+        """Record a wrong or missing credential, or a denied request that a program keeps repeating.
+
+        `who` is the name that the caller claims.
+        """
         now = self._clock()
         if address not in self._told and not self._has_room(now):
             address = OTHERS
@@ -90,5 +92,5 @@ class Audit:
 
 
 def default_audit() -> Audit:
-    """An audit in the process's log."""
+    """An `Audit` that writes to the process's log."""
     return Audit(structlog.get_logger("allsource.audit"))

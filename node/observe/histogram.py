@@ -1,12 +1,12 @@
-"""A latency histogram that costs an addition to record and answers any quantile within 6 %.
+"""A latency histogram: recording costs one addition, and any quantile is accurate to 6 %.
 
-Log-linear, as in HdrHistogram: values are whole nanoseconds; each power of two is cut into 16 equal
-buckets, so a bucket is at most 1/16 as wide as its values. Below 32 ns each value has a bucket of its
-own; what is longer than about 73 minutes counts as that long in the buckets (not in sum, min and max).
+It is log-linear, like HdrHistogram. Values are whole nanoseconds, and each power of two has 16 equal
+buckets, so a bucket is at most 1/16 as wide as its values. Below 32 ns each value has its own bucket.
+Durations above about 73 minutes go into the last bucket; the sum, minimum and maximum stay exact.
 
-One writer, any readers: `counts` is read by copying it in one step, and everything that is derived
-from it (count, quantiles, cumulative counts) agrees with itself. Sum, minimum and maximum may be one
-record ahead or behind while a writer is at work.
+It supports one writer and any number of readers. A reader copies the counts in one step, so the count,
+quantiles and cumulative counts are consistent. During a write, the sum, minimum and maximum may be off by
+one record.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _SUB_BITS = 4
 _SUBS = 1 << _SUB_BITS
 _VALUE_BITS_MAX = 42
 _LONGEST_NS = (1 << _VALUE_BITS_MAX) - 1
-# The first duration is below this minimum and above this maximum: no test for "none yet" is needed.
+# Sentinels that any first duration replaces, so recording needs no test for an empty histogram.
 _NONE_MIN, _NONE_MAX = 1 << 80, -1
 _BUCKETS = (_VALUE_BITS_MAX - _SUB_BITS + 1) * _SUBS
 
@@ -32,13 +32,13 @@ def bucket_of(ns: int) -> int:
 
 
 def bucket_end(bucket: int) -> int:
-    """The first duration (ns) behind a bucket."""
+    """The exclusive upper bound of a bucket, in nanoseconds."""
     shift = max((bucket >> _SUB_BITS) - 1, 0)
     return (bucket - (shift << _SUB_BITS) + 1) << shift
 
 
 class Histogram:
-    """See the module's page. Durations go in and come out in seconds."""
+    """A log-linear histogram of durations. Arguments and results are in seconds."""
 
     __slots__ = ("_counts", "_max_ns", "_min_ns", "_sum_ns")
 
@@ -49,11 +49,11 @@ class Histogram:
         self._max_ns = _NONE_MAX
 
     def record(self, seconds: float) -> None:
-        """Count one duration; a negative one (no clock should give it) counts as 0."""
+        """Record one duration. A negative one counts as 0."""
         ns = int(seconds * 1e9)
         if ns < 0:
             ns = 0
-        if ns <= _LONGEST_NS:  # `bucket_of`, written out: this is the hot path
+        if ns <= _LONGEST_NS:  # `bucket_of`, inlined for the hot path
             shift = ns.bit_length() - 5
             self._counts[(shift << 4) + (ns >> shift) if shift > 0 else ns] += 1
         else:
@@ -65,7 +65,7 @@ class Histogram:
             self._max_ns = ns
 
     def add(self, other: Histogram) -> None:
-        """Count all that another one has counted."""
+        """Add another histogram's records to this one."""
         self._counts = [a + b for a, b in zip(self._counts, other._counts.copy(), strict=True)]
         self._sum_ns += other._sum_ns
         self._min_ns = min(self._min_ns, other._min_ns)
@@ -98,9 +98,9 @@ class Histogram:
         return self._sum_ns / count / 1e9 if count else None
 
     def quantile(self, q: float) -> float | None:
-        """The duration that a share `q` (0 to 1) of all did not exceed; None if there is none.
+        """The `q`-quantile (0 to 1), or None if the histogram is empty.
 
-        Up to 6 % too long, never too short, never longer than the longest.
+        The result is up to 6 % too high, never too low, and never above the maximum.
         """
         counts = self._counts.copy()
         total = sum(counts)
@@ -112,7 +112,7 @@ class Histogram:
             if seen >= wanted:
                 last = bucket == _BUCKETS - 1
                 return (self._max_ns if last else min(bucket_end(bucket) - 1, self._max_ns)) / 1e9
-        raise AssertionError("the buckets hold all that was counted")
+        raise AssertionError("the buckets do not add up to the total")
 
     def cumulative(self, edges_ns: Iterable[int]) -> list[int]:
         """For each edge (ascending, each the end of a bucket), how many durations were shorter."""

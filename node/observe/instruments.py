@@ -1,7 +1,7 @@
-"""What the node counts and times, in the words of the paths that record it.
+"""The calls through which the request paths record metrics.
 
-One small face between the paths and `LockFreeMetrics`, so that neither the write path nor the reads
-know the names of metrics, and what is counted for each outcome is said once.
+This thin layer over `LockFreeMetrics` keeps metric names out of the write and read paths, and defines in
+one place what each outcome counts.
 """
 
 from __future__ import annotations
@@ -18,28 +18,29 @@ from allsource.storage.model.errors import (
 
 
 class Instruments:
-    """See the module's page. Times in microseconds."""
+    """Records the node's metrics. Times are in microseconds."""
 
     def __init__(self, metrics: LockFreeMetrics) -> None:
         self._metrics = metrics
 
     def append_waited(self, took_us: int) -> None:
-        """An append was committed so long after it had arrived."""
+        """Record the time from an append's arrival to its commit."""
         self._metrics.observe(names.COMMIT, took_us * 1e-6)
 
     def appended(self, appends: int, events: int, size: int) -> None:
-        """Appends that one advance of a commit index confirmed; `size` of their records in bytes."""
+        """Count the appends that one advance of a commit index confirmed. `size` is their records'
+        bytes."""
         metrics = self._metrics
         metrics.record_ingest_batch(events)
         metrics.count(names.APPENDS, appends)
         metrics.count(names.BYTES, size)
 
     def duplicate(self) -> None:
-        """A retry got the answer of an append that had been committed before."""
+        """Count a retry of an append that was already committed."""
         self._metrics.count(names.DUPLICATES)
 
     def refused(self, error: AllsourceError) -> None:
-        """A request got an error."""
+        """Count a request that ended in an error."""
         metrics = self._metrics
         if isinstance(error, OutcomeUnknown):
             metrics.count(names.UNKNOWN_OUTCOMES)
@@ -49,35 +50,35 @@ class Instruments:
         metrics.count(names.REJECTIONS, label=error.code)
 
     def limited(self, limit: str) -> None:
-        """A user was refused something because of this limit of its own."""
+        """Count a rejection by a per-user limit."""
         self._metrics.count(names.LIMITED, label=limit)
 
     def http_answered(self, status: int) -> None:
-        """The HTTP door gave an answer with this status."""
+        """Count an HTTP response."""
         self._metrics.count(names.HTTP_ANSWERS, label=str(status))
 
     def read_took(self, took_us: int) -> None:
-        """A read was answered here."""
+        """Record the latency of a read served by this node."""
         self._metrics.record_query(took_us * 1e-6)
 
     def forwarded(self) -> None:
-        """A request was sent on to another node."""
+        """Count a request forwarded to another node."""
         self._metrics.count(names.FORWARDS)
 
     def synced(self, took_us: int) -> None:
-        """A sync of the storage returned."""
+        """Record the duration of a storage sync."""
         self._metrics.observe(names.FSYNC, took_us * 1e-6)
 
     def beat_received(self) -> None:
-        """A peer's heartbeat came."""
+        """Count a received heartbeat."""
         self._metrics.count(names.HEARTBEATS, label="received")
 
     def beats_sent(self, n: int) -> None:
-        """Heartbeats were sent."""
+        """Count sent heartbeats."""
         self._metrics.count(names.HEARTBEATS, n, "sent")
 
     def suspected(self, state: str) -> None:
-        """A peer came to look `suspect` or `down`."""
+        """Count a peer that became `suspect` or `down`."""
         self._metrics.count(names.SUSPICIONS, label=state)
 
     def leadership(self, change: str) -> None:
@@ -85,5 +86,5 @@ class Instruments:
         self._metrics.count(names.LEADERSHIP_CHANGES, label=change)
 
     def failed(self) -> None:
-        """Something happened that should not."""
+        """Count an unexpected internal error."""
         self._metrics.record_error()

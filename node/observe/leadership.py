@@ -1,9 +1,8 @@
-"""Leaderships gained and lost, told in one line for many partitions.
+"""Merges the leadership changes of many partitions into one log line.
 
-A start or a failover moves a third of all partitions within milliseconds; a line for each would be the
-longest part of the log and the least read. So changes wait a moment for others of their kind and then share
-a line, which is that much late. A change in the other direction ends the wait at once, so that the lines
-keep the order of what happened.
+A start or a failover moves a third of all partitions within milliseconds, and one line for each would flood
+the log. A change therefore waits briefly for others in the same direction. A change in the other direction
+flushes the pending line at once, so the lines stay in order.
 """
 
 from __future__ import annotations
@@ -20,18 +19,18 @@ class _Say(Protocol):
 
 
 class LeadershipNews:
-    """See the module's page. `say` writes a line; `later` calls back after some seconds."""
+    """Batches leadership changes. `say` writes a log line; `later` schedules a callback in seconds."""
 
     def __init__(self, say: _Say, later: Callable[[float, Callable[[], None]], object]) -> None:
         self._say = say
         self._later = later
         self._gained = True
         self._terms: dict[int, int] = {}
-        """What waits to be told: the partitions with their terms."""
+        """The partitions not yet logged, with their terms."""
         self._timers = 0
 
     def changed(self, partition: int, term: int, *, gained: bool) -> None:
-        """This node has begun to lead the partition (`gained`), or has ceased to."""
+        """Note that this node gained or lost the leadership of a partition."""
         if gained != self._gained:
             self.tell()
         self._gained = gained
@@ -46,12 +45,12 @@ class LeadershipNews:
             self.tell()
 
     def tell(self) -> None:
-        """Say now what waits, if anything does."""
+        """Log the pending changes now, if there are any."""
         if not self._terms:
             return
         terms, self._terms = self._terms, {}
         lowest, highest = min(terms.values()), max(terms.values())
-        what = "leads" if self._gained else "leads no more"
+        what = "leads" if self._gained else "no longer leads"
         self._say(
             f"{what} {len(terms)} partition{'s' if len(terms) > 1 else ''}",
             partitions=sorted(terms),

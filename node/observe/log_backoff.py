@@ -1,7 +1,7 @@
-"""How often the log tells of a condition that lasts: at once, and then ever more seldom.
+"""Limits how often a lasting condition is logged: at once, and then with exponential backoff.
 
-A condition that holds for hours, or comes and goes four times a second, is worth a line when it begins and
-a reminder now and then; a line each time would fill the disk whose lack of room it reports.
+A condition may hold for hours or flap several times a second. Logging it each time could fill the very disk
+that it reports as full.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from collections.abc import Callable
 FIRST_US = 1_000_000
 LONGEST_US = 600_000_000
 CALM_US = 60_000_000
-"""A condition that was over for so long is news when it holds again."""
+"""After a condition has been absent for this long, its next occurrence is logged at once."""
 
 
 class LogBackoff:
-    """One condition. `now_us`: microseconds of a monotonic clock."""
+    """The backoff for one condition. `now_us` is a monotonic clock in microseconds."""
 
     def __init__(self, now_us: Callable[[], int]) -> None:
         self._now_us = now_us
@@ -24,7 +24,7 @@ class LogBackoff:
         self._held_us = 0
 
     def holds(self) -> bool:
-        """The condition holds, still or again. True if that is worth a line now."""
+        """Note that the condition holds. Returns whether to log it now."""
         now = self._now_us()
         if self._due_us is None or now - self._held_us >= CALM_US:
             self._wait_us, self._due_us = FIRST_US, now

@@ -1,14 +1,13 @@
-"""Where log lines go: to a file descriptor. Code that logs never waits for it and meets no exception of it.
+"""Writes log lines to a file descriptor without ever blocking the caller or raising.
 
-Standard error is not ours. Its reader may die (EPIPE), stop reading (a full pipe blocks), its disk may be
-full (ENOSPC). A node that waits there looks dead to its peers, and one that meets an exception in the
-middle of a decision drops the rest of it: an append was lost that way (RULES.md rule 31). So whoever
-logs only puts a line into a bounded queue; a thread of the sink's own writes it. What does not fit, or
-cannot be written, is counted and left out, and as soon as writing works again one line says how much is
-missing.
+Standard error can fail: its reader may die (EPIPE) or stop reading, and its disk may be full (ENOSPC). A
+node that blocks there looks dead to its peers, and an exception in the middle of a decision would skip the
+rest of it and could lose an append (RULES.md rule 31). So callers only put lines into a bounded queue,
+which a dedicated thread writes. Lines that do not fit or cannot be written are dropped and counted. When
+writing works again, one line reports the count.
 
 Invariant: `write` takes microseconds and never raises, whatever the descriptor does. Only `drain` waits,
-and never longer than it is told.
+and only until its timeout.
 """
 
 from __future__ import annotations
@@ -21,14 +20,13 @@ from collections.abc import Callable
 from typing import Protocol
 
 QUEUED_BYTES_MAX = 1 << 20
-"""Bytes that may wait to be written. A node writes some kilobytes a minute, so a reader who is further
-behind has given up."""
+"""The queue limit. A node logs a few kilobytes a minute, so a reader that lags further has stopped."""
 LINE_BYTES_MAX = 16 << 10
-"""A longer line is cut: no single message is worth more of the queue."""
+"""Longer lines are truncated, so that one message cannot fill the queue."""
 _CUT = b" ... (cut)"
 
 Output = Callable[[bytes], object]
-"""Writes bytes, all of them or it raises; may block."""
+"""Writes all the bytes or raises. May block."""
 
 
 class HasDescriptor(Protocol):
@@ -40,7 +38,7 @@ class HasDescriptor(Protocol):
 
 
 class LogSink:
-    """See the module's page. `note` words the line that tells how many lines are missing."""
+    """A bounded queue of log lines and its writer thread. `note` formats the line about dropped lines."""
 
     def __init__(self, output: Output, note: Callable[[int], str]) -> None:
         self._output = output
@@ -51,13 +49,13 @@ class LogSink:
         self._missing = 0
         self.lost = 0
         """Lines that were never written, since the start."""
-        # A re-entrant lock: a line may be logged by what the interpreter runs while this thread holds it.
+        # Re-entrant, because a finalizer or signal handler may log while this thread holds the lock.
         self._changed = threading.Condition(threading.RLock())
         self._thread = threading.Thread(target=self._run, name="log", daemon=True)
         self._thread.start()
 
     def write(self, line: str) -> None:
-        """Have a line written soon, or not at all."""
+        """Queue a line, or drop it if the queue is full."""
         raw = line.encode("utf-8", "backslashreplace")
         if len(raw) > LINE_BYTES_MAX:
             raw = raw[: LINE_BYTES_MAX - len(_CUT)] + _CUT
@@ -70,7 +68,7 @@ class LogSink:
             self._changed.notify_all()
 
     def drain(self, timeout_s: float) -> bool:
-        """Wait until everything is written or given up; False if that took too long."""
+        """Wait until every line is written or dropped. Returns False on timeout."""
         end = time.monotonic() + timeout_s
         with self._changed:
             while self._lines or self._writing:
@@ -85,12 +83,12 @@ class LogSink:
         self.lost += lines
 
     def _run(self) -> None:
-        """The thread. It ends with the process."""
+        """The writer thread. It runs until the process exits."""
         while True:
             with self._changed:
                 while not self._lines:
                     self._changed.wait()
-                # The list goes as it is: to copy it may run somebody's finaliser, and that may log.
+                # Take the list without copying it: an allocation may run a finalizer that logs.
                 lines, missing = self._lines, self._missing
                 self._lines = []
                 self._queued_bytes = 0
@@ -109,13 +107,14 @@ class LogSink:
             if missing:
                 lines = [*lines, self._note(missing).encode("utf-8", "backslashreplace")]
             self._output(b"\n".join(lines) + b"\n")
-        except Exception:  # whatever the reader, the disk or the descriptor is up to: it is only the log
+        except Exception:  # no failure of the log may affect the node
             return False
         return True
 
 
 def output_to(stream: HasDescriptor) -> Output:
-    """Writes to the stream's descriptor, past its buffer and its lock; to the stream if it has none."""
+    """An `Output` to the stream's descriptor, bypassing its buffer and lock; to the stream if it has
+    none."""
     try:
         descriptor = stream.fileno()
     except (OSError, ValueError):
@@ -128,15 +127,15 @@ def _write_all(descriptor: int, raw: bytes) -> None:
     while left:
         try:
             left = left[os.write(descriptor, left) :]
-        except BlockingIOError:  # somebody who shares the descriptor made it non-blocking
+        except BlockingIOError:  # another user of the descriptor made it non-blocking
             room = select.poll()
             room.register(descriptor, select.POLLOUT)
             room.poll()
 
 
 class SinkStream:
-    """A text stream over a sink, to stand in for `sys.stderr`: what libraries, warnings and the interpreter
-    print while the node runs is subject to the same promise. A line is passed on when it is whole."""
+    """Replaces `sys.stderr`, so that output of libraries, warnings and the interpreter also goes through
+    the sink. Text is forwarded in complete lines."""
 
     encoding = "utf-8"
     errors = "backslashreplace"
@@ -147,7 +146,7 @@ class SinkStream:
         self._begun = ""
 
     def write(self, text: str) -> int:
-        """Take some text."""
+        """Buffer text, and forward each complete line."""
         *lines, self._begun = (self._begun + text).split("\n")
         for line in lines:
             self._sink.write(line)
@@ -156,13 +155,13 @@ class SinkStream:
         return len(text)
 
     def flush(self) -> None:
-        """Pass on the line that was begun."""
+        """Forward the incomplete line."""
         if self._begun:
             begun, self._begun = self._begun, ""
             self._sink.write(begun)
 
     def fileno(self) -> int:
-        """The descriptor of the stream in whose place this stands."""
+        """The descriptor of the replaced stream."""
         return self._instead_of.fileno()
 
     def isatty(self) -> bool:

@@ -1,12 +1,12 @@
-"""The node's log: changes of state for people or programs, on standard error.
+"""The node's log on standard error, for people or for log collectors.
 
-`info` tells what changed (who leads, who is up, starts and stops), never a single request: at
-20,000 requests a second a line for each would be the product's main work. `node` is bound to every
-line; `partition` and `term` are given where they apply (leaderships share a line: `leadership`).
+`info` reports changes of state (leaders, peers, starts and stops), never single requests: at 20,000
+requests a second, logging would be most of the work. Every line has `node`; `partition` and `term` appear
+where they apply. Leadership changes share a line (`leadership`).
 
-Logging never raises and never waits (RULES.md rule 31; `log_sink`), with one exception: `critical`,
-which is said of a process that ends now, waits a moment for its line to be written. Tracebacks are plain:
-they hold no values of variables, which may be bodies and secrets, and cost little to render.
+Logging never raises and never blocks (RULES.md rule 31; `log_sink`). The exception is `critical`, which
+precedes an exit and waits briefly for its line to be written. Tracebacks omit the values of variables,
+which may hold bodies and secrets and are costly to render.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from allsource.storage.model.printable import printable, printable_lines
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
 LAST_WORD_S = 0.1
-"""How long a `critical` line may take: its process must end, and it may be the only witness."""
+"""How long a `critical` line waits to be written. It may be the only record of why the process exits."""
 FAREWELL_S = 0.5
-"""How long a process that ends in order waits for the lines that are left."""
+"""How long a graceful shutdown waits for the remaining lines."""
 
 
 @contextmanager
 def node_log(settings: LogSettings, node_id: str) -> Iterator[FilteringBoundLogger]:
-    """The node's log for the time of the `with` block: structlog, `logging` (asyncio's and aiohttp's words)
-    and everything printed to standard error go through one sink."""
+    """Set up the node's log for the `with` block. structlog, `logging` (used by asyncio and aiohttp) and
+    everything printed to standard error go through one sink."""
     stderr = sys.stderr
     render = Renderer(_processors(settings, colors=stderr.isatty()))
 
@@ -54,7 +54,7 @@ def node_log(settings: LogSettings, node_id: str) -> Iterator[FilteringBoundLogg
     root = logging.getLogger()
     handler = _Bridge(render, sink, node_id)
     root.addHandler(handler)
-    sys.stderr = SinkStream(sink, stderr)  # as much of a stream as is used
+    sys.stderr = SinkStream(sink, stderr)  # implements the methods in use
     logger: Any = structlog.get_logger()
     bound: FilteringBoundLogger = logger.bind(node=node_id)
     try:
@@ -80,7 +80,7 @@ def _processors(settings: LogSettings, *, colors: bool) -> list[Processor]:
 
 
 def _make_printable(_: Any, __: str, event: MutableMapping[str, Any]) -> MutableMapping[str, Any]:
-    """A peer's words are shown on somebody's terminal. (What is no string is rendered by its `repr`.)"""
+    """Escape control characters, since a peer's text may reach a terminal. Non-strings use `repr`."""
     for key, value in event.items():
         if isinstance(value, str):
             event[key] = printable(value)
@@ -94,8 +94,8 @@ def _plain_traceback(output: TextIO, exc_info: ExcInfo) -> None:
 
 
 class Renderer:
-    """A chain of processors that ends in a line, as one processor that never raises: what is logged may be
-    an object whose `repr` does."""
+    """Runs a chain of processors and returns the line. Never raises, even if a logged object's `repr`
+    does."""
 
     def __init__(self, processors: Sequence[Processor]) -> None:
         self._processors = processors
@@ -122,7 +122,7 @@ class _SinkLogger:
         self.msg = self.log = sink.write
 
     def critical(self, line: str) -> None:
-        """The last word of this process."""
+        """Write the process's last line, and wait briefly for it."""
         self._sink.write(line)
         self._sink.drain(LAST_WORD_S)
 
@@ -130,7 +130,7 @@ class _SinkLogger:
 
 
 class _Bridge(logging.Handler):
-    """Brings the standard library's log records into ours."""
+    """Forwards the standard library's log records to the sink."""
 
     def __init__(self, render: Renderer, sink: LogSink, node_id: str) -> None:
         super().__init__(logging.WARNING)

@@ -1,25 +1,19 @@
-"""What a node counts and times: cheap enough for every request, exact under any number of threads.
+"""Counters and histograms that are cheap enough for every request and exact with any number of threads.
 
-`x += 1` on something shared loses counts when two threads meet in the middle, and a lock on every
-record is what the user's name forbids. So nobody shares: each thread writes to a *cell* of its own,
-found through `threading.local`, and whoever reads adds the cells up. A lock is taken only when a
-thread records for the first time, and by readers; never on the way of a record. What a finished
-thread counted is added to a common cell when the next one comes, so that cells do not pile up.
+A shared `x += 1` loses counts in a race, and a lock for each record is too slow. Instead each thread writes
+to its own *cell*, found through `threading.local`, and readers sum the cells. Only readers and a thread's
+first record take a lock. When a new thread registers, the cells of finished threads are merged into one.
 
-A read sees every record that ended before it began; of one that is under way it may or may not.
+A read sees every record that finished before the read began, and may or may not see concurrent ones.
 
-Free-threaded Pythons: whoever reads copies first, and what it copies changes only by operations on one
-item (`d[key] = n`, `counts[i] += 1`, each by the one thread that owns the cell). Of list and dict, the
-library reference ("Thread Safety Guarantees") promises that storing one item is safe and that `copy`
-appears atomic. `reset` is one assignment to an attribute, the cells are found through `threading.local`,
-and the list of cells is under a lock. (Argued, not run: no such interpreter was at hand.)
+On free-threaded Python this should also hold, but is untested. Readers copy first, and each cell changes
+only by single-item operations of its own thread (`d[key] = n`, `counts[i] += 1`). The library reference
+("Thread Safety Guarantees") promises that storing one item is safe and that `copy` appears atomic.
 
-`reset` cannot zero the cells of other threads without racing them. It puts a new, empty set of cells
-in place instead, in one assignment: a record belongs to the old time or to the new one, never to none
-or both.
+`reset` cannot zero other threads' cells without a race. It installs a new, empty set of cells in one
+assignment, so each record counts exactly once: before or after the reset.
 
-A counter has a name and perhaps a label (a reason, a direction). The names below are those that the
-daemon uses; others may be used freely and are exported too.
+A counter has a name and an optional label. The daemon uses the names below; others are exported too.
 """
 
 from __future__ import annotations
@@ -33,26 +27,26 @@ from allsource.node.observe.histogram import Histogram
 
 # Counters
 EVENTS = "events"
-"""Events committed by appends that this node answered."""
+"""Events in the committed appends that this node acknowledged."""
 APPENDS = "appends"
 DUPLICATES = "duplicates"
-"""Appends that had been committed before and got the first answer again."""
+"""Retries of an append that was already committed."""
 BYTES = "bytes"
 """Bytes of the log records of committed appends."""
 CONFLICTS = "conflicts"
-"""Appends that found another version than they expected."""
+"""Appends whose expected version did not match."""
 REJECTIONS = "rejections"
-"""Requests refused; the label is the error's code."""
+"""Rejected requests; the label is the error code."""
 LIMITED = "limited"
-"""Refusals because of a user's own limits; the label names the limit."""
+"""Rejections by per-user limits; the label names the limit."""
 UNKNOWN_OUTCOMES = "unknown_outcomes"
 FORWARDS = "forwards"
-"""Requests sent on to another node."""
+"""Requests forwarded to another node."""
 ERRORS = "errors"
 HEARTBEATS = "heartbeats"
 """Label `sent` or `received`."""
 SUSPICIONS = "suspicions"
-"""Peers that this node came to distrust; label `suspect` or `down`."""
+"""Peers that this node marked as failing; label `suspect` or `down`."""
 LEADERSHIP_CHANGES = "leadership_changes"
 """Label `gained` or `lost`."""
 HTTP_ANSWERS = "http_answers"
@@ -60,7 +54,7 @@ HTTP_ANSWERS = "http_answers"
 
 # Histograms
 QUERY = "query"
-"""A read, from the door to the answer."""
+"""A read, from request to response."""
 COMMIT = "commit"
 """An append, from the queue to the commit."""
 FSYNC = "fsync"
@@ -100,12 +94,12 @@ class _Cells:
         self._finished = _Cell()
 
     def join(self) -> _Cell:
-        """Make the calling thread's cell. Takes in those of threads that have ended."""
+        """Create the calling thread's cell, and merge the cells of finished threads."""
         cell = self.local.cell = _Cell()
         with self._lock:
             live = [cell]
             for other in self._live:
-                # Asked once: a thread that ends between two answers would be in neither.
+                # Ask only once: a thread that ends between two checks would be in neither group.
                 if other.thread.is_alive():
                     live.append(other)
                 else:
@@ -125,7 +119,7 @@ class _Cells:
 
 @dataclass(frozen=True, slots=True)
 class MetricsSnapshot:
-    """All figures of one moment. Latencies and times in seconds; None if nothing was recorded."""
+    """All metrics at one moment. Times are in seconds, or None if nothing was recorded."""
 
     events_ingested: int
     queries: int
@@ -140,7 +134,7 @@ class MetricsSnapshot:
 
 
 class LockFreeMetrics:
-    """See the module's page. `clock` gives seconds that never go back."""
+    """Counters and histograms with one cell per thread. `clock` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
@@ -186,7 +180,7 @@ class LockFreeMetrics:
         self.observe(QUERY, duration)
 
     def record_error(self) -> None:
-        """Something failed that should not have."""
+        """Count an unexpected internal error."""
         self.count(ERRORS)
 
     # -- read
@@ -224,7 +218,7 @@ class LockFreeMetrics:
         self._cells = _Cells(self._clock())
 
     def snapshot(self) -> MetricsSnapshot:
-        """All figures at once."""
+        """All metrics at once."""
         cells = self._cells
         total, now = cells.total(), self._clock()
         events, queries = total.counters.get(_EVENTS, 0), total.histograms.get(QUERY) or Histogram()

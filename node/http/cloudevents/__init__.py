@@ -1,21 +1,18 @@
-"""CloudEvents 1.0 in and out: the events of other systems, stored so that a read gives back the same ones.
+"""CloudEvents 1.0, stored so that a read returns the same events.
 
-::
+* `attributes`: validates attributes, and converts them to and from metadata.
+* `incoming`: decodes the three modes of the HTTP binding into drafts of an append.
+* `outgoing`: renders any stored event as a CloudEvent.
 
-    type, data                 are the event's type and data
-    id, source                 a UUID is the event's id; of any other id and its source one is derived
-                               (UUID 5), so that a repetition is known as one
-    all attributes but type    the event's metadata, one JSON object, its keys in order
+`type` and `data` become the event's type and data. An `id` that is a UUID becomes the event's id; otherwise
+a UUID 5 is derived from stream, source and id, so that retries are idempotent. All attributes but `type`
+become the metadata: one JSON object with sorted keys.
 
-    attributes     what may be an attribute, and how metadata and attributes become each other
-    incoming       bodies and headers, in the three modes of the HTTP binding, to drafts of an append
-    outgoing       a stored event as a CloudEvent, one that was none before too
+Trade-offs:
 
-Trade-offs made here:
-
-* A UUID is taken to be unique, whatever its source. If two sources call different events by the same one,
-  the second event is refused as a conflict of ids.
-* Attributes are read along the text, not into a map of whatever comes, and there are bounds for how many
-  an event has, and for their bytes.
-* Text that comes in binary mode is kept as a JSON string, as the JSON format has it; other data as bytes.
+* A UUID is assumed unique across sources. If two sources use one for different events, the second event is
+  rejected as an id conflict.
+* Attributes are scanned from the text rather than decoded into a map, and their number and size are
+  limited.
+* Text in binary mode is stored as a JSON string, as in the JSON format. Other data is stored as bytes.
 """

@@ -1,4 +1,4 @@
-"""What may be an attribute of a CloudEvent, and how an event's metadata holds them."""
+"""Validates CloudEvents attributes, and converts them to and from an event's metadata."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ STRUCTURED = "application/cloudevents+json"
 BATCH = "application/cloudevents-batch+json"
 
 ATTRIBUTES_BYTES_MAX = 64 << 10
-"""As metadata. The specification asks that events of so many bytes pass everywhere."""
+"""The size limit as metadata. The specification requires events of this size to be forwarded."""
 
 SPECVERSION = "1.0"
 REQUIRED = ("specversion", "id", "source", "type")
 NO_DATA = "data"
-"""A key that is no attribute's name: in metadata, with null, it says that the event has no data."""
+"""A key that no attribute can have. In metadata, with null, it marks an event without data."""
 
 _IDS = UUID("d2a1ba6e-7a0f-5c0e-8e0e-6f2c2b1f4d3a")
 """Namespace (RFC 9562 §5.5) of the ids that are derived from stream, source and id. Never changes."""
@@ -39,7 +39,7 @@ _TIME = re.compile(
     r"((?!0000)[0-9]{4}-[0-9]{2}-[0-9]{2})[Tt]([0-9]{2}:[0-9]{2}):([0-9]{2})(\.[0-9]+)?([Zz]|[+-][0-9]{2}:[0-9]{2})"
 )
 _FORBIDDEN = r"\u0000-\u001f\u007f-\u009f\ufdd0-\ufdef\ufffe\uffff"
-"""Control characters and what is no character."""
+"""Control characters and Unicode noncharacters."""
 _STRING = re.compile(rf"[^{_FORBIDDEN}\ud800-\udfff]*")
 _INTEGER_MAX = 2**31 - 1
 
@@ -89,29 +89,33 @@ _members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
 def check_attributes(found: Mapping[str, Any], where: str) -> None:
-    """Raise `InvalidRequest` unless these are the attributes of a CloudEvent. `where` is how each message
-    begins: the event's place."""
+    """Raise `InvalidRequest` unless these are valid CloudEvent attributes. `where` prefixes each
+    message."""
     for name in REQUIRED:
         if not found.get(name):
-            raise InvalidRequest(f"{where}{name}: a CloudEvent has one, and it is not empty")
+            raise InvalidRequest(
+                f"{where}{name}: a CloudEvent requires this attribute, and it must not be empty"
+            )
     if found["specversion"] != SPECVERSION:
-        raise InvalidRequest(f'{where}specversion: "{SPECVERSION}", not {shown(found["specversion"])}')
+        raise InvalidRequest(
+            f'{where}specversion: must be "{SPECVERSION}", not {shown(found["specversion"])}'
+        )
     for name, value in found.items():
         if not _NAME.fullmatch(name) or name == NO_DATA:
             raise InvalidRequest(
-                f"{where}{name[:40]}: an attribute's name is made of lower-case letters and digits, and is "
-                "not data"
+                f"{where}{name[:40]}: an attribute's name must consist of lower-case letters and digits, "
+                "and must not be 'data'"
             )
         if not _is_value(value):
             raise InvalidRequest(
-                f"{where}{name}: an attribute is a string without control characters, true, false, or a "
-                f"whole number of 32 bits, not {shown(value)}"
+                f"{where}{name}: an attribute must be a string without control characters, true, false, "
+                f"or a 32-bit integer, not {shown(value)}"
             )
         if name in _TEXTS and (not isinstance(value, str) or not value):
-            raise InvalidRequest(f"{where}{name}: a string that is not empty, not {shown(value)}")
+            raise InvalidRequest(f"{where}{name}: must be a non-empty string, not {shown(value)}")
     if "time" in found and not is_time(found["time"]):
         raise InvalidRequest(
-            f"{where}time: like 2026-01-31T12:00:00Z (RFC 3339), not {shown(found['time'])}"
+            f"{where}time: must be like 2026-01-31T12:00:00Z (RFC 3339), not {shown(found['time'])}"
         )
 
 
@@ -127,7 +131,7 @@ def _is_value(value: object) -> bool:
 
 
 def is_time(text: str) -> bool:
-    """Whether it is a time by RFC 3339, which knows leap seconds (§5.7)."""
+    """Whether the text is an RFC 3339 time, which may be a leap second (§5.7)."""
     match = _TIME.fullmatch(text)
     if match is None:
         return False
@@ -141,15 +145,16 @@ def is_time(text: str) -> bool:
 
 
 def event_id(stream: str, source: str, id: str) -> bytes:
-    """The id, in a stream, of the event that a source calls so: the same one each time. With the stream in
-    it, nobody takes ids from others, for a partition takes each once, and anybody may claim to be a source.
+    """The deterministic event id for a source's `id` in a stream.
+
+    A partition accepts each id once, and anyone can claim any source. Including the stream prevents a
+    writer from using up the ids of other streams.
     """
     return UUID(id).bytes if UUID_FORM.fullmatch(id) else uuid5(_IDS, f"{stream}\n{source}\n{id}").bytes
 
 
 def to_metadata(attributes: Mapping[str, Attribute], where: str, *, has_data: bool) -> bytes:
-    """The metadata of the event that has these attributes. The order in which they came does not count, so
-    that a repetition is the same."""
+    """The metadata for these attributes. Keys are sorted, so that a retry produces the same bytes."""
     kept: dict[str, Attribute | None] = {name: attributes[name] for name in sorted(attributes)}
     del kept["type"]
     if not has_data:
@@ -166,12 +171,12 @@ def to_metadata(attributes: Mapping[str, Attribute], where: str, *, has_data: bo
 
 
 def from_metadata(metadata: bytes) -> tuple[dict[str, Attribute], bool]:
-    """What of an event's metadata may be attributes, and whether the event has data. Nothing is known of
-    who wrote it."""
+    """The metadata entries that are valid attributes, and whether the event has data. The metadata may come
+    from any writer."""
     if not metadata.startswith(b"{") or len(metadata) > ATTRIBUTES_BYTES_MAX:
         return {}, True
     try:
-        metadata.decode()  # msgspec does not look into what it keeps as it is
+        metadata.decode()  # msgspec does not validate the UTF-8 of raw values
         members = _members(metadata)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return {}, True
@@ -184,9 +189,9 @@ def from_metadata(metadata: bytes) -> tuple[dict[str, Attribute], bool]:
 
 
 def value_of(raw: bytes) -> Any:
-    """The value in a JSON text, None if it is a list or an object; of a long number infinity."""
+    """Decode a JSON scalar. A list or object gives None, and a very long integer gives infinity."""
     if raw[:1] == b'"' and b"\\" not in raw:
-        return raw[1:-1].decode()  # nearly always, and in a tenth of the time
+        return raw[1:-1].decode()  # the common case, ten times faster
     return None if raw[:1] in (b"[", b"{") else _scalar(raw.decode())
 
 

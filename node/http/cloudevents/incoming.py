@@ -1,8 +1,8 @@
-"""Requests that carry CloudEvents, to drafts of an append (`appends`).
+"""Decodes requests that carry CloudEvents into drafts of an append (`appends`).
 
-The HTTP binding has three modes (cloudevents/bindings/http-protocol-binding.md of the specification):
-structured, one event as JSON; batched, a list of them; and binary, the data as the body and the attributes
-in headers `ce-...`.
+The HTTP binding has three modes (cloudevents/bindings/http-protocol-binding.md in the specification):
+structured (one event as JSON), batched (a list of them) and binary (the data as the body, and the
+attributes in `ce-...` headers).
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY
 
 EFFORT = 2
-"""How much longer it takes to read CloudEvents than as many bytes of our own bodies. Measured: 1.4 times
-with seven attributes, and more where they are short."""
+"""The cost of decoding CloudEvents relative to a native body of the same size. It is 1.4 with seven
+attributes, and more if they are short."""
 
 _PREFIX = "ce-"
 _KIND = "datacontenttype"
@@ -51,7 +51,7 @@ class Mode(Enum):
 
 
 class CloudEventDraft(NamedTuple):
-    """An event, and what it is about."""
+    """An event and its subject."""
 
     subject: str | None
     event: EventDraft
@@ -95,8 +95,8 @@ def append_in(
     stream: str | None,
     expected: str | int | None,
 ) -> AppendDraft:
-    """The append that a request asks for: to the `stream` that its URL names, at the `expected` version.
-    Where it names none, each event's subject names its stream."""
+    """The append to `stream` at the `expected` version. Without a `stream`, each event's subject names its
+    stream."""
     version = "any" if expected is None else expected
     events = cloud_events(mode, headers, body, events_max, stream)
     if stream is not None:
@@ -104,7 +104,9 @@ def append_in(
     by_subject: dict[str, list[EventDraft]] = {}
     for number, (subject, event) in enumerate(events):
         if subject is None:
-            raise InvalidRequest(f"[{number}].subject: is missing; here it names the event's stream")
+            raise InvalidRequest(
+                f"[{number}].subject: is missing; on this route it names the event's stream"
+            )
         by_subject.setdefault(subject, []).append(event)
     return AppendDraft([StreamDraft(subject, version, found) for subject, found in by_subject.items()])
 
@@ -116,7 +118,7 @@ def _from_json(fields: dict[str, Any], where: str, stream: str | None) -> CloudE
     data, packed = fields.pop("data", None), fields.pop("data_base64", None)
     values = {name: value_of(raw) for name, raw in fields.items() if raw != b"null"}
     if data is not None and packed is not None:
-        raise InvalidRequest(f"{where}data: stands beside data_base64; an event has one of them")
+        raise InvalidRequest(f"{where}data: cannot be combined with data_base64; send only one of them")
     if packed is not None:
         content: Content | None = Content(base64_in(packed, f"{where}data_base64"), BINARY, True)
     elif data is not None:
@@ -153,7 +155,7 @@ def _from_binary(headers: Iterable[tuple[str, str]], body: bytes, stream: str | 
     for header, value in headers:
         name = _name_in(header.lower())
         if name in attributes:
-            raise InvalidRequest(f"header {header}: stands twice")
+            raise InvalidRequest(f"header {header}: appears twice")
         if name:
             attributes[name] = value if name == _KIND else _decoded(value, header)
     content = _content(body, attributes.get(_KIND, "")) if body else None
@@ -161,16 +163,16 @@ def _from_binary(headers: Iterable[tuple[str, str]], body: bytes, stream: str | 
 
 
 def _name_in(header: str) -> str:
-    """The attribute that a header has; empty: it has none."""
+    """The attribute that a header carries; empty if none."""
     if header == "content-type":
         return _KIND
     if header == f"{_PREFIX}{_KIND}":
-        raise InvalidRequest(f"header {header}: in binary mode this is Content-Type")
+        raise InvalidRequest(f"header {header}: in binary mode, use Content-Type instead")
     return header.removeprefix(_PREFIX) if header.startswith(_PREFIX) else ""
 
 
 def _decoded(value: str, header: str) -> str:
-    """A header's value: quotes are taken off, then one round of percent-encoding (§3.1.3.2)."""
+    """Decode a header's value: remove quotes, then one round of percent-encoding (§3.1.3.2)."""
     if quoted := _QUOTED.fullmatch(value):
         value = re.sub(r"\\(.)", r"\1", quoted[1])
     try:
@@ -182,19 +184,19 @@ def _decoded(value: str, header: str) -> str:
 
 
 def _content(body: bytes, kind: str) -> Content:
-    """Data that came as it is. JSON stays JSON, and text becomes a JSON string."""
+    """The data of a binary-mode event. JSON stays JSON, and text becomes a JSON string."""
     media, _, parameters = kind.lower().partition(";")
     media = media.strip()
     if media.endswith(("/json", "+json")):
         try:
             rawjson.check_json(body)
         except InvalidRequest as error:
-            raise InvalidRequest(f"the body is to be {media}: {error.message}") from error
+            raise InvalidRequest(f"the body must be {media}: {error.message}") from error
         return as_json(body)
     is_utf8 = "charset" not in parameters or "utf-8" in parameters
     if is_utf8 and (media.startswith("text/") or media.endswith(("/xml", "+xml"))):
         try:
             return as_json(json.dumps(body.decode(), ensure_ascii=False).encode())
         except UnicodeDecodeError:
-            pass  # some other encoding: bytes, then
+            pass  # another encoding: store it as bytes
     return Content(body, BINARY)

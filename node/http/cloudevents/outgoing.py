@@ -1,7 +1,7 @@
-"""Stored events as CloudEvents.
+"""Renders stored events as CloudEvents.
 
-One that came as such goes out as it came. Any other gets attributes that say what it is, and those entries
-of its metadata that may be attributes go along.
+An event that arrived as a CloudEvent is returned unchanged. Any other event gets generated attributes, plus
+those entries of its metadata that are valid attributes.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def cloud_event(event: Event) -> bytes:
 
 
 def _of_its_own(event: Event) -> dict[str, Attribute]:
-    """The attributes of an event that was no CloudEvent. Its source is the path of its stream here."""
+    """The attributes for an event that did not arrive as a CloudEvent. Its source is its stream's path."""
     found: dict[str, Attribute] = {
         "specversion": SPECVERSION,
         "id": str(UUID(bytes=event.id)),

@@ -1,22 +1,19 @@
-"""The API's description of itself: an OpenAPI 3.1 document, `GET /v1/openapi.json`.
+"""The OpenAPI 3.1 description of the HTTP API, served at `GET /v1/openapi.json`.
 
-::
+* `operation`: the types that describe a route.
+* `parameters`: the parameters that routes share.
+* `operations`, `administration`: the table, with one `Operation` per route.
+* `errors`: the error responses.
+* `document`: builds the OpenAPI document for one node's routes and limits.
+* `asyncapi`: the AsyncAPI document for subscriptions.
 
-    operation        what is said of a route: summary, parameters, body, answers, errors
-    parameters       the parameters that routes share
-    operations, administration      the table: an `Operation` for each route
-    refusals         answers with an error
-    document         the table as OpenAPI, for the routes and limits of one node
+**To add a route**, add its `Operation` to the table under `METHOD /path`. The request schema comes from the
+type that decodes the body (`json_bodies`), and the response schema from the `TypedDict` in `shapes` that
+the response function returns. List errors by class; their statuses and texts are derived. An event stream
+is an `Answer` whose shape is the media type `text/event-stream`.
 
-**A new route** gets its `Operation` in the table, under `METHOD /path`, beside its kind. The schema of
-its body is made of the type that decodes it (`json_bodies`), that of its answer of a `TypedDict` in
-`shapes`, which the function that makes the answer returns. Errors are named by their classes; statuses
-and texts follow from these. A stream of events is an `Answer` whose shape is its media type,
-`text/event-stream`.
+Tests fail for an undescribed route or parameter, a wrong example, and a response that does not match its
+schema (`tests/node/http/test_openapi.py`, `test_schemathesis.py`).
 
-Tests fail for a route that is not in the table, a parameter that is not told, an example that is not
-true, and an answer that is not as it is described (`tests/node/http/test_openapi.py`,
-`test_schemathesis.py`).
-
-The document is made once, when a node starts: to serve it costs no more than any other answer of its size.
+The document is built once, when the node starts.
 """

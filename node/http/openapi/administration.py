@@ -1,4 +1,4 @@
-"""The table, continued: the cluster's members, and copies of what a node has stored."""
+"""The operations for cluster membership and checkpoints."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ _CHANGES: Errors = (*ASKS, *WITH_BODY, DiskFull, NotSigned, MapChanged, OutcomeU
 
 
 def _change(name: str, summary: str, body: Any, example: dict[str, Any], about: str = "") -> Operation:
-    """A change of the members."""
-    answers = {200: Answer("The new map. The copying has only begun.", ClusterMap)}
+    """The operation for a membership change."""
+    answers = {200: Answer("The new cluster map. Replicas move in the background.", ClusterMap)}
     return Operation(
         name, summary, answers, _CHANGES, (NO_TIMEOUT,), body, example, about=about, is_signed=True
     )
@@ -34,38 +34,41 @@ _NODE = {"id": "n4", "host": "10.0.0.4", "port": 7104, "http_port": 8104}
 MEMBERS = {
     "GET /v1/cluster/map": Operation(
         "readClusterMap",
-        "Who belongs to the cluster, and who is to keep which partition",
+        "Read the cluster map: the members, and the replicas of each partition",
         {200: Answer("The map as this node knows it.", ClusterMap)},
         ASKS,
         (NO_TIMEOUT,),
-        about="`replicas` has a row for each partition, the preferred owner first; the last row is that of "
-        "the map itself. `n4@7` is the copy that n4 began with version 7 of the map.",
+        about=(
+            "`replicas` has one row per partition, with the preferred leader first. The last row is for "
+            "the partition that stores the map itself. `n4@7` is the replica that n4 started at version "
+            "7 of the map."
+        ),
     ),
     "POST /v1/cluster/apply": _change(
         "applyMembers",
-        "Make the members those of a list",
+        "Set the list of members",
         cluster.ApplyMembers,
         {"map_version": 0, "members": [_NODE], "replication_factor": 1},
-        "Others leave, new ones are awaited. `allsource cluster apply FILE` does it, and shows first what "
-        "it means.",
+        "Unlisted members leave, and new ones may join. `allsource cluster apply FILE` shows the plan "
+        "and then sends this request.",
     ),
     "POST /v1/cluster/remove": _change(
         "removeMember",
-        "Have a member leave",
+        "Remove a member",
         cluster.RemoveMember,
         {"map_version": 0, "node": "n3"},
-        "The others take over all that it keeps, then it is out.",
+        "The other members take over its replicas, and then it leaves the cluster.",
     ),
     "POST /v1/cluster/replace": _change(
         "replaceMember",
-        "Give a member's name to a node with an empty data directory",
+        "Replace a member with a node of the same name that has an empty data directory",
         cluster.ReplaceMember,
         {"map_version": 0, "node": "n2"},
         "The member must be down.",
     ),
     "POST /v1/cluster/join": _change(
         "join",
-        "What a node sends that wants to belong to the cluster",
+        "Join the cluster (sent by a new node)",
         cluster.Newcomer,
         {
             **_NODE,
@@ -98,8 +101,8 @@ CHECKPOINTS = {
     ),
     "POST /v1/checkpoints": Operation(
         "makeCheckpoint",
-        "Have this node, and no other, copy what it has stored, while it serves",
-        {201: Answer("It is made.", shapes.CheckpointFacts, _MONDAY)},
+        "Create a checkpoint of this node's store while the node keeps serving",
+        {201: Answer("The checkpoint was created.", shapes.CheckpointFacts, _MONDAY)},
         (
             *WITH_BODY,
             CheckpointExists,
@@ -114,15 +117,15 @@ CHECKPOINTS = {
     ),
     "GET /v1/checkpoints": Operation(
         "listCheckpoints",
-        "This node's checkpoints",
-        {200: Answer("All of them.", shapes.CheckpointList, {"node": "n1", "checkpoints": [_MONDAY]})},
+        "List this node's checkpoints",
+        {200: Answer("The checkpoints.", shapes.CheckpointList, {"node": "n1", "checkpoints": [_MONDAY]})},
         (CheckpointsUnsupported,),
         (NO_TIMEOUT,),
     ),
     "DELETE /v1/checkpoints/{name}": Operation(
         "removeCheckpoint",
         "Remove a checkpoint",
-        {200: Answer("What it was.", shapes.CheckpointFacts, _MONDAY)},
+        {200: Answer("The removed checkpoint.", shapes.CheckpointFacts, _MONDAY)},
         (NotFound, CheckpointFailed, CheckpointsUnsupported),
         (CHECKPOINT_NAME, NO_TIMEOUT),
     ),

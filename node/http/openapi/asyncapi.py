@@ -1,7 +1,6 @@
-"""The subscription as an AsyncAPI 3.0 document: what OpenAPI has no words for.
+"""The AsyncAPI 3.0 description of `GET /v1/subscribe`, whose messages OpenAPI cannot describe.
 
-It tells of `GET /v1/subscribe` alone: its messages over a WebSocket, and how the same ones look as
-Server-Sent Events.
+It covers the WebSocket messages and their form as Server-Sent Events.
 """
 
 from __future__ import annotations
@@ -18,23 +17,24 @@ from allsource.node.http.subscriptions.transports import GRANT_MAX
 PATH = "/v1/asyncapi.json"
 
 _REF = "#/components/schemas/{name}"
-_CURSOR = {"type": "string", "description": "Go on behind this message with `after=`, at any node."}
+_CURSOR = {"type": "string", "description": "Pass it as `after=` to any node to resume after this message."}
 
 
 def document(partitions: int) -> dict[str, Any]:
-    """The document of a node of a cluster with so many partitions."""
+    """The document for a cluster with this number of partitions."""
     (event, error), schemas = msgspec.json.schema_components((StoredEvent, Error), ref_template=_REF)
     said = {
         "event": _message("event", "An event that was committed.", event),
         "cursor": _message(
-            "cursor", "The cursor has moved, past what was not asked for. It comes first, and now and then."
+            "cursor",
+            "The cursor has moved past events that were filtered out. Sent first, and periodically.",
         ),
-        "caughtUp": _message("caught-up", "There was nothing further just then."),
+        "caughtUp": _message("caught-up", "The subscription has delivered all events committed so far."),
         "end": _message("end", "Why the node ends the subscription.", error),
     }
     grant = {
         "name": "grant",
-        "summary": "So many more events may be sent. For a subscription that began with `grant=N`.",
+        "summary": "Allows this many more events. Only for a subscription opened with `grant=N`.",
         "contentType": "application/json",
         "payload": {
             "type": "object",
@@ -56,8 +56,9 @@ def document(partitions: int) -> dict[str, Any]:
             "subscription": {
                 "address": "/v1/subscribe",
                 "description": (
-                    "Over a WebSocket each message is a JSON object. Without `Upgrade: websocket` the same "
-                    "come as Server-Sent Events: `event` is the kind, `id` the cursor, `data` the data."
+                    "Over a WebSocket, each message is a JSON object. Without `Upgrade: websocket`, the "
+                    "same messages arrive as Server-Sent Events: `event` is the kind, `id` the cursor "
+                    "and `data` the data."
                 ),
                 "messages": {**said, "grant": grant},
                 "bindings": {"ws": {"method": "GET", "query": _query(partitions)}},
@@ -67,13 +68,13 @@ def document(partitions: int) -> dict[str, Any]:
             "tell": {
                 "action": "send",
                 "channel": {"$ref": "#/channels/subscription"},
-                "summary": "What a subscriber gets.",
+                "summary": "Messages to the subscriber.",
                 "messages": [{"$ref": f"#/channels/subscription/messages/{name}"} for name in said],
             },
             "grant": {
                 "action": "receive",
                 "channel": {"$ref": "#/channels/subscription"},
-                "summary": "What a subscriber may say.",
+                "summary": "Messages from the subscriber.",
                 "messages": [{"$ref": "#/channels/subscription/messages/grant"}],
             },
         },

@@ -1,4 +1,4 @@
-"""The table as an OpenAPI document, for the routes that a node has and the limits that it keeps."""
+"""Builds the OpenAPI document from the table, for one node's routes and limits."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _SIGNED, _TOKEN = "nodesKey", "token"
 _PACKED: Schema = {"$ref": _REF.format(name="InMsgpack")}
 _LINK = {
     "Link": {
-        "description": 'Beside CloudEvents: the address of the next page (`rel="next"`), if there is one.',
+        "description": 'With CloudEvents: the URL of the next page (`rel="next"`), if there is one.',
         "schema": {"type": "string"},
     }
 }
@@ -44,8 +44,10 @@ _LINK = {
 def document(
     routes: Iterable[str], limits: Limits, partitions: int, *, asks_who: bool = False
 ) -> dict[str, Any]:
-    """The document of a node that has these routes (`METHOD /path`); one that is not in the table is left
-    out. `asks_who`: the cluster knows users, and serves nobody else."""
+    """The document for these routes (`METHOD /path`). Routes missing from the table are omitted.
+
+    `asks_who` says that the cluster requires authentication.
+    """
     told = {route: OPERATIONS[route] for route in routes if route in OPERATIONS}
     schemas = _Schemas(told.values())
     paths: dict[str, dict[str, Any]] = defaultdict(dict)
@@ -73,12 +75,13 @@ def document(
                     "type": "apiKey",
                     "in": "header",
                     "name": SIGNATURE_HEADER,
-                    "description": "HMAC-SHA256 of method, target, time and body, with the nodes' key.",
+                    "description": "HMAC-SHA256 of method, target, time and body, keyed by the "
+                    "cluster secret.",
                 },
                 _TOKEN: {
                     "type": "http",
                     "scheme": "bearer",
-                    "description": "A user's token. Needed where the cluster knows users.",
+                    "description": "A user's access token. Required if the cluster has a users file.",
                 },
             },
         },
@@ -87,12 +90,12 @@ def document(
 
 def _about(limits: Limits, partitions: int) -> str:
     return (
-        "Any node answers any request. Every error has one shape; programs test `error` and `definite`. "
-        "What is not known is refused: a parameter, or a key of a body.\n\n"
-        f"Limits of this node: {partitions} partitions; an append has at most {limits.append_events_max} "
-        f"events and {limits.append_bytes_max} bytes, an event {limits.event_bytes_max} bytes of data and "
-        f"metadata, a body {body_bytes_max(limits)} bytes; a page has at most {limits.read_events_max} "
-        f"events and about {limits.read_bytes_max} bytes; without a `timeout` a request may take "
+        "Any node serves any request. All errors have the same shape; programs should test `error` and "
+        "`definite`. Unknown parameters and body keys are rejected.\n\nLimits of this node: "
+        f"{partitions} partitions; an append has at most {limits.append_events_max} events and "
+        f"{limits.append_bytes_max} bytes, an event {limits.event_bytes_max} bytes of data and metadata, "
+        f"a body {body_bytes_max(limits)} bytes; a page has at most {limits.read_events_max} events and "
+        f"about {limits.read_bytes_max} bytes; without a `timeout` a request may take "
         f"{limits.request_timeout_ms} ms."
     )
 
@@ -118,7 +121,7 @@ def _types(operation: Operation) -> Iterator[Any]:
 
 
 def _in_force(schemas: dict[str, Any], limits: Limits, partitions: int) -> dict[str, Any]:
-    """The schemas with this node's limits, and with what no type can say."""
+    """Add this node's limits to the schemas, and the constraints that types cannot express."""
     schemas[CLOUD_EVENT["title"]] = CLOUD_EVENT
     schemas["InMsgpack"] = {"description": "The same map as in JSON. Data and metadata of events are bin."}
     for one in (json_bodies.AppendToStream, json_bodies.StreamAppend):
@@ -157,14 +160,14 @@ def _operation(operation: Operation, schemas: _Schemas, partitions: int) -> dict
 
 
 def _access(route: str, operation: Operation, *, asks_who: bool) -> dict[str, Any]:
-    """Who may ask it."""
+    """The security requirement of a route."""
     found: dict[str, Any] = {}
     if operation.is_signed or asks_who:
         schemes = [_SIGNED] * operation.is_signed + [_TOKEN] * (asks_who and route not in PROBES)
         found["security"] = [{scheme: []} for scheme in schemes]
     if role := ROLE_OF.get(route):
         about = f"{operation.about}\n\n" if operation.about else ""
-        found["description"] = f"{about}Where the cluster knows users, it takes the role `{role}`."
+        found["description"] = f"{about}If the cluster has a users file, this requires the role `{role}`."
     return found
 
 
@@ -202,7 +205,7 @@ def _cloud_events(*, names_stream: bool = False) -> dict[str, Any]:
 
 
 def _content(schema: Schema, example: Any) -> dict[str, Any]:
-    """A body in both forms."""
+    """A body in JSON and in msgpack."""
     in_json = {"schema": schema} if example is None else {"schema": schema, "example": example}
     return {
         JSON: in_json,

@@ -1,5 +1,5 @@
-"""Answers with an error: a status has one schema, whose `error` has the codes that come with it, and each
-route says which of them it may give."""
+"""Error responses. Each status has one schema that lists its error codes, and each route lists the codes
+that it can return."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from allsource.node.http.openapi.operation import ALWAYS, Errors
 from allsource.node.http.schemas import Schema
 
 _OWN = {
-    400: {"malformed_request": "What came is not HTTP/1.1, or its head is too long."},
-    500: {"internal": "A defect, which the node has logged; an append may have happened."},
+    400: {"malformed_request": "The request is not valid HTTP/1.1, or its headers are too long."},
+    500: {"internal": "An internal error, which the node has logged. An append may have been committed."},
 }
-"""What the door says by itself, without an error's class."""
+"""The error codes of the HTTP layer that have no exception class."""
 
 _RETRY_AFTER = {
     "Retry-After": {
-        "description": "In how many seconds the same request may succeed.",
+        "description": "Seconds to wait before retrying the request.",
         "schema": {"type": "integer", "minimum": 1},
         "required": True,
     }
@@ -28,8 +28,7 @@ _RETRY_AFTER = {
 
 
 def refusals(errors: Errors, packed: Schema) -> dict[str, Any]:
-    """The answers of a route that may meet these errors, besides those that any may meet. `packed` is the
-    schema of what comes as msgpack."""
+    """The error responses of a route: `errors` plus `ALWAYS`. `packed` is the schema of a msgpack body."""
     common = _by_status(ALWAYS)
     return {
         str(status): {"$ref": f"#/components/responses/{_name(status)}"}
@@ -40,12 +39,12 @@ def refusals(errors: Errors, packed: Schema) -> dict[str, Any]:
 
 
 def common_refusals(packed: Schema) -> dict[str, Any]:
-    """Those that any route may give, by their names in `components`."""
+    """The error responses that any route can return, by their names in `components`."""
     return {_name(status): _response(status, codes, packed) for status, codes in _by_status(ALWAYS).items()}
 
 
 def error_schemas(errors: Iterable[Errors], error: Schema) -> dict[str, Schema]:
-    """The schema of each status that these errors have. `error` is that of an error of any."""
+    """The schema for each status of these errors. `error` is the generic error schema."""
     found = {}
     for status, codes in _by_status((*ALWAYS, *(one for some in errors for one in some))).items():
         code = {**error["properties"]["error"], "enum": sorted(codes)}
@@ -69,7 +68,7 @@ def _by_status(errors: Errors) -> dict[int, dict[str, str]]:
 
 
 def _first_sentence(error: type[Exception]) -> str:
-    """What its class says first."""
+    """The first paragraph of the class docstring."""
     return " ".join((error.__doc__ or "").split("\n\n")[0].split())
 
 

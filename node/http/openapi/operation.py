@@ -1,4 +1,4 @@
-"""What the API's description says of one route."""
+"""The types that describe one route."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ ALWAYS: Errors = (
     WrongCluster,
     Overloaded,
 )
-"""What any request may meet, with `internal`."""
+"""The errors that any request can get, besides `internal`."""
 WITH_BODY: Errors = (TooLarge, UnsupportedBody)
 ASKS: Errors = (Unavailable, NoOwner, NoMajority, ShuttingDown)
-"""What a request may meet that is put to the owner of a partition."""
+"""The errors of a request that needs a partition's leader."""
 APPENDS: Errors = (*ASKS, QueueFull, DiskFull)
 
 
@@ -53,32 +53,32 @@ class Parameter(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """A good answer."""
+    """A successful response."""
 
     about: str
     shape: Any
     """The type of its body (`shapes`), or its media type if that is text."""
     example: Any = None
     is_page: bool = False
-    """Whether its events may be had as CloudEvents."""
+    """Whether its events are available as CloudEvents."""
 
 
 class Operation(NamedTuple):
     """One route: `METHOD /path` is its key in the table."""
 
     name: str
-    """The `operationId`, of which tools make a function's name."""
+    """The `operationId`, which code generators use as a function name."""
     summary: str
     answers: Mapping[int, Answer]
     errors: Errors = ()
     """Besides `ALWAYS`."""
     parameters: tuple[Parameter, ...] = ()
     body: Any = None
-    """The type that decodes it."""
+    """The type that decodes the request body."""
     example: Any = None
-    """A body; sent to the examples of `parameters`, it gets the example of `answers`."""
+    """An example body. With the example `parameters`, it yields the example response."""
     about: str = ""
     takes_cloud_events: bool = False
     """Whether the body may also be CloudEvents."""
     is_signed: bool = False
-    """Whether it wants the proof that the caller knows the nodes' key."""
+    """Whether the request must be signed with the cluster secret."""

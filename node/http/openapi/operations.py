@@ -1,7 +1,6 @@
-"""The table: each route below `/v1/streams`, `append`, `partitions`, `tags` and `cluster`, and the probes.
+"""The operations for streams, appends, partitions, tags, cluster status and probes.
 
-Its examples are asked in the order in which they stand, of a node that is new
-(`tests/node/http/test_openapi.py`).
+`tests/node/http/test_openapi.py` sends the examples to a new node in the order in which they appear.
 """
 
 from __future__ import annotations
@@ -49,10 +48,10 @@ from allsource.storage.model.errors import (
 )
 
 _COMMITTED = "Committed."
-_AGAIN = "Had been committed before, by an earlier request with the same ids; this is the first answer."
+_AGAIN = "An earlier request with the same event ids was already committed; this is its result."
 _BINARY = (
-    "A CloudEvent may also come in binary mode: its data as the body, of any type, and its attributes as "
-    "headers (`ce-id`, `ce-source`, `ce-type`, `ce-specversion`, ...)."
+    "A CloudEvent may also be sent in binary mode: its data as the body, of any type, and its "
+    "attributes as headers (`ce-id`, `ce-source`, `ce-type`, `ce-specversion`, ...)."
 )
 _TIME = "2026-11-24T14:11:40.271023Z"
 
@@ -93,7 +92,7 @@ _NOTED: dict[str, Any] = {
 STREAMS = {
     "POST /v1/streams/{stream}/events": Operation(
         "appendToStream",
-        "Append events to one stream, all or nothing",
+        "Append events to one stream atomically",
         {
             201: Answer(_COMMITTED, shapes.AppendedToStream, _APPENDED),
             200: Answer(_AGAIN, shapes.AppendedToStream),
@@ -110,7 +109,7 @@ STREAMS = {
     ),
     "POST /v1/append": Operation(
         "append",
-        "Append to several streams of one partition, and move marks of it, all or nothing",
+        "Append to several streams of one partition and move its marks, atomically",
         {
             201: Answer(
                 _COMMITTED,
@@ -126,7 +125,10 @@ STREAMS = {
                     "token": "8:4",
                 },
             ),
-            200: Answer(f"{_AGAIN} Of marks alone: they are all just there already.", shapes.Appended),
+            200: Answer(
+                f"{_AGAIN} For a request with only marks: they are already at these positions.",
+                shapes.Appended,
+            ),
         },
         (
             *APPENDS,
@@ -178,7 +180,7 @@ STREAMS = {
         (*ASKS, NotFound, HistoryChanged),
         (
             STREAM,
-            first("version", "the stream's end"),
+            first("version", "the first event (the newest, if reading backward)"),
             LIMIT,
             DIRECTION,
             AS_OF,
@@ -187,14 +189,14 @@ STREAMS = {
             NOT_TYPES,
             *TIMEOUTS,
         ),
-        about="To follow a stream that grows, ask again from the last version that you saw plus one.",
+        about="To follow a growing stream, read again from the last version that you saw plus one.",
     ),
     "GET /v1/streams/{stream}": Operation(
         "describeStream",
-        "A stream's facts without its events",
+        "Read a stream's metadata without its events",
         {
             200: Answer(
-                "The facts.",
+                "The stream's metadata.",
                 shapes.StreamFacts,
                 {
                     "stream": "order-1",
@@ -210,7 +212,7 @@ STREAMS = {
     ),
     "GET /v1/streams": Operation(
         "listStreams",
-        "Streams of all partitions, in the order of their ids",
+        "List the streams of all partitions, ordered by id",
         {
             200: Answer(
                 "The list.",
@@ -251,7 +253,7 @@ STREAMS = {
         (*ASKS, HistoryChanged),
         (
             PARTITION,
-            first("position", "the partition's end")._replace(example=2),
+            first("position", "the first event (the newest, if reading backward)")._replace(example=2),
             LIMIT,
             DIRECTION,
             PREFIX,
@@ -261,15 +263,19 @@ STREAMS = {
             NOT_TYPES,
             *TIMEOUTS,
         ),
-        about="At the end, `next_from` is `last_position` + 1: ask from there for what comes later. A page "
-        "by `prefix`, `type` or time may show fewer events than `limit`, or none, and still lead on.",
+        about=(
+            "At the end, `next_from` is `last_position` + 1: read from there to get later events. A "
+            "page filtered by `prefix`, `type` or time may have fewer events than `limit`, or none, and "
+            "still have a next page."
+        ),
     ),
     "GET /v1/tags/{tag}/events": Operation(
         "readTag",
-        "Read a page of the events of all streams with a `{tag}`, by their numbers under it",
+        "Read a page of the events of all streams with a `{tag}`, by tag number",
         {
             200: Answer(
-                "The page. With `type` it may show fewer events than `limit`, or none, and still lead on.",
+                "The page. With `type` it may have fewer events than `limit`, or none, and still have a "
+                "next page.",
                 shapes.TagPage,
                 {
                     "tag": "ada",
@@ -284,7 +290,7 @@ STREAMS = {
         (*ASKS, HistoryChanged),
         (
             TAG_NAME,
-            first("number", "the tag's end"),
+            first("number", "the first event (the newest, if reading backward)"),
             LIMIT,
             DIRECTION,
             *CONSISTENCY,
@@ -295,7 +301,7 @@ STREAMS = {
     ),
     "GET /v1/subscribe": Operation(
         "subscribe",
-        "Follow events as they are committed, without an end",
+        "Subscribe to events as they are committed",
         {
             200: Answer(
                 "Server-Sent Events: `event` (its data is an event as in a page), `caught-up`, and `end` "
@@ -305,15 +311,17 @@ STREAMS = {
         },
         ASKS,
         (*SELECTION, *START, NO_TIMEOUT),
-        about="Of one stream, one tag, one partition, the streams with a prefix, or (without any of the "
-        "four) of all.",
+        about=(
+            "Subscribes to one stream, one tag, one partition or a stream prefix. Without any of these, "
+            "it subscribes to all events."
+        ),
     ),
     "GET /v1/partitions/{partition}/marks/{name}": Operation(
         "readMark",
-        "Where a mark is",
+        "Read a mark",
         {
             200: Answer(
-                "Its place.",
+                "The mark's position and generation.",
                 shapes.MarkFacts,
                 {"partition": 8, "name": "payments", "position": 17, "generation": 1, "token": "8:4"},
             )
@@ -323,8 +331,8 @@ STREAMS = {
     ),
     "GET /v1/cluster": Operation(
         "describeCluster",
-        "Nodes and partitions as the node that was asked sees them",
-        {200: Answer("Also from a node that takes no part yet.", shapes.ClusterView)},
+        "Read the status of nodes and partitions, as this node sees it",
+        {200: Answer("The status. A node that has not joined yet also responds.", shapes.ClusterView)},
         ASKS,
         TIMEOUTS,
     ),
@@ -333,38 +341,38 @@ STREAMS = {
 NODE = {
     "GET /v1": Operation(
         "index",
-        "The API's version and the routes that a node has",
-        {200: Answer("What there is.", shapes.Index)},
+        "List the API version and this node's routes",
+        {200: Answer("The index.", shapes.Index)},
         parameters=(NO_TIMEOUT,),
     ),
     "GET /v1/openapi.json": Operation(
         "describeApi",
-        "This description",
-        {200: Answer("An OpenAPI document, with the limits that are in force at this node.", dict)},
+        "Read this OpenAPI document",
+        {200: Answer("An OpenAPI document with this node's limits.", dict)},
         parameters=(NO_TIMEOUT,),
     ),
     "GET /v1/asyncapi.json": Operation(
         "describeSubscriptions",
-        "The messages of a subscription",
+        "Read the description of subscription messages",
         {200: Answer("An AsyncAPI document.", dict)},
         parameters=(NO_TIMEOUT,),
     ),
     "GET /health/live": Operation(
         "isLive",
-        "Whether the process answers",
-        {200: Answer("It does.", shapes.Health, {"status": "live"})},
+        "Liveness probe",
+        {200: Answer("The process is responding.", shapes.Health, {"status": "live"})},
     ),
     "GET /health/ready": Operation(
         "isReady",
-        "Whether the node serves as it should",
+        "Readiness probe",
         {
-            200: Answer("It does.", shapes.Health, {"status": "ready"}),
-            503: Answer("`not_ready`: `missing` has what it waits for.", shapes.NotReady),
+            200: Answer("The node is ready.", shapes.Health, {"status": "ready"}),
+            503: Answer("`not_ready`: `missing` lists what the node is waiting for.", shapes.NotReady),
         },
     ),
     "GET /metrics": Operation(
         "readMetrics",
-        "The node's figures in Prometheus' text format",
-        {200: Answer("The figures.", "text/plain")},
+        "Read the node's metrics in the Prometheus text format",
+        {200: Answer("The metrics.", "text/plain")},
     ),
 }

@@ -31,20 +31,22 @@ CHECKPOINT_NAME = Parameter("name", "path", "The checkpoint's name.", CHECKPOINT
 EXPECTED_VERSION = Parameter(
     "expected_version",
     "query",
-    "For CloudEvents alone, whose body has no place for it.",
+    "Only for CloudEvents, whose body has no field for the expected version.",
     EXPECTED,
 )
 
 
 def first(what: str, default: str) -> Parameter:
     """`from`: where a page begins."""
-    return Parameter("from", "query", f"The first {what} of the page; without it {default}.", NUMBER)
+    return Parameter(
+        "from", "query", f"The first {what} of the page. By default the page starts at {default}.", NUMBER
+    )
 
 
 LIMIT = Parameter(
     "limit",
     "query",
-    "At most so many events; never more than `limits.read_events_max`.",
+    "The maximum number of events, capped at `limits.read_events_max`.",
     {**NUMBER, "default": DEFAULT_LIMIT},
 )
 
@@ -58,14 +60,14 @@ CONSISTENCY = (
     Parameter(
         "consistency",
         "query",
-        "`linearizable` sees every append that was acknowledged before; `local` asks any replica, and may "
-        "be a little behind.",
+        "`linearizable` sees every append acknowledged before the read; `local` reads from any replica "
+        "and may be slightly stale.",
         _choice("linearizable", "local"),
     ),
     Parameter(
         "token",
         "query",
-        "With `local`: the token of an append's answer, which the replica must have seen.",
+        "With `local`: the consistency token of an append that the read must see.",
         TOKEN,
     ),
 )
@@ -80,7 +82,7 @@ NOT_TYPES = TYPES._replace(name="not_type", about="No events of this type; may b
 PREFIX = Parameter(
     "prefix",
     "query",
-    "Only events of streams whose ids begin so.",
+    "Only events of streams whose ids have this prefix.",
     {"type": "string", "maxLength": STREAM_ID_BYTES_MAX, "pattern": BEGINNING},
 )
 _MOMENT: Schema = {"type": "string", "format": "date-time"}
@@ -88,11 +90,11 @@ TIMES = (
     Parameter("since", "query", "No events before this time.", _MOMENT),
     Parameter("until", "query", "No events after this time.", _MOMENT),
 )
-AS_OF = Parameter("as_of", "query", "Only what there was at this time.", _MOMENT)
+AS_OF = Parameter("as_of", "query", "Read the stream as it was at this time.", _MOMENT)
 LISTED = (
-    PREFIX._replace(about="Only streams whose ids begin so.", example="order-"),
-    PREFIX._replace(name="after", about="Only streams behind this id, which need not exist."),
-    LIMIT._replace(about=f"At most so many streams; never more than {STREAMS_MAX}."),
+    PREFIX._replace(about="Only streams whose ids have this prefix.", example="order-"),
+    PREFIX._replace(name="after", about="Only streams after this id, which need not exist."),
+    LIMIT._replace(about=f"The maximum number of streams, capped at {STREAMS_MAX}."),
 )
 
 SELECTION = (
@@ -103,12 +105,12 @@ SELECTION = (
     TYPES,
     NOT_TYPES,
 )
-"""Of the first four, at most one."""
+"""At most one of the first four may be given."""
 START = (
     Parameter(
         "from",
         "query",
-        "Where to begin.",
+        "Where to start.",
         {
             "anyOf": [
                 {"type": "string", "enum": ["start", "end"]},
@@ -117,18 +119,20 @@ START = (
             "default": "start",
         },
     ),
-    Parameter("after", "query", "Begin behind what this cursor has seen.", {"type": "string"}),
-    Parameter("Last-Event-ID", "header", "The same; it counts more than `after`.", {"type": "string"}),
+    Parameter("after", "query", "Start after this cursor.", {"type": "string"}),
+    Parameter("Last-Event-ID", "header", "Like `after`, and takes precedence over it.", {"type": "string"}),
     Parameter(
         "grant",
         "query",
-        "Over a WebSocket: so many events may be sent before the client grants more. All, without it.",
+        "For a WebSocket: how many events may be sent before the client grants more. Unlimited by default.",
         {"type": "integer", "minimum": 1, "maximum": GRANT_MAX},
     ),
 )
 
 TIMEOUTS = (
-    Parameter("timeout", "query", "How long the caller waits: `1500ms`, `2s`, or milliseconds.", TIMEOUT),
-    Parameter("X-Request-Timeout", "header", "The same, where there is no `timeout`.", TIMEOUT),
+    Parameter(
+        "timeout", "query", "The request's timeout: `1500ms`, `2s`, or a number of milliseconds.", TIMEOUT
+    ),
+    Parameter("X-Request-Timeout", "header", "Like `timeout`, which takes precedence.", TIMEOUT),
 )
-NO_TIMEOUT = Parameter("timeout", "query", "Has no meaning here.", {"type": "string"})
+NO_TIMEOUT = Parameter("timeout", "query", "Accepted and ignored.", {"type": "string"})

@@ -1,10 +1,9 @@
-"""`GET /v1/subscribe`: events as they are committed, for browsers, curl and whatever speaks no native
-protocol.
+"""`GET /v1/subscribe`: events as they are committed, for browsers, curl and other HTTP clients.
 
-`subscribe` reads the request and sends what a subscription brings; `outlets` are the two forms of it,
-Server-Sent Events and WebSocket; `feed` has the reads that stand behind it. What a subscription is,
-`storage.subscriptions` says.
+* `subscribe`: parses the request and runs the send loop.
+* `transports`: Server-Sent Events and WebSocket.
+* `feed`: the reads that supply the events.
 
-Who reads slowly is waited for: the next events are read when the last ones were taken. Who takes nothing
-for `UNREAD_S` is let go.
+`storage.subscriptions` implements the subscription itself. A slow client causes backpressure: more events
+are read only after it has taken the previous ones. A client that takes nothing for `UNREAD_S` is dropped.
 """

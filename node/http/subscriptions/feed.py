@@ -1,8 +1,7 @@
-"""What a subscription over HTTP stands on: reads that this node, or a peer, answers when there is
-something.
+"""Supplies an HTTP subscription with events, through long polls that this node or a peer serves.
 
-What was read and not sent yet counts as held by the door (`hold_ahead`). A page for which there is no room
-is thrown away at once, and read again when there is some.
+Pages that were read but not yet sent count against the listener's budget (`hold_ahead`). A page that does
+not fit is discarded, and read again when there is space.
 """
 
 from __future__ import annotations
@@ -32,20 +31,20 @@ from allsource.storage.model.history import Lineage
 from allsource.storage.model.subscriptions import Selection, Span, Track
 
 WAIT_MS = 30_000
-"""How long a replica may wait for news at a time."""
+"""The timeout of one long poll."""
 FIND_MS = 5_000
-"""How long the search for the beginning may take for each read."""
+"""The timeout of each read that searches for the start position."""
 AHEAD_BYTES = 1 << 20
-"""A subscription that holds so much is read nothing more for."""
+"""A subscription that has buffered this much reads no further."""
 LOOK_S = 0.1
-"""So often it looks whether others have made room."""
+"""How often a blocked subscription checks whether memory was freed."""
 
 _Place = tuple[Track, int]
 """Where a page begins."""
 
 
 class Service(Protocol):
-    """What it asks of the node."""
+    """What the feed needs from the node."""
 
     def submit(
         self,
@@ -63,8 +62,10 @@ class Service(Protocol):
 
 
 class ServiceFeed:
-    """The spans that this node, or a peer, has (`storage.subscriptions.Feed`). It is the source of its reads:
-    when the client is gone, they wait no longer."""
+    """A `storage.subscriptions.Feed` over the service.
+
+    The feed is the `Source` of its reads, so its long polls end when the client disconnects.
+    """
 
     def __init__(
         self,
@@ -74,7 +75,7 @@ class ServiceFeed:
         gate: UserAdmission,
         prefix: str = "",
     ) -> None:
-        """`gate`: of the user who is to be shown the spans. `prefix`: of the streams that are followed."""
+        """`gate` admits the subscriber's reads. `prefix` is the prefix of the subscribed streams."""
         self.partition_count = partitions
         self.is_closed = False
         self.closing = False
@@ -83,21 +84,21 @@ class ServiceFeed:
         self._gate = gate
         self._prefix = prefix
         self._sizes: dict[_Place, int] = {}
-        """Of the pages that were read and not sent yet."""
+        """The sizes of the pages that were read but not yet sent."""
         self._held = 0
-        """All of them together."""
+        """The sum of those sizes."""
         self._turn = asyncio.Lock()
         self._sent = asyncio.Event()
 
     def may_be_given_answers(self) -> bool:
-        """A subscription asks for no more than it has room for."""
+        """Always true: the feed limits its own buffering."""
         return True
 
     def rests(self, more: int) -> None:
         self._gate.rests(more)
 
     def close(self) -> None:
-        """Nobody listens any more."""
+        """The client has gone."""
         self.forget()
         self.closing = True
 
@@ -111,7 +112,7 @@ class ServiceFeed:
         except NotFound:
             return Span(first, first, 0, [])
         if page is None:
-            async with self._turn:  # many tracks may have something: one page at a time
+            async with self._turn:  # many tracks may have events: read one page at a time
                 while page is None:
                     await self._room()
                     page = await self._ask(asked, WAIT_MS, place)
@@ -120,12 +121,12 @@ class ServiceFeed:
         return span_of(page, await self._holder.work(size, page.events), first, selection)
 
     def sent(self, track: Track, first: int) -> None:
-        """The span that begins there is not held any more."""
+        """Release the memory of the span that starts at `first`."""
         self._hold((track, first), 0)
         self._sent.set()
 
     def forget(self) -> None:
-        """Nothing is held any more, and no read waits for news."""
+        """Release all buffered pages, and end the long polls."""
         for track, first in list(self._sizes):
             self.sent(track, first)
         self.closing = True
@@ -143,7 +144,7 @@ class ServiceFeed:
         return self._held < AHEAD_BYTES and self._holder.has_room_ahead()
 
     async def _room(self) -> None:
-        """Return when there is room for another page."""
+        """Wait until another page may be buffered."""
         while not self._has_room():
             self._sent.clear()
             with suppress(TimeoutError):
@@ -160,8 +161,8 @@ class ServiceFeed:
         return await lineage_from(partial(self._look, track, NUMBER_MAX), track, known)
 
     async def time_at(self, track: Track, number: int) -> int:
-        """Of a partition whose other streams the user may not see: when the first event from there on was
-        appended that has the prefix."""
+        """The time of the event at `number`. If the user may not see the partition's other streams, the
+        time of the first event from there on that has the prefix."""
         while True:
             page = await self._look(track, number)
             if page.runs:
@@ -182,7 +183,7 @@ class ServiceFeed:
     async def _ask(
         self, asked: ReadStream | ReadTag | ReadPartition, timeout_ms: int, place: _Place | None = None
     ) -> Result | None:
-        """The answer. With a `place` its page is held there; None if there is no room for its events."""
+        """Submit a read. With a `place`, charge its page to the budget; returns None if it does not fit."""
         answer: asyncio.Future[Result | AllsourceError | None] = asyncio.get_running_loop().create_future()
 
         def reply(outcome: Result | AllsourceError) -> None:

@@ -1,4 +1,4 @@
-"""The route: what is asked for, and the loop that sends it."""
+"""The subscription route: parses the request and runs the send loop."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ from allsource.storage.model.subscriptions import Selection, Span, Track, select
 from allsource.storage.subscriptions.subscription import Start, Subscription
 
 PAGE_EVENTS = 100
-"""Events that are read, and made into text, at a time."""
+"""Events read and rendered at a time."""
 HEARTBEAT_S = 15.0
-"""So often the cursor is sent when there is nothing else to send: proxies close silent connections."""
+"""How often an idle subscription sends its cursor, because proxies close silent connections."""
 UNWANTED_S = 2.0
-"""So long events are held for a client that grants none. After that they are read again when it does."""
+"""How long events stay buffered for a client without credit. Afterwards they are read again on demand."""
 
 
 class Subscriptions:
-    """The route, and the subscriptions that are open. `callers`: as of the application."""
+    """The route and its open subscriptions. `callers` is the one given to `make_app`."""
 
     def __init__(
         self,
@@ -56,12 +56,12 @@ class Subscriptions:
         self._open: dict[asyncio.Task[None], Caller] = {}
 
     def routes(self) -> list[web.RouteDef]:
-        """The table."""
-        # Not to HEAD: events would be sent behind the head, and be taken for the next answer.
+        """The routes."""
+        # No HEAD: events would follow the headers and be mistaken for the next response.
         return [web.get("/v1/subscribe", self.subscribe, allow_head=False)]
 
     async def subscribe(self, request: web.Request) -> web.StreamResponse:
-        """Answer with events until either side ends it."""
+        """Stream events until either side closes."""
         query = Query(
             request,
             "stream",
@@ -89,30 +89,30 @@ class Subscriptions:
         )
         outlet = _outlet_for(request, query)
         try:
-            async with events:  # what is wrong with the request is answered as everywhere
-                caller.check_again()  # the beginning was looked for meanwhile
+            async with events:  # an invalid request gets a normal error response
+                caller.check_again()  # finding the start position took time
                 sending = asyncio.create_task(_send(request, outlet, events, feed, holder))
                 self._open[sending] = caller
                 sending.add_done_callback(self._open.pop)
                 if not holder.follows(sending.cancel):
                     sending.cancel()
-                    raise Overloaded("too many subscriptions over HTTP at this node; ask another one")
+                    raise Overloaded("too many subscriptions over HTTP on this node; use another node")
                 await asyncio.wait([sending])
         finally:
             feed.close()
-            holder.answered(is_last=True)  # who does not take the rest either is cut off soon
+            holder.answered(is_last=True)  # starts the closing timeout
             await outlet.close()
         outlet.response.force_close()
         return outlet.response
 
     def _end_revoked(self, before: Users, after: Users) -> None:
-        """End those of users who have lost something by a change."""
+        """End the subscriptions whose credential or grants were revoked."""
         for task, caller in list(self._open.items()):
             if not caller.counts(after):
                 task.cancel()
 
     async def close(self, app: web.Application) -> None:
-        """The node ends, and so do the subscriptions. Browsers connect again."""
+        """End all subscriptions at shutdown. Browsers reconnect automatically."""
         for task in list(self._open):
             task.cancel()
 
@@ -123,8 +123,8 @@ def _outlet_for(request: web.Request, query: Query) -> SubscriptionTransport:
         socket = WebSocket(grant)
         if not socket.response.can_prepare(request):
             raise InvalidRequest(
-                "this is half a WebSocket handshake: with 'Upgrade: websocket' go 'Connection: Upgrade', "
-                "'Sec-WebSocket-Version: 13' and a 'Sec-WebSocket-Key'; a proxy may keep them back"
+                "incomplete WebSocket handshake: 'Upgrade: websocket' also needs 'Connection: Upgrade', "
+                "'Sec-WebSocket-Version: 13' and a 'Sec-WebSocket-Key'; a proxy may have removed them"
             )
         return socket
     if grant is not None:
@@ -146,7 +146,7 @@ async def _send(
         await _send_all(outlet, events, feed, holder, request)
     except ConnectionError:
         pass
-    except TimeoutError:  # closed in order, it would wait for ever until the rest is read
+    except TimeoutError:  # a graceful close would wait forever for the client to read
         if request.transport is not None:
             request.transport.abort()
 
@@ -172,7 +172,7 @@ async def _send_all(
             await outlet.send("end", events.cursor, error_body(error))
             return
         if not await _send_events(outlet, events, track, span, holder):
-            del span  # others need the room, and it may be hours until the client wants more
+            del span  # free the memory: the client may grant nothing for hours
             await events.rest()
             feed.forget()
             await outlet.granted()
@@ -188,7 +188,7 @@ async def _send_all(
 async def _send_events(
     outlet: SubscriptionTransport, events: Subscription, track: Track, span: Span, holder: ConnectionContext
 ) -> bool:
-    """Whether they were all sent; if not, the client has granted no more for `UNWANTED_S`."""
+    """Send the span's events. Returns False if the client gave no credit for `UNWANTED_S`."""
     at = 0
     while at < len(span.events):
         try:
@@ -204,23 +204,23 @@ async def _send_events(
 
 
 def _behind(events: Subscription, track: Track, event: Event) -> str:
-    """The cursor behind an event."""
+    """Advance the cursor past an event and return it."""
     events.passed(track, track.number_of(event) + 1)
     return events.cursor
 
 
 def _effort(events: Sequence[Event]) -> int:
-    """How many bytes of a body take as long to parse as these events to become text."""
+    """The cost of rendering these events, as the number of body bytes that take as long to parse."""
     return sum([len(event.data) // 2 + EVENT_ROOM // 4 for event in events])
 
 
-# -- what is asked for
+# -- query parameters
 
 
 def _selection_in(query: Query) -> Selection:
     partition = query.text("partition")
     if partition and not (partition.isascii() and partition.isdigit() and len(partition) <= 6):
-        raise InvalidRequest(f"query parameter 'partition' is a partition's number, not {partition!r}")
+        raise InvalidRequest(f"query parameter 'partition' must be a partition's number, not {partition!r}")
     return selection_of(
         query.optional("stream"),
         query.optional("tag"),
@@ -243,6 +243,6 @@ def _start_in(query: Query) -> Start:
         moment = None
     if moment is None or moment.tzinfo is None:
         raise InvalidRequest(
-            f"query parameter 'from' is start, end or a time like 2026-01-31T12:00:00Z, not {text!r}"
+            f"query parameter 'from' must be start, end or a time like 2026-01-31T12:00:00Z, not {text!r}"
         )
     return moment

@@ -1,11 +1,11 @@
-"""The two forms of a subscription: what is said in them, and how much at a time.
+"""The two transports of a subscription: their message formats and flow control.
 
-**Server-Sent Events** (WHATWG HTML, section 9.2): each event has a cursor as its `id`. When the connection
-breaks, an `EventSource` asks again by itself, here or at another node, with that cursor in `Last-Event-ID`.
+**Server-Sent Events** (WHATWG HTML, section 9.2): each event's `id` is a cursor. When the connection
+breaks, an `EventSource` reconnects to any node with that cursor in `Last-Event-ID`.
 
 **WebSocket** (RFC 6455): each message is a JSON object, `{"kind": ..., "cursor": ..., "data": ...}`. A
-browser takes in what comes, however slowly its page deals with it. So a page may say how much it wants:
-with `grant=N` in the URL, and then `{"grant": N}` for so many more events.
+browser buffers all messages, however slowly its page handles them. A page can therefore use credit:
+`grant=N` in the URL, and then `{"grant": N}` for N more events.
 """
 
 from __future__ import annotations
@@ -25,45 +25,45 @@ from allsource.storage.model.events import Event
 
 EVENT_STREAM = "text/event-stream"
 RETRY_MS = 500
-"""After this a browser connects again."""
+"""The delay before a browser reconnects."""
 UNREAD_S = 30.0
-"""So long a client may take nothing of what is written to it."""
+"""How long a client may read nothing."""
 LEAST_BYTES_PER_S = Timeouts().bytes_per_s
-"""A client that takes less than this has that time once, and not again with every byte."""
+"""Each byte read extends the deadline by its time at this rate, so a slower client eventually times out."""
 LOOK_S = 1.0
-"""So often it is looked how much was taken."""
+"""How often the client's progress is checked."""
 HEARTBEAT_S = 50.0
-"""So often a WebSocket's client is asked whether it is there: before proxies close a silent connection.
-Half of that it has to answer, for the question may stand behind a large event."""
+"""How often a WebSocket is pinged, before proxies close a silent connection. The client has half of this
+time to respond, because the ping may be queued after a large event."""
 GRANT_MAX = 1_000_000
 MESSAGE_BYTES_MAX = 4096
-"""Of what a client may say over a WebSocket."""
+"""The size limit of a client's WebSocket message."""
 
 Said = Sequence[tuple[Event, str]]
-"""Events, each with the cursor behind it."""
+"""Events, each with the cursor after it."""
 
 
 class SubscriptionTransport(Protocol):
-    """Where a subscription goes. What it sends raises `ConnectionError` or `TimeoutError` when nobody
-    reads."""
+    """Delivers a subscription. Sending raises `ConnectionError` or `TimeoutError` if the client stops
+    reading."""
 
     @property
     def response(self) -> web.StreamResponse: ...
 
     async def begin(self, request: web.Request, cursor: str) -> None:
-        """Answer the request."""
+        """Start the response."""
         ...
 
     async def granted(self) -> int:
-        """How many events may be sent now, one at least; waits for that."""
+        """Wait for credit, and return how many events may be sent."""
         ...
 
     def text_of(self, said: Said) -> Any:
-        """Events as they are to be sent. May run in another thread."""
+        """Render events. May run in another thread."""
         ...
 
     async def send_events(self, text: Any, count: int) -> None:
-        """Send what `text_of` has made of so many events."""
+        """Send the output of `text_of` for `count` events."""
         ...
 
     async def send(self, kind: str, cursor: str, data: Any = None) -> None:
@@ -71,7 +71,7 @@ class SubscriptionTransport(Protocol):
         ...
 
     async def close(self) -> None:
-        """It is over, for whatever reason."""
+        """Close the transport."""
         ...
 
 
@@ -84,8 +84,8 @@ class Reader:
         self._transport = transport
 
     async def take(self, writing: Awaitable[None]) -> None:
-        """Wait until it has taken what is written; raises `TimeoutError` if it does not get on. An event
-        may have megabytes, which a slow network carries for longer than `UNREAD_S`."""
+        """Wait until the client has read what is written. Raises `TimeoutError` if it stalls. An event of
+        several megabytes may take longer than `UNREAD_S` on a slow network."""
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
         async with asyncio.timeout(UNREAD_S) as timeouts:
@@ -119,7 +119,7 @@ class EventStream:
         await self._write(b"retry: %d\nid: %b\n\n" % (RETRY_MS, cursor.encode()))
 
     async def granted(self) -> int:
-        return GRANT_MAX  # a reader that does not read holds up the next write
+        return GRANT_MAX  # TCP backpressure blocks the next write
 
     def text_of(self, said: Said) -> bytes:
         return b"".join([_server_sent("event", cursor, event_json(event)) for event, cursor in said])
@@ -134,21 +134,21 @@ class EventStream:
             await self._write(_server_sent(kind, cursor, json.dumps(data or {}, default=str).encode()))
 
     async def close(self) -> None:
-        """The connection ends with the answer."""
+        """Nothing to do: the connection closes with the response."""
 
     async def _write(self, text: bytes) -> None:
         await self._reader.take(self.response.write(text))
 
 
 def _server_sent(kind: str, cursor: str, data: bytes) -> bytes:
-    """One event. Its data has no line breaks; JSON text may, between its values."""
+    """One server-sent event. Its data must be one line, so line breaks between JSON values become
+    spaces."""
     line = data.replace(b"\r", b" ").replace(b"\n", b" ")
     return b"event: %b\nid: %b\ndata: %b\n\n" % (kind.encode(), cursor.encode(), line)
 
 
 class WebSocket:
-    """Messages over a WebSocket. `grant`: events that may be sent until the client grants more; None for
-    all."""
+    """A WebSocket transport. `grant` is the initial credit in events; None means unlimited."""
 
     def __init__(self, grant: int | None) -> None:
         self.response: web.WebSocketResponse = web.WebSocketResponse(
@@ -197,13 +197,12 @@ class WebSocket:
         await self._reader.take(self.response.send_str(text))
 
     async def _hear(self) -> None:
-        """Grants; anything else ends the connection. This also answers pings and the client's goodbye."""
+        """Read grants, and close the connection on any other message. Also handles pings and close
+        frames."""
         async for message in self.response:
             more = _grant_in(message.data) if message.type is WSMsgType.TEXT else None
             if more is None:
-                await self.response.close(
-                    code=1003, message=b'a client says {"grant": N}, and nothing else'
-                )
+                await self.response.close(code=1003, message=b'a client may only send {"grant": N}')
                 break
             if self._left is not None:
                 self._left = min(self._left + more, GRANT_MAX)

@@ -79,7 +79,7 @@ def test_roles_on_different_things_are_grants_of_their_own(shop: Shop) -> None:
 REFUSED = {
     "--role read --role consume --stream a": "--role consume needs --group beside the others",
     "--role read --group a": "--group narrows down a role that is not given: --role consume",
-    "--role read --stream a*b": "found 'a*b'; allowed: a name, or its beginning and *",
+    "--role read --stream a*b": "found 'a*b'; allowed: a name, or a prefix followed by *",
     "--role read --stream $cluster": "found '$cluster'",
     "--role write": "'write' is not one of",
 }

@@ -87,7 +87,7 @@ FAULTS = {
     ],
     f"- {{name: a, tokens: ['sha256:{ONE}', 'sha256:{ONE}']}}": ["is the same as users[0].tokens[0]"],
     f"- {{name: a, tokens: ['sha256:{ONE}', 'sha256:{TWO}', 'sha256:{64 * '0'}']}}": [
-        "users[0].tokens: has more than 2; take out"
+        "users[0].tokens: has more than 2; remove"
     ],
     "- {name: a, grants: [read]}": [
         "users[0].grants[0]: found 'read'; allowed: a mapping of roles, streams"
@@ -97,7 +97,7 @@ FAULTS = {
         "grants[0].roles[0]: found 'write'; allowed: read, append, consume, ops, admin"
     ],
     "- {name: a, grants: [{roles: [read], streams: ['a*b', '', $a]}]}": [
-        "streams[0]: found 'a*b'; allowed: a name, or its beginning and *; none that begins with $",
+        "streams[0]: found 'a*b'; allowed: a name, or a prefix followed by *; it must not begin with $",
         "streams[1]: found ''",
         "streams[2]: found '$a'",
     ],
@@ -105,14 +105,12 @@ FAULTS = {
     "- {name: a, grants: [{roles: [read], streams: []}]}": [
         "streams: is empty; allowed: at least one. Leave"
     ],
-    "- {name: a, grants: [{roles: [read, ops], streams: [a]}]}": [
-        "roles: ops is granted on nothing in particular: give it in a grant of its own"
-    ],
+    "- {name: a, grants: [{roles: [read, ops], streams: [a]}]}": ["roles: ops is granted on no names"],
     "- {name: a, grants: [{roles: [read, consume], streams: [a]}]}": [
-        "roles: consume is granted on groups: give it in a grant of its own"
+        "roles: consume is granted on groups: give it in a separate grant"
     ],
     "- {name: a, grants: [{roles: [append], groups: [a]}]}": [
-        "roles: append is granted on streams or tags: give it in a grant of its own"
+        "roles: append is granted on streams or tags: give it in a separate grant"
     ],
     "- {name: a, limits: {connections: 0, bytes_per_s: fast, events: 5}}": [
         "users[0].limits.bytes_per_s: found 'fast'; allowed: a size such as",

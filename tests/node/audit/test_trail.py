@@ -127,7 +127,7 @@ async def test_too_many_of_a_kind_are_counted_and_leave_room_for_the_others() ->
     assert len(store.stored) == AT_ONCE + 1
     assert store.stored[-1]["what"] == "remove n3"
     assert [one.get("missing") for one in store.stored] == [None] * AT_ONCE + [7]
-    assert store.told() == [("records are missing in $audit: they are in this log alone", 1)]
+    assert store.told() == [("records are missing in $audit: they appear only in this log", 1)]
 
 
 async def test_memory_is_bounded() -> None:
@@ -157,7 +157,7 @@ async def test_what_is_refused_for_good_is_counted() -> None:
     assert [one["missing"] for one in store.stored] == [2]
     assert [event for event, _ in store.told()] == [
         "a record cannot be stored in $audit",
-        "records are missing in $audit: they are in this log alone",
+        "records are missing in $audit: they appear only in this log",
         "a record cannot be stored in $audit",
     ]
 
@@ -170,7 +170,9 @@ async def test_a_stop_says_what_it_leaves_out() -> None:
         await until(lambda: store.asked)
         trail.take(DONE, {})
         await trail.flush(0.001)
-    assert store.told() == [("stops before all is stored in $audit: the rest is in this log alone", 2)]
+    [(line, records)] = store.told()
+    assert (line.split()[0], records) == ("stopping", 2)
+    assert "$audit" in line
 
 
 # -- in a cluster

@@ -36,7 +36,7 @@ async def test_whose_turn_does_not_come_in_time_is_refused_and_the_next_one_goes
     counted, told = list[AllsourceError](), list[Any]()
     orders = gate(counted)
     first = await orders.enter(ReadStream("s"), LONG_MS, told.append)
-    with pytest.raises(Overloaded, match="before its turn"):
+    with pytest.raises(Overloaded, match="in-flight slot"):
         await orders.enter(ReadStream("s"), 10, told.append)
     with pytest.raises(AccessDenied):
         await orders.enter(ReadMark(0, "m"), LONG_MS, told.append)

@@ -142,13 +142,13 @@ def test_as_many_events_as_are_taken() -> None:
     ],
 )
 def test_a_key_that_stands_twice_is_refused_wherever_it_is(event: bytes) -> None:
-    with pytest.raises(InvalidRequest, match="stands twice"):
+    with pytest.raises(InvalidRequest, match="appears twice"):
         json_bodies.one_stream(b'{"events":[' + TINY + b"," + event + b"]}", 9)
     for body in (
         b'{"events":[],"events":[' + TINY + b"]}",
         b'{"events":[' + TINY + b'],"\\u0065vents":[]}',
     ):
-        with pytest.raises(InvalidRequest, match="stands twice"):
+        with pytest.raises(InvalidRequest, match="appears twice"):
             json_bodies.one_stream(body, 9)
 
 

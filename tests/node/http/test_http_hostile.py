@@ -114,7 +114,7 @@ async def test_a_flood_of_nonsense_is_one_line(door: Door) -> None:
     for _ in range(50):
         await door.answer(MARK.encode() + b"\r\n\r\n")
     [line] = door.logged
-    assert (line["event"], line["peer"]) == ("HTTP: what a client sent is not HTTP", "127.0.0.1")
+    assert (line["event"], line["peer"]) == ("HTTP: a client sent a request that is not HTTP", "127.0.0.1")
 
 
 async def test_a_flood_of_defects_is_one_line_without_what_the_variables_held(door: Door) -> None:

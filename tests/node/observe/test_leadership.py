@@ -52,7 +52,7 @@ def test_what_was_gained_and_lost_is_told_in_that_order() -> None:
     told.pass_time()
     assert len(told.lines) == 1, "the second window is still open"
     told.pass_time()
-    assert told.lines[1:] == [("leads no more 1 partition", [1], "3")]
+    assert told.lines[1:] == [("no longer leads 1 partition", [1], "3")]
 
 
 def test_the_end_waits_for_no_window() -> None:
@@ -61,7 +61,7 @@ def test_the_end_waits_for_no_window() -> None:
     told.news.tell()
     told.news.tell()
     told.pass_time()
-    assert told.lines == [("leads no more 1 partition", [1], "2")]
+    assert told.lines == [("no longer leads 1 partition", [1], "2")]
 
 
 async def test_a_node_that_starts_leads_in_a_few_lines() -> None:
