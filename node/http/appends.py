@@ -1,21 +1,19 @@
-"""From the body of an append to an `AppendRequest`, with errors that name the field.
+"""Validates the body of an append and builds an `AppendRequest`, with errors that name the field.
 
 ::
 
     body   = {"expected_version"?: expected, "events": [event, ...]}            one stream, in the path
-    body   = {"streams"?: [{"stream", "expected_version"?, "events"}, ...],     several, all or nothing
+    body   = {"streams"?: [{"stream", "expected_version"?, "events"}, ...],     several, atomically
               "expected_tag"?: number, "marks"?: [mark, ...], "partition"?: number}
     mark   = {"name": str, "position": number, "generation"?: number}
     event  = {"id"?: UUID, "type": str, "data": value, "metadata"?: value,
               "encoding"?: "json" | "base64", "metadata_encoding"?: "json" | "base64"}
 
-`expected_version` is "any" if it is left out. Without an `id` the door makes one, and a retry of the
-same body is a second event; who wants safe retries sends ids. In a JSON body `data` is any JSON value, and
-what is stored is its bytes, as they stand there. In a msgpack body it is bin: binary data, or JSON text
-with `"encoding": "json"`. Marks may stand without streams; then `partition` says whose they are.
+`expected_version` defaults to "any". Without an `id` the node generates one, so retries are idempotent only
+with ids. In a JSON body, `data` is any JSON value and is stored byte for byte. In a msgpack body it is bin:
+binary data, or JSON text with `"encoding": "json"`. Marks without streams need `partition`.
 
-The two kinds of body are read by `json_bodies` and `msgpack_bodies` into the same `Draft`s, of which
-requests are made here.
+`json_bodies` and `msgpack_bodies` decode their formats into the same drafts, which this module takes.
 """
 
 from __future__ import annotations
@@ -59,7 +57,7 @@ NO_PARTITION = -1
 
 
 class Content(NamedTuple):
-    """An event's data or metadata as it came."""
+    """An event's data or metadata as received."""
 
     raw: bytes
     """The bytes that are stored, unless `is_base64`."""
@@ -69,7 +67,7 @@ class Content(NamedTuple):
 
 
 class EventDraft(NamedTuple):
-    """An event of a body; nothing of it is checked but that `type` and `data` are there."""
+    """A decoded event. Only the presence of `type` and `data` has been checked."""
 
     type: Any
     data: Content
@@ -78,7 +76,7 @@ class EventDraft(NamedTuple):
 
 
 class StreamDraft(NamedTuple):
-    """What a body appends to one stream. `stream` is None where the URL says it."""
+    """What a body appends to one stream. `stream` is None if the URL names it."""
 
     stream: Any
     expected: Any
@@ -86,7 +84,7 @@ class StreamDraft(NamedTuple):
 
 
 class MarkDraft(NamedTuple):
-    """A mark of a body; nothing of it is checked."""
+    """A decoded mark, not yet validated."""
 
     name: Any
     position: Any
@@ -94,7 +92,7 @@ class MarkDraft(NamedTuple):
 
 
 class AppendDraft(NamedTuple):
-    """What a body appends. What a caller left out is None, or empty."""
+    """A decoded append. Omitted fields are None or empty."""
 
     streams: Sequence[StreamDraft]
     expected_tag: Any = None
@@ -149,7 +147,7 @@ def _expected_tag(draft: AppendDraft) -> int:
     if expected is None:
         return ANY
     if type(expected) is not int or not 0 <= expected <= NUMBER_MAX:
-        raise InvalidRequest(f"expected_tag: a number from 0, not {shown(expected)}")
+        raise InvalidRequest(f"expected_tag: must be a number from 0, not {shown(expected)}")
     return expected
 
 
@@ -158,7 +156,7 @@ def _partition(draft: AppendDraft) -> int:
     if partition is None:
         return NO_PARTITION
     if type(partition) is not int or not 0 <= partition <= NUMBER_MAX:
-        raise InvalidRequest(f"partition: a number from 0, not {shown(partition)}")
+        raise InvalidRequest(f"partition: must be a number from 0, not {shown(partition)}")
     return partition
 
 
@@ -222,14 +220,14 @@ def _stored(content: Content, where: str) -> bytes:
 
 
 def placed(where: str, error: TooLarge) -> TooLarge:
-    """The same error with the place in the body before it."""
+    """The same error, prefixed with its location in the body."""
     return TooLarge(f"{where}: {error.message}", **error.details)
 
 
 def content_encoding(value: Any, where: str) -> str | None:
     """The value of `encoding` or `metadata_encoding`, checked."""
     if value not in (None, "json", "base64"):
-        raise InvalidRequest(f'{where}: "json" or "base64", not {str(value)[:40]!r}')
+        raise InvalidRequest(f'{where}: must be "json" or "base64", not {str(value)[:40]!r}')
     found: str | None = value
     return found
 

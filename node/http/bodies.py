@@ -1,7 +1,7 @@
-"""Request bodies: which kinds are read, and how much of them.
+"""Reads request bodies, and enforces their type and size.
 
-A body is JSON unless its type is msgpack. A compressed body, a browser's body of any other type, and a body
-larger than an append can be are refused before they are read.
+A body is JSON unless its type is msgpack. Three kinds are rejected unread: a compressed body, a browser's
+body of any other type, and a body too large for an append.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ _T = TypeVar("_T")
 
 
 class UnsupportedBody(InvalidRequest):
-    """The body is of a kind that is not read here."""
+    """The body's content type or encoding is not supported."""
 
     code = "unsupported_body"
 
 
 class Body(NamedTuple):
-    """A body as it came."""
+    """A body as received."""
 
     data: bytes
     is_msgpack: bool
@@ -45,18 +45,17 @@ class Body(NamedTuple):
         try:
             return decode(self.data, type=kind)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise InvalidRequest(f"the body is not what this route takes: {str(error)[:200]}") from error
+            raise InvalidRequest(f"the body is not valid for this route: {str(error)[:200]}") from error
 
 
 def body_bytes_max(limits: Limits) -> int:
-    """The largest body that is read: base64 makes a third more of an append's bytes, and its ids, types and
-    punctuation need room too."""
+    """The body size limit. Base64 adds a third to an append, and ids, types and punctuation add more."""
     return limits.append_bytes_max + limits.append_bytes_max // 2
 
 
 async def read_body(request: web.Request, most: int) -> Body:
-    """The request's body of at most so many bytes; raises `UnsupportedBody`, `TooLarge`, `Overloaded`, or
-    `InvalidRequest` if it does not arrive."""
+    """Read a body of at most `most` bytes. Raises `UnsupportedBody`, `TooLarge`, `Overloaded`, or
+    `InvalidRequest` if the body is incomplete."""
     is_msgpack = _is_msgpack(request)
     return Body(await read_bytes(request, most), is_msgpack)
 
@@ -65,13 +64,13 @@ _READ_AHEAD = web.RequestKey("body", bytes)
 
 
 async def read_ahead(request: web.Request, most: int) -> bytes:
-    """The same for who needs the body before its handler does, which is given it again."""
+    """Read the body before the handler runs, and keep it for the handler."""
     request[_READ_AHEAD] = body = await read_bytes(request, most)
     return body
 
 
 async def read_bytes(request: web.Request, most: int) -> bytes:
-    """The same, whatever the body is; its type is the caller's to look at."""
+    """Like `read_body`, but leaves checking the content type to the caller."""
     ahead: bytes | None = request.get(_READ_AHEAD)
     if ahead is not None:
         return ahead
@@ -81,7 +80,7 @@ async def read_bytes(request: web.Request, most: int) -> bytes:
         raise _too_large(most, length)
     holder = connection_context_of(request)
     if not holder.room_for(length):
-        raise Overloaded("this node holds as many bytes for HTTP requests as it may; try again later")
+        raise Overloaded("this node has reached its memory limit for HTTP requests; try again later")
     chunks, size = [], 0
     try:
         while chunk := await request.content.readany():
@@ -90,8 +89,8 @@ async def read_bytes(request: web.Request, most: int) -> bytes:
             if size > most:
                 raise _too_large(most, size)
     except (web.RequestPayloadError, ConnectionError):
-        # The client hung up in mid-body, or its chunks are no chunks. Usually nobody reads this answer.
-        raise InvalidRequest("the body ended early, or is not framed as HTTP asks") from None
+        # The client disconnected mid-body or sent invalid chunks. It rarely sees this response.
+        raise InvalidRequest("the body ended early, or its HTTP framing is invalid") from None
     holder.received()
     return b"".join(chunks)
 
@@ -100,8 +99,8 @@ def _check_not_compressed(request: web.Request) -> None:
     encoding = request.headers.get("Content-Encoding", "identity").strip().lower()
     if encoding != "identity":
         raise UnsupportedBody(
-            "send the body as it is: a compressed one (Content-Encoding) is not unpacked here, "
-            "because a few bytes of it can become gigabytes"
+            "compressed bodies (Content-Encoding) are not supported, because a few bytes can expand to "
+            "gigabytes; send the body uncompressed"
         )
 
 
@@ -118,10 +117,10 @@ def _is_msgpack(request: web.Request) -> bool:
         return False
     if not is_from_browser(request.headers):  # `curl -d` calls its body a form (compat: untyped_body)
         return False
-    # A web page may send text/plain or a form to any address without asking; these two types it may not.
+    # A web page can send text/plain or a form anywhere without a CORS preflight, but not these two types.
     raise UnsupportedBody(
-        "say what the body is, with the header 'Content-Type: application/json' "
-        f"(curl: -H 'content-type: application/json') or '{MSGPACK}'"
+        "set the body's type with the header 'Content-Type: application/json' (curl: -H 'content-type: "
+        f"application/json') or '{MSGPACK}'"
     )
 
 

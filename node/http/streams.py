@@ -1,6 +1,6 @@
-"""The requests of the `/v1` table: read one strictly, ask the service once, answer.
+"""The routes for appends, reads and cluster status: validate a request, submit it, render the result.
 
-Each method of `Streams` is one route, and `Streams.routes` lists them.
+Each public method of `Streams` handles one route, and `Streams.routes` lists them.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ from allsource.storage.model.partition import partition_of, partition_of_tag, pa
 
 DEFAULT_LIMIT = 100
 STREAMS_MAX = 1000
-"""Streams that one list has at most."""
+"""The most streams in one page of a list."""
 _TYPES = ("type", "not_type")
 
 EVENT_ROOM = 300
-"""Bytes of an answer that each event takes besides its data."""
+"""Response bytes per event, besides its data."""
 
 Page = StreamPage | PartitionPage | TagPage
 
@@ -67,7 +67,7 @@ _P = TypeVar("_P", StreamPage, PartitionPage, TagPage)
 
 
 class Service(Protocol):
-    """What a door needs of the node: put a question, get exactly one answer."""
+    """What the routes need from the node: submit a request and get exactly one reply."""
 
     def submit(
         self,
@@ -78,9 +78,10 @@ class Service(Protocol):
         reply: Callable[[Result | AllsourceError], None],
         user: str = "",
     ) -> None:
-        """Answer `request` by calling `reply` exactly once, within `timeout_ms`, on the event loop;
-        perhaps before `submit` returns. `forwarded`: it came from a peer and goes no further. `user`: who
-        asks."""
+        """Call `reply` exactly once, within `timeout_ms`, on the event loop, possibly before returning.
+
+        `forwarded` marks a request from a peer, which is not forwarded again. `user` is the caller.
+        """
         ...
 
 
@@ -94,14 +95,14 @@ class Streams:
         partitions: int,
         admission: Admission | None = None,
     ) -> None:
-        """`admission`: as of the application."""
+        """`admission` is the one given to `make_app`."""
         self._service = service
         self._admission = admission
         self._limits = limits
         self._partitions = partitions
 
     def routes(self) -> list[web.RouteDef]:
-        """The table."""
+        """The routes."""
         stream = "/v1/streams/{stream:[^/]+}"
         return [
             web.post(f"{stream}/events", self.append),
@@ -116,7 +117,7 @@ class Streams:
         ]
 
     async def append(self, request: web.Request) -> web.Response:
-        """Append to one stream: 201, or 200 when these events had been committed before."""
+        """Append to one stream: 201, or 200 if these events were already committed."""
         query = Query(request, "expected_version")
         stream = stream_of(request)
         asked = await self._read_append(request, stream, query.expected())
@@ -124,7 +125,7 @@ class Streams:
         return answers.respond(request, answers.appended_to_stream(result), _status(result))
 
     async def append_several(self, request: web.Request) -> web.Response:
-        """Append to several streams of one partition, all or nothing."""
+        """Append to several streams of one partition atomically."""
         query = Query(request)
         asked = await self._read_append(request, None)
         result = await self._append(request, asked, query)
@@ -145,8 +146,8 @@ class Streams:
     async def _read_append(
         self, request: web.Request, stream: str | None, expected: str | int | None = None
     ) -> AppendRequest:
-        """The append in the body; to one stream if the URL names it, else to several. `expected` is what
-        the URL says of the stream's version: CloudEvents have no place for it."""
+        """Read the append in the body: to `stream` if the URL names one, else to several. `expected` is the
+        URL's expected version, for CloudEvents, which have no field for it."""
         limits, most = self._limits, body_bytes_max(self._limits)
         events_max = limits.append_events_max
         read: Callable[[], AppendDraft]
@@ -164,7 +165,7 @@ class Streams:
                 # A float takes 9 bytes in msgpack and as few as 4 in JSON, which the limit applies to.
                 read = partial(unpack, data, events_max, 3 * limits.event_bytes_max)
         else:
-            why = "'expected_version' in the URL is for CloudEvents; this body has a key for it"
+            why = "'expected_version' in the URL is for CloudEvents only; put it in the body instead"
             raise InvalidRequest(why)
         return await connection_context_of(request).work(
             effort, lambda: request_of(read(), limits, self._partitions, stream)
@@ -191,7 +192,7 @@ class Streams:
         return await _shown(request, page, partial(answers.stream_page, asked=asked))
 
     async def stream(self, request: web.Request) -> web.Response:
-        """A stream's facts without its events."""
+        """A stream's metadata without its events."""
         query = Query(request, "consistency", "token")
         stream = stream_of(request)
         asked = ReadStream(
@@ -296,7 +297,7 @@ class Streams:
     async def _ask(
         self, request: web.Request, asked: Request, query: Query, kind: type[_R], within_ms: int = 0
     ) -> _R:
-        """The answer. `within_ms`: what is left of the caller's time, where other questions came before."""
+        """Submit a request and return its result. `within_ms` is the time left after earlier requests."""
         caller = caller_of(request)
         answer: asyncio.Future[Result | AllsourceError] = asyncio.get_running_loop().create_future()
 
@@ -304,23 +305,25 @@ class Streams:
 
         def reply(outcome: Result | AllsourceError) -> None:
             if isinstance(outcome, Page) and not holder.hold_page(size_of(outcome)):
-                outcome = Overloaded("too many answers wait to be read; try again later")
-            if not answer.done():  # the handler may have been cancelled: the node is going down
+                outcome = Overloaded(
+                    "too many responses are waiting to be read by clients; try again later"
+                )
+            if not answer.done():  # a shutdown may have cancelled the handler
                 answer.set_result(outcome)
 
         timeout_ms = within_ms or query.timeout_ms(self._limits)
         gate = UserAdmission(caller.user, self._admission)
         entry = await gate.enter(asked, timeout_ms, reply)
         try:
-            caller.check_again()  # a body may take minutes, and so may its turn
+            caller.check_again()  # waiting for the body and a slot may have taken minutes
         except Unauthorized as error:
-            entry.reply(error)  # and so it gives its place back
+            entry.reply(error)  # releases the slot
         else:
             self._service.submit(
                 asked, timeout_ms=entry.timeout_ms, forwarded=False, reply=entry.reply, user=entry.user
             )
         outcome = await answer
-        if not isinstance(asked, AppendRequest):  # whose outcome stands, and is told as it is
+        if not isinstance(asked, AppendRequest):  # an append has taken effect, so report its outcome
             caller.check_again()
         if isinstance(outcome, AllsourceError):
             raise outcome
@@ -331,25 +334,25 @@ class Streams:
 
 
 async def _shown(request: web.Request, page: _P, make: Callable[[str, _P], bytes]) -> web.Response:
-    """The answer with a page, of which `make` makes a body in the form that the caller accepts."""
+    """The response for a page, which `make` renders in the format that the caller accepts."""
     form = answers.form_of(request)
     body = await connection_context_of(request).work(_effort(page), partial(make, form, page))
     return answers.answer(body, form, headers=answers.facts_beside(request, form, page.next_from))
 
 
 def _status(result: AppendResult) -> int:
-    """201, or 200 of an append that had been committed before."""
+    """201, or 200 for an append that was already committed."""
     return 200 if result.duplicate else 201
 
 
 def _effort(page: Page) -> int:
-    """How many bytes of a body would take as long to parse as it takes to make an answer of the page."""
+    """The cost of rendering the page, as the number of body bytes that take as long to parse."""
     return size_of(page) // 4
 
 
 def size_of(page: Page) -> int:
-    """About what a page and its answer hold: each chunk unpacked and once more as JSON, and around each
-    event its facts."""
+    """Estimate the memory of a page and its response: each chunk unpacked and again as JSON, plus each
+    event's other fields."""
     size = 0
     for run in page.runs:
         size += 2 * max(run.chunk.raw_size, len(run.chunk.data)) + EVENT_ROOM * run.take
