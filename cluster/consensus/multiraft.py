@@ -14,13 +14,12 @@ number that was not seeded.
 from __future__ import annotations
 
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from allsource.cluster.consensus.balance import Balance
 from allsource.cluster.consensus.environment import ConsensusConfig
 from allsource.cluster.consensus.flow import SendBudget
-from allsource.cluster.consensus.group import Group
-from allsource.cluster.consensus.hosting import Hosting
+from allsource.cluster.consensus.group import NEVER, Group
 from allsource.cluster.consensus.link_health import LinkHealth, Traffic, time_for
 from allsource.cluster.consensus.log import LogReader
 from allsource.cluster.consensus.messages import (
@@ -28,6 +27,7 @@ from allsource.cluster.consensus.messages import (
     AppendReply,
     Beat,
     CommitNotice,
+    Damage,
     Echo,
     GroupBeat,
     Message,
@@ -40,17 +40,19 @@ from allsource.cluster.consensus.messages import (
     RoleChange,
     TimeoutNow,
     VoteReply,
+    is_of,
     size_of,
 )
 from allsource.cluster.consensus.reads import INCARNATION_SHIFT, ReadRounds
-from allsource.cluster.consensus.reassignment import Moves
+from allsource.cluster.consensus.reassignment import Move, Moves
 from allsource.cluster.consensus.syncs import LogEnd, Syncs
 from allsource.cluster.consensus.validation import ProtocolViolation, check_echo, check_term
-from allsource.cluster.consensus.voter import NEVER
 from allsource.cluster.membership.liveness import DOWN, UP, FailureDetector
 from allsource.cluster.membership.registry import NodeRegistry, Readiness
-from allsource.storage.model.entry import Entry, NewAppend
+from allsource.cluster.membership.replica_names import node_of, replica_name
+from allsource.storage.model.entry import CONFIG, Configuration, Entry, NewAppend, make_entry
 from allsource.storage.model.errors import Corrupt
+from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import PartitionState
 
 __all__ = ["ConsensusConfig", "LogReader", "MultiRaft"]
@@ -58,8 +60,11 @@ __all__ = ["ConsensusConfig", "LogReader", "MultiRaft"]
 OF_A_GROUP = (Append, AppendReply, CommitNotice, VoteReply, RequestVote, TimeoutNow)
 """`GroupMessage` as a tuple, which is quicker to ask about, the most frequent first."""
 
+BOOTSTRAP_INDEX = 1
+"""The entry that every replica writes alike when its log is new: the first configuration."""
 
-class MultiRaft(Hosting):
+
+class MultiRaft:
     """See the module's page. `registry` and `detector` are this node's own directed view."""
 
     def __init__(
@@ -104,13 +109,14 @@ class MultiRaft(Hosting):
         self._now = now
         self._deadline = now
         self._ticked = now
-        self._dirty = {}
-        self._out = {}
+        self._dirty: dict[int, None] = {}
+        self._out: dict[str, list[Message]] = {}
         self._syncs = Syncs()
-        self._changes = []
+        self._changes: list[RoleChange] = []
         """Of groups that are no longer there to tell them."""
-        self._damaged = []
+        self._damaged: list[Damage] = []
         self.map_version = map_version
+        """The version of the newest cluster map that was adopted."""
         self._moves = Moves(node_id, partition_count)
         if replicas is not None:
             self._take_map(members, replicas, map_version)
@@ -120,25 +126,26 @@ class MultiRaft(Hosting):
             for partition in self.registry.hosted_by(node_id)
             if partition not in states and (partition in copies or self._is_named(partition, 0))
         ]
-        self.damaged = {node_id: tuple(missing)}
+        self.damaged: dict[str, tuple[int, ...]] = {node_id: tuple(missing)}
+        """By node, the partitions that it should host but does not, because its replica is corrupt."""
         self._beat_due = now
         self._beat_sequence = incarnation << INCARNATION_SHIFT
-        self._beats_heard = {}
+        self._beats_heard: dict[str, int] = {}
         """The newest beat of each peer, by its number."""
         self._notice_due = NEVER
-        self._notice_for = {}
+        self._notice_for: dict[int, None] = {}
         self._beat_now = False
         self._save_commits = False
         self._led: set[int] = set()
         self._lanes = LinkHealth(self._peers, config.suspicion_us, incarnation << INCARNATION_SHIFT)
         self._renew: list[str] = []
         self._budget = SendBudget(config.catch_up_bytes_per_s, now)
-        self._starved = {}
+        self._starved: dict[int, None] = {}
         self._is_crowded = False
         """Whether some of them wait until a peer has acknowledged what others have under way to it."""
-        self.groups = {}
+        self.groups: dict[int, Group] = {}
         self._reader = reader
-        self._released = []
+        self._released: list[int] = []
         for partition in sorted(states):
             self.groups[partition] = self._begin(states[partition], copies.get(partition, 0), now)
         for partition, group in self.groups.items():
@@ -226,7 +233,7 @@ class MultiRaft(Hosting):
     # ------------------------------------------------------------------ inputs
 
     def receive(self, sender: str, messages: list[Message], now: int) -> None:
-        """Messages from a peer's data connection, in order. Raises `ProtocolViolation` at the first that makes
+        """Messages from a peer's data connection, in order. Raises `ProtocolViolation` at the first with
         no sense: those before it have been taken, those behind it are not."""
         if sender not in self._peers:
             return  # our map does not know it yet, or any more
@@ -422,7 +429,7 @@ class MultiRaft(Hosting):
     def _is_outlived(self, message: Message) -> bool:
         """Whether the message acknowledges entries of a leader whose term ended here while it waited for
         the sync. The write that was synced with the entries may also have truncated them, and then the
-        acknowledgement rests on nothing (rules 1 and 2). `Voter._enter_term` drops those that were not
+        acknowledgement rests on nothing (rules 1 and 2). `Group._enter_term` drops those that were not
         taken from the group yet.
         """
         return (
@@ -508,6 +515,151 @@ class MultiRaft(Hosting):
             if group.commit_is_unsaved:
                 self._save_commits = True
                 self.touch(partition)
+
+    # ------------------------------------------------------------------ adding and removing groups and peers
+
+    def adopt(
+        self,
+        members: Sequence[str],
+        replicas: Sequence[Sequence[str]],
+        version: int,
+        now: int,
+        *,
+        renewed: Collection[str] = (),
+    ) -> None:
+        """Go by this cluster map from now on, unless a newer one is known. `replicas`: its rows, by
+        partition, the control group's last. `renewed`: members that come with another data directory than
+        the map before had: what was heard of them is of another node.
+
+        What is kept here stays until its own log says that it is over (`Ready.released`); what is to be
+        kept anew, the node brings (`host`)."""
+        if version <= self.map_version:
+            return
+        self._now = now
+        self.map_version = version
+        for peer in self._peers:
+            if peer not in members or peer in renewed:
+                self._part_from(peer, now)
+        self._peers = tuple(member for member in members if member != self.node_id)
+        for peer in self._peers:
+            self.detector.watch(peer, now)
+            self._lanes.watch(peer)
+        self._take_map(members, replicas, version)
+        self._set_damaged(self.damaged[self.node_id])
+        self._judge(now)
+        self._beat_due = now
+        self.wake_at(now)
+
+    def _take_map(self, members: Sequence[str], replicas: Sequence[Sequence[str]], version: int) -> None:
+        self.registry.adopt(members, [tuple(map(node_of, row)) for row in replicas])
+        self._moves.adopt(members, replicas, version)
+
+    def _part_from(self, peer: str, now: int) -> None:
+        """The peer, or the data directory that went by its name, is no member any more."""
+        self.registry.unregister_node(peer)
+        self.detector.forget(peer)
+        self._lanes.forget(peer)
+        self._balance.peer_down(peer)
+        self._moves.forget(peer)
+        self._beats_heard.pop(peer, None)
+        self.damaged.pop(peer, None)
+        self._out.pop(peer, None)
+        for group in self.groups.values():
+            group.peer_left(peer, now)
+
+    def host(self, state: PartitionState, copy: int, now: int) -> None:
+        """Begin to keep a partition that the adopted map gives to this node, as this copy. Its log comes
+        from the leader; until that lets it vote, it neither stands nor counts."""
+        self._now = now
+        partition = state.partition
+        assert partition not in self.groups, f"partition {partition} is kept already"
+        self.groups[partition] = self._begin(state, copy, now)
+        self._damaged = [damage for damage in self._damaged if damage.partition != partition]
+        self._set_damaged(set(self.damaged[self.node_id]) - {partition})
+
+    def _set_damaged(self, damaged: Collection[int]) -> None:
+        """These copies are damaged. One that this node should not keep concerns nobody else."""
+        kept = self.registry.hosted_by(self.node_id)
+        self.damaged[self.node_id] = tuple(partition for partition in kept if partition in damaged)
+        self._beat_now = True
+        self.wake_at(self._now)
+
+    def _is_named(self, partition: int, copy: int) -> bool:
+        """Whether this copy is one that the map, if there is one, gives to this node."""
+        target = self._moves.target(partition)
+        return not target or replica_name(self.node_id, copy) in target
+
+    def voting_nodes(self) -> dict[int, set[str]]:
+        """The nodes that vote, by the log of each partition in which this node votes."""
+        return {
+            partition: {node_of(replica) for replica in group.log.configuration.members()}
+            for partition, group in self.groups.items()
+            if group.votes
+        }
+
+    def _note_voters(self, group: Group) -> None:
+        """The registry judges by who votes, where that is not what the map says."""
+        configuration = group.take_configuration()
+        if configuration is not None:
+            self.registry.set_voters(group.partition, map(node_of, configuration.voters))
+
+    def _release(self) -> None:
+        """Part from the copies that are over."""
+        over = [p for p, group in self.groups.items() if self._moves.is_over(group)]
+        for partition in over:
+            if partition not in self._dirty:  # else it has something to tell first
+                self._forget_group(partition)
+                self._released.append(partition)
+
+    def _forget_group(self, partition: int) -> None:
+        del self.groups[partition]
+        self._drop_messages_of(partition)
+        self.registry.set_voters(partition, ())
+
+    def quarantine(self, partition: int, reason: str, now: int) -> None:
+        """A record of this node's copy of the partition is damaged: take no part in it any more (rule 17).
+
+        From now on this node treats the partition as one that it does not keep: it gives no vote, no
+        acknowledgement and no read, and its beats have no line for it. If it leads, it steps down at once
+        and tells the follower that has most of the log to stand. Messages that were about to go out for
+        the partition are dropped. Nothing happens if it is not kept here, or was given up before.
+        """
+        group = self.groups.get(partition)
+        if group is None:
+            return
+        self._now = now
+        self._forget_group(partition)
+        if group.leadership is not None:
+            heir = self._balance.heir(group.leadership, partition)
+            if heir is not None:
+                self._send(heir, TimeoutNow(partition, group.term))
+        change = RoleChange(partition, group.term, Role.FOLLOWER, None)
+        self._changes.append(change)
+        self._role_changed(change)
+        self._damaged.append(Damage(partition, reason))
+        self._set_damaged({*self.damaged[self.node_id], partition})
+
+    def _drop_messages_of(self, partition: int) -> None:
+        self._dirty.pop(partition, None)
+        self._notice_for.pop(partition, None)
+        self._starved.pop(partition, None)
+        for peer, messages in self._out.items():
+            self._out[peer] = [m for m in messages if not is_of(m, partition)]
+        self._syncs.forget(partition)
+
+    def _bootstrap(self, group: Group) -> None:
+        """Begin a log with the entry that every founder writes alike."""
+        voters = self._moves.target(group.partition) or self.registry.replicas_of(group.partition)
+        entry = make_entry(
+            partition=group.partition,
+            index=BOOTSTRAP_INDEX,
+            term=0,
+            kind=CONFIG,
+            first_position=1,
+            timestamp_us=0,
+            payload=Configuration(tuple(sorted(voters))).encode(),
+        )
+        group.bootstrap(entry)
 
     # ------------------------------------------------------------------ outputs
 
@@ -656,3 +808,89 @@ class MultiRaft(Hosting):
     def next_deadline(self) -> int:
         """When `tick` has something to do, at the latest."""
         return self._deadline
+
+    # ------------------------------------------------------------------ queries
+
+    def leader_of(self, partition: int) -> str | None:
+        """The leader of a hosted partition as this node knows it, or, of one that it does not host,
+        the node whose beats say so."""
+        group = self.groups.get(partition)
+        return group.leader if group is not None else self.registry.leader_of(partition)
+
+    def is_leader(self, partition: int) -> bool:
+        """Whether this node leads the partition, as far as it knows."""
+        group = self.groups.get(partition)
+        return group is not None and group.leadership is not None
+
+    def votes(self, partition: int) -> bool:
+        """Whether this node's replica votes by its own log: whether it has caught up, that is."""
+        group = self.groups.get(partition)
+        return group is not None and group.votes
+
+    def term_of(self, partition: int) -> int:
+        """The newest term of the partition that this node knows of."""
+        group = self.groups.get(partition)
+        return group.term if group is not None else self.registry.term_of(partition)
+
+    def is_handing_over(self, partition: int) -> bool:
+        """Whether this node leads the partition and is just giving it to another."""
+        group = self.groups.get(partition)
+        leadership = group.leadership if group is not None else None
+        return leadership is not None and leadership.successor is not None
+
+    def entry_term(self, partition: int, index: int) -> int | None:
+        """The term of an entry of a hosted partition's log; None past its end. Who waits for an entry
+        recognises it by `(term, index)`, never by the index alone (rule 32)."""
+        group = self.groups.get(partition)
+        return group.log.term_at(index) if group is not None else None
+
+    def lineage(self, partition: int) -> Lineage:
+        """Where a hosted partition's log was restored or recovered, by log index (rule 40)."""
+        group = self.groups.get(partition)
+        return group.log.lineage if group is not None else ()
+
+    def next_index(self, partition: int) -> int:
+        """The index that the next entry of a partition, which is hosted here, will have."""
+        return self.groups[partition].log.last_index + 1
+
+    def acknowledged_by(self, peer: str) -> list[LogEnd]:
+        """Up to where a peer's replica has acknowledged entries to this node, for each partition led here.
+        Its log can be shorter only in a later term, or if it has forgotten; or if it has begun a new copy,
+        which this leader has not heard of yet: so nothing is said of a partition that is changing hands."""
+        found = []
+        for partition, group in self.groups.items():
+            progress = group.leadership.voter_at(peer) if group.leadership is not None else None
+            if progress is not None and progress.match and not self.is_moving(partition):
+                found.append(LogEnd(partition, group.term, progress.match))
+        return found
+
+    def moves(self) -> list[Move]:
+        """The partitions led here whose voters are not those that the newest map names."""
+        return self._moves.under_way(self.groups.values())
+
+    def is_moving(self, partition: int) -> bool:
+        """Whether the map wants others to vote about a partition that is kept here than do."""
+        return self._moves.is_moving(self.groups[partition])
+
+    def peer_ahead(self, version: int) -> str | None:
+        """A living peer that goes by a newer cluster map than this version; None if none is known."""
+        return next(
+            (peer for peer in self._moves.ahead_of(version) if self.registry.is_healthy(peer)), None
+        )
+
+    def is_settled(self) -> bool:
+        """Whether each partition, that of the map included, is kept as the map wants it, as far as this
+        node knows from those who lead."""
+        return all(map(self._is_settled, range(self.registry.partition_count + 1)))
+
+    def _is_settled(self, partition: int) -> bool:
+        group = self.groups.get(partition)
+        if group is not None and group.leadership is not None:
+            return self._moves.is_settled(group)
+        leader = self.leader_of(partition)
+        return self._moves.is_settled_by(leader, partition, self.term_of(partition))
+
+    def commit_index(self, partition: int) -> int:
+        """0 for a partition that is not hosted here."""
+        group = self.groups.get(partition)
+        return group.commit if group is not None else 0

@@ -23,9 +23,9 @@ from __future__ import annotations
 
 _BY_FOLDER = {
     "cluster.budgets": "fair_queue peer_inbox request_inbox time_slices",
-    "cluster.consensus": "balance ballot candidacy environment flow group hosting leadership"
-    " link_health log messages multiraft progress questions quorum reads"
-    " reassignment syncs validation voter",
+    "cluster.consensus": "balance ballot candidacy environment flow group leadership"
+    " link_health log messages multiraft progress quorum reads"
+    " reassignment syncs validation",
     "cluster.membership": "clocks leader_hints liveness registry replica_names router",
     "cluster.protocol": "codec fast_decode frames message_codec node_session payload session",
     "cluster.shell": "replica",
