@@ -1,8 +1,13 @@
-"""budgets: what others may cost a node: places, turns of its loop, bytes that it holds for them. Pure.
+"""Limits on what others may cost a node: connections, event loop time and memory. Pure: callers pass the
+time in.
 
-`strangers` keeps few of those who have proved nothing; `turns` deals a share of each loop turn to all who
-ask for work, and `fair_queue` says who is next; `intake` takes a connection's requests apart in such
-shares, `deliveries` a peer's messages; `shares` keeps users from taking each other's latency, `rate` bounds
-what one may use in a second; `holdings` counts what is held for whom, and says who holds most when it is
-too much. `descriptors` deals the files that the process may open among the doors. Time is passed in.
+  descriptors      divides the process's file descriptors among the listeners
+  unauthenticated  limits the connections that have not finished their handshake
+  time_slices      shares a time budget per loop iteration among all requested work
+  fair_queue       decides which user's work runs next
+  request_inbox    feeds one connection's requests to the node in small steps
+  peer_inbox       does the same for a peer's messages
+  fair_share       limits each user's requests in flight while users compete
+  rate             a token bucket, for rate limits
+  memory           counts the bytes buffered per connection, and closes the largest when over the limit
 """

@@ -1,9 +1,8 @@
-"""How many connections each door may have, from how many files the process may open.
+"""Derives each listener's connection limit from the process's file descriptor limit.
 
-Too few descriptors end a node: RocksDB that cannot open a file stops the store. So every descriptor has
-an owner: the database its share, the peers theirs (nobody can take it), the rest is divided among those
-who knock. A door that has none left closes its longest idle connection, or lets new ones wait; it never
-finds out from the system.
+Running out of descriptors is fatal: RocksDB stops the store if it cannot open a file. So the database and
+the peers get reserved shares, and the rest is divided among incoming connections. A listener at its limit
+closes its longest-idle connection or lets new ones wait; it never hits the system's limit.
 """
 
 from __future__ import annotations
@@ -14,43 +13,42 @@ from allsource.storage.files.descriptors import database_files
 from allsource.storage.model.errors import AllsourceError
 
 DESCRIPTORS_WANTED = 1 << 20
-"""What is asked of the system at the start, if it allows that much: no connection should be refused for
-want of a number."""
+"""The limit requested at startup, if the system allows it, so that no connection fails for lack of a
+descriptor."""
 
 RESERVED = 96
-"""Log, event loop, pipes, listening sockets, the database's own logs and what a compaction has open
-besides, and connections that are accepted in the same turn in which others make room for them."""
+"""For the log, the event loop, pipes, listening sockets, the database's logs and compactions, and
+connections that are accepted in the same loop iteration in which others are closed to make room."""
 
 PER_PEER = 12
-"""Two connections in each direction, each of which may exist twice for a moment, and attempts to
-connect."""
+"""Two connections in each direction, each of which may briefly exist twice, plus connection attempts."""
 
 HTTP_MAX = 8_192
 CLIENTS_MAX = 8_192
 STRANGERS_MAX = 256
-"""More connections at one time are a fault of somebody's, or an attack."""
+"""More concurrent connections than these indicate a bug or an attack."""
 
 _EACH_MIN = 16
 
 
 class TooFewDescriptors(AllsourceError):
-    """The process may open too few files to serve."""
+    """The process's file descriptor limit is too low to run a node."""
 
     code = "too_few_descriptors"
 
 
 class Caps(NamedTuple):
-    """The most connections at one time."""
+    """The limits on concurrent connections."""
 
     http: int
     clients: int
-    """Native clients, who have proved who they are."""
+    """Authenticated native clients."""
     strangers: int
-    """Connections to the peer port that have not proved yet who they are, in addition to `clients`."""
+    """Unauthenticated connections to the native port, in addition to `clients`."""
 
 
 def caps_for(descriptors: int, nodes: int) -> Caps:
-    """The caps of a node that may open so many files, in a cluster of so many nodes. Raises
+    """The connection limits for a node with this many descriptors, in a cluster of this many nodes. Raises
     `TooFewDescriptors`."""
     left = descriptors - database_files(descriptors) - RESERVED - PER_PEER * nodes
     strangers = min(STRANGERS_MAX, left // 4)
@@ -65,6 +63,6 @@ def caps_for(descriptors: int, nodes: int) -> Caps:
 
 
 def wanted(soft: int, hard: int, unlimited: int) -> int:
-    """The soft limit to ask for; `unlimited` is the system's word for no limit."""
+    """The soft limit to request. `unlimited` is the system's value for no limit."""
     most = DESCRIPTORS_WANTED if hard == unlimited else min(hard, DESCRIPTORS_WANTED)
     return soft if soft == unlimited else max(soft, most)

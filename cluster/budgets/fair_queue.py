@@ -1,8 +1,8 @@
-"""Whose work is next: users take turns, and who had none goes first.
+"""A fair queue of workers: users are served round-robin, and a user who was idle goes first.
 
-The order of FQ-CoDel's flows (RFC 8290, section 4.2), with a step of work in the place of a packet. Who
-asks for little, now and then, waits for a step of each other user at most, however much they have; and who
-always has work gets on as well, for nobody goes first twice while others wait.
+This is the flow scheduling of FQ-CoDel (RFC 8290, section 4.2), with a step of work in place of a packet. A
+user with occasional small requests waits for at most one step of each other user, whatever their backlog. A
+user who always has work still makes progress, because no user goes first twice while others wait.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ _Worker = TypeVar("_Worker")
 
 
 class FairQueue(Generic[_Worker]):
-    """See the module's page. Each worker is here once, for one user."""
+    """The workers that wait to run, grouped by user. Each is queued at most once, for one user."""
 
     def __init__(self) -> None:
         self._workers: dict[str, dict[_Worker, None]] = {}
-        """By user, in the order in which they came; none, if it had work a moment ago."""
+        """By user, in arrival order. Empty for a user who had work a moment ago."""
         self._new: deque[str] = deque()
         self._old: deque[str] = deque()
         self._count = 0
@@ -27,11 +27,11 @@ class FairQueue(Generic[_Worker]):
         return self._count
 
     def __contains__(self, user: str) -> bool:
-        """Whether the user has work here, or had some a moment ago. Who has not goes first."""
+        """Whether the user has work queued, or had some a moment ago. Any other user goes first."""
         return user in self._workers
 
     def add(self, worker: _Worker, user: str) -> None:
-        """The worker has something to do for this user. Of no effect if it waits already."""
+        """Queue a worker for this user, unless it is already queued."""
         workers = self._workers.get(user)
         if workers is None:
             workers = self._workers[user] = {}
@@ -41,7 +41,7 @@ class FairQueue(Generic[_Worker]):
             self._count += 1
 
     def take(self) -> tuple[_Worker, str]:
-        """Who is next, and for whom; it waits no longer. Not to be called when nobody waits."""
+        """Remove and return the next `(worker, user)`. The queue must not be empty."""
         while True:
             users = self._new or self._old
             user = users.popleft()

@@ -1,14 +1,14 @@
-"""A fair order between users: who asks for more than the node can do at once waits, and nobody else.
+"""Fairness between users: only the user who asks for more than the node can do has to wait.
 
-Whatever a node has begun is served in the order of its arrival: one log, one disk, one loop. So the
-latency of everybody is the length of what is under way, and whoever puts thousands of requests there takes
-the latency of those who ask for one. A user's requests wait in front of that instead, in its connections
-(`intake`), as soon as anybody else asks too. No more are under way than the loop can do in `WORK_US`:
-many tiny appends, or few large pages, by what was measured last. Where the loop waits for the disk
-meanwhile, more are let in, for they share its syncs.
+A node serves started requests in arrival order, with one log, one disk and one event loop. Everyone's
+latency thus depends on the total work in flight, and a user with thousands of requests delays a user with
+one. As soon as two users compete, each user's excess requests wait in its own connections instead
+(`request_inbox`). The window admits as many requests as the loop can process in `WORK_US`, according to the
+latest measurement: many tiny appends, or a few large pages. If the loop mostly waits for the disk, it
+admits more, because they share syncs.
 
-A user alone is never held up. A `UserWindow` is one user's, over all connections. All who have no name are one
-together: in a cluster that knows no users nobody waits here.
+A user with no competition is never delayed. One `UserWindow` covers all connections of a user. All
+anonymous callers count as one user, so in a cluster without users no request waits here.
 """
 
 from __future__ import annotations
@@ -22,40 +22,42 @@ from allsource.cluster.protocol.requests import DescribeCluster, Ping, Request
 from allsource.storage.model.errors import InvalidRequest
 
 WORK_US = 500
-"""How much work for the loop one user may put in front of others."""
+"""How much loop time one user may queue ahead of others."""
 LEAST = 1
-"""Requests that one user may have under way in any case."""
+"""The smallest window, in requests per user."""
 FIRST = 64
-"""What is tried first."""
+"""The initial window."""
 IDLE_MAX = 2
-"""How many times more may be under way where the loop mostly waits for the disk."""
+"""The largest factor by which the window grows when the loop mostly waits for the disk."""
 QUIET = 10
-"""A loop that works for less than one part in so many holds nobody up."""
+"""A loop that is busy for less than 1/QUIET of the time delays no one."""
 SAMPLE_US = 10_000
-"""What requests cost is worked out for so much work at a time."""
+"""The CPU time over which the cost of a request is averaged."""
 LOOK_EVERY = 16
-"""Answers between two looks at the clock."""
+"""Responses between two readings of the clock."""
 PAUSE_US = 100_000
-"""What was done before such a pause says nothing of what is asked for now."""
+"""After a pause of this length, earlier measurements are discarded."""
 MEMORY_US = 3_000_000
-"""Users compete for so long after two of them have asked in turn, so that who asks seldom finds no crowd
-either."""
+"""Users count as competing for this long after two of them have alternated, so that an infrequent user also
+finds a short queue."""
 UNBOUNDED = 1 << 30
 _NO_WORK = (DescribeCluster, Ping)
 
 
 class Waiter(Protocol):
-    """Somebody who has requests of a share."""
+    """A connection with requests that wait for a user's window."""
 
     def go_on(self) -> None:
-        """There may be room: look again, and wait again if there is none."""
+        """The window may have opened: check again, and wait again if it has not."""
         ...
 
 
 class FairShares:
-    """See the module's page. `worked_us` says for how long the loop's thread has computed, so that other
-    processes of the machine do not count. `limit_of`: how many requests a user may have under way in any
-    case."""
+    """The windows of all users, and the measurement that sizes them.
+
+    `worked_us` returns the CPU time of the loop's thread, so that other processes do not count. `limit_of`
+    returns a user's fixed limit on requests in flight, if there is one.
+    """
 
     def __init__(
         self,
@@ -67,10 +69,10 @@ class FairShares:
         self._worked_us = worked_us
         self._window = float(FIRST)
         self.last: str | None = None
-        """Who asked last. Who only asks who is there competes with nobody."""
+        """The user of the last request. Pings and cluster descriptions do not count as competition."""
         self.compete_until_us = 0
         self.held: dict[UserWindow, None] = {}
-        """Those who had more to ask than they might."""
+        """The windows that were full when more requests arrived."""
         self._held_at_us = -PAUSE_US
         self._begin()
         self._limit_of = limit_of
@@ -78,7 +80,7 @@ class FairShares:
         self._forwarded: WeakValueDictionary[str, UserWindow] = WeakValueDictionary()
 
     def of(self, user: str) -> UserWindow:
-        """The user's share; with an empty name, that of all who have none."""
+        """The user's window. The empty name stands for all anonymous callers."""
         share = self._by_user.get(user)
         if share is None:
             share = self._by_user[user] = UserWindow(self, user)
@@ -86,15 +88,15 @@ class FairShares:
         return share
 
     def of_forwarded(self, user: str) -> UserWindow:
-        """The user's share in what other nodes forward here. It is apart from the other one, because they
-        keep a place there meanwhile: two nodes could wait for each other's places for ever."""
+        """The user's window for requests that other nodes forward here. It is separate because such a
+        request also holds a slot on the forwarding node: with one window, two nodes could deadlock."""
         share = self._forwarded.get(user)
         if share is None:
             share = self._forwarded[user] = UserWindow(self, user)
         return share
 
     def look_again(self) -> None:
-        """Users may have other limits by now."""
+        """Reload the users' limits."""
         for user, share in list(self._by_user.items()):
             share.limit = self._limit_within(user)
             share.pass_on()
@@ -104,11 +106,11 @@ class FairShares:
         return UNBOUNDED if limit is None else limit
 
     def compete(self) -> bool:
-        """Whether several users ask in these seconds."""
+        """Whether several users have sent requests in the last few seconds."""
         return self._now_us() < self.compete_until_us
 
     def met(self, user: str, now_us: int) -> None:
-        """Another user than the last one asks."""
+        """Record a request from a different user than the last one."""
         if self.last is not None:
             if now_us >= self.compete_until_us:
                 self._begin()
@@ -117,35 +119,34 @@ class FairShares:
 
     @property
     def most(self) -> int:
-        """How many requests each user may have under way while they compete."""
+        """How many requests each user may have in flight while users compete."""
         return max(LEAST, int(self._window) // (len(self.held) or 1))
 
     def hold(self, share: UserWindow, now_us: int) -> None:
-        """The share has more to ask than it may."""
+        """Record that the window is full and has requests waiting."""
         self.held[share] = None
         if now_us - self._held_at_us >= PAUSE_US:
             self._begin()
         self._held_at_us = now_us
 
     def _begin(self) -> None:
-        """Begin to measure."""
+        """Start a new measurement."""
         self._began_us, self._began_worked_us = self._now_us(), self._worked_us()
         self._answered, self._look_at = 0, LOOK_EVERY
 
     def answered(self, count: int) -> None:
-        """So many requests were answered, of whichever share, since users began to compete: what did they
-        cost?"""
+        """Count responses to any user, and resize the window once their cost can be measured."""
         self._answered += count
         if self._answered < self._look_at:
             return
         worked_us = self._worked_us() - self._began_worked_us
-        if worked_us < SAMPLE_US:  # answers come in crowds, and the work was before them
+        if worked_us < SAMPLE_US:  # responses come in bursts, after their work
             self._look_at = self._answered + LOOK_EVERY
             return
         took_us = max(worked_us, self._now_us() - self._began_us)
-        # The more of the time was no work, but waiting, the less does what is under way hold up others.
+        # The more time the loop spends waiting, the less the requests in flight delay others.
         wanted = WORK_US * self._answered / worked_us * min(took_us / worked_us, IDLE_MAX)
-        if took_us > QUIET * worked_us:  # much of that little was no work for any request
+        if took_us > QUIET * worked_us:  # mostly background work, not requests
             wanted = max(wanted, FIRST)
         self._window = (self._window + wanted) / 2
         self._begin()
@@ -153,7 +154,7 @@ class FairShares:
 
 
 class UserWindow:
-    """What one user has under way. `limit`: the most it ever may."""
+    """One user's requests in flight. `limit` is the user's fixed maximum."""
 
     __slots__ = ("__weakref__", "_shares", "_waiting", "limit", "under_way", "user")
 
@@ -165,8 +166,8 @@ class UserWindow:
         self.under_way = 0
 
     def room(self, waiter: Waiter, now_us: int, request: Request | InvalidRequest) -> int:
-        """How many more requests may begin, of which this is the first. If none, the waiter is told when to
-        look again; else it begins one, or calls `pass_on`."""
+        """How many more requests may start, counting this one. If none, the waiter is notified later.
+        Otherwise the caller must start one or call `pass_on`."""
         shares = self._shares
         if shares.last != self.user and type(request) not in _NO_WORK:
             shares.met(self.user, now_us)
@@ -182,7 +183,7 @@ class UserWindow:
         return room
 
     def ended(self, count: int) -> None:
-        """So many requests are under way no longer; less than none: so many more are."""
+        """Release `count` slots. A negative count takes slots again."""
         self.under_way -= count
         if count > 0:
             if self._shares.compete_until_us:
@@ -191,7 +192,7 @@ class UserWindow:
                 self.pass_on()
 
     def pass_on(self) -> None:
-        """There is room: let those look again who wait for it."""
+        """Wake as many waiters as there are free slots."""
         shares = self._shares
         room = (min(shares.most, self.limit) if shares.compete() else self.limit) - self.under_way
         for waiter in tuple(islice(self._waiting, max(0, room))):
@@ -199,10 +200,10 @@ class UserWindow:
             waiter.go_on()
 
     def forget(self, waiter: Waiter) -> None:
-        """It waits no longer."""
+        """Remove a waiter."""
         self._waiting.pop(waiter, None)
 
     @property
     def waits(self) -> bool:
-        """Whether it has more to ask than it may."""
+        """Whether requests are waiting for this window."""
         return bool(self._waiting)

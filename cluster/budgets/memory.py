@@ -1,9 +1,9 @@
-"""The bytes that a node holds for callers who do not take, or do not finish, what they began.
+"""Accounts for the bytes that a node buffers for slow callers.
 
-Answers that are not read and frames that are not complete must wait in memory. Each connection's are
-bounded, and a thousand such connections are still too much; so all of them together are bounded as
-well. Beyond `bytes_max` the connection that holds most is ended, then the next: honest callers hold
-little, and only for a moment.
+Unread responses and incomplete frames wait in memory. Each connection has a limit, but a thousand
+connections at their limits would be too much, so the total is limited too. Above `bytes_max`, the
+connections with the largest buffers are closed, one by one. Well-behaved callers buffer little, and only
+briefly.
 """
 
 from __future__ import annotations
@@ -12,30 +12,31 @@ from typing import Protocol
 
 
 class MemoryUser(Protocol):
-    """A connection that bytes are held for."""
+    """A connection with buffered bytes."""
 
     def held_bytes(self) -> int:
-        """How many bytes are held for it now, exactly."""
+        """The exact number of bytes buffered now."""
         ...
 
     def drop_as_worst(self, total: int) -> None:
-        """End at once: of `total` bytes held for all, this one's are the most."""
+        """Close immediately: this connection has the largest part of the `total` buffered bytes."""
         ...
 
 
 class MemoryAccount:
-    """See the module's page. What was noted may be too high by what a transport has sent since. So before a
-    connection is ended, all are counted anew."""
+    """The buffered bytes of all connections. A recorded size may include bytes that have since been sent,
+    so all sizes are recounted before a connection is closed."""
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.total = 0
         self.is_tight = False
-        """Whether half of what may be held is: time to hold nothing more for who holds something."""
+        """Whether over half the limit is used. A connection that already has buffered bytes should then get
+        no more."""
         self._of: dict[MemoryUser, int] = {}
 
     def note(self, holder: MemoryUser, size: int) -> None:
-        """So many bytes are held for this connection now."""
+        """Record the connection's current buffer size."""
         of = self._of
         self._set_total(self.total + size - of.get(holder, 0))
         if size:
@@ -50,11 +51,11 @@ class MemoryAccount:
         self._set_total(self.total - self._of.pop(holder, 0))
 
     def holders(self) -> tuple[MemoryUser, ...]:
-        """Those for whom anything is held."""
+        """The connections with buffered bytes."""
         return tuple(self._of)
 
     def recount(self) -> None:
-        """Count anew: ask every connection."""
+        """Ask every connection for its current size."""
         self._of = {holder: size for holder in self._of if (size := holder.held_bytes())}
         self._set_total(sum(self._of.values()))
 

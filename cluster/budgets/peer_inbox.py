@@ -1,11 +1,11 @@
-"""What a peer sends, taken in a little at a time (rule 37).
+"""Processes a peer's messages in time slices (rule 37).
 
-One read of a socket brings a quarter of a megabyte, a loop turn several of them, and a follower that is far
-behind is sent such a burst by each leader. A thousand small entries cost it some twenty milliseconds, so
-a burst taken in at once would hold up its beats and votes until it looks dead. So each connection works for
-`TURN_S` in a turn of the loop, then its socket waits unread, and the rest goes on when the loop has been
-round. What remains beyond that is one message, which its sender keeps small
-(`ConsensusConfig.append_bytes_max`), or one large entry.
+One socket read returns a quarter of a megabyte, one loop iteration may do several, and each leader sends
+such a burst to a lagging follower. A thousand small entries take about twenty milliseconds, so a follower
+that processed a burst at once would delay its heartbeats and votes until it looked dead. Each connection
+therefore works for `TURN_S` per loop iteration, then pauses reading and continues in the next. It can
+overrun by one message, which its sender keeps small (`ConsensusConfig.append_bytes_max`), or by one large
+entry.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from allsource.cluster.protocol.node_session import ServerEvent
 
 TURN_S = 0.005
 SHORT_BYTES = 4 << 10
-"""A read of no more has emptied its socket, and is too little work to be worth timing."""
+"""A read of at most this size has drained its socket, and is too little work to be worth timing."""
 
 
 class Loop(Protocol):
@@ -36,24 +36,24 @@ class Connection(Protocol):
     closing: bool
 
     def decode(self, data: bytes) -> Iterator[ServerEvent]:
-        """What the bytes amount to, one event after the other; raises `ProtocolError`."""
+        """Decode the bytes into events, lazily. Raises `ProtocolError`."""
         ...
 
     def on_event(self, event: ServerEvent) -> None:
-        """Take one; raises `ProtocolError` for what no peer says."""
+        """Handle one event. Raises `ProtocolError` on a protocol violation."""
         ...
 
     def fail(self, error: ProtocolError) -> None:
-        """End the connection for a reason."""
+        """Close the connection with an error."""
         ...
 
     def read(self, reads: bool) -> None:
-        """Read the socket from now on, or stop reading it."""
+        """Resume or pause reading the socket."""
         ...
 
 
 class PeerInbox:
-    """See the module's page."""
+    """The data from one peer connection that has not been processed yet."""
 
     __slots__ = ("_connection", "_end", "_events", "_loop", "_waiting")
 
@@ -62,23 +62,23 @@ class PeerInbox:
         self._loop = loop
         self._waiting: deque[bytes] = deque()
         self._events: Iterator[ServerEvent] | None = None
-        """What is left of the data that is being taken in."""
+        """The remaining events of the data being processed."""
         self._end: float | None = None
-        """When this turn's time is over; None before its first work."""
+        """The end of this iteration's time slice; None before it starts."""
 
     def is_needed_for(self, data: bytes) -> bool:
-        """False if this may be taken in at once instead: it is short, and nothing waits before it."""
+        """False if the data may bypass the inbox: it is short, and nothing is queued ahead of it."""
         return self._end is not None or len(data) > SHORT_BYTES
 
     def take(self, data: bytes) -> None:
-        """Something arrived: work on it now, as far as this turn's time goes."""
+        """Queue received data, and process as much as the time slice allows."""
         self._waiting.append(data)
         if self._end is None:
             self._begin_turn()
         self._work()
 
     def forget(self) -> None:
-        """The connection has ended: what was not taken in is lost with it."""
+        """The connection has ended: discard the unprocessed data."""
         self._waiting.clear()
         self._events = None
 
@@ -103,7 +103,7 @@ class PeerInbox:
         connection, loop, end = self._connection, self._loop, self._end
         assert end is not None
         while self._events is not None or self._waiting:
-            if connection.closing:  # since the last event, or because its successor has come
+            if connection.closing:  # closed by the last event, or replaced by a new connection
                 self.forget()
                 return
             if loop.time() >= end:

@@ -1,25 +1,25 @@
-"""So much a second: a token bucket with debts.
+"""A rate limiter: a token bucket whose balance can go negative.
 
-What a request costs is often known only when it is answered. So it is charged afterwards, and may leave a
-debt; the next request waits until that is paid. An idle second's worth is saved up, and no more. All of
-this is one number: until when what was used is paid for.
+The cost of a request is often known only after its response, so it is charged afterwards and may leave a
+debt. The next request waits until the debt is paid. At most one second of unused budget is saved. The state
+is a single number: the time at which all past use is paid for.
 
-Who is refused is told when to come again. Thousands who come at the same moment would be refused again,
-nearly all of them. So each gets a moment of its own, behind those of the others.
+A rejected caller is told when to retry. If thousands retried at the same moment, nearly all would be
+rejected again, so each gets its own time, after those of the others.
 """
 
 from __future__ import annotations
 
 SAVED_US = 1_000_000
-"""What may be used at once after a time without any use."""
+"""The burst size after an idle period, as a duration at the full rate."""
 WAIT_US_MAX = 10_000_000
-"""Nobody is told to wait for longer, for those in front may never come."""
+"""The longest retry delay, because the callers ahead may never return."""
 COST_US_MAX = 60_000_000
-"""Nor has any one request to be paid for longer: what it costs may be what its sender says."""
+"""The largest debt from one request, whose cost may be a number that its sender chose."""
 
 
 class TokenBucket:
-    """See the module's page. Times in microseconds of one monotonic clock."""
+    """A limit of `per_s` units per second. Times are microseconds of one monotonic clock."""
 
     __slots__ = ("_paid_until_us", "_promised_until_us", "per_s")
 
@@ -29,17 +29,17 @@ class TokenBucket:
         self._promised_until_us = now_us
 
     def charge(self, amount: int, now_us: int) -> None:
-        """A request has used so much. Those that were under way together add up to a debt as long as it
-        takes: else whoever asks for a thousand pages at once would pay for one."""
+        """Charge a finished request. The debts of concurrent requests add up without limit; otherwise a
+        caller that asked for a thousand pages at once would pay for one."""
         since = max(self._paid_until_us, now_us - SAVED_US)
         self._paid_until_us = since + min(amount * 1_000_000 // self.per_s, COST_US_MAX)
 
     def debt_us(self, now_us: int) -> int:
-        """For how long nothing may be used; not above 0 if something may be used now."""
+        """The time until the debt is paid; 0 or less if a request may start now."""
         return self._paid_until_us - now_us
 
     def come_again_us(self, amount: int, now_us: int) -> int:
-        """After how long somebody who was refused may come again, and use so much."""
+        """Reserve a retry time for a rejected request of this cost, and return the delay."""
         begin = max(self._promised_until_us, self._paid_until_us, now_us)
         if begin - now_us < WAIT_US_MAX:
             self._promised_until_us = begin + amount * 1_000_000 // self.per_s

@@ -1,11 +1,13 @@
-"""The requests of one connection, from the frames that hold them to the node's service, in small steps.
+"""Feeds one connection's requests to the node's service in small steps.
 
-A frame may hold a thousand requests and a loop turn the frames of a thousand connections. So frames are
-kept as they came until it is their turn (`turns`), are decoded one at a time, and handed over a few
-requests at a time. A client's socket is not read while its frames wait here, while it has as many requests
-under way as it may, or while it does not read its answers. So what waits here for a client is one read of
-its socket and one decoded frame. A peer's socket is read on and its frames are decoded as they come
-(`deliveries`): consensus messages share it; only the requests in them wait here.
+A frame may hold a thousand requests, and one loop iteration may receive frames from a thousand connections.
+Frames are therefore queued undecoded until they get a time slice (`time_slices`), decoded one at a time,
+and dispatched a few requests at a time.
+
+This applies backpressure: a client's socket is not read while its frames are queued here, while it is at
+its limit of requests in flight, or while it does not read its responses. The queue thus holds at most one
+socket read and one decoded frame per client. A peer's socket also carries consensus messages, so it is
+still read and decoded (`peer_inbox`), and only its requests wait here.
 """
 
 from __future__ import annotations
@@ -20,18 +22,20 @@ from allsource.cluster.protocol.codec import RequestItem
 from allsource.cluster.protocol.frames import ProtocolError
 
 HANDED_OVER_AT_ONCE = 16
-"""Requests in one step. To describe a cluster of many partitions may take milliseconds."""
+"""Requests per step. One request, such as describing a cluster with many partitions, may take
+milliseconds."""
 
 Payload = bytes | memoryview
 
 
 class Connection(Protocol):
-    """What an intake needs of its connection."""
+    """What a `RequestInbox` needs from its connection."""
 
     closing: bool
 
     def may_be_given_answers(self) -> bool:
-        """Whether it reads its answers. If not, it calls `RequestInbox.go_on` when it does again."""
+        """Whether the client is reading its responses. If not, the connection calls `RequestInbox.go_on`
+        when it resumes."""
         ...
 
     def requests_in(self, payload: Payload) -> list[RequestItem]:
@@ -39,21 +43,21 @@ class Connection(Protocol):
         ...
 
     def hand_over(self, item: RequestItem, waited_ms: int) -> None:
-        """Have one request answered; `RequestInbox.answered` is called for it once, now or later."""
+        """Dispatch one request. `RequestInbox.answered` is called for it exactly once, now or later."""
         ...
 
     def fail(self, error: ProtocolError) -> None:
-        """End the connection for a reason."""
+        """Close the connection with an error."""
         ...
 
     def read(self, reads: bool) -> None:
-        """Read the socket from now on, or stop reading it."""
+        """Resume or pause reading the socket."""
         ...
 
 
 class RequestInbox:
-    """See the module's page. `under_way_max`: requests handed over and not answered; None for a peer,
-    whose node bounds what it has under way itself."""
+    """The queued requests of one connection. `under_way_max` limits the requests in flight; it is None for
+    a peer, which limits its own."""
 
     __slots__ = (
         "_backlog",
@@ -71,23 +75,23 @@ class RequestInbox:
         self._turns = turns
         self._frames: deque[tuple[int, Payload]] = deque()
         self._backlog: deque[tuple[int, RequestItem]] = deque()
-        """Both with the time of their arrival, from which a request's timeout runs."""
+        """Both queues record the arrival time, at which a request's timeout starts."""
         self._decoded_bytes = 0
         self.under_way = 0
         self.under_way_max = under_way_max
         self.share: UserWindow | None = None
-        """Of the user whose requests these are; None for a peer."""
+        """The window of the connection's user; None for a peer."""
 
     @property
     def held_bytes(self) -> int:
-        """Bytes of frames that wait, in whole or in part."""
+        """The bytes of the frames that are queued or partly dispatched."""
         if not self._frames and not self._backlog:
             return 0
         return self._decoded_bytes + sum([len(payload) for _, payload in self._frames])
 
     @property
     def is_idle(self) -> bool:
-        """Whether every request that came has its answer, but for those that wait for news."""
+        """Whether every request has been answered, except for long polls."""
         return not (self.under_way or self._backlog or self._frames)
 
     def take_frames(self, payloads: Iterable[Payload]) -> None:
@@ -105,7 +109,7 @@ class RequestInbox:
         self._ask_for_turn()
 
     def answered(self) -> None:
-        """One of the requests that were handed over has its answer."""
+        """A dispatched request has been answered."""
         self.under_way -= 1
         if self.share is not None:
             self.share.ended(1)
@@ -113,7 +117,8 @@ class RequestInbox:
             self._ask_for_turn()
 
     def rests(self, more: int) -> None:
-        """So many more of the requests under way (or fewer) wait for news: they take no place."""
+        """Release the slots of `more` requests that are now waiting as long polls. A negative number takes
+        slots again."""
         was_full = self.under_way == self.under_way_max
         self.under_way -= more
         if self.share is not None:
@@ -122,7 +127,7 @@ class RequestInbox:
             self._ask_for_turn()
 
     def go_on(self) -> None:
-        """The connection takes answers again, or its user may ask for more (`shares.Waiter`)."""
+        """The client reads its responses again, or its user's window has opened (`fair_share.Waiter`)."""
         if self._frames or self._backlog:
             self._ask_for_turn()
 
@@ -139,7 +144,7 @@ class RequestInbox:
             share.ended(self.under_way)
 
     def step(self) -> bool:
-        """Hand over a few requests, after decoding a frame if none is decoded (`turns.Worker`)."""
+        """Dispatch a few requests, decoding a frame first if necessary (`time_slices.Worker`)."""
         connection, backlog = self._connection, self._backlog
         if connection.closing:
             self.forget()
@@ -165,7 +170,7 @@ class RequestInbox:
         if not backlog:
             self._decoded_bytes = 0
             if not self._frames:
-                if most is not None:  # a peer's socket is `deliveries`' matter
+                if most is not None:  # `PeerInbox` controls a peer's socket
                     connection.read(True)
                 return False
         return True

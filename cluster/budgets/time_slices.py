@@ -1,16 +1,17 @@
-"""A share of each loop turn for work that others may ask for without bound, dealt fairly.
+"""A time budget per loop iteration, shared fairly among the work that others can request without limit.
 
-What one caller can put into one frame is more than a suspicion time of work (rule 37): 4000 reads of a
-page, a thousand connections' frames at once. Nothing of that may keep the loop from its beats. So
-workers (a connection with requests, a caller with reads to be served) do their work in small steps,
-and all steps of one turn of the loop together take about `budget_us`: then the loop goes round, with
-beats, peers and timers, and the rest follows, one step of each user in turn (`fair_queue`).
+One frame can ask for more than a suspicion timeout of work (rule 37), such as 4,000 page reads, and a
+thousand connections may send frames at once. None of that may delay heartbeats. Workers (a connection with
+requests, a caller with reads to serve) therefore run in small steps, and all steps of one loop iteration
+together take about `budget_us`. The loop then handles heartbeats, peers and timers, and the remaining work
+continues round-robin by user (`fair_queue`).
 
-A worker whose work finds budget left and nobody waiting works at once: a node that is not busy adds no
-turn to any request. It costs a look at the clock, and one callback for each turn with any work. While
-several users ask, that is for those who had no work a moment ago. Who always has some waits for the next
-turn even if nobody else does yet: what is confirmed together with it may be another's. Work for several
-users, as answers to appends are, is nobody's flood.
+If budget is left and no one is waiting, a worker runs immediately, so an idle node adds no loop iteration
+to a request. The overhead is one clock reading, and one callback per iteration with any work.
+
+While users compete, only a user who was idle runs immediately. A user who always has work waits for the
+next iteration even if no one else is queued yet, because another user's read may have been confirmed in the
+same batch. Work for several users at once, such as responses to appends, is not attributed to any of them.
 """
 
 from __future__ import annotations
@@ -21,41 +22,42 @@ from typing import Protocol
 from allsource.cluster.budgets.fair_queue import FairQueue
 
 SHARED_US = 200
-"""The budget while several users ask (`shares`). Long turns do more at a time, at a fifth less of cost; but
-who asks for little waits for the end of each."""
+"""The budget while users compete (`fair_share`). Longer slices batch more and cost a fifth less, but a
+light user has to wait for the end of each."""
 
 MEMORY_US = 100_000
-"""After so long without any work nobody counts as one who always has some."""
+"""After this much idle time, no user counts as always having work."""
 
 
 class Worker(Protocol):
-    """Somebody with work to do in steps. When nothing is left, or it cannot go on, it has to be added
-    again."""
+    """Work that runs in steps. Once it is finished or blocked, it must be added again to continue."""
 
     def step(self) -> bool:
-        """Do one small piece. True if there is more to do at once."""
+        """Do one small piece of work. True if more can be done immediately."""
         ...
 
 
 class Scheduler:
-    """Stands in for `TimeSlices` where no time passes within a turn: in simulations, and in some tests."""
+    """Runs all work immediately. It replaces `TimeSlices` where no time passes within a loop iteration: in
+    simulations and some tests."""
 
     def __init__(self, are_shared: Callable[[], bool] = lambda: False) -> None:
         self.are_shared = are_shared
-        """Whether several users ask, who wait for each other's work."""
+        """Whether several users are competing."""
 
     def add(self, worker: Worker, user: str = "") -> None:
-        """Let the worker do all that it has. `user`: for whom, always the same; empty: for several."""
+        """Run the worker until it is done. A worker always has the same `user`; empty means several
+        users."""
         while worker.step():
             pass
 
     def charge(self, cost_us: int) -> None:
-        """Nothing costs anything."""
+        """Do nothing: this scheduler has no budget."""
 
 
 class TimeSlices(Scheduler):
-    """See the module's page. `call_soon` is the loop's; `now_us` must not be the loop's own time, which
-    stands still within a turn."""
+    """Runs workers within the budget of each loop iteration. `call_soon` is the loop's. `now_us` must not
+    be the loop's cached time, which does not advance within an iteration."""
 
     def __init__(
         self,
@@ -70,12 +72,12 @@ class TimeSlices(Scheduler):
         self._budget_us = budget_us
         self._waiting: FairQueue[Worker] = FairQueue()
         self._is_open = False
-        """A turn has begun, and the next one will begin."""
+        """A time slice has started, and the next one is scheduled."""
         self._is_working = False
         self._end_us = 0
 
     def add(self, worker: Worker, user: str = "") -> None:
-        """The worker has work: let it begin now, if there is time in this turn, or wait its turn."""
+        """Run the worker now if this time slice allows it, and queue it otherwise."""
         if not self._is_open:
             self._open()
         if self._is_working or self._has_to_wait(user) or self.now_us() >= self._end_us:
@@ -87,7 +89,7 @@ class TimeSlices(Scheduler):
                 return
 
     def charge(self, cost_us: int) -> None:
-        """Work was caused that will be done later, out of sight: count it as done in this turn."""
+        """Charge this time slice for work that it caused but that will run later, outside the scheduler."""
         self._end_us -= cost_us
 
     def _has_to_wait(self, user: str) -> bool:
@@ -103,8 +105,8 @@ class TimeSlices(Scheduler):
         self._call_soon(self._next)
 
     def _next(self) -> None:
-        """The loop has gone round. If several users ask, what has come to it meanwhile goes first: a read
-        has to be confirmed by the core before it can take its place here."""
+        """Start the next time slice. If users compete, let newly arrived work go first: the core must
+        confirm a read before it can be queued here."""
         if self._waiting and self.are_shared():
             self._call_soon(self._work)
         else:

@@ -1,10 +1,9 @@
-"""Connections that have proved nothing yet: few, and the oldest of whoever has most of them goes first.
+"""Limits the connections that have not authenticated yet.
 
-Anybody can open sockets and say nothing. If such sockets kept their places, they would soon have all of
-them, and neither a client nor a peer that comes back would get in. So a newcomer always gets a place, and
-when there are too many, the one that has had the most time goes: an honest handshake takes a few round
-trips. To be fair between addresses, it is the oldest of the address that has most; a flood from one machine
-puts out its own.
+Anyone can open sockets and send nothing. If those kept their slots, they would soon hold all of them and
+lock out clients and returning peers. A new connection therefore always gets a slot, and above the limit the
+oldest one is evicted; a legitimate handshake takes only a few round trips. The victim is the oldest
+connection of the source address with the most, so a flood from one machine evicts only its own.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ T = TypeVar("T", bound=Hashable)
 
 
 class UnauthenticatedConnections(Generic[T]):
-    """At most `most` of them; in the order in which they came."""
+    """At most `most` unauthenticated connections, grouped by source, in arrival order."""
 
     def __init__(self, most: int = STRANGERS_MAX) -> None:
         self._most = most
@@ -30,7 +29,8 @@ class UnauthenticatedConnections(Generic[T]):
         return len(self._origin_of)
 
     def add(self, stranger: T, origin: str) -> T | None:
-        """One has come. Which one has to go for it, if any; it is removed already."""
+        """Add a connection. Returns the one that was evicted to make room, if any, for the caller to
+        close."""
         self._origin_of[stranger] = origin
         self._by_origin.setdefault(origin, {})[stranger] = None
         if len(self) <= self._most:
@@ -41,7 +41,7 @@ class UnauthenticatedConnections(Generic[T]):
         return oldest
 
     def remove(self, stranger: T) -> None:
-        """It has shown who it is, or is gone. Nothing happens if it is not here."""
+        """Remove a connection that has authenticated or ended. An unknown one is ignored."""
         origin = self._origin_of.pop(stranger, None)
         if origin is not None:
             crowd = self._by_origin[origin]
@@ -51,8 +51,8 @@ class UnauthenticatedConnections(Generic[T]):
 
 
 def origin_of(peername: object) -> str:
-    """What counts as one place to come from: an IPv4 address, or an IPv6 network of 64 bits, because one
-    machine may have all the addresses of such a network."""
+    """The source that a connection counts against: an IPv4 address, or an IPv6 /64 network, because one
+    machine may own all the addresses of such a network."""
     match peername:
         case (str(host), *_):
             try:

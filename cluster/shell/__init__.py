@@ -1,6 +1,5 @@
-"""shell: carries out what consensus decides.
+"""The imperative shell around the consensus core.
 
-`replica` gives the pure machine the time and the messages, carries out its orders in their order, and
-returns what came of them. It knows no event loop and calls nobody above: `node.replica.driver` gives it its
-turns.
+`replica` feeds the core the time and the messages, carries out each `Ready`, and returns the outcome. It
+uses no event loop and calls no higher layer; `node.replica.driver` schedules it.
 """

@@ -1,27 +1,26 @@
-"""The thin shell around the core: the only place that carries out what consensus decides.
+"""The shell around the consensus core: the only code that carries out its decisions.
 
-`MultiRaft` decides and touches nothing. `Storage`, the peers' connections and the clock are touched here
-and decide nothing. What happens (messages, beats, connections, finished syncs) is fed to the core at once.
-`carry_out` then takes the core's next orders, carries them out in the order of `Ready`'s fields, and
-*returns* what came of them (`Outcome`): nobody is called. Whoever gives the replica its turns
-(`node.replica.driver`) acts on that before asking for more. If anything raises on the way, half a decision
-was carried out, and the replica must not be asked again.
+`MultiRaft` decides and does no I/O. This module uses `Storage`, the peer connections and the clock, and
+decides nothing. Inputs (messages, heartbeats, connection events, finished syncs) go to the core
+immediately. `carry_out` then takes the next `Ready`, executes its fields in order, and *returns* an
+`Outcome` instead of invoking callbacks. The caller (`node.replica.driver`) acts on it before asking for
+more. If anything raises, a decision was only partly carried out, and the replica must not be used again.
 
-Two promises about the disk are kept here:
+This module keeps two guarantees about the disk:
 
-* The core is told that something is durable only after the sync that covers it (`persisted`). A failed sync
+* The core learns that a write is durable only after the sync that covers it (`persisted`). A failed sync
   ends the process (rule 16).
-* A node whose disk stalls does not look alive (rule 25): while one sync has been running for longer than
-  the suspicion timeout, or the disk is too full to take the log, beats are withheld, so that others take
-  over what this node leads.
+* A node whose disk stalls does not look alive (rule 25). Heartbeats are withheld while a sync has been
+  running for longer than the suspicion timeout, or while the disk is too full for the log, so other nodes
+  take over its leaderships.
 
-A node whose disk is too full is *stuck*: it tries again four times a second, whatever else happens.
-Meanwhile it is deaf, for whatever it would answer rests on a write: messages are dropped, as by a network,
-and time does not pass in the core, as for a process that is paused. So nothing piles up. It still hears who
-is alive and who leads, and its doors pass requests on to those.
+A node whose disk is too full is *stuck*, and retries the write four times a second. Any reply would depend
+on a write, so it drops messages, like a lossy network, and stops the core's clock, like a paused process.
+No work accumulates. It still learns from heartbeats which nodes are alive and which lead, and its listeners
+forward requests to them.
 
-A record that cannot be read back costs its partition at this node, and nothing else (rule 17): the core
-gives the group up (`MultiRaft.quarantine`), whether a write, the core or a reader met the damage.
+An unreadable record affects only its partition on this node (rule 17): the core gives up the group
+(`MultiRaft.quarantine`), whether a write, the core or a reader found the corruption.
 """
 
 from __future__ import annotations
@@ -48,11 +47,11 @@ from allsource.storage.model.log import PartitionState
 from allsource.storage.model.structs import NativeStruct
 
 DISK_FULL_RETRY_US = 250_000
-"""How soon a log that found no room on the disk is written again."""
+"""The retry interval of a write that failed because the disk is full."""
 
 
 class Links(Protocol):
-    """The part of `PeerLinks` that a replica sends on. Neither call blocks; both may drop."""
+    """The part of `PeerLinks` that a replica uses. Sending never blocks, and may drop messages."""
 
     def send_messages(self, peer: str, messages: list[Message]) -> None: ...
 
@@ -61,11 +60,11 @@ class Links(Protocol):
     def traffic(self, peer: str) -> Traffic: ...
 
     def renew(self, peer: str) -> None:
-        """Dial the peer afresh. Of no effect on what is being dialled anyway."""
+        """Close the connections to the peer and dial again. A dial in progress is not affected."""
 
 
 class Syncs(Protocol):
-    """The part of `SyncThread` that a replica asks for syncs."""
+    """The part of `SyncThread` that a replica uses."""
 
     def request(self, number: int) -> None: ...
 
@@ -73,27 +72,27 @@ class Syncs(Protocol):
 
 
 class Outcome(NativeStruct, frozen=True):
-    """What came of the core's orders. Act on the fields in their order: first those who wait, then people
-    and counters (rule 31)."""
+    """The result of carrying out one `Ready`. Act on the fields in order: waiting requests first, then logs
+    and metrics (rule 31)."""
 
     changes: Sequence[RoleChange] = ()
-    """Roles, terms or leaders changed: fail the answers that wait on a lost leadership (rule 6)."""
+    """Roles, terms or leaders changed: fail the responses that wait on a lost leadership (rule 6)."""
     committed: Sequence[tuple[int, int]] = ()
     """`(partition, commit index)`: everything up to it is committed, and readable in storage."""
     reads: Sequence[ReadResult] = ()
-    """Linearizable reads that may be served, or not."""
+    """Linearizable reads to serve or reject."""
     damaged: Sequence[Damage] = ()
-    """This node takes no part in these partitions any more: remember it durably, and tell people."""
+    """This node has stopped serving these partitions: record that durably, and report it."""
     released: Sequence[int] = ()
-    """The copies of these partitions are over: what they hold may be erased."""
+    """The groups have released these replicas, whose data may be erased."""
     beats: int = 0
-    """How many heartbeats went out."""
+    """The number of heartbeats sent."""
     sync_us: int | None = None
-    """How long the sync took that belonged to the orders, if it was made here and not by a thread."""
+    """The duration of this batch's sync, if it ran inline instead of on the sync thread."""
 
 
 class SyncFailed(Exception):
-    """A sync that was made within the orders failed, for this `reason`: the process must end (rule 16)."""
+    """An inline sync failed for this `reason`. The process must exit (rule 16)."""
 
     def __init__(self, reason: Exception) -> None:
         super().__init__(str(reason))
@@ -101,14 +100,15 @@ class SyncFailed(Exception):
 
 
 class _Unwritten(NamedTuple):
-    """Orders that wait for room on the disk. Their messages have gone out."""
+    """A `Ready` whose writes wait for disk space. Its messages have been sent."""
 
     ready: Ready
     try_at: int
 
 
 class Replica:
-    """See the module's page. `clock` gives microseconds of CLOCK_BOOTTIME (rule 19)."""
+    """Runs one node's `MultiRaft` against its storage and peer links. `clock` returns microseconds of
+    CLOCK_BOOTTIME (rule 19)."""
 
     def __init__(
         self,
@@ -122,9 +122,9 @@ class Replica:
         syncs: Syncs | None,
         wall_us: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`states`: what storage held of each partition when it was opened. `syncs`: None if a sync of this
-        storage is as short as a write (memory, or `durability: os`) and is not worth a thread. `wall_us`:
-        the time that beats tell."""
+        """`states`: each partition's state when the storage was opened. `syncs`: None if a sync is as fast
+        as a write (memory, or `durability: os`) and needs no thread. `wall_us`: the wall clock for
+        heartbeats."""
         self.core = core
         self._storage = storage
         self._links = links
@@ -135,9 +135,9 @@ class Replica:
         self._applied = {partition: state.hard.commit for partition, state in states.items()}
         self._unwritten: _Unwritten | None = None
         self.stuck: DiskFull | None = None
-        """Why the log cannot be written, since the last attempt to; None if it can."""
+        """Why the last attempt to write the log failed; None if it succeeded."""
         self.outcomes = 0
-        """How many outcomes there were: nothing is committed, and nobody begins to lead, without one."""
+        """The number of outcomes so far. No commit index or leadership changes without one."""
         self.is_leader = core.is_leader
         self.can_propose = core.can_propose
         self.entry_term = core.entry_term
@@ -147,24 +147,24 @@ class Replica:
 
     @property
     def registry(self) -> NodeRegistry:
-        """This node's own directed view of the members."""
+        """This node's own view of the members."""
         return self.core.registry
 
-    # -- what happened
+    # -- inputs
 
     def messages(self, peer: str, messages: list[Message]) -> None:
-        """Messages of a peer's data connection. Raises `PeerViolation`."""
+        """Messages from a peer's data connection. Raises `ProtocolViolation`."""
         if self._unwritten is None:
             self.core.receive(peer, messages, self._clock())
 
     def beat(self, peer: str, beat: Beat) -> None:
-        """A peer's heartbeat. Raises `PeerViolation`."""
+        """A peer's heartbeat. Raises `ProtocolViolation`."""
         self.core.receive_beat(peer, beat, self._clock())
         if self._unwritten is not None:
             self._note_leaders(peer, beat)
 
     def _note_leaders(self, peer: str, beat: Beat) -> None:
-        """What the core would tell the registry with its next orders, for which it is not asked now."""
+        """Update the registry directly while the node is stuck and takes no `Ready` from the core."""
         for line in beat.groups:
             if line.leader == peer:
                 self.registry.record_leader(line.partition, peer, line.term)
@@ -192,46 +192,48 @@ class Replica:
         """Everything up to write `number` is durable."""
         self.core.persisted(number, self._clock())
 
-    # -- what the node asks
+    # -- requests from the node
 
     def read(self, partition: int, context: object, min_index: int) -> None:
-        """Ask for a read barrier; the answer is among the `reads` of a later outcome."""
+        """Request a read barrier. The result appears in the `reads` of a later outcome."""
         self.core.read(partition, context, min_index, self._clock())
 
     def hand_over(self) -> bool:
-        """Leaving: move every leadership away. True when nothing is left to move."""
+        """Transfer every leadership before shutdown. True when none is left to transfer."""
         return self.core.hand_over(self._clock())
 
     def yield_leadership(self, yields: bool) -> None:
-        """Lead only where nobody else can (the disk is nearly full), or as placement says again."""
+        """If `yields`, lead only where no other replica can (the disk is nearly full); otherwise follow
+        placement."""
         self.core.yield_leadership(yields, self._clock())
 
     def quarantine(self, partition: int, reason: str) -> None:
-        """A damaged record of the partition was met: take no part in it from now on."""
-        if self._unwritten is not None:  # another copy may have begun when there is room again
+        """Stop serving a partition in which a corrupt record was found."""
+        if self._unwritten is not None:  # a new replica may exist by the time of the retry
             _leave_out(self._unwritten.ready, partition)
         if self._applied.pop(partition, None) is not None:
             self.core.quarantine(partition, reason, self._clock())
 
     def adopt(self, newest: ClusterMap, renewed: Collection[str]) -> None:
-        """Go by a newer cluster map. `renewed`: members that come with another data directory."""
+        """Use a newer cluster map. `renewed` lists the members that now have a different data directory."""
         members = [member.id for member in newest.members]
         self.core.adopt(members, newest.replicas, newest.version, self._clock(), renewed=renewed)
 
     def host(self, state: PartitionState, copy: int) -> None:
-        """Begin to keep a partition, as this copy, with an empty log."""
+        """Start hosting a partition as replica number `copy`, with an empty log."""
         self._applied[state.partition] = state.hard.commit
         self.core.host(state, copy, self._clock())
 
     def commit_index(self, partition: int) -> int:
-        """Everything up to it is committed and readable in storage; 0 if not hosted here.
+        """The highest index that is committed and readable in storage; 0 if the partition is not hosted
+        here.
 
-        The core may know of a later one, whose entries this turn has still to write.
+        The core may know a higher one, whose entries this loop iteration has yet to write.
         """
         return self._applied.get(partition, 0)
 
     def told_commit(self, partition: int) -> int:
-        """How far a partition is committed, as a leader that lives tells it; -1 if this node hears none."""
+        """The partition's commit index as reported by a live leader; -1 if this node hears none."""
         group = self.core.groups.get(partition)
         if group is None or group.leader is None:
             return -1
@@ -240,12 +242,12 @@ class Replica:
         return group.leader_commit if self.core.registry.is_healthy(group.leader) else -1
 
     def hosts(self, partition: int) -> bool:
-        """Whether this node keeps a replica of the partition that may be read: one that does not vote may
-        have next to nothing yet."""
+        """Whether this node has a readable replica of the partition. A non-voter may still be nearly
+        empty."""
         return partition in self._applied and self.core.votes(partition)
 
     def leader_of(self, partition: int) -> str | None:
-        """Who leads the partition, as far as this node knows."""
+        """The partition's leader, as far as this node knows."""
         return self.core.leader_of(partition)
 
     def term_of(self, partition: int) -> int:
@@ -257,22 +259,25 @@ class Replica:
         return self.core.registry.quorum_is_up(partition)
 
     def is_handing_over(self, partition: int) -> bool:
-        """Whether this node leads the partition and is just giving it to another, as one that is stuck is
-        bound to."""
+        """Whether this node leads the partition and is transferring the leadership, or is stuck and so will
+        lose it."""
         return self.core.is_handing_over(partition) or (
             self._unwritten is not None and self.core.is_leader(partition)
         )
 
     @property
     def next_deadline(self) -> int:
-        """When the replica needs a turn though nothing happens."""
+        """When the replica must next run, even without input."""
         return self.core.next_deadline() if self._unwritten is None else self._unwritten.try_at
 
-    # -- orders
+    # -- carrying out Ready
 
     def carry_out(self) -> Outcome | None:
-        """Carry out the core's next orders, or those that found no room before. None if there are none, or
-        still no room: `stuck` says so, and until then nothing else is carried out, beats included."""
+        """Carry out the next `Ready`, or retry one that found the disk full.
+
+        Returns None if there is no work, or if the disk is still full. In that case `stuck` is set, and
+        nothing else is carried out, not even heartbeats.
+        """
         unwritten = self._unwritten
         if unwritten is None:
             ready = self.core.ready()
@@ -292,7 +297,7 @@ class Replica:
         for partition, commit in committed:
             if partition in applied:
                 applied[partition] = commit
-            else:  # given up meanwhile
+            else:  # quarantined meanwhile
                 committed = [one for one in committed if one[0] in applied]
         for partition, _ in ready.damaged:
             applied.pop(partition, None)
@@ -304,13 +309,13 @@ class Replica:
         if ready.number:
             if self._syncs is None:
                 took_us = self._sync(ready.number)
-            else:  # last: the thread could not begin before this one lets go of the interpreter
+            else:  # last, because the sync thread cannot start before this one releases the GIL
                 self._syncs.request(ready.number)
         self.outcomes += 1
         return Outcome(ready.changes, committed, ready.reads, ready.damaged, ready.released, beats, took_us)
 
     def _send_beats(self, beats: Mapping[str, Beat]) -> int:
-        """Send them, unless the disk stalls; how many were sent."""
+        """Send the heartbeats, unless the disk is stalled. Returns how many were sent."""
         if self._syncs is not None and self._syncs.running_for(self._clock()) > self._suspicion_us:
             return 0
         wall_us = self._wall_us()
@@ -320,7 +325,8 @@ class Replica:
         return len(beats)
 
     def _write(self, ready: Ready) -> bool:
-        """Store what the orders say, without the partitions that turn out to be damaged. False: no room."""
+        """Store the writes, leaving out partitions that turn out to be corrupt. False if the disk is
+        full."""
         while ready.writes:
             try:
                 self._storage.write(ready.writes)
@@ -337,7 +343,7 @@ class Replica:
         return True
 
     def _sync(self, number: int) -> int:
-        """Sync here and now; microseconds that it took. Raises `SyncFailed`."""
+        """Sync inline, and return the duration in microseconds. Raises `SyncFailed`."""
         began = self._clock()
         try:
             self._storage.sync()
@@ -349,7 +355,7 @@ class Replica:
 
 
 def _leave_out(ready: Ready, partition: int) -> None:
-    """Drop the orders that rest on a write of this partition, which was not made."""
+    """Remove from `ready` what depends on a write of this partition, which was not made."""
     ready.writes = [write for write in ready.writes if write.partition != partition]
     ready.committed = [one for one in ready.committed if one[0] != partition]
     ready.reads = [

@@ -1,11 +1,9 @@
-"""sockets: what a node and a client both need of sockets.
+"""The socket code that nodes and clients share.
 
-What lives here
-    connection  one socket and its session: the same few calls in the same order
-    dialling    reaching one address: resolve, connect, and again when that failed or ended
+  connection  connects one socket to its protocol session
+  dialling    resolves an address, connects, and redials after a failure
+  tls         the client's TLS context, and explanations of failed TLS handshakes
 
-What may not
-    Anything that only nodes need: a client loads this folder, and consensus is not behind it. What is
-    decided (what a byte means, when to dial again) stands in `cluster.protocol`, which is pure; that is why
-    this folder is one of its own.
+Clients import this package, so it must not contain code that only nodes need, or depend on consensus. The
+decisions (what a byte means, when to redial) are made in the pure package `cluster.protocol`.
 """

@@ -1,8 +1,8 @@
-"""The part of a connection that touches the event loop, shared by both sides.
+"""The asyncio side of a connection, shared by clients and servers.
 
-A session (`session.py`) decides; this carries out: bytes from the transport go in, events are handled,
-and what the session has queued is written once per loop turn. Callbacks only: no task, no future and
-no timer belongs to a single request.
+A session (`protocol.session`) makes the decisions, and this module does the I/O: it feeds the session
+received bytes, handles its events, and writes its queued output once per loop iteration. It uses only
+callbacks; no request has its own task, future or timer.
 """
 
 from __future__ import annotations
@@ -19,18 +19,19 @@ from allsource.cluster.sockets.tls import why_no_tls
 
 HANDSHAKE_TIMEOUT_S = 5.0
 LINGER_S = 1.0
-"""How long the last word may take to reach the other side."""
+"""How long a closing connection waits for its last frames to reach the other side."""
 WRITE_HIGH_WATER_BYTES = 1 << 20
 DEAD_AFTER_MS = 10_000
-"""Sent bytes that nobody acknowledges for so long end a connection (a pulled cable, a lost machine)."""
+"""The kernel closes a connection whose sent bytes stay unacknowledged for this long (a pulled cable, a lost
+machine)."""
 
 _PYTHON = sys.version_info[:3]
 _WRITELINES_PAUSES = not ((3, 12) <= _PYTHON < (3, 12, 9) or (3, 13) <= _PYTHON < (3, 13, 2))
-"""Whether asyncio's `writelines` tells its protocol that too much waits (CVE-2024-12254); uvloop's does."""
+"""Whether asyncio's `writelines` calls `pause_writing` (CVE-2024-12254). uvloop's always does."""
 
 
 class Connection(asyncio.Protocol, Generic[EventT]):
-    """One socket and its session. `error` says why the connection was ended, if there was a reason."""
+    """One socket and its session. `error` is the reason for which the connection was closed, if any."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, session: Session[EventT]) -> None:
         self._loop = loop
@@ -44,7 +45,7 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         self.established = False
         self.error: ProtocolError | None = None
 
-    # -- what the sides add
+    # -- hooks for subclasses
 
     @property
     def handshake_timeout_s(self) -> float:
@@ -52,11 +53,11 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         return HANDSHAKE_TIMEOUT_S
 
     def objection(self, transport: asyncio.BaseTransport) -> ProtocolError | None:
-        """Why nothing should be said to the other side, if there is a reason."""
+        """A reason to drop the new connection before sending anything, or None."""
         return None
 
     def on_event(self, event: EventT) -> None:
-        """Something arrived."""
+        """Handle an event from the session."""
         raise AssertionError("each side handles its own events")
 
     def on_flushed(self) -> None:
@@ -65,7 +66,7 @@ class Connection(asyncio.Protocol, Generic[EventT]):
     def on_lost(self, error: Exception | None) -> None:
         """The connection has ended; called once."""
 
-    # -- asyncio's calls
+    # -- asyncio callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -79,7 +80,7 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         self.flush()
 
     def data_received(self, data: bytes) -> None:
-        if self.closing:  # discard it: as long as we read, no reset overtakes our last word
+        if self.closing:  # keep reading and discard, so that no TCP reset overtakes our last frame
             return
         try:
             for event in self._base_session.receive(data):
@@ -107,13 +108,13 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         self.closing = True
         self._cancel_timers()
         if isinstance(exc, ssl.SSLError) and not self.established:
-            exc = ProtocolError("tls", why_no_tls(exc))  # in TLS 1.3 a client is refused when it is through
+            exc = ProtocolError("tls", why_no_tls(exc))  # TLS 1.3 rejects a client after its handshake
         self.on_lost(self.error or exc)
 
     # -- writing
 
     def schedule_flush(self) -> None:
-        """Write what is queued when this loop turn's other callbacks have queued theirs."""
+        """Write the queued output after the other callbacks of this loop iteration have added theirs."""
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self._scheduled_flush)
@@ -136,20 +137,20 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         self.on_flushed()
 
     def outgoing_bytes(self) -> int:
-        """Bytes queued here and in the transport that the other side has not taken."""
+        """Bytes queued here and in the transport that have not been sent yet."""
         waiting = 0 if self._transport is None else self._transport.get_write_buffer_size()
         return waiting + self._base_session.queued_bytes
 
-    # -- ending
+    # -- closing
 
     def fail(self, error: ProtocolError) -> None:
-        """End the connection for a reason, and tell the other side."""
+        """Send the other side an error, and close the connection."""
         if self.closing:
             return
         self.error = error
         self._base_session.refuse(error)
         self.flush()
-        if self.closing:  # the flush found a reader too slow to be told anything
+        if self.closing:  # the flush dropped a slow reader
             return  # type: ignore[unreachable, unused-ignore]
         self.closing = True
         assert self._transport is not None
@@ -161,7 +162,7 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         self._linger_timer = self._loop.call_later(LINGER_S, self._transport.abort)
 
     def close(self) -> None:
-        """End the connection without a reason, when what is queued has been written."""
+        """Close the connection without an error, after writing the queued output."""
         if self.closing or self._transport is None:
             return
         self.flush()
@@ -170,7 +171,8 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         self._linger_timer = self._loop.call_later(LINGER_S, self._transport.abort)
 
     def drop(self, error: ProtocolError | None = None) -> None:
-        """End the connection at once, whatever is unsent: the other side does not read."""
+        """Abort the connection and discard unsent output, for example because the other side does not
+        read."""
         self.error = self.error or error
         self.closing = True
         self._cancel_timers()
@@ -193,8 +195,8 @@ class Connection(asyncio.Protocol, Generic[EventT]):
 
 
 def set_options(sock: socket.socket, dead_after_ms: int = DEAD_AFTER_MS) -> None:
-    """Send packets at once, and have the kernel notice a machine that is gone, with or without traffic. To
-    the kernel, one that reads nothing is no other."""
+    """Disable Nagle's algorithm, and have the kernel detect a dead machine with or without traffic. The
+    kernel treats a peer that reads nothing the same way."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if hasattr(socket, "TCP_KEEPIDLE"):

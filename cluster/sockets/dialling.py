@@ -1,7 +1,7 @@
-"""Reaching one address: one attempt at a time, and the next one after a wait.
+"""Connects to one address: one attempt at a time, with a backoff between attempts.
 
-Who dials is told of each attempt that came to nothing, and says when to dial again after a connection has
-ended. How long to wait is decided in `protocol.redial`.
+The caller is told of each failed attempt, and asks for a redial after a connection has ended.
+`protocol.redial` computes the backoff.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ TLS_TIMEOUT_S = 2.0
 
 
 class Dialled(Protocol):
-    """What is needed of a connection that is being made."""
+    """What `Dialling` needs from a connection that is being established."""
 
     def drop(self) -> None:
-        """End it at once."""
+        """Abort the connection."""
         ...
 
 
@@ -37,19 +37,20 @@ class DialOptions(NamedTuple):
     """How to dial."""
 
     jitter: Callable[[], float]
-    """Numbers from 0 to 1, which spread the attempts."""
+    """Returns a random number from 0 to 1, to spread the attempts."""
     connect_timeout_s: float
-    """For the first answer of each address."""
+    """The TCP connect timeout for each address."""
     tls: Callable[[], ssl.SSLContext] | None = None
-    """Asked for each connection; None: nothing is encrypted. If it checks host names, that of the address
-    must be in the certificate."""
+    """Returns the context for each new connection; None disables TLS. If the context checks host names, the
+    dialled host must be in the certificate."""
 
 
 class Dialling(Generic[ConnectionT]):
-    """Attempts to reach one host and port.
+    """The attempts to connect to one host and port.
 
-    `make` makes the connection when the socket is connected; it has to call `opened` from its
-    `connection_made`. `on_failed` is told why an attempt came to nothing, when the next one is on its way.
+    `make` creates the connection once the socket is connected; the connection must call `opened` from its
+    `connection_made`. `on_failed` receives the error of a failed attempt, after the next one has been
+    scheduled.
     """
 
     def __init__(
@@ -62,7 +63,7 @@ class Dialling(Generic[ConnectionT]):
         name: str = "",
     ) -> None:
         self.trying: ConnectionT | None = None
-        """The connection that was made, until who dials says that it is `over`."""
+        """The new connection, until the caller reports it `over`."""
         self.redial = Redial()
         self.address = address
         """Where the next attempt goes. The caller may change it."""
@@ -81,7 +82,7 @@ class Dialling(Generic[ConnectionT]):
 
     @property
     def is_at_work(self) -> bool:
-        """Whether an attempt is under way or about to be made."""
+        """Whether an attempt is in progress or scheduled."""
         is_dialling = self._attempt is not None and not self._attempt.done()
         return is_dialling or self.trying is not None or self._timer is not None
 
@@ -91,13 +92,13 @@ class Dialling(Generic[ConnectionT]):
         self._attempt = self._loop.create_task(self._dial(), name=self._name)
 
     def retry(self, *, at_once: bool = False) -> None:
-        """Dial again when the wait is over. `at_once`: the last attempt has taken its time."""
+        """Dial again after the backoff. `at_once`: the last attempt timed out, which counts as the wait."""
         if not self._stopped:
             wait_s = self.redial.next_wait_s(self._manner.jitter(), at_once=at_once)
             self._timer = self._loop.call_later(wait_s, self.dial)
 
     def hurry(self) -> bool:
-        """Do not wait for the next attempt: make it now. False if none was being waited for."""
+        """Make the scheduled attempt now. False if none was scheduled."""
         if self._timer is None:
             return False
         self._timer.cancel()
@@ -111,15 +112,15 @@ class Dialling(Generic[ConnectionT]):
         self.trying = connection
 
     def over(self, connection: ConnectionT) -> bool:
-        """The connection has ended, or stands and is not dialling's concern any more. False if that was not
-        waited for: another one has been made since, or it was let go of."""
+        """Stop tracking a connection that has ended or is established. False if it was already replaced or
+        abandoned."""
         if connection is not self.trying:
             return False
         self.trying = None
         return True
 
     def failed(self, error: Exception) -> None:
-        """The attempt came to nothing."""
+        """Record a failed attempt, and schedule the next."""
         if self._stopped:
             return
         self.redial.failed(error)
@@ -127,7 +128,7 @@ class Dialling(Generic[ConnectionT]):
         self._on_failed(error)
 
     async def stop(self) -> None:
-        """Dial no more. What is `trying` is left to the caller."""
+        """Stop dialling. The caller must close the connection in `trying`, if there is one."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
@@ -148,8 +149,8 @@ class Dialling(Generic[ConnectionT]):
             self.failed(error)
 
     async def _resolve(self, host: str, port: int) -> list[str]:
-        """Look the host up. While names cannot be looked up (that may be behind the same cut), go on with
-        what was found last, and do not wait long for more."""
+        """Resolve the host. If DNS fails, perhaps because of the same network partition, use the last
+        result. A host with such a result gets a shorter timeout."""
         is_known = host in self._found
         try:
             async with asyncio.timeout(self._manner.connect_timeout_s if is_known else RESOLVE_TIMEOUT_S):
@@ -160,9 +161,9 @@ class Dialling(Generic[ConnectionT]):
         return self._found[host]
 
     def _abandon(self) -> None:
-        """Let go of a connection that was made in the very turn in which its dialling was given up.
+        """Drop a connection that was created in the same loop iteration in which its attempt was cancelled.
 
-        Nothing more is heard of it: uvloop then closes the socket without calling `connection_lost`.
+        No callback would follow for it: uvloop then closes the socket without calling `connection_lost`.
         """
         orphan, self.trying = self.trying, None
         if orphan is not None:
@@ -170,7 +171,7 @@ class Dialling(Generic[ConnectionT]):
 
 
 async def resolve(loop: asyncio.AbstractEventLoop, host: str, port: int) -> list[str]:
-    """The addresses of a host; of an address, itself."""
+    """The IP addresses of a host. An IP address resolves to itself."""
     try:
         return [str(ipaddress.ip_address(host))]
     except ValueError:
@@ -185,9 +186,9 @@ async def connect(
     address: tuple[str, int],
     manner: DialOptions,
 ) -> None:
-    """Connect to the first of the addresses `found` for this host that answers within its time.
+    """Connect to the first of the host's addresses (`found`) that responds in time.
 
-    asyncio would do it too, but hides "connection refused" when a name has two addresses.
+    asyncio can do this too, but hides "connection refused" when a name has two addresses.
     """
     host, port = address
     for one in found:
@@ -212,7 +213,7 @@ async def _encrypt(
     context: ssl.SSLContext,
     host: str,
 ) -> None:
-    """Speak TLS on a connected socket from now on; raises `ProtocolError` if the other side is not fit."""
+    """Start TLS on a connected socket. Raises `ProtocolError` if the TLS handshake fails."""
     try:
         await loop.create_connection(
             make,
@@ -230,7 +231,7 @@ async def _encrypt(
 async def _connected(
     loop: asyncio.AbstractEventLoop, address: str, port: int, timeout_s: float
 ) -> socket.socket:
-    """A socket that is connected to an address, within this time."""
+    """Open a TCP connection to an address within the timeout."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     connecting = socket.socket(family, socket.SOCK_STREAM)
     try:

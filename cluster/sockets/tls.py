@@ -1,4 +1,4 @@
-"""TLS as a client needs it: whom to trust, and why a handshake came to nothing."""
+"""TLS for clients: the context with the trusted CAs, and explanations of failed handshakes."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ _ADVICE = {
     "TLSV1_ALERT_PROTOCOL_VERSION": "the other side speaks another version of TLS; 1.3 is needed",
     "UNSUPPORTED_PROTOCOL": "the other side speaks an old version of TLS; 1.3 is needed",
 }
-"""By OpenSSL's name of the reason."""
+"""By OpenSSL's reason code."""
 
 
 def why_no_tls(error: OSError) -> str:
-    """Why a TLS handshake came to nothing, for a person."""
+    """A human-readable reason for a failed TLS handshake."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the other side's certificate is refused: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
@@ -29,6 +29,6 @@ def why_no_tls(error: OSError) -> str:
 
 
 def trusting(authorities: Path) -> ssl.SSLContext:
-    """For connections to nodes whose certificates are from these authorities (a file in PEM) and name the
-    host that was asked for. Raises `OSError`."""
+    """A client context that trusts the CAs in this PEM file and verifies the host name. Raises
+    `OSError`."""
     return ssl.create_default_context(cafile=str(authorities))
