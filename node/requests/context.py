@@ -1,11 +1,11 @@
-"""A request on its way through this node, and the deadlines of all of them.
+"""The state of a request in flight on this node, and the deadlines of all such requests.
 
-Thousands of requests are under way at once and nearly all are answered long before their deadline.
-A timer, task or future for each would cost more than the work itself, so a request is one small
-object, and deadlines are buckets of such objects that a single timer looks at.
+Thousands of requests are in flight at once, and nearly all finish long before their deadline. A timer, task
+or future for each would cost more than the work itself. So a request is one small object, and a single
+timer checks the deadlines, which are grouped in buckets.
 
-A ticket also carries the one fact that the three outcomes hang on (contract, line 6): whether an
-earlier or the present attempt may have put the append into some log.
+The context also records whether any attempt may have put the append into a log. That fact decides whether a
+failure is a definite error or an unknown outcome.
 """
 
 from __future__ import annotations
@@ -41,60 +41,59 @@ from allsource.storage.model.history import unstamped
 Reply = Callable[[Result | AllsourceError], None]
 
 EXPIRED_AT_ONCE = 2_000
-"""Deadlines that one look answers; at 5 us each that is 10 ms."""
+"""The most requests that one sweep expires. At 5 us each, that takes 10 ms."""
 
 _BUCKET_SHIFT = 14
-"""Deadlines within 2**14 us (16 ms) of each other share a bucket and are found together."""
+"""Deadlines are grouped in buckets of 2**14 us (16 ms), and a bucket expires as a whole."""
 
 
 class Source(Protocol):
-    """The connection that a request came on, as far as its answer's size is concerned."""
+    """The connection that a request arrived on, as backpressure sees it."""
 
     closing: bool
 
     def may_be_given_answers(self) -> bool:
-        """Whether it takes what is sent to it. If not, `Reads.eased` is called when it does."""
+        """Whether the connection can accept more responses. If not, `Reads.eased` is called once it can."""
         ...
 
     def rests(self, more: int) -> None:
-        """So many more of its requests (or fewer) wait for news, and are no work for anybody."""
+        """Change the number of its requests that wait as long polls, and so cause no work, by `more`."""
         ...
 
 
 REQUEST_OVERHEAD_BYTES = 512
-"""About what a request takes beside its events: ticket, callback, place in a few tables."""
+"""Approximate memory of a request without its events: context, callback and table entries."""
 MARK_BYTES = 256
-"""About what a mark takes in a request."""
+"""Approximate memory of one mark in a request."""
 
 
 TYPE_BYTES = 64
-"""About what the name of an event type takes in a read, beside its characters."""
+"""Approximate memory of one event type in a read's filter, without its characters."""
 
 
 class Stage(Enum):
-    """Where a request waits: what its caller is told when the deadline comes first."""
+    """What a request is waiting for. This selects the error that the caller gets at the deadline."""
 
     OWNER = "owner"
-    """For somebody who leads the partition, or for that node's answer."""
+    """Waiting for the partition to have a leader, or for the leader's response."""
     TOKEN = "token"
-    """For the entry that its token names, at a replica which has not received it."""
+    """Waiting for this replica to receive the entry that the consistency token names."""
 
 
 class RequestContext:
-    """One request for one partition. `reply` is called exactly once, by `finish`.
+    """One request for one partition. `finish` calls `reply` exactly once.
 
-    `passes_on`: a peer asked for it to be passed on to the leader. `waits`: a read that is answered when
-    there is something to tell (`watchers`). `has_waited`: it did; `passed_over_us`: when it was first woken
-    by something that it does not want, or 0.
-    `local`: any replica may answer it. `min_index` and `history`: the log index and the history that a
-    read's token names, 0 without a token. The constructor takes them as one number (`parse_token`).
-    `source`: None for a caller that has one request at a time (HTTP). `user`: on whose behalf it is
-    forwarded; empty if that is nobody in particular.
-
-    `checked`: what is known of an append's events, if they were checked ahead of its turn.
-
-    `in_doubt`: an earlier attempt may have put the append into a log. `out`: the present attempt may
-    have. Both only mean something for appends; a read leaves no trace.
+    - `passes_on`: a peer asked this node to relay the request to the leader.
+    - `waits`: the request is a long poll (`long_polls`). `has_waited`: it has blocked at least once.
+      `passed_over_us`: when it was first woken by events that its filter excludes, or 0.
+    - `local`: any replica may serve the request.
+    - `min_index`, `history`: the log index and history in a read's token, or 0 without a token. The
+      constructor takes both as one number (`parse_token`).
+    - `source`: the connection, or None for a caller with one request at a time (HTTP).
+    - `user`: the user on whose behalf the request is forwarded, or empty.
+    - `checked`: the result of validating an append's events ahead of time, if that was done.
+    - `in_doubt`: an earlier attempt may have put the append into a log. `out`: the current attempt may
+      have. Both matter only for appends.
     """
 
     __slots__ = (
@@ -168,9 +167,10 @@ class RequestContext:
                     self.size += sum([len(one) + TYPE_BYTES for one in request.types + request.not_types])
 
     def finish(self, result: Result | AllsourceError) -> None:
-        """Answer, once; later calls (an answer that came after the deadline) do nothing.
+        """Send the response. Later calls, such as for a result that arrives after the deadline, do nothing.
 
-        An append that this node sent twice may well meet its own first attempt: then it is no duplicate.
+        An append that this node sent twice can match its own first attempt. That is not reported as a
+        duplicate.
         """
         reply = self.reply
         if reply is None:
@@ -188,25 +188,25 @@ class RequestContext:
             result = result._replace(duplicate=False)
         try:
             reply(result)
-        except Exception:  # a door that fails to answer one caller is nothing to those who are next
-            structlog.get_logger("allsource").error("an answer could not be given", exc_info=True)
+        except Exception:  # a failed reply must not affect the callers after it
+            structlog.get_logger("allsource").error("failed to send a response", exc_info=True)
 
     def refuse(self, error: AllsourceError) -> AllsourceError:
-        """Answer with an error of the present attempt, in the light of the earlier ones. Returns the
-        answer."""
+        """Fail the request with the current attempt's error, or with `OutcomeUnknown` if an earlier attempt
+        may have succeeded. Returns the error that was sent."""
         self.out = False
         answer = unknown_because(error) if self.in_doubt and not _settles(error, self.request) else error
         self.finish(answer)
         return answer
 
     def lost(self) -> None:
-        """The present attempt ended without an answer: from now on the outcome is in doubt."""
+        """Record that the current attempt ended without a response. If it was sent, it is now in doubt."""
         if self.out and isinstance(self.request, AppendRequest):
             self.in_doubt = True
         self.out = False
 
     def expire(self) -> AllsourceError:
-        """The deadline has passed: answer so. Returns the answer."""
+        """Fail the request because its deadline has passed. Returns the error that was sent."""
         error = self._too_late()
         self.finish(error)
         return error
@@ -215,30 +215,32 @@ class RequestContext:
         partition = self.partition
         if self.in_doubt or (self.out and isinstance(self.request, AppendRequest)):
             return OutcomeUnknown(
-                "the deadline passed before the append was confirmed; it may or may not have happened: "
+                "the deadline passed before the append was confirmed, so it may or may not have "
+                "been stored; "
                 "retry with the same event ids",
                 partition=partition,
             )
         if self.stage is Stage.TOKEN:
             return Unavailable(
                 f"this replica of partition {partition} had not received the token's entry before the "
-                "deadline; wait longer, or ask for a linearizable read",
+                "deadline; raise the timeout, or use a linearizable read",
                 partition=partition,
                 reason="behind",
             )
         return NoOwner(
-            f"no owner of partition {partition} answered before the deadline; nothing happened, try again",
+            f"no leader of partition {partition} responded before the deadline; nothing was "
+            "done, try again",
             partition=partition,
         )
 
 
 def _settles(error: AllsourceError, request: AppendRequest | ReadRequest) -> bool:
-    """Whether an owner's refusal also rules out that an earlier attempt happens yet, or has happened.
+    """Whether the leader's rejection also proves that no earlier attempt has succeeded or ever will.
 
-    A delayed duplicate of this request may still reach an owner. It cannot succeed if it asks for a
-    version or number that the stream or tag has left behind, or for a mark to go back, nor with ids that
-    are taken by other content. An attempt that has happened is known by its event ids, before anything
-    else is looked at; only an append of marks alone has none, and its mark may have been moved on since.
+    A delayed duplicate of this request can still reach a leader. It cannot succeed if it expects a version
+    or tag number that has been passed, moves a mark backward, or uses ids that belong to other content. An
+    attempt that did succeed is recognized by its event ids before any other check. The exception is an
+    append of marks only: it has no ids, and its mark may have advanced since.
     """
     if isinstance(error, WrongExpectedVersion | WrongExpectedTag):
         expected, actual = error.details.get("expected"), error.details.get("actual")
@@ -251,30 +253,30 @@ def _settles(error: AllsourceError, request: AppendRequest | ReadRequest) -> boo
 
 
 def unknown_because(error: AllsourceError) -> OutcomeUnknown:
-    """The unknown outcome of an append whose retry met `error`."""
+    """The `OutcomeUnknown` for an append in doubt whose retry failed with `error`."""
     if isinstance(error, OutcomeUnknown):
         return error
     return OutcomeUnknown(
-        f"an earlier attempt may have happened, and the retry met: {error.message}; "
+        f"an earlier attempt may have been stored, and the retry failed: {error.message}; "
         "retry with the same event ids",
         reason=error.code,
     )
 
 
 class Deadlines:
-    """The tickets under way, by deadline. Times in microseconds of the caller's monotonic clock."""
+    """The requests in flight, by deadline. Times are microseconds of the caller's monotonic clock."""
 
     def __init__(self) -> None:
         self.count = 0
-        """Tickets under way."""
+        """Number of requests in flight."""
         self.size = 0
-        """Bytes of their requests, about."""
+        """Their approximate size in bytes."""
         self._buckets: dict[int, dict[RequestContext, None]] = {}
         self._order: list[int] = []
-        """A heap of the buckets' keys: the first is due first."""
+        """A min-heap of the bucket keys."""
 
     def add(self, context: RequestContext) -> None:
-        """Watch the ticket until it is finished."""
+        """Track the request until it finishes."""
         key = context.deadline_us >> _BUCKET_SHIFT
         bucket = self._buckets.get(key)
         if bucket is None:
@@ -287,10 +289,10 @@ class Deadlines:
         self.size += context.size
 
     def expire(self, now: int, at_most: int = EXPIRED_AT_ONCE) -> list[AllsourceError]:
-        """Answer tickets whose deadline has passed (16 ms late if not many are); the answers.
+        """Fail overdue requests, and return their errors. Unless many are due, this is at most 16 ms late.
 
-        Not more than `at_most`, the oldest first: a hundred thousand may have waited for the same thing,
-        and to tell them all in one turn would take longer than a node may be silent.
+        Expires at most `at_most` requests, oldest first. A hundred thousand may be due together, and
+        failing them all in one loop iteration would delay heartbeats past the suspicion timeout.
         """
         due, order = now >> _BUCKET_SHIFT, self._order
         errors: list[AllsourceError] = []
@@ -303,7 +305,7 @@ class Deadlines:
         return errors
 
     def contexts(self) -> list[RequestContext]:
-        """All tickets under way."""
+        """All requests in flight."""
         return [context for bucket in self._buckets.values() for context in bucket]
 
     def __len__(self) -> int:

@@ -1,14 +1,15 @@
-"""`RecentEntries`: decoded entries near the end of the log, in front of the storage.
+"""A cache of decoded log entries, in front of storage.
 
-What is read most was appended last. To fetch an entry and decode its heads costs more than everything else
-that a short read does, and an entry carries all appends of a turn, so that ten single events of a stream
-may be ten entries with a thousand appends.
+The newest entries are read most. Fetching an entry and decoding its headers is the main cost of a short
+read. An entry holds all the appends of one loop iteration, so ten single events of a stream can mean ten
+entries with a thousand appends.
 
-To keep an entry that nobody asks for costs more than to fetch one (`Doorkeeper` says why). So new ones are
-kept where a partition is being read, and what a page fetches of old ones is kept the second time.
+Caching an entry that is never read costs more than fetching one (see `Doorkeeper`). So new entries are
+cached only for partitions that are being read, and an old entry is cached the second time a page fetches
+it.
 
-Invariant: only entries that are *committed* come in here (`offer`, `at`). Those never change, so nothing
-is ever to be taken out but for room: no truncation and no change of leadership concerns them.
+Invariant: only *committed* entries are cached (`offer`, `at`). They never change, so neither truncation nor
+a change of leader invalidates the cache.
 """
 
 from __future__ import annotations
@@ -20,34 +21,34 @@ from allsource.storage.model.entry import Entry
 from allsource.storage.model.recent import Doorkeeper, Recent
 
 ENTRIES_BYTES_MAX = 16 << 20
-"""Of memory that entries take, in each of two generations, for all partitions of a node."""
+"""Memory for each of the cache's two generations, shared by all partitions of a node."""
 _ENTRY_SHARE = 16
-"""One entry that would take more than this part of it is not kept."""
+"""An entry larger than 1/16 of a generation is not cached."""
 KEPT_AFTER_A_READ = 16
-"""New entries of a partition that are kept after somebody has asked for any of its entries."""
+"""How many new entries of a partition are cached after each read of that partition."""
 
 
 class Store(Protocol):
-    """The part of `Storage` that it fetches from."""
+    """The part of `Storage` that the cache fetches from."""
 
     def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]: ...
 
 
 class RecentEntries:
-    """See the module's page."""
+    """A read-through cache of committed entries, keyed by partition and log index."""
 
     def __init__(self, store: Store, bytes_max: int = ENTRIES_BYTES_MAX) -> None:
         self._store = store
         self.fetched_bytes = 0
-        """Memory of all entries that were fetched from the storage, ever."""
+        """Total memory of all entries ever fetched from storage."""
         self._entry_bytes_max = bytes_max // _ENTRY_SHARE
         self._recent: Recent[tuple[int, int], Entry] = Recent(bytes_max, _size_of)
-        self._door: Doorkeeper[tuple[int, int]] = Doorkeeper(bytes_max)
+        self._admission: Doorkeeper[tuple[int, int]] = Doorkeeper(bytes_max)
         self._to_keep: dict[int, int] = {}
-        """By partition, how many more of its new entries."""
+        """By partition: how many more new entries to cache."""
 
     def offer(self, entry: Entry) -> None:
-        """This node has a new entry at hand, and it is committed."""
+        """Cache a newly committed entry, if its partition was read recently."""
         left = self._to_keep.get(entry.partition, 0)
         if left:
             self._to_keep[entry.partition] = left - 1
@@ -55,12 +56,14 @@ class RecentEntries:
                 self._recent.put((entry.partition, entry.index), entry)
 
     def get(self, partition: int, index: int) -> Entry | None:
-        """The entry, if it is here."""
+        """The cached entry, or None."""
         return self._recent[partition, index]
 
     def at(self, partition: int, indexes: Sequence[int], *, in_passing: bool = False) -> list[Entry]:
-        """The entries at these indexes, which are committed, in the order asked for. `in_passing`: nothing
-        says that they will be wanted again. Raises `Corrupt`."""
+        """The committed entries at these indexes, in the order given. Raises `Corrupt`.
+
+        With `in_passing`, an entry is unlikely to be read again, and is cached only on its second fetch.
+        """
         self._to_keep[partition] = KEPT_AFTER_A_READ
         recent = self._recent
         known = [recent[partition, index] for index in indexes]
@@ -74,7 +77,7 @@ class RecentEntries:
                 size = entry.memory_bytes
                 self.fetched_bytes += size
                 key = partition, index
-                if size <= self._entry_bytes_max and (not in_passing or self._door.admits(key, size)):
+                if size <= self._entry_bytes_max and (not in_passing or self._admission.admits(key, size)):
                     recent.put(key, entry)
         return [
             fetched[index] if entry is None else entry for index, entry in zip(indexes, known, strict=True)

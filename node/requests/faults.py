@@ -1,8 +1,8 @@
-"""Errors of our own that are met while serving one request: they cost that request, and are told.
+"""Reporting of internal errors in a request, and of protocol violations by peers.
 
-A bug that some request reaches must not end the process that serves all the others, nor fill its log: the
-caller gets `internal`, the log a line a second at most, with how many there were. Only work that changes
-nothing (parsing, checking, reading) may fail so; anything else that goes wrong ends the process (rule 31).
+A bug that one request triggers must neither end the process nor flood the log. The caller gets `internal`,
+and the log gets at most one line a second, with a count. This applies only to work without side effects:
+parsing, validating and reading. Any other failure ends the process (rule 31).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from allsource.node.observe.instruments import Instruments
 from allsource.storage.model.errors import AllsourceError
 
 OnFault = Callable[[Exception], AllsourceError]
-"""What `Faults.met` is to the paths that call it."""
+"""The type of `Faults.met`."""
 
 EVERY_US = 1_000_000
 VIOLATION_EVERY_US = 10_000_000
@@ -26,7 +26,7 @@ _SHOWN_CHARS = 200
 
 
 class Faults:
-    """See the module's page. `now_us`: microseconds of a monotonic clock."""
+    """Counts and logs internal errors. `now_us` is a monotonic clock in microseconds."""
 
     def __init__(
         self, log: FilteringBoundLogger, instruments: Instruments, now_us: Callable[[], int]
@@ -35,38 +35,38 @@ class Faults:
         self._instruments = instruments
         self._now_us = now_us
         self._count = 0
-        self._told_us = -EVERY_US
+        self._logged_us = -EVERY_US
 
     def met(self, error: Exception) -> AllsourceError:
-        """Count the error, log it now and then, and give what its caller is told."""
+        """Count the error, log it subject to the rate limit, and return the error for the caller."""
         self._instruments.failed()
         self._count += 1
         now = self._now_us()
-        if now - self._told_us >= EVERY_US:
+        if now - self._logged_us >= EVERY_US:
             where = traceback.extract_tb(error.__traceback__)[-1:]
             self._log.error(
-                "a request met an error of ours; this is a bug, please report it",
+                "internal error in a request; this is a bug, please report it",
                 error=f"{type(error).__name__}: {error}"[:_SHOWN_CHARS],
                 where=[f"{frame.filename}:{frame.lineno}" for frame in where],
                 times=self._count,
             )
-            self._told_us, self._count = now, 0
-        return AllsourceError("an unexpected error, logged by the node; nothing was changed")
+            self._logged_us, self._count = now, 0
+        return AllsourceError("internal error; nothing was changed, and the node's log has the details")
 
 
-class _Told(NamedTuple):
-    """When the log was last told of a peer, and how often it happened since."""
+class _Logged(NamedTuple):
+    """When a peer's violation was last logged, and how many have occurred since."""
 
     at_us: int
     times: int
 
 
-_NEVER = _Told(-VIOLATION_EVERY_US, 0)
+_NEVER = _Logged(-VIOLATION_EVERY_US, 0)
 
 
 class ProtocolViolations:
-    """Peers that said what no healthy peer says (RULES.md rule 38). Each such peer loses its connection,
-    and has one line in the log in ten seconds."""
+    """Counts and logs protocol violations by peers (RULES.md rule 38), at most one line per peer every ten
+    seconds. The offending peer loses its connection."""
 
     def __init__(
         self, log: FilteringBoundLogger, instruments: Instruments, now_us: Callable[[], int]
@@ -74,26 +74,27 @@ class ProtocolViolations:
         self._log = log
         self._instruments = instruments
         self._now_us = now_us
-        self._told: dict[str, _Told] = {}
+        self._logged: dict[str, _Logged] = {}
 
     def heard(self, peer: str, error: ProtocolError) -> None:
-        """Count it, and log it now and then."""
+        """Count the violation, and log it subject to the rate limit."""
         self._instruments.failed()
         now = self._now_us()
-        told_us, times = self._told.get(peer, _NEVER)
+        logged_us, times = self._logged.get(peer, _NEVER)
         times += 1
-        if now - told_us >= VIOLATION_EVERY_US:
+        if now - logged_us >= VIOLATION_EVERY_US:
             self._log.error(
-                "a peer said what no node in order says, and its connection was ended. Is it of another "
-                "version, is its data an old copy, or does somebody else know the secret?",
+                "protocol violation by a peer; connection closed. Check whether the peer runs "
+                "another version "
+                "or uses a stale data directory, or whether the cluster secret has leaked",
                 peer=peer,
                 reason=str(error)[:_SHOWN_CHARS],
                 times=times,
             )
-            told_us, times = now, 0
-        self._told[peer] = _Told(told_us, times)
+            logged_us, times = now, 0
+        self._logged[peer] = _Logged(logged_us, times)
 
 
 def not_expected(error: Exception) -> AllsourceError:
-    """For tests and simulations: an error of ours is raised, not answered."""
+    """An `OnFault` for tests and simulations, which raises the error."""
     raise error

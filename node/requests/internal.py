@@ -1,4 +1,4 @@
-"""Requests of the node itself, awaited: for the store's own streams, to which nobody else appends."""
+"""Awaitable requests that the node itself makes, for system streams, to which clients cannot append."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _T = TypeVar("_T")
 
 
 class SubmitOwn(Protocol):
-    """`Service.submit`, for the store's own streams."""
+    """`Service.submit`, as called for system streams."""
 
     def __call__(
         self,
@@ -29,7 +29,7 @@ class SubmitOwn(Protocol):
 
 
 async def asked(submit: SubmitOwn, request: AppendRequest | ReadRequest, kind: type[_T]) -> _T:
-    """The answer, which is of this kind; raises the error that came instead, after `TIMEOUT_MS` at last."""
+    """Submit a request and return its result, of type `kind`. Raises its error, within `TIMEOUT_MS`."""
     answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
 
     def reply(result: object) -> None:

@@ -1,27 +1,24 @@
-"""The bounded queue in front of the partition pump: back-pressure before anything is promised.
+"""The bounded queue in front of the batcher. It applies backpressure before an append has any effect.
 
-Doors push what came in; the pump takes all of it once per loop turn. When the queue is full, `QueueFull`
-goes back to the caller at once (503, definite: nothing happened), instead of memory growing until the
-process dies.
+The listeners push requests, and the batcher drains them once per loop iteration. When the queue is full,
+the caller gets `QueueFull` at once (503, a definite error), so memory cannot grow without bound.
 
-Any number of threads may push and pop, and no Python lock is taken. What makes it exact is a second
-deque, of *permits*: as many as there are places. A push first pops a permit (none left: full), then
-appends the item; a pop first takes the item, then gives the permit back. So
+Any number of threads may push and pop, and no Python lock is taken. A second deque holds one *permit* per
+free slot. A push first pops a permit, failing if none is left, and then appends the item. A pop first takes
+the item and then returns the permit. So
 
     items held <= capacity - permits left        at every moment,
 
-because between the two steps of either operation a permit is missing, never one too many. A bare
-length check before an append would let two threads pass it together. The price is a second pair of
-deque operations for each item, about 30 ns (`scripts/bench_queue.py`, which also says what two Python
-calls cost before they do anything).
+because between the two steps of either operation there is one permit too few, never one too many. A plain
+length check before the append would let two threads pass together. The permits cost two more deque
+operations per item, about 30 ns (`scripts/bench_queue.py`).
 
-Free-threaded Pythons: `deque` is documented as safe for appends and pops from either side by many threads,
-and its methods lock the deque itself where there is no GIL (since 3.13). Nothing here rests on more
-than one such step being atomic: `extend` of permits may be seen half done, which only makes a push wait for
-its place; each item that `drain` takes is one `popleft`; `len` is one read. (Argued, not run: no such
-interpreter was at hand.)
+Free-threaded Python: `deque` is documented as thread-safe for appends and pops at both ends, and since 3.13
+it locks itself where there is no GIL. This code needs only single operations to be atomic. A partly visible
+`extend` of permits only makes slots available later, `drain` takes each item with one `popleft`, and `len`
+is one read. This has not been tested on a free-threaded interpreter.
 
-Order: items leave in the order in which they were appended, so each producer's items stay in order.
+Items leave in the order in which they were appended, so each producer's items stay in order.
 """
 
 from __future__ import annotations
@@ -36,7 +33,7 @@ T = TypeVar("T")
 
 
 class LockFreeEventQueue(Generic[T]):
-    """See the module's page. None cannot be pushed: `try_pop` returns it when there is nothing."""
+    """A bounded, thread-safe FIFO queue. None cannot be pushed, because `try_pop` returns it when empty."""
 
     __slots__ = ("_capacity", "_items", "_permits")
 
@@ -61,7 +58,7 @@ class LockFreeEventQueue(Generic[T]):
         self._items.append(item)
 
     def try_pop(self) -> T | None:
-        """The oldest item, None if there is none."""
+        """Remove and return the oldest item, or None if the queue is empty."""
         try:
             item = self._items.popleft()
         except IndexError:
@@ -70,23 +67,23 @@ class LockFreeEventQueue(Generic[T]):
         return item
 
     def peek(self) -> T | None:
-        """The oldest item, which stays; None if there is none. Whoever pops next may be another thread."""
+        """Return the oldest item without removing it, or None. Another thread may pop it at any time."""
         try:
             return self._items[0]
         except IndexError:
             return None
 
     def drain(self, items_max: int | None = None) -> list[T]:
-        """Up to `items_max` items (None: all that are there now), oldest first.
+        """Remove and return up to `items_max` items (None: all current items), oldest first.
 
-        Several threads may drain at once; each item goes to one of them. The loop runs in C (15 ns an
-        item, and half a microsecond for each drain); if another consumer gets ahead of it, it ends
-        early, and `list.extend` keeps what it has taken so far.
+        Several threads may drain at once, and each item goes to exactly one. The loop runs in C, at 15 ns
+        per item plus 0.5 us per call. If another consumer empties the queue first, the loop ends early and
+        `list.extend` keeps the items taken so far.
         """
         count = len(self._items)
         if items_max is not None and items_max < count:
             count = items_max
-        if not count:  # the pump asks in every turn of the loop
+        if not count:  # the batcher calls this in every loop iteration
             return []
         taken: list[T] = []
         try:  # noqa: SIM105 - `suppress` would triple the cost of draining one item
@@ -107,12 +104,12 @@ class LockFreeEventQueue(Generic[T]):
 
     @property
     def is_full(self) -> bool:
-        """Whether a push would be refused now."""
+        """Whether a push would be rejected now."""
         return not self._permits
 
     @property
     def capacity(self) -> int:
-        """How many items it holds at most."""
+        """The maximum number of items."""
         return self._capacity
 
     @property

@@ -1,16 +1,16 @@
-"""Every door's one way in: serve here, or at the node that can, or say why not.
+"""The entry point for requests from every listener: serve here, forward, or fail with the reason.
 
-Doors call `submit` and get exactly one answer, by callback. For each attempt the `RequestRouter` decides,
-and its word is final; this module obeys. All of it ends by the deadline:
+A listener calls `submit` and gets exactly one response, by callback, no later than the deadline. For each
+attempt, `RequestRouter` makes one of these decisions, and this module carries it out:
 
-    Here         this node serves it: the write path (`batcher`) or the `reads`
-    Forward      a peer has it (`forwarding`), and it is taken back when another node is to be asked
-    SendBack     it came from a peer, which is told to route it anew
-    Unroutable   wait for an owner (`parking`), if there may be one soon; what is parked is tried again when
-                 leadership changes and every few milliseconds. Else refuse: at once, definitely, and why
+    Here         This node serves the request (`write.batcher` or `read.reads`).
+    Forward      Send it to a peer (`routing.forwarding`), and take it back if the route changes.
+    SendBack     It came from a peer, which is told to route it again.
+    Unroutable   Wait for a leader if one is likely soon (`routing.parking`), retrying when leadership
+                 changes and every few milliseconds. Otherwise fail at once with a definite error.
 
-Appends carry event ids, so an append whose attempt ended without an answer may be sent again, to the
-same owner or the next. Only when the deadline comes is the caller told that the outcome is unknown.
+Event ids make appends idempotent, so an attempt that ended without a response can be repeated, at the same
+leader or the next. The caller learns that the outcome is unknown only if no retry resolves it.
 """
 
 from __future__ import annotations
@@ -68,16 +68,16 @@ from allsource.storage.model.partition import (
 )
 
 SWEEP_S = 0.010
-"""How often parked requests are tried again and deadlines looked at, while there are any."""
+"""How often deadlines are checked and parked requests retried, while any request is in flight."""
 
 TIMEOUT_MS_MAX = 600_000
-"""Longest deadline that is honoured; what asks for more gets this."""
+"""Longer timeouts are reduced to this one."""
 
 _WRAPPED = (OnBehalf, PassOn)
 
 
 class Service:
-    """See the module's page."""
+    """Admits the node's requests, routes each attempt, and enforces the deadlines."""
 
     def __init__(
         self,
@@ -96,9 +96,9 @@ class Service:
         under_way_max: int,
         held_bytes_max: int,
     ) -> None:
-        """`describe` builds what `GET /v1/cluster` shows. `turns`: the budget for what is begun anew in one
-        turn of the loop. `under_way_max` requests may be without an answer, and they may have
-        `held_bytes_max` bytes."""
+        """`describe` builds the response to `GET /v1/cluster`. `turns` limits how many retries start in one
+        loop iteration. At most `under_way_max` requests, of `held_bytes_max` bytes in total, may be in
+        flight."""
         self._router = router
         self._decide = router.decide
         self._batcher = batcher
@@ -106,8 +106,8 @@ class Service:
         self._forwarding = forwarding
         self._parking = parking
         self._instruments = instruments
-        self._again = RetryQueue(turns, self._start)
-        self._under_way_max = under_way_max
+        self._retries = RetryQueue(turns, self._start)
+        self._in_flight_max = under_way_max
         self._held_bytes_max = held_bytes_max
         self._loop = loop
         self._now_us = now_us
@@ -116,7 +116,7 @@ class Service:
         self._deadlines = Deadlines()
         self._timer: asyncio.TimerHandle | None = None
 
-    # -- in
+    # -- incoming requests
 
     def submit(
         self,
@@ -129,11 +129,12 @@ class Service:
         own: bool = False,
         user: str = "",
     ) -> None:
-        """Take a request; `reply` is called exactly once, perhaps before this returns.
+        """Accept a request. `reply` is called exactly once, possibly before this method returns.
 
-        `forwarded`: it came from a peer, which did the routing and will do it again. `source`: the
-        connection that it came on, among whose like it is served fairly. `own`: this node itself asks, and
-        may append to the store's own streams. `user`: who asks, for the node that it is forwarded to.
+        - `forwarded`: it came from a peer, which routed it and will route any retry.
+        - `source`: the connection that it arrived on. Connections are served fairly.
+        - `own`: the node itself is the caller, and may append to system streams.
+        - `user`: the caller's name, passed along if the request is forwarded.
         """
         if isinstance(request, Ping):
             reply(Pong())
@@ -148,7 +149,7 @@ class Service:
         if isinstance(request, _WRAPPED):
             if not forwarded:
                 self._refuse_at_once(
-                    InvalidRequest("only nodes ask each other to forward a request"), reply
+                    InvalidRequest("only a node can ask another node to forward a request"), reply
                 )
                 return
             if isinstance(request, OnBehalf):
@@ -180,17 +181,17 @@ class Service:
         self._start(context)
 
     def _is_full(self, request: AppendRequest | ReadRequest, reply: Reply) -> bool:
-        """Refuse what would be too much, before anything is done for it."""
+        """Reject the request and return True if the node is at capacity."""
         deadlines = self._deadlines
-        if deadlines.count >= self._under_way_max:
+        if deadlines.count >= self._in_flight_max:
             kind = QueueFull if isinstance(request, AppendRequest) else Overloaded
-            reason = f"this node has {deadlines.count} requests under way"
+            reason = f"this node has {deadlines.count} requests in flight"
         elif deadlines.size >= self._held_bytes_max:
             kind = Overloaded
             reason = f"this node holds {deadlines.size} bytes of requests"
         elif not isinstance(request, AppendRequest) and self._reads.is_full:
             kind = Overloaded
-            reason = "too many reads wait for their turn at this node"
+            reason = "too many reads are queued on this node"
         else:
             return False
         self._refuse_at_once(kind(f"{reason}; nothing was done, try again shortly"), reply)
@@ -199,7 +200,7 @@ class Service:
     # -- attempts
 
     def _start(self, context: RequestContext) -> None:
-        """Begin an attempt: do what the router says."""
+        """Start an attempt, as the router decides."""
         decision = self._decide(context)
         if decision is HERE:
             if context.local:
@@ -220,21 +221,21 @@ class Service:
                 self._instruments.refused(context.refuse(decision.error))
 
     def eased(self, source: Source) -> None:
-        """A connection takes answers again, or has ended."""
+        """Handle a connection that can accept responses again, or has closed."""
         self._reads.eased(source)
 
     def _try_parked(self) -> None:
-        """Try what is parked again, where the answer may be another one by now.
+        """Retry the parked requests whose route may have changed.
 
-        One look for each partition: thousands may wait for the same election, and asking for each of
-        them every few milliseconds would take the time that the election needs.
+        The router is consulted once per partition. Thousands of requests may wait for one election, and
+        routing each of them every few milliseconds would starve that election.
         """
         parking = self._parking
-        self._again.add(parking.take_local())
+        self._retries.add(parking.take_local())
         for partition in parking.partitions():
             decision = self._router.route_again(partition)
             if not isinstance(decision, Unroutable):
-                self._again.add(parking.take(partition))
+                self._retries.add(parking.take(partition))
             elif not decision.is_worth_a_wait:
                 parking.refuse(partition, decision.error)
 
@@ -243,13 +244,13 @@ class Service:
         reply(error)
 
     def _sweep(self) -> None:
-        """Every few milliseconds while anything is under way: deadlines, and another try for the parked."""
+        """Expire and retry requests. Runs every `SWEEP_S` while any request is in flight."""
         self._timer = None
         try:
             self._expire()
             self._try_parked()
-            self._again.add(self._forwarding.take_back())
-        finally:  # one sweep that fails must not be the last
+            self._retries.add(self._forwarding.take_back())
+        finally:  # a failed sweep must still schedule the next
             if self._deadlines:
                 self._timer = self._loop.call_later(SWEEP_S, self._sweep)
 
@@ -261,25 +262,25 @@ class Service:
             for error in late:
                 self._instruments.refused(error)
 
-    # -- what came of the replica's turns (`Member.act`)
+    # -- outcomes from the Raft driver (`ServingNode.act`)
 
     def changed(self, change: RoleChange) -> None:
-        """A group's role, term or leader changed."""
+        """Handle a change of a Raft group's role, term or leader."""
         self._batcher.changed(change)
         if change.leader is not None:
-            self._again.add(self._parking.take(change.partition))
+            self._retries.add(self._parking.take(change.partition))
 
     def committed(self, partition: int, commit: int) -> None:
-        """Everything up to `commit` is committed."""
+        """Handle a partition's commit index advancing to `commit`."""
         self._batcher.committed(partition, commit)
         self._reads.committed(partition, commit)
 
     def damaged(self, partition: int) -> None:
-        """This node takes no part in the partition any more."""
+        """Handle the loss of this node's replica of a partition."""
         self._reads.damaged(partition)
 
     def read_ended(self, result: ReadResult) -> None:
-        """A read barrier ended."""
+        """Handle the result of a read barrier."""
         waiting: Barrier = result.context  # type: ignore[assignment]  # the core hands back what it was given
         waiting.confirmed(result.index, ok=result.ok)
 
@@ -290,31 +291,31 @@ class Service:
 
     @property
     def watchers(self) -> LongPolls:
-        """The reads that wait for news."""
+        """The long polls on this node."""
         return self._reads.watchers
 
-    # -- leaving
+    # -- shutdown
 
     @property
     def is_leaving(self) -> bool:
-        """Whether every new request is refused."""
+        """Whether the node is shutting down and rejects every new request."""
         return self._parking.is_closed
 
     def close_intake(self) -> None:
-        """From now on every new request is refused (definite), and so is what is parked, or waits for news:
-        other nodes have it too."""
+        """Reject new requests with a definite error. Also fail parked requests and long polls, which other
+        nodes can serve."""
         self._parking.close()
         self._reads.watchers.close()
         for context in self._deadlines.contexts():
-            if context.waits:  # at another node, for this one
+            if context.waits:  # a long poll that was forwarded to a peer
                 context.refuse(leaving())
 
     def under_way(self) -> int:
-        """How many requests have no answer yet."""
+        """The number of requests in flight."""
         return len(self._deadlines)
 
     def close(self) -> None:
-        """Answer whatever is left: nothing more will happen here."""
+        """Fail every remaining request."""
         self._parking.close()
         if self._timer is not None:
             self._timer.cancel()
@@ -324,12 +325,12 @@ class Service:
 
 
 def partition_of_read(request: ReadRequest, partition_count: int) -> int:
-    """The partition that a read is for; raises `InvalidRequest`."""
+    """The partition that a read addresses. Raises `InvalidRequest`."""
     if isinstance(request, MemberBeat):
         return _partition_of_beat(request, partition_count)
     if isinstance(request, PageRead):
         if request.waits and not request.local:
-            raise InvalidRequest("only a local read waits for news: a linearizable one is answered at once")
+            raise InvalidRequest("only a local read can wait for new events; a linearizable read cannot")
         _check_types(request.types)
         _check_types(request.not_types)
     if isinstance(request, ReadStream):
@@ -352,7 +353,7 @@ def partition_of_read(request: ReadRequest, partition_count: int) -> int:
 
 def _check_types(types: Sequence[str]) -> None:
     if len(types) > TYPES_MAX:
-        raise InvalidRequest(f"a read names at most {TYPES_MAX} event types")
+        raise InvalidRequest(f"a read can name at most {TYPES_MAX} event types")
     for type_ in types:
         check_event_type(type_)
 
@@ -365,5 +366,5 @@ def _partition_of_beat(beat: MemberBeat, partition_count: int) -> int:
         not all(partition < partition_count for partition in beat.holds)
         or len(beat.holds) > partition_count
     ):
-        raise InvalidRequest(f"a member holds partitions from 0 to {partition_count - 1}, each once")
+        raise InvalidRequest(f"a member can hold only partitions 0 to {partition_count - 1}, each once")
     return partition_of(stream_of_group(beat.group), partition_count)

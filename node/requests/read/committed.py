@@ -1,6 +1,7 @@
-"""What a stream, or a tag, is as of a log index: storage shows what is not committed too.
+"""Finds the state of a stream or tag as of a log index.
 
-A head may be of an append that is never confirmed. Then the newest committed slice before it counts.
+Storage also exposes uncommitted entries, so a head can belong to an append that never commits. A read must
+use the newest committed slice instead.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from allsource.storage.model.log import StreamHead, StreamSlice, TagSlice
 
 
 def info_of(log: Slices, partition: int, stream: str, head: StreamHead, bound: int) -> StreamInfo | None:
-    """A stream's facts as of log index `bound`; None if it had no event then. `head`: the newest one."""
+    """A stream's metadata as of log index `bound`, or None if it had no events then. `head` is its newest
+    head, committed or not."""
     if head.index <= bound:
         return StreamInfo(stream, partition, head.version, head.created_us, head.updated_us)
     axis = StreamAxis(log, partition, stream)
@@ -26,9 +28,10 @@ def info_of(log: Slices, partition: int, stream: str, head: StreamHead, bound: i
 def newest_slice(
     axis: Axis, last: int, is_in: Callable[[StreamSlice | TagSlice], bool]
 ) -> StreamSlice | TagSlice | None:
-    """The newest slice that `is_in`, of what has `last` events; all before it are in, and none behind it.
+    """The newest slice that satisfies `is_in`, on an axis with `last` events.
 
-    So it is found by halving: there may be a hundred thousand appends behind it.
+    `is_in` must hold for all earlier slices and for no later one. This is a binary search, because a
+    hundred thousand appends may follow the result.
     """
     newest: StreamSlice | TagSlice | None = None
     low, high = 0, last
@@ -44,10 +47,10 @@ def newest_slice(
 
 
 def last_of(found: StreamSlice | TagSlice | None) -> int:
-    """The number of a slice's last event; 0 for none."""
+    """The number of a slice's last event, or 0 for None."""
     return 0 if found is None else found[0] + found[1] - 1
 
 
 def is_until(found: StreamSlice | TagSlice, time_us: int) -> bool:
-    """Whether a slice of a stream is of this time or earlier."""
+    """Whether a stream's slice was appended at or before `time_us`."""
     return isinstance(found, StreamSlice) and found.timestamp_us <= time_us

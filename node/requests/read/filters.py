@@ -1,7 +1,7 @@
-"""`Filter`: which parts of entries a read wants, by what their heads say.
+"""Selects the parts of entries that a read wants, using only their headers.
 
-Heads name a part's stream and each type of event in it once. So what nobody wants is passed over without a
-look at its events; what is wanted is shown a chunk at a time, and may hold events of other types.
+A part's header names its stream and lists its event types, so an unwanted part is skipped without decoding
+its events. A wanted part is returned in whole chunks, which can also hold events of other types.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from allsource.storage.model.entry import Part
 
 
 class Filter:
-    """See the module's page. Nothing named: everything is wanted."""
+    """A filter by event type and stream prefix. Without arguments, it matches everything."""
 
     __slots__ = ("_not_types", "_prefix", "_types", "takes_all")
 
@@ -25,7 +25,7 @@ class Filter:
         self.takes_all = not (types or not_types or prefix)
 
     def wants(self, part: Part) -> bool:
-        """Whether an event of this part may be wanted."""
+        """Whether this part may contain a matching event."""
         if self.takes_all:
             return True
         return (

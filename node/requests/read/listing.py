@@ -1,6 +1,7 @@
-"""`Listing`: pages of a partition's streams, and of figures over them.
+"""Pages of a partition's streams, and of statistics about them.
 
-To list a stream takes a look at its newest slice, some ten microseconds: so a page has a bound of its own.
+Listing a stream reads its newest slice, which takes about ten microseconds, so these pages have their own
+size limit.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.log import StreamHead
 
 STREAMS_MAX = 500
-"""Streams that are looked at for one page."""
+"""The most streams that one page examines."""
 
 
 class Log(Slices, Protocol):
-    """The part of `Storage` that it needs."""
+    """The part of `Storage` that listings need."""
 
     def streams(
         self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
@@ -26,20 +27,20 @@ class Log(Slices, Protocol):
 
 
 class Listing:
-    """See the module's page. Shows what is committed up to log index `bound`."""
+    """Serves `ListStreams` and `ReadStats` from what is committed up to log index `bound`."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
 
     def streams(self, request: ListStreams, bound: int) -> StreamsPage:
-        """A page of streams in the order of their names."""
+        """A page of streams, ordered by name."""
         found, next_after = self._page(
             request.partition, request.prefix, request.after, request.limit, bound
         )
         return StreamsPage(request.partition, tuple(found), next_after)
 
     def stats(self, request: ReadStats, bound: int) -> StatsPage:
-        """Figures of a page of streams."""
+        """Statistics over one page of streams."""
         found, next_after = self._page(request.partition, "", request.after, STREAMS_MAX, bound)
         versions = [info.current_version for info in found]
         updates = [info.updated_us for info in found]

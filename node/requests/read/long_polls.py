@@ -1,16 +1,17 @@
-"""Reads that wait for news: answered when there is something to tell, or when their time is nearly over.
+"""Long polls: reads that wait until there are new events, or until their timeout is nearly over.
 
-A subscription is such a read, again and again, each from where the last answer ended. So a node keeps
-nothing of subscriptions but the reads that wait, any replica can answer the next one, and who does not ask
-gets nothing.
+A subscription is a series of long polls, each starting where the last response ended. So a node keeps no
+subscription state beyond the waiting reads, any replica can serve the next poll, and a subscriber that
+stops polling receives nothing.
 
-Who waits is found by what is committed: for each new part of the log one look for its stream, one for its
-tag, and one for each kind of filter, however many wait for other things.
+Waiters are indexed by what they wait for. Each newly committed part costs three lookups (its stream, its
+tag and the partition), however many reads wait for something else.
 
-A replica that hears no leader, or does not keep up with it, would let its watchers wait while others have
-news. After `CUT_OFF_US` it sends them away. And while it hears of news that it does not have, nobody waits
-there any more: who follows events asks the replicas in turn, and would lose that time again and again.
-Where no leader is heard, perhaps nobody has news; then it is well that everybody asks so seldom.
+A replica that hears from no leader, or lags, would keep its waiters from events that other replicas have.
+After `CUT_OFF_US` it fails them, so that they try elsewhere. While it knows of commits that it lacks, it
+then rejects new polls at once: subscribers try the replicas in rotation, and would lose that time on every
+round. While it hears from no leader, polls still wait, because no replica may have new events and waiting
+keeps the polling rate low.
 """
 
 from __future__ import annotations
@@ -26,21 +27,22 @@ from allsource.storage.model.errors import AllsourceError, Corrupt, Overloaded, 
 from allsource.storage.model.partition import tag_of
 
 WATCHERS_MAX = 50_000
-"""Reads that may wait for news at a node: fewer than may be under way, so that others find room."""
+"""The most long polls on a node. It is below the limit on requests in flight, to leave capacity for
+others."""
 BYTES_MAX = 64 << 20
-"""What their requests may have by default."""
+"""The default limit on the total size of their requests."""
 CUT_OFF_US = 1_000_000
-"""For how long a replica may be behind, or hear no leader, before its watchers are sent elsewhere."""
+"""How long a replica may lag, or hear from no leader, before it fails its long polls."""
 LOOK_US = 250_000
-"""Time is looked at once in so long: whatever is due before the next look is done."""
+"""The interval between timer checks. A check handles everything that is due before the next one."""
 ANSWER_US_MAX = 1_000_000
-"""A read is answered a fifth of its time before its deadline, or so long if that is shorter."""
+"""A long poll returns early by a fifth of its timeout, but by no more than this."""
 _ANSWER_SHARE = 5
 PASSED_OVER_US = 1_000_000
-"""How long after the first news that a read does not want it is answered, with nothing: so the cursors of
-filters that never match move on."""
+"""A long poll returns an empty page this long after the first events that its filter excludes, so that a
+cursor advances even if its filter never matches."""
 _ENTRIES_LOOKED_AT = 256
-"""Behind more new entries than this everybody is woken, without looking what is in them."""
+"""After more new entries than this, all waiters are woken without inspecting the entries."""
 
 _STREAM, _TAG, _PARTITION = range(3)
 Interest = tuple[int, str]
@@ -49,26 +51,26 @@ _K = TypeVar("_K")
 
 
 class Core(Protocol):
-    """The part of the core that it asks."""
+    """The part of the consensus core that long polls use."""
 
     def commit_index(self, partition: int) -> int: ...
 
     def told_commit(self, partition: int) -> int:
-        """How far the partition is committed, as a leader that lives tells it; -1 if none is heard."""
+        """The partition's commit index as reported by a live leader, or -1 if no leader is heard."""
         ...
 
     def quarantine(self, partition: int, error: Corrupt) -> None: ...
 
 
 class Pages(Protocol):
-    """The part of `pages.Pages` that it looks into."""
+    """The part of `pages.Pages` that long polls use."""
 
     def committed(self, partition: int, first: int, last: int) -> Sequence[Entry]: ...
 
 
 class LongPolls:
-    """See the module's page. `ready` is given each read that is to be answered, with the log index up to
-    which it may see."""
+    """The long polls waiting on this node. `ready` receives each read that is due a response, with the
+    highest log index that it may see."""
 
     def __init__(
         self,
@@ -79,49 +81,52 @@ class LongPolls:
         now_us: Callable[[], int],
         bytes_max: int = BYTES_MAX,
     ) -> None:
-        self._crowd = WaiterLimit(WATCHERS_MAX, bytes_max)
+        self._limit = WaiterLimit(WATCHERS_MAX, bytes_max)
         self._core = core
         self._pages = pages
         self._ready = ready
         self._now_us = now_us
         self._partitions: dict[int, _Watched] = {}
         self._due: dict[int, dict[RequestContext, None]] = {}
-        """By the time at which they are answered whatever there is, in units of `LOOK_US`."""
+        """The waiters by the time at which they return even without events, in units of `LOOK_US`."""
         self._of_source: dict[Source, dict[RequestContext, None]] = {}
-        self._left_behind: set[int] = set()
-        """Partitions whose watchers were sent away, until this replica has caught up."""
+        self._stale: set[int] = set()
+        """Partitions whose waiters were failed. A partition stays here until this replica has caught up."""
         self._look = 0
-        """When the last look was, in the same units."""
+        """The time of the last check, in units of `LOOK_US`."""
 
     @property
     def count(self) -> int:
-        """How many wait."""
-        return self._crowd.count
+        """The number of waiting reads."""
+        return self._limit.count
 
     def may_wait(self, context: RequestContext) -> bool:
-        """Whether its time is not nearly over."""
+        """Whether the read has enough time left to wait."""
         return self._now_us() // LOOK_US < _due_at(context)
 
     def wait(self, context: RequestContext, bound: int, *, passed_over: bool = False) -> None:
-        """Keep a read that found nothing up to log index `bound`, until there is something. `passed_over`:
-        there was news that it does not want; it is told how far that goes soon, and not for each."""
+        """Hold a read that found nothing up to log index `bound`, until there are new events.
+
+        `passed_over` means that there were events, but its filter excluded them. It then returns within
+        `PASSED_OVER_US`, rather than once for each such event.
+        """
         partition, source = context.partition, context.source
         commit = self._core.commit_index(partition)
-        if commit > bound:  # while it waited for its turn
+        if commit > bound:  # more was committed while the read was queued
             self._ready(context, commit)
             return
-        if partition in self._left_behind:
+        if partition in self._stale:
             told = self._core.told_commit(partition)
             if told > commit:
-                context.refuse(_no_news(partition))
+                context.refuse(_stale_replica(partition))
                 return
             if told >= 0:
-                self._left_behind.discard(partition)
-        while (leaves := self._crowd.gives_way(context)) is not None:
-            if leaves is not context:
-                self._let_go(leaves)
-            leaves.finish(Overloaded("too many reads wait for news at this node; ask another one"))
-            if leaves is context:
+                self._stale.discard(partition)
+        while (evicted := self._limit.gives_way(context)) is not None:
+            if evicted is not context:
+                self._remove_waiter(evicted)
+            evicted.finish(Overloaded("too many long polls are waiting on this node; try another node"))
+            if evicted is context:
                 return
         context.has_waited = True
         if passed_over and not context.passed_over_us:
@@ -131,13 +136,13 @@ class LongPolls:
             watched = self._partitions[partition] = _Watched(bound, self._now_us())
         watched.by_interest.setdefault(_interest_of(context), {})[context] = None
         self._due.setdefault(_due_at(context), {})[context] = None
-        self._crowd.add(context)
+        self._limit.add(context)
         if source is not None:
             self._of_source.setdefault(source, {})[context] = None
             source.rests(1)
 
     def committed(self, partition: int, commit: int) -> None:
-        """This replica's commit index moved: wake those for whom there is something."""
+        """Handle a new commit index: wake the reads that the new entries concern."""
         watched = self._partitions.get(partition)
         if watched is None or commit <= watched.seen:
             return
@@ -146,32 +151,34 @@ class LongPolls:
         if commit - first < _ENTRIES_LOOKED_AT:
             try:
                 entries = self._pages.committed(partition, first, commit)
-            except Corrupt as error:  # the core gives the partition up, and `damaged` is called
+            except Corrupt as error:  # the core drops the partition, and `damaged` is called
                 self._core.quarantine(partition, error)
                 return
             woken = _touched(watched.by_interest, entries)
         for interest in woken:
             for context in list(watched.by_interest.get(interest, ())):
-                if self._let_go(context):
+                if self._remove_waiter(context):
                     self._ready(context, commit)
 
     def damaged(self, partition: int) -> None:
-        """This replica will have no more news: others have."""
-        self._send_away(partition, Unavailable(f"this node has no whole copy of {_named(partition)}"))
+        """Fail the partition's long polls, because this replica will receive no more events."""
+        self._fail_waiters(
+            partition, Unavailable(f"this node has no intact replica of {_named(partition)}")
+        )
 
     def close(self) -> None:
-        """The node leaves: other nodes have the news too."""
+        """Fail all long polls at shutdown. Other nodes can serve them."""
         for partition in list(self._partitions):
-            self._send_away(partition, ShuttingDown("this node is shutting down; ask another one"))
+            self._fail_waiters(partition, ShuttingDown("this node is shutting down; ask another one"))
 
     def forget(self, source: Source) -> None:
-        """Nobody hears the answers any more."""
+        """Drop the long polls of a closed connection."""
         for context in list(self._of_source.get(source, ())):
-            self._let_go(context)
+            self._remove_waiter(context)
             context.finish(Unavailable("the connection has ended"))
 
     def look(self) -> None:
-        """Answer those whose time is nearly over, and send away those who would wait for nothing."""
+        """Release the reads that are nearly out of time, and fail those that wait on a stale replica."""
         now = self._now_us()
         look = now // LOOK_US
         if not self.count or look == self._look:
@@ -179,29 +186,29 @@ class LongPolls:
         self._look = look
         for moment in [moment for moment in self._due if moment <= look]:
             for context in list(self._due.get(moment, ())):
-                if self._let_go(context):
+                if self._remove_waiter(context):
                     self._ready(context, self._core.commit_index(context.partition))
         for partition, watched in list(self._partitions.items()):
             told = self._core.told_commit(partition)
             if told >= 0 and self._core.commit_index(partition) >= watched.told:
                 watched.current_at = now
             elif now - watched.current_at > CUT_OFF_US:
-                self._left_behind.add(partition)
-                self._send_away(partition, _no_news(partition))
+                self._stale.add(partition)
+                self._fail_waiters(partition, _stale_replica(partition))
             watched.told = max(watched.told, told)
 
-    def _send_away(self, partition: int, error: AllsourceError) -> None:
+    def _fail_waiters(self, partition: int, error: AllsourceError) -> None:
         watched = self._partitions.get(partition)
         if watched is None:
             return
         for context in [context for waiting in watched.by_interest.values() for context in waiting]:
-            if self._let_go(context):
+            if self._remove_waiter(context):
                 context.refuse(error)
 
-    def _let_go(self, context: RequestContext) -> bool:
-        """It waits no longer. False if it did not any more: whoever was answered before it may have asked
-        again, and it had to make room."""
-        if not self._crowd.remove(context):
+    def _remove_waiter(self, context: RequestContext) -> bool:
+        """Remove a waiter. Returns False if it was already evicted, which happens when the caller of an
+        earlier response polls again at once."""
+        if not self._limit.remove(context):
             return False
         partition, source = context.partition, context.source
         by_interest = self._partitions[partition].by_interest
@@ -216,26 +223,26 @@ class LongPolls:
 
 
 class _Watched:
-    """A partition for whose news somebody waits."""
+    """The state of a partition that has waiters."""
 
     __slots__ = ("by_interest", "current_at", "seen", "told")
 
     def __init__(self, seen: int, now: int) -> None:
         self.by_interest: dict[Interest, dict[RequestContext, None]] = {}
         self.seen = seen
-        """Log index up to which those who wait know that there is nothing for them."""
+        """The log index up to which the waiters are known to have no new events."""
         self.told = 0
-        """How far the leader had committed at the last look. Whoever keeps up has that by the next one."""
+        """The leader's commit index at the last check. A healthy replica reaches it by the next check."""
         self.current_at = now
-        """When this replica last kept up."""
+        """When this replica was last up to date."""
 
 
-def _no_news(partition: int) -> Unavailable:
-    return Unavailable(f"this node hears no news of {_named(partition)}")
+def _stale_replica(partition: int) -> Unavailable:
+    return Unavailable(f"this node is not receiving updates for {_named(partition)}")
 
 
 def _named(partition: int) -> str:
-    return f"partition {partition}; ask another one"
+    return f"partition {partition}; try another node"
 
 
 def _remove(table: dict[_K, dict[RequestContext, None]], key: _K, context: RequestContext) -> None:
@@ -245,8 +252,7 @@ def _remove(table: dict[_K, dict[RequestContext, None]], key: _K, context: Reque
 
 
 def _due_at(context: RequestContext) -> int:
-    """At which look it is answered with whatever there is: before its deadline, so that the answer is in
-    time."""
+    """The check at which the read returns even without events, early enough to meet its deadline."""
     allowed = context.deadline_us - context.started_us
     answer_at = context.deadline_us - min(allowed // _ANSWER_SHARE, ANSWER_US_MAX)
     if context.passed_over_us:
@@ -265,7 +271,7 @@ def _interest_of(context: RequestContext) -> Interest:
 
 
 def _touched(interests: Container[Interest], entries: Iterable[Entry]) -> list[Interest]:
-    """Those of the interests for which there is something in these entries."""
+    """The interests that these entries have events for."""
     found: dict[Interest, None] = {}
     for entry in entries:
         for part in entry.parts:

@@ -1,7 +1,7 @@
-"""Pages of committed events, and marks: how they are found, without unpacking what is shown.
+"""Builds the results of reads: pages of committed events, marks and listings. Events stay encoded.
 
-Each answer is bounded by a log index up to which everything is known to be committed. Storage shows
-uncommitted entries too (`facts`).
+Every result is bounded by a log index up to which everything is known to be committed, because storage also
+exposes uncommitted entries (see `committed`).
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ class Log(scans.Log, listing.Log, Protocol):
 
 
 class Pages:
-    """See the module's page. `limits` bound a page whatever its caller asks for; `entries` are those of
-    `log`."""
+    """Executes reads against storage. `limits` cap every page, whatever the caller asks for. `entries` is
+    the cache in front of `log`."""
 
     def __init__(self, log: Log, entries: RecentEntries, limits: Limits) -> None:
         self._log = log
@@ -67,11 +67,11 @@ class Pages:
         self._rereads = Rereads()
 
     def committed(self, partition: int, first: int, last: int) -> Sequence[Entry]:
-        """The entries `first` to `last` (log indexes, inclusive), which are committed; raises `Corrupt`."""
+        """The committed entries with log indexes `first` to `last`, inclusive. Raises `Corrupt`."""
         return self._entries.at(partition, range(first, last + 1))
 
     def answer(self, request: LogRead, partition: int, bound: int) -> Found:
-        """What a read finds up to log index `bound`; raises `NotFound`, `Corrupt`."""
+        """The result of a read as of log index `bound`. Raises `NotFound` or `Corrupt`."""
         if isinstance(request, ReadStream):
             return self.read_stream(request, partition, bound)
         if isinstance(request, ReadPartition):
@@ -85,7 +85,7 @@ class Pages:
         return self.read_mark(request, bound)
 
     def newest(self, request: PageRead, partition: int, bound: int) -> int:
-        """The last version, tag number or position up to log index `bound` of what a read is about."""
+        """The last version, tag number or position of what the read addresses, as of log index `bound`."""
         if isinstance(request, ReadPartition):
             return self.last_position(partition, bound)
         if isinstance(request, ReadTag):
@@ -100,7 +100,7 @@ class Pages:
         return None if head is None else info_of(self._log, partition, stream, head, bound)
 
     def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:
-        """The stream's facts and a page of its events; raises `NotFound`."""
+        """The stream's metadata and a page of its events. Raises `NotFound`."""
         stream = request.stream
         info = self._info(partition, stream, bound)
         if info is None:
@@ -119,7 +119,7 @@ class Pages:
     # -- a tag
 
     def read_tag(self, request: ReadTag, partition: int, bound: int) -> TagPage:
-        """A page of a tag's events; an empty one if there are none."""
+        """A page of a tag's events, which is empty if the tag has none."""
         axis = TagAxis(self._log, partition, request.tag)
         last = self._last_number(partition, request.tag, bound)
         page = self._page(partition, request)
@@ -136,7 +136,7 @@ class Pages:
     # -- a mark
 
     def read_mark(self, request: ReadMark, bound: int) -> MarkState:
-        """Where a mark is."""
+        """A mark's position and generation, or zeros if it was never moved."""
         partition, name = request.partition, request.name
         found = self._log.mark(partition, name, index_max=bound)
         if found is None:
@@ -146,7 +146,7 @@ class Pages:
     # -- a partition
 
     def read_partition(self, request: ReadPartition, bound: int) -> PartitionPage:
-        """Committed events from a position on or back."""
+        """A page of the partition's events, forward or backward from a position."""
         partition, wanted = request.partition, request.from_position
         last = self.last_position(partition, bound)
         page = self._page(partition, request, request.prefix)
@@ -186,8 +186,9 @@ class Pages:
 
 
 def _collect(page: RunsOfPage, axis: Axis, forward: bool, wanted: int, last: int) -> int:
-    """Collect a page's events from number `wanted` on (0: the natural end); where to read on."""
-    if page.is_full:  # the facts alone are asked for
+    """Fill a page starting at number `wanted`, and return where the next page starts. With 0, it starts at
+    the first event, or at the newest when reading backward."""
+    if page.is_full:  # the caller wants only the metadata
         return 0
     if forward:
         return page.forward(axis, max(wanted, 1), last)

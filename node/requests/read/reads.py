@@ -1,21 +1,22 @@
-"""Reads: when one may be served, and up to where it may see.
+"""Decides when a read may be served, and how much of the log it may see.
 
-Every read is served from this node's storage and bounded by a log index up to which everything is
-known to be committed; that bound is what distinguishes the three kinds:
+Every read is served from this node's storage, up to a log index that is known to be committed. That bound
+distinguishes the three consistency levels:
 
-* linearizable, at the owner: the index that a read barrier confirmed (RULES.md rule 14); all
-  reads that wait at the same time share one round of messages,
-* local, at any replica: this replica's commit index, which may lag and is never uncommitted,
-* local with a token: as local, after waiting until this replica has committed the token's entry.
+- Linearizable, at the leader: the index that a read barrier confirmed (RULES.md rule 14). Concurrent reads
+  share one round of messages.
+- Local, at any replica: this replica's commit index, which may lag.
+- Local with a token: the same, after waiting until this replica has committed the token's entry.
 
-A token also names a history (rule 40). A token with an index is refused if that entry is of another history
-here. A subscription states the history that it follows as a token with the index 0. That token is refused
-unless the history is the current one, and the leader's refusal lists the forks of what was to be read.
+A token also names a history (rule 40). A token with an index is rejected if that entry belongs to another
+history here. A subscription states the history that it follows as a token with index 0. That token is
+rejected unless the history is the current one, and the leader's error lists the forks of what was to be
+read.
 
-A local read may also wait until there is something to tell (`watchers`).
+A local read can also wait for new events (`long_polls`).
 
-Reads are served in turns: so many milliseconds of them in each turn of the loop, every caller's in turn,
-and none for a caller that does not take its answers (RULES.md rule 37).
+Reads get a few milliseconds of each loop iteration. Callers are served round-robin, and a caller that does
+not consume its responses is skipped (RULES.md rule 37).
 """
 
 from __future__ import annotations
@@ -61,11 +62,11 @@ from allsource.storage.model.history import Lineage, end_of, history_at, stamped
 Answer = Found | MemberShare
 
 READY_MAX = 16_384
-"""Reads that may wait for their turn to be served; beyond it they are refused before any work."""
+"""The most reads that may be queued. Further reads are rejected before any work is done."""
 RENDERING_US_PER_EVENT = 8
-"""About what the HTTP door takes to make one event of a page into text, later in the same turn."""
+"""Approximate time that the HTTP API needs to serialize one event, later in the same loop iteration."""
 BEHIND_MAX = 8192
-"""Local reads of a node that may wait at once for entries which it has not received."""
+"""The most local reads that may wait for entries that this node has not received."""
 
 
 class Confirmer(Protocol):
@@ -83,25 +84,25 @@ class Confirmer(Protocol):
 
 
 class Barrier(Protocol):
-    """What the core's `ReadResult.context` is at this node: somebody who waits for a read barrier."""
+    """Something that waits for a read barrier. On a node, this is the type of `ReadResult.context`."""
 
     def confirmed(self, index: int, *, ok: bool) -> None:
-        """`ok`: everything up to `index` is committed, and this node led when it was asked. Else it did
-        not."""
+        """Receive the barrier's result. `ok` means that everything up to `index` is committed, and that
+        this node was the leader when the barrier was requested."""
 
 
 class _Behind(NamedTuple):
-    """A local read that waits for an entry, in a heap: the smallest index comes first."""
+    """A local read that waits for an entry. It is kept in a min-heap by log index."""
 
     log_index: int
     order: int
-    """Of its arrival: tickets are not compared."""
+    """The arrival order. It breaks ties, because contexts cannot be compared."""
     context: RequestContext
 
 
 class Reads:
-    """See the module's page. `turns`: the budget of each loop turn for serving; `retry` is given tickets
-    whose leadership was not confirmed."""
+    """Queues and serves this node's reads. `turns` limits the time spent in each loop iteration. `retry`
+    receives the reads that this node turns out to be unable to serve."""
 
     def __init__(
         self,
@@ -127,24 +128,24 @@ class Reads:
         self.groups = groups
         self._retry = retry
         self._turns = turns
-        self._lanes: dict[Source | str, _ReadQueue] = {}
-        """By caller; by user for those who have one request at a time."""
+        self._queues: dict[Source | str, _ReadQueue] = {}
+        """One queue per connection, or per user for callers with one request at a time (HTTP)."""
         self._ready_count = 0
         self._waiting: dict[int, list[_Behind]] = {}
         self._waiting_count = 0
         self._order = 0
 
-    # -- in
+    # -- incoming reads
 
     def linearizable(self, context: RequestContext) -> None:
-        """Serve a read at the owner, once its leadership is confirmed."""
+        """Serve a read at the leader, once its leadership is confirmed."""
         self._core.read(context.partition, _Read(self, context), context.min_index)
 
     def local(self, context: RequestContext) -> None:
-        """Serve a read from what this replica has, perhaps after waiting for the token's entry.
+        """Serve a read from this replica, after waiting for the token's entry if necessary.
 
-        An entry that never comes costs nothing until the deadline: a replica cannot tell it from one
-        that is on its way.
+        A replica cannot tell an entry that will never arrive from one in flight, so such a read waits, at
+        no cost, until its deadline.
         """
         partition = context.partition
         commit = self._core.commit_index(partition)
@@ -152,7 +153,7 @@ class Reads:
             self._ready(context, commit)
         elif self._waiting_count >= BEHIND_MAX:
             error = Overloaded(
-                f"{BEHIND_MAX} reads wait for entries that this replica has not received; ask another one",
+                f"{BEHIND_MAX} reads are waiting for entries that this replica lacks; try another node",
                 partition=partition,
             )
             self._instruments.refused(error)
@@ -165,7 +166,7 @@ class Reads:
             heapq.heappush(waiting, _Behind(context.min_index, self._order, context))
 
     def committed(self, partition: int, commit: int) -> None:
-        """This replica's commit index moved: serve the local reads that waited for it."""
+        """Handle a new commit index: serve the local reads that waited for it."""
         self.watchers.committed(partition, commit)
         waiting = self._waiting.get(partition)
         if waiting is None:
@@ -177,7 +178,7 @@ class Reads:
             del self._waiting[partition]
 
     def damaged(self, partition: int) -> None:
-        """This replica will never have what these wait for: have them served elsewhere."""
+        """Route the partition's waiting reads elsewhere, because this replica will not catch up."""
         self.watchers.damaged(partition)
         waiting = self._waiting.pop(partition, [])
         self._waiting_count -= len(waiting)
@@ -186,10 +187,10 @@ class Reads:
 
     def forget_finished(self) -> None:
         """Drop waiting reads whose deadline has passed."""
-        for caller, lane in list(self._lanes.items()):
-            self._ready_count -= lane.forget_finished()
-            if not lane.contexts:
-                del self._lanes[caller]
+        for caller, queue in list(self._queues.items()):
+            self._ready_count -= queue.forget_finished()
+            if not queue.contexts:
+                del self._queues[caller]
         for partition, waiting in list(self._waiting.items()):
             kept = [behind for behind in waiting if behind.context.reply is not None]
             self._waiting_count -= len(waiting) - len(kept)
@@ -199,10 +200,10 @@ class Reads:
             else:
                 del self._waiting[partition]
 
-    # -- out
+    # -- serving
 
     def barrier_ended(self, context: RequestContext, index: int, *, ok: bool) -> None:
-        """The read barrier of a linearizable read ended."""
+        """Handle the result of a linearizable read's barrier."""
         if not ok:
             self._retry(context)
         elif index < context.min_index and not self._is_lost(context):
@@ -219,30 +220,30 @@ class Reads:
 
     @property
     def is_full(self) -> bool:
-        """Whether so many reads wait for their turn that a new one is to be refused."""
+        """Whether so many reads are queued that a new one must be rejected."""
         return self._ready_count >= READY_MAX
 
     def _ready(self, context: RequestContext, bound: int) -> None:
-        """The read may be served with what is committed up to `bound`, when it is its turn."""
+        """Queue a read to be served with what is committed up to `bound`."""
         caller = context.user if context.source is None else context.source
-        lane = self._lanes.get(caller)
-        if lane is None:
-            lane = self._lanes[caller] = _ReadQueue(self, context.source, context.user)
-        lane.contexts.append((context, bound))
+        queue = self._queues.get(caller)
+        if queue is None:
+            queue = self._queues[caller] = _ReadQueue(self, context.source, context.user)
+        queue.contexts.append((context, bound))
         self._ready_count += 1
-        self._turns.add(lane, lane.user)
+        self._turns.add(queue, queue.user)
 
     def eased(self, source: Source) -> None:
-        """A connection takes answers again, or has ended."""
+        """Handle a connection that can accept responses again, or has closed."""
         if source.closing:
             self.watchers.forget(source)
-        lane = self._lanes.get(source)
-        if lane is not None:
-            self._turns.add(lane, lane.user)
+        queue = self._queues.get(source)
+        if queue is not None:
+            self._turns.add(queue, queue.user)
 
-    def serve_next(self, lane: _ReadQueue) -> bool:
-        """Serve the first read of a lane, if its caller takes answers. True if more can be served."""
-        source, contexts = lane.source, lane.contexts
+    def serve_next(self, queue: _ReadQueue) -> bool:
+        """Serve the first read of a queue, if its caller accepts responses. True if more can be served."""
+        source, contexts = queue.source, queue.contexts
         if contexts and source is not None and not source.may_be_given_answers():
             return False
         if contexts:
@@ -250,18 +251,18 @@ class Reads:
             context, bound = contexts.popleft()
             if self._core.commit_index(context.partition) >= bound:
                 self.serve(context, bound)
-            else:  # this copy was given up while the read waited for its turn, and perhaps begun anew
+            else:  # the replica was dropped, and perhaps re-created, while the read was queued
                 self._retry(context)
-        caller = lane.user if source is None else source
-        if not contexts and self._lanes.get(caller) is lane:
-            del self._lanes[caller]
+        caller = queue.user if source is None else source
+        if not contexts and self._queues.get(caller) is queue:
+            del self._queues[caller]
         return bool(contexts)
 
     def serve(self, context: RequestContext, bound: int) -> None:
-        """Answer a read with what is committed up to log index `bound`."""
+        """Respond to a read with what is committed up to log index `bound`."""
         request = context.request
         if context.source is not None and context.source.closing:
-            context.finish(ShuttingDown("the connection has ended"))  # nobody hears it
+            context.finish(ShuttingDown("the connection has ended"))  # the response is discarded
         if context.reply is None:
             return
         assert not isinstance(request, AppendRequest)
@@ -271,29 +272,29 @@ class Reads:
                 context.finish(changed)
                 return
             answer = self._read(request, context.partition, bound, context.user)
-        except Corrupt as damage:  # another replica has it whole
+        except Corrupt as damage:  # another replica has an intact copy
             self._core.quarantine(context.partition, damage)
             self._retry(context)
             return
         except AllsourceError as refusal:
             answer = refusal
             self._instruments.refused(refusal)
-        except Exception as error:  # a read changes nothing, so a bug in it costs this read alone
+        except Exception as error:  # a read has no side effects, so only this read fails
             answer = self._on_fault(error)
         if not context.waits:
             self._instruments.read_took(self._now_us() - context.started_us)
-        elif _says_nothing(answer) and self.watchers.may_wait(context):
-            behind = _behind(request, answer)
-            if behind == request or context.has_waited:  # else there is something, and none of it is wanted
-                context.request = behind
-                self.watchers.wait(context, bound, passed_over=behind != request)
+        elif _is_empty_at_end(answer) and self.watchers.may_wait(context):
+            resumed = _read_after(request, answer)
+            if resumed == request or context.has_waited:  # else report the filtered events now
+                context.request = resumed
+                self.watchers.wait(context, bound, passed_over=resumed != request)
                 return
         if context.source is None and isinstance(answer, Page):
             self._turns.charge(RENDERING_US_PER_EVENT * sum(run.take for run in answer.runs))
         context.finish(answer)
 
     def _check_history(self, context: RequestContext, request: ReadRequest) -> HistoryChanged | None:
-        """The refusal of a token of another history; None if the token is valid. Raises `Corrupt`."""
+        """The error for a token from another history, or None if the token is valid. Raises `Corrupt`."""
         partition = context.partition
         lineage = self._core.lineage(partition)
         if context.history == history_at(lineage, context.min_index or INDEX_MAX):
@@ -321,14 +322,14 @@ class Reads:
             if not isinstance(request, ReadStream) or not request.waits:
                 raise
             return StreamPage(request.stream, partition, 0, 0, 0, 0, True, ())
-        if isinstance(found, MarkState):  # its index is a token too
+        if isinstance(found, MarkState):  # its index also serves as a token
             history = history_at(self._core.lineage(partition), found.index)
             return found._replace(index=stamped(found.index, history))
         return found
 
 
 class _ReadQueue:
-    """The reads of one caller that may be served, in order, one in each step."""
+    """One caller's reads that are ready to be served, in order."""
 
     __slots__ = ("_reads", "contexts", "source", "user")
 
@@ -339,18 +340,18 @@ class _ReadQueue:
         self.contexts: deque[tuple[RequestContext, int]] = deque()
 
     def step(self) -> bool:
-        """Serve one (`turns.Worker`)."""
+        """Serve one read (`time_slices.Worker`)."""
         return self._reads.serve_next(self)
 
     def forget_finished(self) -> int:
-        """Drop those whose deadline has passed; how many they were."""
+        """Drop the reads whose deadline has passed, and return their number."""
         before = len(self.contexts)
         self.contexts = deque([item for item in self.contexts if item[0].reply is not None])
         return before - len(self.contexts)
 
 
 class _Read:
-    """The ticket that a linearizable read takes through the core."""
+    """A linearizable read that is waiting for its read barrier."""
 
     __slots__ = ("_context", "_reads")
 
@@ -359,19 +360,19 @@ class _Read:
         self._context = context
 
     def confirmed(self, index: int, *, ok: bool) -> None:
-        """The core's answer."""
+        """Receive the barrier's result."""
         self._reads.barrier_ended(self._context, index, ok=ok)
 
 
-def _behind(request: ReadRequest, page: Page) -> ReadRequest:
-    """The read from behind a page that found nothing: what a filter left out is looked at once."""
+def _read_after(request: ReadRequest, page: Page) -> ReadRequest:
+    """The read that continues after an empty page, so that filtered-out events are scanned only once."""
     assert isinstance(request, PageRead)
     following = newest_of(page) + 1
     return request if following <= max(request[1], 1) else read_from(request, following)
 
 
-def _says_nothing(answer: Answer | AllsourceError) -> TypeGuard[Page]:
-    """Whether a page reached the end of what there is and found nothing."""
+def _is_empty_at_end(answer: Answer | AllsourceError) -> TypeGuard[Page]:
+    """Whether the result is an empty page that reached the end of the committed events."""
     if isinstance(answer, PartitionPage):
         return not answer.runs and answer.next_from > answer.last_position
     return isinstance(answer, StreamPage | TagPage) and not answer.runs and not answer.next_from

@@ -1,12 +1,12 @@
-"""`Rereads`: what was last read of each stream, for who reads it again.
+"""Caches the last page read from each stream, to speed up the next read of that stream.
 
 An application reads an aggregate's stream before each decision: from the same version as last time, with an
-event or two more at its end. To find each of its appends again, in the index and in an entry of its own, is
-most of what such a read costs. So a page begins with the runs of the last one, and looks up what is new.
+event or two more at the end. Most of the cost is finding each append again, in the index and in its entry.
+So a page starts with the runs of the previous page, and looks up only what is new.
 
-Invariant: a page is the same with and without this, unless the bound on its work would have ended it early.
-Only what was shown is kept, which is committed and never changes; and only what ends with a chunk, where
-the next run would have begun anyway.
+Invariant: the cache does not change a page, unless the page's work limit would have ended it early. Only
+committed events are cached, and they never change. A page is cached only if it ends at a chunk boundary,
+where the next run would start anyway.
 """
 
 from __future__ import annotations
@@ -17,15 +17,16 @@ from allsource.storage.model.recent import Doorkeeper, Recent
 from allsource.storage.model.structs import NativeStruct
 
 BYTES_MAX = 8 << 20
-"""Of memory, in each of two generations, for all streams of a node."""
+"""Memory for each of the cache's two generations, shared by all streams of a node."""
 _PAGE_SHARE = 32
-"""A page that would take more than this part of it is not kept."""
+"""A page larger than 1/32 of a generation is not cached."""
 _RUN_BYTES = 600
-"""About what a run takes in memory beside its events, with the longest name that a stream may have."""
+"""Approximate memory of a run without its events, assuming the longest possible stream name."""
 
 
 class _Shown(NativeStruct, frozen=True):
-    """The runs of `count` events from `first_version` on, which are `size` bytes of a page."""
+    """A cached page: the runs of `count` events from `first_version` on, which take `size` bytes of a
+    page."""
 
     first_version: int
     count: int
@@ -37,15 +38,15 @@ class _Shown(NativeStruct, frozen=True):
 
 
 class Rereads:
-    """See the module's page."""
+    """The last unfiltered forward page of each recently read stream."""
 
     def __init__(self, bytes_max: int = BYTES_MAX) -> None:
         self._shown: Recent[str, _Shown] = Recent(bytes_max, _Shown.memory_bytes)
-        self._door: Doorkeeper[str] = Doorkeeper(bytes_max)
+        self._admission: Doorkeeper[str] = Doorkeeper(bytes_max)
         self._page_bytes_max = bytes_max // _PAGE_SHARE
 
     def forward(self, page: RunsOfPage, axis: StreamAxis, first: int, last: int) -> int:
-        """`page.forward`, of a page that is empty so far and takes all events."""
+        """Like `page.forward`, using the cache. The page must be empty and unfiltered."""
         events_left, bytes_left = page.events_left, page.bytes_left
         shown, known = self._shown[axis.name], 0
         if (
@@ -60,7 +61,7 @@ class Rereads:
         if count > known and _ends_with_its_chunk(page.runs[-1]):
             shown = _Shown(first, count, bytes_left - page.bytes_left, tuple(page.runs))
             size = shown.memory_bytes()
-            if size <= self._page_bytes_max and (known or self._door.admits(axis.name, size)):
+            if size <= self._page_bytes_max and (known or self._admission.admits(axis.name, size)):
                 self._shown.put(axis.name, shown)
         return next_from
 

@@ -1,12 +1,13 @@
-"""What a page shows of the log, a chunk at a time, and what it may cost.
+"""Collects a page's events from the log, one chunk at a time, within the page's limits.
 
-A stream's events are numbered by version, a tag's by number, and a page of either is cut out in the same
-way: the index says in which part of which entry a number is (`Axis`), the part's heads say in which chunk,
-and that chunk alone is verified and shown, as it lies there (`Run`).
+A stream's events are numbered by version and a tag's by tag number, and both are read in the same way. The
+index maps a number to a part of an entry (`Axis`), and the part's headers locate the chunk. Only that chunk
+is verified, and it is returned as stored. A `Run` is the range of a chunk's events that belongs to the
+page.
 
-What a page costs is bounded by its limits, whatever is asked for and whatever the entries hold beside it:
-events and bytes that it shows, and the entries that have to be fetched and looked at for it. A page that
-comes to such a bound ends early, and says where to read on.
+Whatever the request, and whatever else the entries hold, a page is limited in the events and bytes that it
+returns and in the entries that it fetches. A page that reaches a limit ends early, and reports where the
+next page starts.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import tag_of
 
 WORK_BYTES_MAX = 16 << 20
-"""Memory of the entries that are fetched for one page; about 40 ms where they are nothing but heads."""
+"""The most entry memory fetched for one page. That takes about 40 ms if the entries are all headers."""
 _FILTERED_SHARE = 4
-"""Of that, what a page gets that passes over what it does not want: it may be nearly everything, page after
-page, and others are to have their turns between."""
+"""A filtered page gets a quarter of that. It may skip nearly everything, page after page, and other reads
+must be served in between."""
 _SLICE_WORK = 1 << 10
-"""What looking at a slice counts as."""
+"""The work charged for examining one slice."""
 _SLICES_AT_ONCE = 64
 _SLICES_AT_FIRST = 16
 _ENTRIES_AT_FIRST = 4
@@ -49,16 +50,16 @@ class Slices(Protocol):
 
 
 class Axis(Protocol):
-    """Events that are numbered from 1 without gaps: those of a stream, or of a tag."""
+    """A gapless sequence of events numbered from 1: those of a stream, or of a tag."""
 
     name: str
 
     def slices(self, number: int, *, forward: bool, slices_max: int) -> Sequence[StreamSlice | TagSlice]:
-        """Where they are, from this number on or back (`Storage.slices`)."""
+        """The slices that hold the events, forward or backward from `number` (`Storage.slices`)."""
         ...
 
     def first_of(self, part: Part) -> int:
-        """The number of a part's first event; 0 if it is not of these."""
+        """The number of a part's first event, or 0 if the part is not on this axis."""
         ...
 
 
@@ -99,8 +100,7 @@ class TagAxis:
 
 
 class RunsOfPage:
-    """The runs of one page, as they are collected. `limit`: events that it shows at most. What `wanted`
-    does not want is passed over."""
+    """A page being built. It holds at most `limit` events, and skips the parts that `wanted` excludes."""
 
     __slots__ = (
         "_bytes_left",
@@ -130,31 +130,31 @@ class RunsOfPage:
         self._bytes_left = limits.read_bytes_max
         self._work_left = WORK_BYTES_MAX if wanted.takes_all else WORK_BYTES_MAX // _FILTERED_SHARE
         self.wants = wanted.wants
-        """Whether the page shows a part, if there is room."""
+        """Whether a part passes the page's filter."""
         self.takes_all = wanted.takes_all
         self._fetched = self._fetched_bytes = 0
 
     @property
     def is_full(self) -> bool:
-        """Whether the page ends here."""
+        """Whether the page has reached one of its limits."""
         return self._events_left <= 0 or self._bytes_left <= 0 or self._work_left <= 0
 
     @property
     def events_left(self) -> int:
-        """How many events it may still show."""
+        """How many more events fit."""
         return self._events_left
 
     @property
     def bytes_left(self) -> int:
-        """How many bytes it may still show."""
+        """How many more bytes fit."""
         return self._bytes_left
 
     def looked_at(self, entry: Entry) -> None:
-        """The entry was fetched for this page by the caller."""
+        """Charge the page for an entry that the caller fetched."""
         self._work_left -= entry.memory_bytes
 
     def take_over(self, runs: Sequence[Run], count: int, size: int) -> bool:
-        """Add the runs of an earlier page, of `count` events and `size` bytes, if they all fit."""
+        """Add an earlier page's runs, of `count` events and `size` bytes, if they all fit."""
         if count > self._events_left or size > self._bytes_left:
             return False
         self.runs += runs
@@ -165,7 +165,7 @@ class RunsOfPage:
     # -- along an axis
 
     def forward(self, axis: Axis, number: int, last: int) -> int:
-        """Collect events from `number` on, up to `last`; where to read on, 0 if nothing is left."""
+        """Collect the events from `number` to `last`. Returns the next number to read, or 0 at the end."""
         at_once = _SLICES_AT_FIRST
         while number <= last and not self.is_full:
             stop = min(last, number + self._events_left - 1) if self.takes_all else last
@@ -185,7 +185,7 @@ class RunsOfPage:
         return number if number <= last else 0
 
     def backward(self, axis: Axis, number: int) -> int:
-        """Collect events from `number` back, the newest first; where to read on, 0 if nothing is left."""
+        """Collect events backward from `number`. Returns the next number to read, or 0 at the end."""
         at_once = _SLICES_AT_FIRST
         while number >= 1 and not self.is_full:
             stop = max(1, number - self._events_left + 1) if self.takes_all else 1
@@ -211,15 +211,15 @@ class RunsOfPage:
         return zip(self.fetch([found.index for found in slices]), slices, strict=False)
 
     def fetch(self, indexes: Sequence[int]) -> Iterator[Entry]:
-        """The entries at these indexes, until the page is full. As many at a time as are likely to fit: an
-        entry may have 200 bytes or eight megabytes, and what is fetched is not all shown."""
+        """Yield the entries at these indexes until the page is full. An entry can have 200 bytes or 8 MB,
+        so each fetch takes only as many as are likely to fit."""
         entries, partition = self._entries, self._partition
         at = 0
         while at < len(indexes) and not self.is_full:
             count = _ENTRIES_AT_FIRST
             if self._fetched:
-                room = min(self._bytes_left, self._work_left)
-                count = room * self._fetched // (self._fetched_bytes or 1)
+                budget = min(self._bytes_left, self._work_left)
+                count = budget * self._fetched // (self._fetched_bytes or 1)
             some = indexes[at : at + max(1, min(_SLICES_AT_ONCE, count))]
             before = entries.fetched_bytes
             fetched = entries.at(partition, some, in_passing=True)
@@ -230,33 +230,33 @@ class RunsOfPage:
             self._work_left -= cost + _SLICE_WORK * len(some)
             yield from fetched
 
-    # -- of one part
+    # -- within one part
 
     def add(self, entry: Entry, placed: PlacedPart, low: int, high: int) -> int:
-        """Add the events `low` to `high` (from 0, inclusive) of a part. How many were added: fewer if the
-        page is full. Raises `Corrupt`."""
+        """Add a part's events `low` to `high` (zero-based, inclusive). Returns how many fitted. Raises
+        `Corrupt`."""
         part, position, at = placed.part, placed.first_position, placed.at
         count = part.count
-        if high - low + 1 == count <= self._events_left and len(part.chunks) == 1:  # by far the most
+        if high - low + 1 == count <= self._events_left and len(part.chunks) == 1:  # the usual case
             return count if self._add(entry, part, position, part.chunks[0], at, 0, 0, count) else 0
         high = min(high, low + self._events_left - 1)
         first = taken = 0
         for head in part.chunks:
             if first > high:
                 break
-            behind = first + head.count
-            if behind > low:
+            end = first + head.count
+            if end > low:
                 skip = max(0, low - first)
-                take = min(behind, high + 1) - first - skip
+                take = min(end, high + 1) - first - skip
                 if not self._add(entry, part, position, head, at, first, skip, take):
                     break
                 taken += take
-            first = behind
+            first = end
             at += head.stored_size
         return taken
 
     def add_backward(self, entry: Entry, placed: PlacedPart, high: int) -> int:
-        """Add the events `high` to 0 of a part, the last chunk first; as `add`."""
+        """Like `add`, for a part's events from `high` down to 0, last chunk first."""
         part, position, at = placed.part, placed.first_position, placed.at
         low = max(0, high - self._events_left + 1)
         chunks: list[tuple[ChunkHead, int, int]] = []
@@ -288,8 +288,7 @@ class RunsOfPage:
         skip: int,
         take: int,
     ) -> bool:
-        """Add a run of one chunk, whose first event is number `first` of the part; False if it does not
-        fit any more."""
+        """Add a run from one chunk, which starts at event `first` of the part. False if it does not fit."""
         size = head.raw_size if head.raw_size > head.stored_size else head.stored_size
         if self.runs and size > self._bytes_left:
             self._bytes_left = 0
@@ -312,7 +311,7 @@ class RunsOfPage:
 
 
 def _placed(axis: Axis, entry: Entry, found: StreamSlice | TagSlice) -> PlacedPart:
-    """The part of an entry that the index says."""
+    """The part of the entry that the slice points to. Raises `Corrupt` if it does not match the slice."""
     parts = entry.placed()
     if found.part < len(parts):
         placed = parts[found.part]
@@ -328,6 +327,6 @@ def _placed(axis: Axis, entry: Entry, found: StreamSlice | TagSlice) -> PlacedPa
 def _check_progress(axis: Axis, partition: int, before: int, after: int) -> None:
     if before == after:
         raise Corrupt(
-            f"partition {partition}: the index does not say where number {before} of {axis.name!r} is",
+            f"partition {partition}: the index has no entry for number {before} of {axis.name!r}",
             partition=partition,
         )

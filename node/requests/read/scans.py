@@ -1,8 +1,8 @@
-"""`Scan`: a page of a partition by position, through the log itself, forward or backward.
+"""Reads a page of a partition by position, directly from the log, forward or backward.
 
-Times never go back in a partition's log (`consensus.group` gives them so, followers refuse others). So
-where a time begins is found by halving, with some twenty entries looked at, and the first entry that is
-past the wanted times ends the page for good.
+Timestamps never decrease within a partition's log: `consensus.group` assigns them so, and followers reject
+others. So a binary search of about twenty entries finds the start of a time range, and the first entry past
+the range ends the read.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from allsource.node.requests.read.runs import RunsOfPage
 from allsource.storage.model.entry import Entry
 
 _BYTES_AT_FIRST = 128 << 10
-"""Of records that a page begins with: it may want ten events."""
+"""Bytes of records in a page's first fetch. It is small, because the page may need only ten events."""
 _ENTRIES_AT_ONCE = 256
-"""Fetched at a time when most of them may be unwanted."""
+"""Entries per fetch when the filter may exclude most of them."""
 
 
 class Log(Protocol):
@@ -28,8 +28,8 @@ class Log(Protocol):
 
 
 class Scan:
-    """See the module's page. Collects into `page` what is committed up to log index `bound`, and not before
-    `since_us` nor after `until_us` (0: any time)."""
+    """One scan, which fills `page` with events committed up to log index `bound` and appended between
+    `since_us` and `until_us`, inclusive. A time of 0 means no limit."""
 
     def __init__(
         self,
@@ -51,8 +51,8 @@ class Scan:
         self._until_us = until_us
 
     def forward(self, position: int, last: int) -> int:
-        """Collect events from `position` on, up to `last`; where to read on, `last + 1` if nothing
-        is left."""
+        """Collect the events from `position` to `last`. Returns the next position, `last + 1` at the
+        end."""
         page, bound, until_us = self._page, self._bound, self._until_us
         index = self._index_of(position) if position <= last else None
         if index is None:
@@ -64,9 +64,9 @@ class Scan:
             position = self._entry(index).first_position
         bytes_max = _BYTES_AT_FIRST
         while position <= last and index <= bound and not page.is_full:
-            behind = index + (page.events_left if page.takes_all else _ENTRIES_AT_ONCE)
+            end = index + (page.events_left if page.takes_all else _ENTRIES_AT_ONCE)
             entries = self._log.entries(
-                self._partition, index, min(bound, behind - 1), min(bytes_max, page.bytes_left)
+                self._partition, index, min(bound, end - 1), min(bytes_max, page.bytes_left)
             )
             bytes_max = page.bytes_left
             for entry in entries:
@@ -80,7 +80,7 @@ class Scan:
         return position
 
     def backward(self, position: int) -> int:
-        """Collect events from `position` back, the newest first; where to read on, 0 if nothing is left."""
+        """Collect events backward from `position`. Returns the next position to read, or 0 at the end."""
         page, until_us = self._page, self._until_us
         index = self._index_of(position) if position >= 1 else None
         if index is None:
@@ -106,8 +106,7 @@ class Scan:
         return self._entries.at(self._partition, [index])[0]
 
     def _first_at(self, time_us: int, low: int, high: int) -> int:
-        """The first index from `low` on whose entry is of this time or later; `high` if none
-        before it is."""
+        """The first index in `range(low, high)` with a timestamp of `time_us` or later, or else `high`."""
         while low < high:
             middle = (low + high) // 2
             entry = self._entry(middle)
@@ -120,22 +119,22 @@ class Scan:
 
 
 def _add_entry(page: RunsOfPage, entry: Entry, position: int) -> int:
-    """Add what is wanted of an entry from `position` on to the page; the next position."""
+    """Add an entry's matching events from `position` on. Returns the next position to read."""
     for placed in entry.placed():
-        behind = placed.first_position + placed.part.count
-        if behind <= position:
+        end = placed.first_position + placed.part.count
+        if end <= position:
             continue
         if not page.wants(placed.part):
-            position = behind
+            position = end
             continue
         position += page.add(entry, placed, position - placed.first_position, placed.part.count - 1)
-        if position < behind:
+        if position < end:
             break
     return position
 
 
 def _add_entry_backward(page: RunsOfPage, entry: Entry, position: int) -> int:
-    """Add what is wanted of an entry from `position` back to the page; the next position before it."""
+    """Add an entry's matching events backward from `position`. Returns the next position to read."""
     for placed in reversed(entry.placed()):
         first = placed.first_position
         if first > position:

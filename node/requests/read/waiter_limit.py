@@ -1,7 +1,7 @@
-"""The reads that wait for news at a node: how many there may be, and who gives way when there are too many.
+"""The limit on a node's long polls, and the choice of which one to evict.
 
-A read that waits takes none of its user's places, and may do so for minutes. So one user could fill the
-room of all others. When there is no more, whoever has taken most of it gives way.
+A long poll can wait for minutes, and does not count against its user's concurrency limit, so one user could
+use up the whole capacity. When the limit is reached, the user with the largest share loses a poll.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from allsource.node.requests.context import RequestContext
 
 
 class WaiterLimit:
-    """See the module's page. `count_max` reads may wait, and their requests have `bytes_max` bytes."""
+    """Accounts for long polls by user. At most `count_max` may wait, with `bytes_max` bytes of requests."""
 
     def __init__(self, count_max: int, bytes_max: int) -> None:
         self.count = 0
@@ -21,7 +21,7 @@ class WaiterLimit:
         self._size_of_user: dict[str, int] = {}
 
     def gives_way(self, context: RequestContext) -> RequestContext | None:
-        """Which read has to go before this one can be added; None if there is room. It may be this one."""
+        """The read to evict before this one can be added, which may be this one. None if it fits."""
         if self.count < self._count_max and self.size + context.size <= self._bytes_max:
             return None
         largest = max(self._of_user, key=self._share_of, default=context.user)
@@ -30,20 +30,21 @@ class WaiterLimit:
         return next(iter(self._of_user[largest]))
 
     def _share_of(self, user: str, more: int = 0, more_bytes: int = 0) -> float:
-        """Of the room of which the user takes most, with so many reads more."""
+        """The user's fraction of the count limit or the byte limit, whichever is larger, with `more` reads
+        of `more_bytes` added."""
         count = len(self._of_user.get(user, ())) + more
         size = self._size_of_user.get(user, 0) + more_bytes
         return max(count / self._count_max, size / self._bytes_max)
 
     def add(self, context: RequestContext) -> None:
-        """It waits."""
+        """Count a waiting read."""
         self._of_user.setdefault(context.user, {})[context] = None
         self._size_of_user[context.user] = self._size_of_user.get(context.user, 0) + context.size
         self.count += 1
         self.size += context.size
 
     def remove(self, context: RequestContext) -> bool:
-        """It waits no longer; False if it did not."""
+        """Stop counting a read. Returns False if it was not counted."""
         user = context.user
         if context not in self._of_user.get(user, ()):
             return False

@@ -1,1 +1,6 @@
-"""Requests that this node cannot serve now: forwarded to a peer, parked, or retried."""
+"""Requests that this node cannot serve now.
+
+forwarding   requests sent to a peer
+parking      requests that wait for a leader or a connection
+retries      restarts many requests without blocking the event loop
+"""

@@ -1,11 +1,11 @@
-"""Requests that another node has: how many, for how long, and when they are taken back.
+"""Forwards requests to peers, limits how many are in flight, and takes them back when the route changes.
 
-A request is taken back when another node is to be asked by now: a peer that was paused or cut off closes no
-connection and says nothing. It may have stored an append before it lost the leadership, so the append is in
-doubt from then on. Local reads, which others can answer too, are taken back from a peer that looks dead.
+A paused or partitioned peer neither responds nor closes its connection, so a request is taken back once the
+router names another node. The peer may have stored an append before it lost leadership, so that append is
+then in doubt. Local reads, which other replicas can serve, are taken back from a peer that appears dead.
 
-A read that waits for news is not tried again when a replica has none to give: who follows events tries
-again himself, after ever longer whiles, and thousands may wait for the same partition.
+A long poll is not retried when the replica reports `Unavailable`. The subscriber retries with backoff, and
+thousands may be waiting on the same partition.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ from allsource.storage.model.errors import (
 )
 
 FORWARDED_MAX = 16_384
-"""Requests under way to one peer. Beyond it, or beyond what the peer answers in half of the time that a
-request has, it is refused here: what is sent and not answered in time ends as unknown."""
+"""Requests in flight to one peer. A request is rejected here beyond this limit, or if the peer's backlog
+would use half of its time: an append that is sent and not answered in time has an unknown outcome."""
 ANSWER_SHARE = 10
 ANSWER_MS_MAX = 500
-"""A peer gets a tenth less time than is left, at most half a second: it knows what became of the request,
-and its answer must be here before this node has to say that it does not know."""
+"""The peer's timeout is shorter by a tenth, but by at most 500 ms. The peer knows what happened to the
+request, so its response must arrive before this node has to report an unknown outcome."""
 
 _K = TypeVar("_K")
 
 _TRY_ANOTHER = frozenset((NotOwner, NoOwner, ShuttingDown, Unavailable))
-"""Answers of a peer (or, the last one, of the link to it) that say no more than "not here, not now"."""
+"""Errors that mean only "not here, not now". `Unavailable` can also come from the link to the peer."""
 
 
 class Peers(Protocol):
@@ -56,7 +56,7 @@ class Peers(Protocol):
 
 
 class Router(Protocol):
-    """The part of `RequestRouter` that forwarding asks, and tells."""
+    """The part of `RequestRouter` that forwarding uses."""
 
     def route(self, partition: int) -> Decision: ...
 
@@ -66,7 +66,7 @@ class Router(Protocol):
 
 
 class Forwarding:
-    """See the module's page. `retry` is given tickets whose attempt has ended without an answer."""
+    """The requests in flight to peers. `retry` receives those whose attempt ended without a response."""
 
     def __init__(
         self,
@@ -82,29 +82,29 @@ class Forwarding:
         self._now_us = now_us
         self._retry = retry
         self._contexts: dict[tuple[int, str], dict[RequestContext, None]] = {}
-        """Requests for a partition's leader, by partition and the peer that has them."""
+        """Requests for a partition's leader, by partition and by the peer that they were sent to."""
         self._local: dict[str, dict[RequestContext, None]] = {}
-        """Local reads, by the peer that has them."""
-        self._ways: dict[str, _Way] = {}
+        """Local reads, by the peer that they were sent to."""
+        self._loads: dict[str, _PeerLoad] = {}
 
     def send(self, context: RequestContext, decision: Forward) -> None:
-        """Have that peer serve it, or pass it on; refuse it if the peer has too many to answer in time."""
+        """Send a request for the peer to serve or relay. Rejects it if the peer cannot respond in time."""
         peer = decision.node_id
         left_ms = (context.deadline_us - self._now_us()) // 1000
         left_ms -= min(left_ms // ANSWER_SHARE, ANSWER_MS_MAX)
         if left_ms <= 0:
             self._instruments.refused(context.expire())
             return
-        way = self._ways.get(peer)
-        if way is None:
-            way = self._ways[peer] = _Way()
-        wait_us = 0 if context.waits else way.pace.wait_us(way.under_way)
-        if way.under_way >= FORWARDED_MAX or wait_us > left_ms * 500:
-            error = _too_many(context, peer, way.under_way)
+        load = self._loads.get(peer)
+        if load is None:
+            load = self._loads[peer] = _PeerLoad()
+        wait_us = 0 if context.waits else load.rate.wait_us(load.in_flight)
+        if load.in_flight >= FORWARDED_MAX or wait_us > left_ms * 500:
+            error = _too_many(context, peer, load.in_flight)
             self._instruments.refused(context.refuse(error))
             return
-        if not context.waits:  # that is no work for the peer, and says nothing of how fast it answers
-            way.under_way += 1
+        if not context.waits:  # a long poll is neither load nor a measure of speed
+            load.in_flight += 1
         context.out = True
         self._instruments.forwarded()
         if context.local:
@@ -119,7 +119,8 @@ class Forwarding:
         )
 
     def take_back(self) -> list[RequestContext]:
-        """The requests for which another node is to be asked by now; they are in doubt."""
+        """Remove and return the requests whose route has changed. The appends among them are now in
+        doubt."""
         found: list[RequestContext] = []
         for key in list(self._contexts):
             partition, peer = key
@@ -136,14 +137,14 @@ class Forwarding:
         self, context: RequestContext, decision: Forward, result: Result | AllsourceError
     ) -> None:
         if not context.waits:
-            way = self._ways[decision.node_id]
-            way.under_way -= 1
-            way.pace.served(1, way.under_way, self._now_us())
-        waits_for_it = self._forget(context, decision.node_id)
+            load = self._loads[decision.node_id]
+            load.in_flight -= 1
+            load.rate.served(1, load.in_flight, self._now_us())
+        is_current = self._forget(context, decision.node_id)
         if not isinstance(result, AllsourceError):
-            context.finish(result)  # also from a peer that it was taken back from: done is done
-        elif not waits_for_it:
-            return  # another attempt is under way and will answer
+            context.finish(result)  # a success counts even if the request was taken back
+        elif not is_current:
+            return  # another attempt is in flight and will respond
         elif isinstance(result, OutcomeUnknown):
             context.lost()
             self._retry(context)
@@ -153,33 +154,33 @@ class Forwarding:
                 self._router.could_not_pass_on(context.partition, decision.node_id)
             self._retry(context)
         elif isinstance(answer := context.refuse(result), OutcomeUnknown):
-            self._instruments.refused(answer)  # a refusal was counted by the peer
+            self._instruments.refused(answer)  # the peer has counted any other rejection
 
     def _forget(self, context: RequestContext, peer: str) -> bool:
-        """The peer has answered; False if the ticket had been taken back from it."""
+        """Stop tracking a request that the peer has answered. False if it had been taken back."""
         if context.local:
-            return _take_out(self._local, peer, context)
-        return _take_out(self._contexts, (context.partition, peer), context)
+            return _remove(self._local, peer, context)
+        return _remove(self._contexts, (context.partition, peer), context)
 
 
 def _as_forwarded(context: RequestContext, decision: Forward) -> Request:
-    """What the peer is asked."""
+    """The request as it is sent to the peer."""
     request = PassOn(context.request) if decision.passes_on else context.request
     return OnBehalf(context.user, request) if context.user else request
 
 
-class _Way:
-    """What is under way to one peer, and how fast it answers."""
+class _PeerLoad:
+    """The number of requests in flight to one peer, and the peer's service rate."""
 
-    __slots__ = ("pace", "under_way")
+    __slots__ = ("in_flight", "rate")
 
     def __init__(self) -> None:
-        self.under_way = 0
-        self.pace = ServiceRate()
+        self.in_flight = 0
+        self.rate = ServiceRate()
 
 
-def _take_out(table: dict[_K, dict[RequestContext, None]], key: _K, context: RequestContext) -> bool:
-    """Whether it was there."""
+def _remove(table: dict[_K, dict[RequestContext, None]], key: _K, context: RequestContext) -> bool:
+    """Remove the request from the table, and return whether it was there."""
     contexts = table.get(key)
     if contexts is None or context not in contexts:
         return False
@@ -189,10 +190,10 @@ def _take_out(table: dict[_K, dict[RequestContext, None]], key: _K, context: Req
     return True
 
 
-def _too_many(context: RequestContext, peer: str, under_way: int) -> Overloaded:
+def _too_many(context: RequestContext, peer: str, in_flight: int) -> Overloaded:
     return Overloaded(
-        f"{under_way} requests are under way to node {peer}, more than it answers in the time that this "
-        "one has; it was not sent, try again later or wait longer",
+        f"{in_flight} requests are in flight to node {peer}, too many for it to respond within this "
+        "request's timeout; the request was not sent, retry later or raise the timeout",
         partition=context.partition,
         node=peer,
     )

@@ -1,7 +1,7 @@
-"""Requests that nobody can serve just now: an election, a lost connection, a hand-over.
+"""Requests that no node can serve right now, because of an election, a lost connection or a handover.
 
-They wait here by partition, a bounded number of them, until somebody can be asked or their deadline comes.
-A request that came from a peer does not wait: the peer routes it anew.
+A bounded number of them wait here, by partition, until there is a route or their deadline passes. A request
+that came from a peer does not wait: the peer routes it again.
 """
 
 from __future__ import annotations
@@ -14,21 +14,21 @@ from allsource.storage.model.errors import AllsourceError, NotOwner, Overloaded,
 
 
 class Parking:
-    """See the module's page."""
+    """The requests that wait for a route."""
 
     def __init__(self, leader_of: Callable[[int], str | None], instruments: Instruments, most: int) -> None:
-        """`leader_of`: who leads a partition, as far as this node knows; a peer is told when its request is
-        sent back. `most`: how many requests may wait."""
+        """`leader_of` returns a partition's leader as this node knows it, as a hint for a peer whose
+        request is sent back. At most `most` requests may wait."""
         self._leader_of = leader_of
         self._instruments = instruments
         self._most = most
         self._contexts: dict[int, list[RequestContext]] = {}
         self._count = 0
         self.is_closed = False
-        """Whether nothing may wait any more: the node is leaving."""
+        """Whether the node is shutting down, so that no request may wait."""
 
     def retry(self, context: RequestContext) -> None:
-        """Take a ticket whose attempt at this node has ended without an answer."""
+        """Park a request whose attempt ended without a response, or fail it if it cannot wait."""
         if context.reply is None:
             return
         if context.forwarded:
@@ -37,7 +37,7 @@ class Parking:
             self._refuse(context, leaving())
         elif self._count >= self._most:
             full = Overloaded(
-                f"partition {context.partition} has no owner just now, and too many requests wait for one",
+                f"partition {context.partition} has no leader, and too many requests are waiting for one",
                 partition=context.partition,
             )
             self._refuse(context, full)
@@ -46,7 +46,7 @@ class Parking:
             self._contexts.setdefault(_key(context), []).append(context)
 
     def send_back(self, context: RequestContext) -> None:
-        """It came from a peer, and this node is not the one to ask: let the peer route it anew."""
+        """Tell the peer that forwarded this request to route it again."""
         partition = context.partition
         context.refuse(
             NotOwner(
@@ -57,20 +57,20 @@ class Parking:
         )
 
     def partitions(self) -> list[int]:
-        """The partitions whose owner is waited for."""
+        """The partitions with requests that wait for a leader."""
         return [key for key in self._contexts if key >= 0]
 
     def take(self, partition: int) -> Sequence[RequestContext]:
-        """Let all go that wait for the partition's owner."""
+        """Remove and return the requests that wait for the partition's leader."""
         return self._take(partition)
 
     def take_local(self) -> list[RequestContext]:
-        """Let all local reads go, of any partition."""
+        """Remove and return the local reads of all partitions."""
         return [context for key in list(self._contexts) if key < 0 for context in self._take(key)]
 
     def refuse(self, partition: int, error: AllsourceError) -> None:
-        """Refuse, definitely, all that wait for the partition's owner, except those in doubt: an earlier
-        attempt may have been stored."""
+        """Fail the requests that wait for the partition's leader with a definite error. Appends in doubt
+        keep waiting, because an earlier attempt may have been stored."""
         for context in self._take(partition):
             if context.reply is None:
                 continue
@@ -80,7 +80,7 @@ class Parking:
                 self._refuse(context, error)
 
     def close(self) -> None:
-        """Refuse all that wait, and whatever comes."""
+        """Fail all waiting requests, and any that arrive later."""
         self.is_closed = True
         for key in list(self._contexts):
             for context in self._take(key):
@@ -96,10 +96,10 @@ class Parking:
 
 
 def leaving() -> ShuttingDown:
-    """What a node that shuts down says to whatever it is asked."""
+    """The error for every request to a node that is shutting down."""
     return ShuttingDown("this node is shutting down; ask another one")
 
 
 def _key(context: RequestContext) -> int:
-    """Local reads, which any replica can serve, are kept apart."""
+    """The request's table key. Local reads, which any replica can serve, have negative keys."""
     return ~context.partition if context.local else context.partition

@@ -1,8 +1,8 @@
-"""Requests that are to be tried anew: all of them soon, but not all in one turn of the loop.
+"""Spreads the retries of many requests over several loop iterations.
 
-An election that ends, a link that breaks and a leadership that moves may each set free every request
-that waited for it. To route, encode or refuse one takes microseconds, and there may be tens of
-thousands; so they are begun in order, as many in each turn as its budget allows (`cluster.budgets.time_slices`).
+The end of an election, a broken link or a leadership transfer can release tens of thousands of requests at
+once. Routing, encoding or rejecting each takes microseconds. So they restart in order, as many per
+iteration as the time budget allows (`cluster.budgets.time_slices`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _AT_ONCE = 32
 
 
 class RetryQueue:
-    """See the module's page. `start` begins an attempt of one ticket."""
+    """A FIFO queue of requests to retry. `start` starts one request's next attempt."""
 
     def __init__(self, turns: Scheduler, start: Callable[[RequestContext], None]) -> None:
         self._turns = turns
@@ -25,13 +25,13 @@ class RetryQueue:
         self._contexts: deque[RequestContext] = deque()
 
     def add(self, contexts: Iterable[RequestContext]) -> None:
-        """Have attempts of these begin when it is their turn; at once, if there is time."""
+        """Queue these requests. They start at once if the current time slice allows."""
         self._contexts.extend(contexts)
         if self._contexts:
             self._turns.add(self)
 
     def step(self) -> bool:
-        """Begin a few (`turns.Worker`)."""
+        """Start a few attempts (`time_slices.Worker`)."""
         contexts = self._contexts
         for _ in range(min(len(contexts), _AT_ONCE)):
             context = contexts.popleft()

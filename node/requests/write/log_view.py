@@ -1,8 +1,7 @@
-"""`LogView`: a partition's log as its owner must see it to decide about the next append.
+"""A partition's log as its leader must see it to decide the next append.
 
-The decision is `storage.model.append`'s. It is put to the log *with what is not committed yet*, and with
-what was decided in this turn and is not even proposed, because a second append must line up behind the
-first before the first is confirmed.
+`storage.model.append` makes the decision. Its input must include uncommitted entries, and appends that are
+decided but not yet proposed, because a second append is ordered after the first before the first commits.
 """
 
 from __future__ import annotations
@@ -15,7 +14,8 @@ from allsource.storage.model.partition import tag_of
 from allsource.storage.model.recent import Recent
 
 HEADS_MAX = 4096
-"""Stream heads remembered for each partition, in each of two generations; and as many tags and marks."""
+"""Stream heads cached per partition, in each of two generations. The same limit applies to tags and
+marks."""
 
 
 class Indexes(Protocol):
@@ -31,12 +31,12 @@ class Indexes(Protocol):
 
 
 class LogView:
-    """The newest stream heads, tag numbers, marks and event ids of one partition at its owner, uncommitted
-    ones included: the `append.Log` of the owner.
+    """The leader's `append.Log`: one partition's newest stream heads, tag numbers, marks and event ids,
+    including uncommitted ones.
 
-    Invariant: what it says equals a replay of the log in the core's memory, and of what was `decided` and
-    is about to be proposed. Storage has the log up to the last turn's write; what came since is kept here
-    until `written`. What it remembers beyond that saves a look into storage.
+    Invariant: the view equals a replay of the core's in-memory log, followed by the appends passed to
+    `decided` that are about to be proposed. Storage holds the log up to the last write, and this class
+    holds everything newer until `written`. Whatever else it holds is a cache.
     """
 
     __slots__ = ("_heads", "_ids", "_indexes", "_is_ahead", "_marks", "_tags", "partition")
@@ -49,20 +49,20 @@ class LogView:
         self._marks: Recent[str, MarkAt] = Recent(HEADS_MAX)
         self._ids: dict[bytes, Place] = {}
         self._is_ahead = False
-        """Something is here alone, which storage does not have."""
+        """Whether the view holds state that storage does not have yet."""
 
     def head(self, stream: str) -> tuple[int, int]:
-        """`(version, index of the entry that holds it)`; zeros if there is no such stream."""
+        """`(version, index of the entry that holds it)`, or zeros if the stream does not exist."""
         found = self._heads[stream]
         if found is None:
             head = self._indexes.head(self.partition, stream)
-            if not self._is_ahead:  # appends that are all refused bring no `written`
+            if not self._is_ahead:  # `written` is not called if every append is rejected
                 self._heads.age()
             found = self._heads[stream] = (head.version, head.index) if head is not None else (0, 0)
         return found
 
     def tag(self, tag: str) -> tuple[int, int]:
-        """`(newest number, index of the entry that holds it)`; zeros if the tag has no event."""
+        """`(newest number, index of the entry that holds it)`, or zeros if the tag has no events."""
         found = self._tags[tag]
         if found is None:
             head = self._indexes.tag_head(self.partition, tag)
@@ -72,7 +72,7 @@ class LogView:
         return found
 
     def mark(self, name: str) -> MarkAt | None:
-        """The mark as the newest append left it, None if none ever moved it."""
+        """The mark's newest state, or None if it was never moved."""
         found = self._marks[name]
         if found is None:
             found = self._indexes.mark(self.partition, name)
@@ -83,14 +83,14 @@ class LogView:
         return found
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:
-        """Where the append is one of whose parts has this first event id."""
+        """Where the append is that has a part with this first event id, or None."""
         found = self._ids.get(first_event_id)
         if found is None:
             found = self._indexes.place_of_append(self.partition, first_event_id)
         return found
 
     def decided(self, new: NewAppend, place: Place) -> None:
-        """This append will be at that place; storage gets it with this turn's write."""
+        """Record an append that will be at `place`. Storage receives it with the next write."""
         index = place.index
         heads, ids = self._heads, self._ids
         self._is_ahead = True
@@ -103,12 +103,12 @@ class LogView:
             self._marks[name] = MarkAt(position, generation, index, place.ordinal)
 
     def proposed(self, entry: Entry) -> None:
-        """All that an entry holds which storage does not have."""
+        """Record all the appends of an entry that storage may not have yet."""
         for ordinal, append in enumerate(entry.appends):
             self.decided(NewAppend(append, ()), Place(entry.index, ordinal))
 
     def written(self) -> None:
-        """Storage has everything that was decided before."""
+        """Note that storage now holds everything decided so far."""
         self._ids.clear()
         self._is_ahead = False
         self._heads.age()
@@ -118,7 +118,7 @@ class LogView:
             self._marks.age()
 
     def forget(self) -> None:
-        """Leadership changed: others may have truncated or appended."""
+        """Clear the view after a change of leadership: another leader may have truncated or appended."""
         self._heads.clear()
         self._tags.clear()
         self._marks.clear()

@@ -1,8 +1,8 @@
-"""What a partition's owner has under way: the group that is open, and answers that wait for a majority.
+"""A partition's appends in flight at its leader: the open batch, and the entries that wait for a quorum.
 
-All appends that one turn decides for a partition become one entry (`storage.model.entry`), as far as they
-fit: a *group*. Until it is proposed its appends are nowhere but here and in the `LogView`; then they wait
-as one `Proposed`, and each is answered for itself.
+The appends accepted for a partition in one loop iteration form a *batch*, as far as they fit, and a batch
+becomes one entry (`storage.model.entry`). Until it is proposed, its appends exist only here and in the
+`LogView`. Then they wait as one `Proposed`, and each gets its own response.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ from allsource.storage.model.history import ORIGIN, stamped
 from allsource.storage.model.packing import new_tuple
 
 GROUP_BYTES_MAX = 256 << 10
-"""What a group's appends add to a record at most. One append that is larger has an entry of its own: so no
-entry is larger than an append or a group may be."""
+"""The most bytes that a batch adds to a record. A larger append gets an entry of its own, so an entry never
+exceeds the larger of the two limits."""
 GROUP_APPENDS_MAX: int = 1_024
-_PART_ROOM = 64
-"""Bytes of a part's head, or a mark, beside its names; about."""
+_PART_OVERHEAD = 64
+"""Approximate size of a part's header or of a mark, without its names."""
 
 
 class WaitingRetry(NamedTuple):
     """A retry of an append that is in the log and not committed yet."""
 
     term: int | None
-    """Of the entry, when the retry came."""
+    """The entry's term when the retry arrived."""
     place: Place
     context: RequestContext
 
 
 class Proposed:
-    """An entry that waits for a majority, and who waits for its appends, in the order of them."""
+    """An entry that waits for a quorum, and the request for each of its appends, in the same order."""
 
     __slots__ = ("_answered", "_contexts", "_position", "entry")
 
@@ -48,16 +48,15 @@ class Proposed:
         self._position = entry.first_position
 
     def __len__(self) -> int:
-        """How many wait."""
+        """The number of requests still waiting."""
         return len(self._contexts) - self._answered
 
     def unanswered(self) -> list[RequestContext]:
-        """Those who wait."""
+        """The requests still waiting."""
         return self._contexts[self._answered :]
 
     def answers(self, most: int, history: int = ORIGIN) -> list[tuple[RequestContext, AppendResult]]:
-        """The answers of the next `most` appends, each its own; they do not wait any more.
-        `history`: that of the entry."""
+        """Remove up to `most` waiting requests, and return each with its result. `history`: the entry's."""
         entry, position = self.entry, self._position
         index = stamped(entry.index, history)
         first = self._answered
@@ -73,7 +72,10 @@ class Proposed:
 
 
 class PendingAppends:
-    """See the module's page. `answer` gives some of the answers, and says whether more can be given."""
+    """One partition's open batch, proposed entries and waiting retries.
+
+    `answer` sends some of the responses that are due, and returns whether more are due.
+    """
 
     __slots__ = (
         "_answer",
@@ -92,30 +94,30 @@ class PendingAppends:
         self.view = view
         self._answer = answer
         self.commit = 0
-        """Up to which index everything is committed, and is to be answered."""
+        """The commit index. Appends up to it are due a response."""
         self.pending: deque[Proposed] = deque()
-        """Indexes only grow within a term, so commits pop from the left."""
+        """Proposed entries. Indexes only grow within a term, so commits pop from the left."""
         self.waiting: list[WaitingRetry] = []
         self.is_open = False
-        """Whether something was decided that is not proposed yet."""
+        """Whether there is a batch that is not proposed yet."""
         self.index = 0
-        """The index that the open group will have."""
+        """The log index that the open batch will have."""
         self._appends: list[NewAppend] = []
         self._contexts: list[RequestContext] = []
         self._size = 0
 
     def step(self) -> bool:
-        """Answer some (`turns.Worker`)."""
+        """Send some responses (`time_slices.Worker`)."""
         return self._answer(self)
 
-    # -- the open group
+    # -- the open batch
 
     def has_room(self, size: int) -> bool:
-        """Whether an append of this size still fits into the open group."""
+        """Whether an append of this size still fits into the open batch."""
         return self._size + size <= GROUP_BYTES_MAX and len(self._appends) < GROUP_APPENDS_MAX
 
     def join(self, new: NewAppend, context: RequestContext, size: int) -> None:
-        """Add an append that was decided, to be proposed at `index`."""
+        """Add an accepted append to the batch that will be proposed at `index`."""
         self.view.decided(new, new_tuple(Place, (self.index, len(self._appends))))
         self._appends.append(new)
         self._contexts.append(context)
@@ -123,31 +125,32 @@ class PendingAppends:
         self.is_open = True
 
     def close(self) -> tuple[list[NewAppend], list[RequestContext]]:
-        """The group as it is; from now on there is none."""
-        group = self._appends, self._contexts
+        """Close the open batch, and return its appends and their requests."""
+        batch = self._appends, self._contexts
         self._appends, self._contexts, self._size = [], [], 0
         self.is_open = False
-        return group
+        return batch
 
     def drop(self, term_at: Callable[[int, int], int | None]) -> list[RequestContext]:
-        """Give the open group up, with what the view knows of it; those who waited for it. `term_at`: the
+        """Discard the open batch, remove it from the view, and return its requests. `term_at` returns the
         term of a partition's entry in this node's log."""
         _, contexts = self.close()
         self.view.forget()
-        for proposed in self.pending:  # of this turn perhaps, and then storage does not have it
+        for proposed in self.pending:  # storage may not have these yet
             if term_at(self.view.partition, proposed.entry.index) == proposed.entry.term:
                 self.view.proposed(proposed.entry)
         return contexts
 
     def under_way(self) -> int:
-        """How many wait here."""
+        """The number of requests waiting here."""
         return sum(map(len, self.pending)) + len(self.waiting) + len(self._contexts)
 
 
 def size_in_record(new: NewAppend) -> int:
-    """About what an append adds to a record: bytes of its chunks, and of its heads, which may be more."""
+    """Approximate bytes that an append adds to a record: its chunks and its headers, which can be
+    larger."""
     parts, marks, data = new.append.parts, new.append.marks, new.data
-    size = _PART_ROOM * (len(parts) + len(marks))
+    size = _PART_OVERHEAD * (len(parts) + len(marks))
     for chunk in data:
         size += len(chunk)
     for part in parts:

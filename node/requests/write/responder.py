@@ -1,10 +1,11 @@
-"""Answers to appends that are in the log, as soon as they are committed.
+"""Responds to proposed appends as soon as they are committed.
 
-Invariant: an append is answered as committed only if the entry that is committed at its index is its own,
-term and all (RULES.md rules 6 and 32), and with its own place in that entry. A leadership that ends takes
-all its waiting answers with it: they become "in doubt" and are routed anew with the same event ids, never
-guessed. The two do not rest on each other: answers are right even if the news that a leadership ended
-never came.
+Invariant: an append is reported as committed only if the entry committed at its index is the one that was
+proposed, with the same term (RULES.md rules 6 and 32). The response gives its own place in that entry.
+
+When a leadership ends, all its waiting appends become "in doubt" and are routed again with the same event
+ids. The two safeguards are independent: responses are correct even if the end of a leadership is never
+reported.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ from allsource.storage.model.errors import AllsourceError, Corrupt
 from allsource.storage.model.history import Lineage, current_history, history_at
 
 ANSWERED_AT_ONCE = 64
-"""Appends answered in one step of a turn."""
+"""Appends that get their response in one step of a time slice."""
 
 
 class Confirmer(Protocol):
-    """What answers are asked of consensus; `Driver` has it."""
+    """What the responder needs from consensus. `Driver` implements it."""
 
     def commit_index(self, partition: int) -> int: ...
 
@@ -46,15 +47,18 @@ class Confirmer(Protocol):
 
 
 class Responder:
-    """See the module's page. `retry` is given tickets whose attempt here has ended without an answer;
-    `turns` is the budget for giving answers, of which one commit may allow tens of thousands."""
+    """Sends the responses to appends, including retries of appends that are already in the log.
+
+    `retry` receives requests whose attempt here ended without a response. `turns` spreads the work over
+    loop iterations, because one commit can complete tens of thousands of appends.
+    """
 
     def __init__(
         self,
         core: Confirmer,
         entries: RecentEntries,
         queue: LockFreeEventQueue[RequestContext],
-        pace: ServiceRate,
+        rate: ServiceRate,
         instruments: Instruments,
         *,
         retry: Callable[[RequestContext], None],
@@ -64,36 +68,36 @@ class Responder:
         self._core = core
         self._entries = entries
         self._queue = queue
-        self._pace = pace
+        self._rate = rate
         self._instruments = instruments
         self._retry = retry
         self._now_us = now_us
         self._turns = turns
         self.pending_count = 0
-        """Appends that are decided and wait for a majority."""
+        """The number of accepted appends that wait for a quorum."""
 
     def unanswered(self) -> int:
-        """How many appends are in the queue, or wait for a majority."""
+        """How many appends are queued or waiting for a quorum."""
         return len(self._queue) + self.pending_count
 
-    def committed(self, lane: PendingAppends, commit: int) -> None:
-        """Everything up to `commit` is committed: answer what waited for it, when it is its turn."""
-        lane.commit = commit
-        if lane.pending or lane.waiting:
-            self._turns.add(lane)
+    def committed(self, backlog: PendingAppends, commit: int) -> None:
+        """Record the new commit index, and schedule the responses that waited for it."""
+        backlog.commit = commit
+        if backlog.pending or backlog.waiting:
+            self._turns.add(backlog)
 
-    def answer(self, lane: PendingAppends) -> bool:
-        """Answer some of what is committed, oldest first. True if more of it is left."""
-        if lane.pending and lane.pending[0].entry.index <= lane.commit:
-            self._answer_pending(lane)
-            if lane.pending and lane.pending[0].entry.index <= lane.commit:
+    def answer(self, backlog: PendingAppends) -> bool:
+        """Respond to some committed appends, oldest first. Returns True if more are due."""
+        if backlog.pending and backlog.pending[0].entry.index <= backlog.commit:
+            self._answer_pending(backlog)
+            if backlog.pending and backlog.pending[0].entry.index <= backlog.commit:
                 return True
-        if lane.waiting:
-            self._answer_waiting(lane)
+        if backlog.waiting:
+            self._answer_waiting(backlog)
         return False
 
-    def _answer_pending(self, lane: PendingAppends) -> None:
-        pending, partition, commit = lane.pending, lane.view.partition, lane.commit
+    def _answer_pending(self, backlog: PendingAppends) -> None:
+        pending, partition, commit = backlog.pending, backlog.view.partition, backlog.commit
         now = self._now_us()
         waited = self._instruments.append_waited
         term_at = self._core.entry_term
@@ -103,8 +107,8 @@ class Responder:
         while pending and pending[0].entry.index <= commit and taken < ANSWERED_AT_ONCE:
             proposed = pending[0]
             entry = proposed.entry
-            # The newest committed entry is in the log of its term. What this node proposed earlier in that
-            # very term is in the same log; what it proposed in an older term has to be looked up.
+            # If the newest committed entry has the same term, this node proposed both, so they are in the
+            # same log. An entry from an older term has to be looked up.
             if entry.term != term and term_at(partition, entry.index) != entry.term:
                 pending.popleft()
                 taken += len(proposed)
@@ -125,55 +129,57 @@ class Responder:
         if len(self._queue):
             self._core.schedule()
         self._instruments.appended(appends, events, size)
-        self._pace.served(taken, self.unanswered(), now)
+        self._rate.served(taken, self.unanswered(), now)
 
-    def _answer_waiting(self, lane: PendingAppends) -> None:
-        waiting, lane.waiting = lane.waiting, []
+    def _answer_waiting(self, backlog: PendingAppends) -> None:
+        waiting, backlog.waiting = backlog.waiting, []
         for retry in waiting:
-            if retry.place.index > lane.commit:
-                lane.waiting.append(retry)
-            elif self._core.entry_term(lane.view.partition, retry.place.index) == retry.term:
+            if retry.place.index > backlog.commit:
+                backlog.waiting.append(retry)
+            elif self._core.entry_term(backlog.view.partition, retry.place.index) == retry.term:
                 self._answer_again(retry.place, retry.context)
             else:
                 self._lose([retry.context])
 
-    def changed(self, lane: PendingAppends, change: RoleChange) -> None:
-        """The group's role, term or leader changed. Answers that wait on an older leadership are in doubt
-        now; what the lane remembers of the log may be truncated by others."""
-        while self.answer(lane):  # what is committed is so whoever leads
+    def changed(self, backlog: PendingAppends, change: RoleChange) -> None:
+        """Handle a change of the Raft group's role, term or leader. Appends from an earlier leadership are
+        now in doubt, and the cached view of the log may be stale."""
+        while self.answer(backlog):  # committed entries stay committed under any leader
             pass
         leads_in = change.term if change.role == Role.LEADER else None
-        pending, lane.pending = lane.pending, deque()
+        pending, backlog.pending = backlog.pending, deque()
         lost: list[RequestContext] = []
-        for proposed in pending:  # the pump may have proposed in a new term before its beginning is told
+        for proposed in pending:  # the batcher can propose in a new term before this call
             if proposed.entry.term == leads_in:
-                lane.pending.append(proposed)
+                backlog.pending.append(proposed)
             else:
                 lost += proposed.unanswered()
-        if not lane.pending:
-            lane.view.forget()
+        if not backlog.pending:
+            backlog.view.forget()
         self.pending_count -= len(lost)
         self._core.schedule()
-        waiting, lane.waiting = lane.waiting, []
+        waiting, backlog.waiting = backlog.waiting, []
         self._lose(lost + [retry.context for retry in waiting])
 
     def _lose(self, contexts: list[RequestContext]) -> None:
-        """Their attempts here have ended without an answer: they are in doubt, and routed anew."""
+        """Mark these requests as in doubt, and route them again."""
         for context in contexts:
             context.lost()
             self._retry(context)
 
-    def again(self, lane: PendingAppends, place: Place, context: RequestContext) -> None:
-        """Answer a retry from the entry that holds its append, as soon as that is committed."""
+    def again(self, backlog: PendingAppends, place: Place, context: RequestContext) -> None:
+        """Respond to a retry from the entry that holds its append, once that entry is committed."""
         partition = context.partition
         if place.index > self._core.commit_index(partition):
             context.out = True
-            lane.waiting.append(WaitingRetry(self._core.entry_term(partition, place.index), place, context))
+            backlog.waiting.append(
+                WaitingRetry(self._core.entry_term(partition, place.index), place, context)
+            )
         else:
             self._answer_again(place, context)
 
     def _answer_again(self, place: Place, context: RequestContext) -> None:
-        """Answer for the one append at `place`, whatever else its entry holds."""
+        """Respond with the result of the one append at `place`, not of its whole entry."""
         if context.reply is not None:
             request = context.request
             assert isinstance(request, AppendRequest)
@@ -193,6 +199,6 @@ class Responder:
                 context.finish(answer)
 
     def refuse(self, context: RequestContext, error: AllsourceError) -> None:
-        """Answer with an error of the present attempt."""
-        if context.reply is not None:  # or it was told at its deadline
+        """Fail a request with the current attempt's error."""
+        if context.reply is not None:  # otherwise it has already timed out
             self._instruments.refused(context.refuse(error))

@@ -1,39 +1,38 @@
-"""How fast a queue is served just now, and so how long a newcomer would wait.
+"""Estimates a queue's current service rate, and from it the delay for a new request (load shedding).
 
-A queue that its deadline cannot serve is too long: what waits in it costs memory and work, ends as
-"unknown", and keeps the loop from its beats. So a newcomer is told at once, definitely, that it would
-not be served in time.
+A request that cannot be served before its deadline costs memory and work, delays heartbeats, and ends with
+an unknown outcome. It is better rejected at once, with a definite error.
 
-The pace is how much was served in a window. It is believed only if at no moment of the window less was
-left over than was served in all of it: then the node did all that it could. A node that served all there
-was could have done more, nobody knows how much, so it refuses nothing; also if a crowd has come since. What
-is served comes in crowds too, behind a sync or a long turn, and a window may end after the first of one. So
-the faster of two windows in a row counts.
+The rate is measured over a window, and counts only if the node was saturated: throughout the window, the
+backlog was at least as large as the number served in it. A node that kept up has unknown spare capacity, so
+it rejects nothing, even if a burst has arrived since. Completions also come in bursts, after a sync or a
+long loop iteration, and a window can end at the start of one. So the faster of two consecutive windows is
+used.
 """
 
 from __future__ import annotations
 
 WINDOW_US = 50_000
-"""Over how long it is measured. Waits shorter than this are of no interest."""
+"""The length of a measuring window. Shorter delays do not matter."""
 
 
 class ServiceRate:
-    """See the module's page. Times in microseconds of one monotonic clock."""
+    """The measured rate of one queue. Times are microseconds of one monotonic clock."""
 
     __slots__ = ("_before", "_began_us", "_lowest", "_served", "per_us")
 
     def __init__(self) -> None:
         self.per_us: float | None = None
-        """Served in a microsecond; None while nothing has to wait for long."""
+        """Requests served per microsecond, or None while the queue is not saturated."""
         self._before: float | None = None
-        """What the last window said."""
+        """The rate in the previous window."""
         self._began_us = -1
         self._served = 0
         self._lowest = 0
-        """The least that was left over since the window began."""
+        """The smallest backlog in the current window."""
 
     def served(self, count: int, left: int, now_us: int) -> None:
-        """So many were served since the last call, and so many are left."""
+        """Record that `count` requests were served since the last call, and that `left` remain."""
         if not left:
             self._began_us = -1
             self.per_us = self._before = None
@@ -55,5 +54,5 @@ class ServiceRate:
         self._began_us, self._served, self._lowest = now_us, 0, left
 
     def wait_us(self, length: int) -> int:
-        """How long the last of so many waits, about."""
+        """The estimated delay of the last of `length` queued requests."""
         return 0 if self.per_us is None else int(length / self.per_us)

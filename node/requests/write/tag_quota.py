@@ -1,8 +1,8 @@
-"""How much a user may store under one tag (`tag_bytes` in the file of users), and how much it has.
+"""The quota on the bytes that a user may store under one tag (`tag_bytes` in the users file).
 
-The sum is a mark of the partition, which each append of the user moves as it happens. So every replica has
-it, whoever leads next goes on with it, and what is truncated does not count. Only users that have the limit
-are counted, from their first append under it on.
+The total is a mark in the partition, and each of the user's appends advances it atomically. So it is
+replicated, survives a change of leader, and does not count truncated entries. Only users with a quota are
+counted, starting with their first append under the quota.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ LIMIT = "tag_bytes"
 
 
 class Marks(Protocol):
-    """The part of a `LogView` that it reads."""
+    """The part of `LogView` that the quota check reads."""
 
     def mark(self, name: str) -> MarkAt | None: ...
 
 
 def mark_of(user: str, tag: str) -> str:
-    """The mark whose position is how many bytes the user has stored under the tag."""
+    """The name of the mark whose position is the number of bytes that the user has stored under the tag."""
     name = f"{OWN}stored/{user}/{tag}"
     if len(name.encode()) <= STREAM_ID_BYTES_MAX:
         return name
@@ -33,8 +33,8 @@ def mark_of(user: str, tag: str) -> str:
 
 
 def counted(new: NewAppend, user: str, bytes_max: int, marks: Marks) -> NewAppend:
-    """The append as it adds to the user's sums. Raises `AccessDenied` if one of them would be more than
-    `bytes_max`."""
+    """The append, with marks added that update the user's totals. Raises `AccessDenied` if a total would
+    exceed `bytes_max`."""
     added: dict[str, int] = {}
     for part in new.append.parts:
         if part.first_tag_number:
@@ -48,7 +48,7 @@ def counted(new: NewAppend, user: str, bytes_max: int, marks: Marks) -> NewAppen
         if stored + size > bytes_max:
             raise AccessDenied(
                 f"user {user} may store {bytes_max} bytes under a tag, and has stored {stored} under "
-                f"{tag!r}: {size} more are too many",
+                f"{tag!r}: another {size} bytes would exceed the quota",
                 limit=LIMIT,
                 tag=tag,
                 stored=stored,

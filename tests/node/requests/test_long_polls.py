@@ -232,7 +232,7 @@ def test_a_replica_without_news_sends_them_away(log: Log) -> None:
     log.reads.watchers.look()
     (error,) = waiting
     assert isinstance(error, Unavailable)
-    assert "hears no news" in error.message
+    assert "not receiving updates" in error.message
 
 
 def test_a_replica_that_gets_on_but_does_not_keep_up_sends_them_away(log: Log) -> None:

@@ -345,7 +345,7 @@ def test_the_reads_of_a_connection_that_has_ended_cost_nothing() -> None:
     slow.log.reads.eased(gone)
     assert slow.served == 0
     assert all(context.reply is None for context in contexts)
-    assert not slow.log.reads._lanes
+    assert not slow.log.reads._queues
 
 
 def test_too_many_reads_that_wait_are_seen_before_any_work(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -745,7 +745,7 @@ async def test_no_more_is_sent_to_a_peer_than_it_answers(monkeypatch: pytest.Mon
         for named in kept:
             assert named["timeout_ms"] < 190, "the owner's word arrives before this node must guess"
             named["reply"](NoOwner("too late"))
-        await until(lambda: not cluster.members[other].service._forwarding._ways[owner].under_way)
+        await until(lambda: not cluster.members[other].service._forwarding._loads[owner].in_flight)
         assert isinstance(await cluster.ask(other, append((stream, events()))), AppendResult)
 
 
