@@ -1,15 +1,19 @@
-"""storage: events on a disk, and nothing about clusters.
+"""storage: stores events on one machine. It has no knowledge of clusters.
 
-What lives here
-    model/      what an event is, where it belongs, what a log record says: pure
-    interface   what a node asks of its storage, and the promises that go with it
-    memory · rocksdb/ · postgres/
-                the backends; `open` opens one by its name
-    files/      data directories, checkpoints of them, disks that are full
-    migration/  converts what log format 1 stored, for every backend
-    embedded/   the event store without any cluster; `repository` opens one by its URL
+Modules
+    model/          events, partitioning and the log format, as pure code
+    interface       the `Storage` protocol that a node uses, and its guarantees
+    memory          the in-memory backend
+    rocksdb/        the RocksDB backend
+    postgres/       the PostgreSQL backend and repository
+    open            opens a backend by name
+    files/          data directories, checkpoints, fsync and full disks
+    migration/      converts data of log format 1, for every backend
+    embedded/       the event store as a library, without a cluster
+    repository      opens a repository by URL
+    subscriptions/  subscriptions, for repositories and the cluster client
 
-Each backend on its own, to be pasted into ``python -m asyncio``::
+One example per backend, to paste into ``python -m asyncio``::
 
     from allsource.storage.model.events import NewEvent
     from allsource.storage.repository import open_repository
@@ -26,33 +30,35 @@ Each backend on its own, to be pasted into ``python -m asyncio``::
         await events.append_to_stream("order-1", [NewEvent.json("OrderPlaced", {"total": 42})], "no_stream")
         print([event.json() for event in await events.read_stream("order-1")])
 
-What may not
-    Sockets, other nodes, terms beyond storing them; asyncio only in `embedded`, in `postgres`, and where
-    the sync thread tells its loop (`files.sync_thread`). This room imports nothing of ours but itself and
-    `config.schema` and `config.compat`; the pure modules no clock and no I/O.
+Constraints
+    This package does not talk to other nodes. It stores Raft terms but does not act on them. It uses
+    asyncio only in `embedded`, `postgres`, `subscriptions` and `files.sync_thread`. From the rest of
+    allsource it imports only `config.schema` and `config.compat`. The pure modules do no I/O.
 
 Trade-offs
-    *The log is the event store.* There is no second copy of the events by stream: a stream is read
-    through an index of slices. One write instead of two, and they cannot disagree; in return a stream
-    that is spread over many entries costs one lookup for each.
+    *The log is the event store.* Events are not stored a second time by stream: a stream is read through an
+    index of slices. That saves a write, and no two copies can disagree. The cost is one lookup for each
+    entry that holds part of the stream.
 
-    *Nothing is written over.* A stream's creation is written once; its newest version, a tag's newest
-    number and a mark are what their last slice or move says. A write asks nothing, a truncation deletes;
-    in return the first look at a stream is a search. The owner keeps the heads that it used last in memory.
+    *Rows are never overwritten.* A stream's creation is written once. Its newest version, a tag's newest
+    number and a mark's position come from the last slice or move. A write needs no read, and a truncation
+    only deletes. The cost is a seek on the first access to a stream, so recently used stream heads are
+    cached.
 
-    *A tag is numbered where its events are.* All streams with one `{tag}` are in one partition, whose owner
-    gives the numbers with the versions: no second sequence that could disagree.
+    *A tag is numbered in its partition.* All streams with the same `{tag}` are in one partition, whose
+    leader assigns tag numbers together with versions. No second sequence can disagree.
 
-    *RocksDB recovers up to the first broken record, and a mark of our own says whether that is far
-    enough.* Its own modes either refuse to start after a power cut or overlook a log that was cut short
-    (`rocksdb.database`, `files.synced`).
+    *RocksDB recovers up to the first corrupt record, and a separate sync marker shows whether that is far
+    enough.* RocksDB's own recovery modes either fail after a power loss or overlook a truncated log
+    (`rocksdb.opening`, `files.synced`).
 
-    *Nothing slows the writer.* RocksDB's stall triggers are off; `pressure` refuses new appends instead,
-    long before (`rocksdb.pressure`).
+    *Writes never stall.* RocksDB's stall triggers are disabled. `rocksdb.pressure` rejects new appends long
+    before they would fire.
 
-    *A checkpoint is for reading, never for restarting a node.* It has forgotten votes and acknowledgements
-    that were given after it (RULES.md rule 9), so its FORMAT says what it is, and only a repository
-    opens it. `await events.checkpoint(path)` makes one; opening `path` is the restore.
+    *A node never restarts from a checkpoint.* A checkpoint lacks the votes and acknowledgements that the
+    node gave later (RULES.md rule 9), so its FORMAT file identifies it as a checkpoint. `await
+    events.checkpoint(path)` creates one. A repository opens `path` directly, and `allsource restore` builds
+    a new cluster from checkpoints.
 """
 
 from allsource.config import compat

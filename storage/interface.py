@@ -1,27 +1,27 @@
-"""What a node asks of its storage: one replicated log per partition, and its indexes.
+"""The storage interface of a node: one replicated log per partition, and its indexes.
 
-`Storage` is what stands between consensus and a disk. Its promises, which every backend keeps and
-`tests/storage/contract.py` proves:
+`Storage` sits between consensus and the disk. Every backend gives these guarantees, which
+`tests/storage/contract.py` checks:
 
-* **Atomic.** One `write` call changes logs, indexes and hard states of all its partitions together,
-  truncation included. After a crash either all of it is there or nothing.
-* **Ordered.** What `write` was given later is never there without what it was given earlier.
-* **Visible at once.** Reads see what `write` was given as soon as it returns, synced or not.
-* **Durable after `sync`.** When `sync` returns, everything written before it *began* survives a
-  power cut. A `sync` that fails raises; the process must then exit and never call it again
-  (RULES.md rule 16: a kernel may report a failed write-back once and forget it).
-* **Durable from the start.** What a newly opened storage shows survives a power cut, also what an earlier
-  process wrote and was killed before it could sync: a replica counts all that it finds as durable.
-* **One partition more.** Partitions 0 to `partition_count`, inclusive: the last one is the control
-  partition, which holds the stream `$cluster` (`model.partition`).
-* **Indexes are the log.** Stream heads, event ids, the version index, tag numbers and marks always equal a
-  replay of the log, also after a truncation.
+* **Atomic.** One `write` call changes the logs, indexes and hard states of all its partitions together,
+  including truncations. After a crash, either all of it is stored or none of it.
+* **Ordered.** A write is never stored without all earlier writes.
+* **Visible at once.** Reads see a write as soon as `write` returns, whether or not it is synced.
+* **Durable after `sync`.** When `sync` returns, everything written before it *began* survives a power loss.
+  If `sync` raises, the process must exit without calling it again (RULES.md rule 16: a kernel may report a
+  failed write-back only once).
+* **Durable from the start.** Everything in a newly opened storage survives a power loss, including what a
+  killed process wrote but did not sync. A replica treats all that it finds as durable.
+* **One extra partition.** Partitions are numbered 0 to `partition_count`, inclusive. The last is the
+  control partition, which holds the stream `$cluster` (`model.partition`).
+* **Indexes match the log.** Stream heads, event ids, the version index, tag numbers and marks always equal
+  a replay of the log, even after a truncation.
 
-Threads: `sync` is called in one thread of its own, one call at a time (a `sync_is_short` one perhaps in
-the other thread), and `checkpoint` in one of its own too. Everything else is called from one other thread.
-Calls are short (microseconds to a millisecond): they run on the event loop.
+Threads: `sync` runs in a dedicated thread, one call at a time, unless `sync_is_short` allows it on the
+event loop. `checkpoint` also runs in its own thread. All other methods run on the event loop, and must take
+no more than about a millisecond.
 
-The values that it takes and gives are in `model.log` and `model.identity`.
+The argument and result types are in `model.log` and `model.identity`.
 """
 
 from __future__ import annotations
@@ -46,52 +46,55 @@ from allsource.storage.model.log import (
 from allsource.storage.model.priority import Priority, priority_of
 
 INDEX_MAX = 2**63 - 1
-"""More than any log index."""
+"""An upper bound for log indexes."""
 
 
 class Refusal(NamedTuple):
-    """Why new appends should be refused now."""
+    """The reason why new appends must be rejected now."""
 
     error: type[DiskFull] | type[Overloaded]
-    """As what: there is no room, or the disk does not keep up."""
+    """The error to raise: the disk is full, or cannot keep up."""
     reason: str
     up_to: Priority = Priority.MEMBERSHIP
-    """The highest priority that is refused."""
+    """The highest priority that is rejected."""
 
     def applies_to(self, request: AppendRequest) -> bool:
-        """Whether this append is refused."""
+        """Whether this append is rejected."""
         return priority_of(request) <= self.up_to
 
     def as_error(self, partition: int) -> DiskFull | Overloaded:
-        """What the writer of a refused append is told."""
+        """The error for the writer of a rejected append."""
         return self.error(
-            f"no appends are taken: {self.reason}; nothing was written, reads go on", partition=partition
+            f"append rejected: {self.reason}; nothing was written, and reads still work",
+            partition=partition,
         )
 
 
 class Checked(NamedTuple):
-    """What `Storage.check` has read."""
+    """How much `Storage.check` has read."""
 
     entries: int
     size: int
-    """Bytes of their records."""
+    """The total size of their records, in bytes."""
 
 
 def checked(records: Sequence[bytes], partition: int, first: int) -> Checked:
-    """For backends: verify all of these records, the first of which must be the entry `first`."""
+    """Verify consecutive records, starting with the entry at index `first`. A helper for backends."""
     for index, record in enumerate(records, first):
         entry = decode_entry(record)
         if (entry.partition, entry.index) != (partition, index):
-            raise Corrupt(f"at {partition}/{index} lies the entry {entry.partition}/{entry.index}")
+            raise Corrupt(
+                f"expected entry {partition}/{index}, found entry {entry.partition}/{entry.index}"
+            )
     return Checked(len(records), sum(map(len, records)))
 
 
 class Storage(Protocol):
-    """See the module's page for the promises and the rules about threads."""
+    """The logs and indexes of all partitions of a node, with atomic, ordered writes and explicit syncs."""
 
     identity: Identity
     partition_count: int
-    """The partitions of streams; there is one more, see above."""
+    """The number of stream partitions, not counting the control partition."""
 
     @property
     def sync_is_short(self) -> bool:
@@ -100,24 +103,25 @@ class Storage(Protocol):
 
     @property
     def no_checkpoints(self) -> str:
-        """Why this backend makes no checkpoints, and what to do instead; empty if it makes them."""
+        """Why this backend cannot create checkpoints, and what to do instead. Empty if it can."""
         ...
 
     def checkpoint(self, target: Path) -> None:
-        """Make `target`, which must not exist, a consistent copy of all that was written before.
+        """Create `target`, which must not exist, as a consistent copy of everything written so far.
 
-        For a thread of its own: writing goes on meanwhile. Raises `CheckpointsUnsupported` where there is a
-        reason in `no_checkpoints`, `Overloaded` if one is being made already, and as
-        `files.checkpoint` says.
+        Call it in its own thread; writes continue meanwhile. Raises `CheckpointsUnsupported` if
+        `no_checkpoints` is set, `Overloaded` if another checkpoint is in progress, and the errors of
+        `files.checkpoint`.
         """
         ...
 
     def load(self, partition: int) -> PartitionState:
-        """The state to start a group from. Verifies what a start depends on (`Corrupt`)."""
+        """Return the state from which a Raft group starts. Raises `Corrupt` if that state is invalid."""
         ...
 
     def write(self, writes: Sequence[PartitionWrite]) -> None:
-        """Apply atomically, visible at once, not yet durable. Raises `DiskFull` having changed nothing."""
+        """Apply the writes atomically. They are visible at once, but not yet durable. If this raises
+        `DiskFull`, nothing has changed."""
         ...
 
     def sync(self) -> None:
@@ -125,34 +129,35 @@ class Storage(Protocol):
         ...
 
     def drop(self, *partitions: int, meta: Mapping[str, bytes] | None = None) -> None:
-        """Erase partitions: log, indexes and hard state. It is as if they had never been written, and they
-        may be written anew from index 1. The small values of `meta` are set with that (`put_meta`).
+        """Erase the log, indexes and hard state of these partitions, which can then be written again from
+        index 1. The values in `meta` are set in the same write (see `put_meta`).
 
-        Atomic, and durable when it returns, with everything that was written before. It reads nothing of
-        what it erases, so damage in there does not stop it. Rare: it blocks for one sync, however much it
-        erases.
+        The call is atomic. When it returns, it and all earlier writes are durable. It does not read the
+        erased data, so corruption there cannot stop it. It blocks for one sync, however much it erases, so
+        call it rarely.
         """
         ...
 
     def pressure(self) -> Refusal | None:
-        """Why new appends should be refused now (disk nearly full, stalls near), else None. Cheap."""
+        """Return why new appends must be rejected now (a nearly full disk, or an imminent write stall), or
+        None. The call is cheap."""
         ...
 
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]:
-        """Entries `first..last` (inclusive), at least one if there is one, then up to `bytes_max`.
+        """Return the entries `first..last` (inclusive), up to `bytes_max` but at least one.
 
-        Verifies each record; raises `Corrupt`. Missing indexes in the range are `Corrupt` as well,
-        unless `first` is past the end (empty list).
+        Raises `Corrupt` if a record fails verification or an index in the range is missing. Returns an
+        empty list if `first` is past the end.
         """
         ...
 
     def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
-        """As `entries`, but the records as they lie there: verified (`entry.check_record`), not decoded."""
+        """Like `entries`, but return the raw records: verified (`entry.check_record`), not decoded."""
         ...
 
     def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
-        """The entries at these indexes, in the order asked for, fetched together; each must exist. Of their
-        chunks, only those that are read are verified then (`Entry.chunk`)."""
+        """Fetch the entries at these indexes together, in the given order. Each must exist. A chunk is
+        verified only when it is read (`Entry.chunk`)."""
         ...
 
     def index_of_position(self, partition: int, position: int) -> int | None:
@@ -164,21 +169,21 @@ class Storage(Protocol):
         ...
 
     def place_of_append(self, partition: int, first_event_id: bytes) -> Place | None:
-        """Where the append is whose part begins with the event of this id."""
+        """Locate the append that has a part whose first event has this id."""
         ...
 
     def tag_head(self, partition: int, tag: str) -> TagHead | None:
-        """The tag's newest event, None if the log holds none under it."""
+        """The tag's newest event, or None if the tag has no events."""
         ...
 
     def tag_slices(
         self, partition: int, tag: str, from_number: int, *, forward: bool, slices_max: int
     ) -> list[TagSlice]:
-        """Where a tag's events are, starting with the slice that holds `from_number`; as `slices`."""
+        """Like `slices`, for a tag, starting with the slice that holds `from_number`."""
         ...
 
     def mark(self, partition: int, name: str, *, index_max: int = INDEX_MAX) -> MarkAt | None:
-        """The mark as the appends up to `index_max` left it, None if none of them moved it."""
+        """The state of the mark after the appends up to `index_max`, or None if none of them moved it."""
         ...
 
     def slices(
@@ -194,28 +199,28 @@ class Storage(Protocol):
     def streams(
         self, partition: int, *, prefix: str = "", after: str = "", limit: int = 1000
     ) -> list[tuple[str, StreamHead]]:
-        """Streams of a partition ordered by their UTF-8 bytes, those behind `after`, a page of `limit`."""
+        """Return up to `limit` streams of a partition that sort after `after`, in UTF-8 byte order."""
         ...
 
     def get_meta(self, key: str) -> bytes | None:
-        """A small named value (the members seen, whether the cluster has formed); None if not set."""
+        """Return a small metadata value, such as the known members, or None if it is not set."""
         ...
 
     def put_meta(self, values: Mapping[str, bytes]) -> None:
-        """Set small named values, all or none, durable when it returns. Rare: it blocks for a sync."""
+        """Set small metadata values atomically and durably. It blocks for a sync, so call it rarely."""
         ...
 
     def check(self, partition: int, first: int, bytes_max: int) -> Checked:
-        """Read entries from `first` on where they lie, see whether they are what was written, and keep
-        nothing of them: at least one, then up to `bytes_max`; none behind the end. Raises `Corrupt`."""
+        """Read and verify stored entries from `first` on, without caching them: up to `bytes_max`, but at
+        least one unless `first` is past the end. Raises `Corrupt`."""
         ...
 
     def verify(self, partition: int) -> Iterator[str]:
-        """Walk a partition's log and indexes; yield one sentence for each fault found."""
+        """Check a partition's log against its indexes, and yield one message for each problem."""
         ...
 
     def properties(self) -> Mapping[str, int]:
-        """The backend's own figures for /metrics, by stable snake_case names."""
+        """The backend's metrics for /metrics, under stable snake_case names."""
         ...
 
     def close(self) -> None:

@@ -1,12 +1,11 @@
-"""Storage in the memory of one process: for tests, demos, caches, and embedded use without a disk.
+"""In-memory storage, for tests, demos, caches and embedded use without a disk.
 
-It keeps every promise of `storage.interface` except the one about power cuts: a process that ends has
-forgotten its log *and its votes*. Therefore each `MemoryStorage` is a new replica (a fresh
-`replica_id`), so that a cluster never takes a restarted node for the one that voted before
-(RULES.md rule 9).
+It gives every guarantee of `storage.interface` except durability: when the process exits, it loses its log
+*and its votes*. Each `MemoryStorage` therefore gets a new `replica_id`, so that a cluster never mistakes a
+restarted node for the one that voted earlier (RULES.md rule 9).
 
-Tests ask for more: `crash()` forgets exactly what was not synced, as a power cut would. For that, each
-write leaves behind what it would take to undo it, until a sync makes it final.
+For tests, `crash()` discards exactly the unsynced writes, as a power loss would. Each write keeps an undo
+record until the next sync.
 """
 
 from __future__ import annotations
@@ -41,17 +40,17 @@ from allsource.storage.model.writes import check_continues, combined
 
 
 class _Undo(NamedTuple):
-    """How one partition stood before a write."""
+    """The state of one partition before a write."""
 
     partition: int
     hard: HardState
     last_index: int
     removed: list[Entry]
-    """Entries that the write truncated, to be appended again behind what was before them."""
+    """The entries that the write truncated, which an undo appends again."""
 
 
 class MemoryStorage:
-    """See the module's page, and `storage.interface` for what the methods promise."""
+    """A `Storage` that keeps logs and indexes in memory."""
 
     def __init__(
         self, *, cluster_id: str = "", node_id: str = "", partition_count: int = PARTITION_COUNT
@@ -96,7 +95,7 @@ class MemoryStorage:
 
     def sync(self) -> None:
         self._check_open()
-        # A deque, taken one by one: the writing thread may add while this one runs.
+        # Pop one by one, because the writing thread may append concurrently.
         for _ in range(len(self._unsynced)):
             self._unsynced.popleft()
 
@@ -111,13 +110,15 @@ class MemoryStorage:
 
     @property
     def no_checkpoints(self) -> str:
-        return "what it holds is in memory, and gone when its process ends"
+        return "its events exist only in memory, and are lost when the process exits"
 
     def checkpoint(self, target: Path) -> None:
-        raise CheckpointsUnsupported(f"storage in memory makes no checkpoints: {self.no_checkpoints}")
+        raise CheckpointsUnsupported(
+            f"in-memory storage does not support checkpoints: {self.no_checkpoints}"
+        )
 
     def crash(self) -> None:
-        """For tests: a power cut and a restart. What was not synced is gone; the incarnation rises."""
+        """Simulate a power loss and restart: discard unsynced writes, and increment the incarnation."""
         while self._unsynced:
             for undo in reversed(self._unsynced.pop()):
                 log = self._logs[undo.partition]
@@ -199,7 +200,7 @@ class MemoryStorage:
             found.append((stream, log.heads[stream]))
         return found
 
-    # -- the rest
+    # -- metadata, verification and lifecycle
 
     def get_meta(self, key: str) -> bytes | None:
         self._check_open()
@@ -217,7 +218,7 @@ class MemoryStorage:
         return audit(self.load(partition), lambda: records, self)
 
     def index_rows(self, partition: int, index: Index) -> Iterator[Row]:
-        """All rows of one of an audit's indexes."""
+        """All rows of one index, for verification."""
         log = self._log(partition)
         return rows_of_maps(index, log.slices, log.ids, log.tags, log.moved)
 
@@ -259,7 +260,7 @@ def _index(mark: MarkAt) -> int:
 
 
 def _page(slices: list[_Slice], start: int, *, forward: bool, slices_max: int) -> list[_Slice]:
-    """The slice that holds `start` (forward: or the first one behind it), and those that follow it."""
+    """The slice that holds `start` (forward: or the first one after it), and those that follow it."""
     holder = bisect_right(slices, start, key=_first) - 1
     if not forward:
         return slices[max(0, holder + 1 - slices_max) : holder + 1][::-1]
@@ -283,10 +284,10 @@ class _Log:
     """Every move of every mark, by its name."""
     marks: LogMarks = field(default_factory=LogMarks)
     names: list[bytes] | None = None
-    """Streams in the order of their UTF-8 bytes; None when it must be sorted anew."""
+    """Stream names in UTF-8 byte order, or None if they need sorting."""
 
     def apply(self, write: PartitionWrite) -> list[Entry]:
-        """Change the log as told; returns the entries that were truncated."""
+        """Apply the write, and return the entries that it truncated."""
         removed: list[Entry] = []
         if write.hard is not None:
             self.hard = write.hard

@@ -1,8 +1,7 @@
-"""Opening a storage by the name of its backend.
+"""Opens a storage backend by name.
 
-One table, so that a further backend is one more line in it. Each opener gets the same `Wanted`, takes
-what it needs and imports its driver itself: a backend that is not used costs nothing, and one that is
-not installed says what to install.
+To add a backend, add a row to `BACKENDS`. Each opener imports its own driver, so an unused backend costs
+nothing, and a missing driver gives an error that says what to install.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from allsource.storage.model.partition import PARTITION_COUNT
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """What a storage is opened for. Numbers of 0 mean the backend's own default."""
+    """The options for opening a storage. A value of 0 selects the backend's default."""
 
     cluster_id: str
     node_id: str
@@ -48,11 +47,11 @@ def open_storage(
     background_jobs: int = 0,
     dsn: str = "",
 ) -> Storage:
-    """Open the storage of a node; raises `StorageFault` (and its kinds) with what to do.
+    """Open the storage of a node. Raises `StorageFault` or a subclass.
 
-    `durability` is "fsync" (what was written is durable after `sync`) or "os" (the operating system has it
-    when `write` returns: it survives the end of the process, but not a power cut). `dsn` is for PostgreSQL.
-    The sizes and `background_jobs` are for RocksDB.
+    With `durability="fsync"`, a write is durable after `sync`. With "os", it reaches the operating system
+    before `write` returns, so it survives a process crash but not a power loss. `dsn` applies to
+    PostgreSQL; the buffer and cache sizes and `background_jobs` apply to RocksDB.
     """
     opener = BACKENDS.get(backend)
     if opener is None:
@@ -77,17 +76,18 @@ def open_storage(
 
 
 _rocksdb_began_in = 0
-"""The process that has RocksDB's threads; 0: none yet."""
+"""The id of the process that runs RocksDB's threads, or 0 if none does yet."""
 
 
 def check_rocksdb_can_run() -> None:
-    """Raise `StorageFault` in a process that was forked from one where RocksDB ran: its threads did not
-    come along, and whatever is left to them, at the latest closing, would never end."""
+    """Raise `StorageFault` if this process was forked from one that ran RocksDB. Its background threads do
+    not survive a fork, so any call that waits for them, such as closing, would hang."""
     global _rocksdb_began_in
     if _rocksdb_began_in not in (0, os.getpid()):
         raise StorageFault(
-            "this process was forked from one that had a RocksDB store open, and RocksDB cannot run in it: "
-            'fork before the first store is opened, or start the process anew (multiprocessing: "spawn")'
+            "this process was forked from one that had a RocksDB store open, so it cannot use"
+            " RocksDB: fork before the first store is opened, or use the multiprocessing start method"
+            ' "spawn"'
         )
     _rocksdb_began_in = os.getpid()
 
@@ -126,7 +126,7 @@ def _open_postgres(wanted: Wanted) -> Storage:
     from allsource.storage.postgres.storage import PostgresStorage
 
     if not wanted.dsn:
-        raise StorageFault("the postgres backend needs to know its server; set storage.dsn")
+        raise StorageFault("the postgres backend needs a connection string; set storage.dsn")
     return PostgresStorage(
         node_target(wanted.dsn, wanted.node_id),
         cluster_id=wanted.cluster_id,
@@ -141,4 +141,4 @@ BACKENDS: dict[str, Callable[[Wanted], Storage]] = {
     "postgres": _open_postgres,
     "rocksdb": _open_rocksdb,
 }
-"""Name in the configuration -> how to open it."""
+"""Backend name in the config file -> the function that opens it."""

@@ -1,4 +1,4 @@
-"""Repositories: an event store in a program of its own, or a cluster's, by one address.
+"""Opens a repository, embedded or backed by a cluster, by its URL.
 
 ::
 
@@ -7,8 +7,8 @@
         for event in await events.read_stream("order-1"):
             print(event.version, event.json())
 
-Here are the repositories by name, and their addresses. What a repository does is in
-`embedded.stream_repository`, alike for all.
+This module defines the concrete repositories and their URL schemes. `embedded.stream_repository` defines
+the API that they share.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ __all__ = (
     "open_repository",
 )
 
-# A data directory says whose it is. No cluster and no node has these ids.
+# The ids stored in a repository's data directory. No cluster or node can have them.
 _CLUSTER, _NODE = STANDALONE, STANDALONE
 
 
 class InMemoryEventStreamRepository(LogRepository):
-    """Events in this process's memory, for tests and caches: gone when the `async with` ends."""
+    """A repository in memory, for tests and caches. Its events are lost when the `async with` ends."""
 
     _compresses = False
 
@@ -52,17 +52,17 @@ class InMemoryEventStreamRepository(LogRepository):
 
 
 class RocksDBEventStreamRepository(LogRepository):
-    """Events in a directory on this machine, which one process at a time may have open.
+    """A repository in a local directory. Only one process at a time can open it.
 
-    The directory may be a checkpoint, of a repository or of a node: opening it makes it a store of its own
-    (`rocksdb.adoption`). That is how a copy is restored, and how a node's is read.
+    The directory can be a checkpoint of a repository or a node. Opening a checkpoint turns it into an
+    independent store (`rocksdb.adoption`). Use this to restore a repository, or to read a node's backup.
     """
 
     def __init__(
         self, path: Path | str, *, durability: str = "fsync", limits: Limits | None = None
     ) -> None:
-        """With `durability` "os" an append returns before the fsync: what it stored survives the end of
-        this process, but not a power cut."""
+        """With `durability="os"`, an append returns before the fsync. Its events survive a crash of this
+        process, but not a power loss."""
         wanted = limits or Limits()
         self._path = Path(path)
         self._durability = durability
@@ -84,23 +84,27 @@ class RocksDBEventStreamRepository(LogRepository):
 
 
 def open_repository(address: str) -> EventStreamRepository:
-    """The repository at an address, to be used in `async with`.
+    """Return the repository at a URL. It opens when its `async with` begins.
 
-    ``memory://``, ``rocksdb:///absolute/path`` (with ``?durability=os`` for the weaker promise),
-    ``postgresql://user:password@host/database`` (with ``?schema=NAME`` for another schema), or a cluster's
-    ``allsource://host:port,host:port?secret=...`` (the secret may be in ``ALLSOURCE_SECRET`` instead).
-    Raises `InvalidRequest` for any other address; opening happens when the `async with` begins.
+    * ``memory://``
+    * ``rocksdb:///absolute/path``; add ``?durability=os`` to skip the fsync
+    * ``postgresql://user:password@host/database``; add ``?schema=NAME`` for another schema
+    * ``allsource://host:port,host:port?secret=...`` for a cluster; ``ALLSOURCE_SECRET`` can hold the secret
+
+    Raises `InvalidRequest` for any other URL.
     """
     scheme = text("address", address).partition(":")[0].lower() if ":" in address else ""
     opener = ADDRESSES.get(scheme)
     if opener is None:
         known = ", ".join(f"{scheme}:" for scheme in sorted(ADDRESSES))
-        raise InvalidRequest(f"unknown kind of repository {scheme!r}; an address begins with {known}")
+        raise InvalidRequest(
+            f"unknown repository scheme {scheme!r}; the address must begin with one of {known}"
+        )
     return opener(address)
 
 
 def _cluster(address: str) -> EventStreamRepository:
-    """Found by its name: a store without a cluster loads nothing of one (and imports point down)."""
+    """Import the client lazily: an embedded store must not load it, and static imports point down."""
     found: EventStreamRepository = import_module("allsource.repository.cluster").open_cluster(address)
     return found
 
@@ -108,7 +112,7 @@ def _cluster(address: str) -> EventStreamRepository:
 def _memory(address: str) -> EventStreamRepository:
     parts = urlsplit(address)
     if parts.netloc or parts.path or parts.query or parts.fragment:
-        raise InvalidRequest("a memory repository has no place; write memory://")
+        raise InvalidRequest("a memory repository takes no host, path or options; use memory://")
     return InMemoryEventStreamRepository()
 
 
@@ -119,8 +123,8 @@ def _rocksdb(address: str) -> EventStreamRepository:
     is_path = parts.path and not parts.netloc and not parts.fragment
     if not is_path or options or durability not in ("fsync", "os"):
         raise InvalidRequest(
-            "write rocksdb:///absolute/path (three slashes), perhaps with ?durability=fsync or os; in the"
-            " path, #, ? and % are written %23, %3F and %25"
+            "invalid address: use rocksdb:///absolute/path (three slashes), optionally with"
+            " ?durability=fsync or os; in the path, write #, ? and % as %23, %3F and %25"
         )
     return RocksDBEventStreamRepository(unquote(parts.path), durability=durability)
 
@@ -136,4 +140,4 @@ ADDRESSES: dict[str, Callable[[str], EventStreamRepository]] = {
     "postgresql": _postgres,
     "rocksdb": _rocksdb,
 }
-"""Scheme of an address -> how to make its repository."""
+"""URL scheme -> the function that creates its repository."""

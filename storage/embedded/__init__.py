@@ -1,11 +1,10 @@
-"""embedded: the event store in a program of its own, without any cluster.
+"""embedded: the event store as a library, without a cluster.
 
-What lives here
-    stream_repository  `EventStreamRepository`, what all backends promise
-    questions          what a repository is asked, checked alike for all backends
-    log_repository     one over a `Storage`: in memory, or in RocksDB
-    group_sync         many waiting writers, one fsync (`storage.files.sync_thread`)
+Modules
+    stream_repository  `EventStreamRepository`, the API that all backends share
+    queries            validated read arguments, the same for all backends
+    log_repository     a repository on top of a `Storage`, in memory or in RocksDB
+    group_sync         group commit: concurrent writers share one fsync
 
-`storage.repository` opens one by its URL. PostgreSQL's repository lives beside its driver, in
-`storage.postgres`. Nothing here knows a cluster.
+`storage.repository` opens a repository by URL. The PostgreSQL repository is in `storage.postgres`.
 """

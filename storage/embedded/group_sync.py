@@ -1,11 +1,10 @@
-"""Many waiting writers, one fsync: `SyncThread` for tasks that await it.
+"""Group commit: an awaitable wrapper around `SyncThread`, so that concurrent writers share one fsync.
 
-Whoever wrote something awaits `durable()`. All who do so in one turn of the loop make a group, which has
-one number for the sync thread; the groups that come while a sync runs share the next one. So a lone writer
-waits for one sync, and a thousand writers share each.
+After a write, a task awaits `durable()`. All tasks that do so in one loop iteration form a group, which
+gets one sequence number for the sync thread. Groups that arrive during a sync share the next one.
 
-Where a sync takes no time (in memory, and with durability "os"), there is no thread: to wake one takes
-longer than to store a hundred events.
+If a sync is instant (in memory, or with durability "os"), no thread is started, because waking it would
+take longer than storing a hundred events.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from allsource.storage.model.errors import OutcomeUnknown
 
 
 class Syncable(Protocol):
-    """What can be synced; `Storage` is."""
+    """The part of `Storage` that `GroupSync` needs."""
 
     @property
     def sync_is_short(self) -> bool: ...
@@ -29,17 +28,17 @@ class Syncable(Protocol):
 
 
 class GroupSync:
-    """Belongs to the event loop that runs when it is made. `close` it at the end."""
+    """Batches sync requests. It is bound to the event loop that creates it, and must be closed."""
 
     def __init__(self, storage: Syncable) -> None:
         self._loop = asyncio.get_running_loop()
         self._sync_now = storage.sync if storage.sync_is_short else None
         self._number = 0
-        """Of the newest group."""
+        """The sequence number of the newest group."""
         self._waiting: dict[int, asyncio.Future[None]] = {}
-        """What the groups wait on whose writes are not durable yet, by their numbers, which rise."""
+        """A future for each group whose writes are not yet durable, by sequence number."""
         self._is_open = False
-        """Whether the newest group still takes writers: until the end of this turn."""
+        """Whether writers can still join the newest group. It closes when this loop iteration ends."""
         self.failure: BaseException | None = None
         """The sync that failed, if any: nothing may be written after it (RULES.md rule 16)."""
         self._thread = SyncThread(
@@ -65,14 +64,14 @@ class GroupSync:
             except Exception as error:
                 self.failure = error
                 raise _lost(error) from error
-            await asyncio.sleep(0)  # whoever appends again and again must let others go on
+            await asyncio.sleep(0)  # yield, so that a loop of appends does not starve other tasks
             return
         if not self._is_open:
             self._is_open = True
             self._number += 1
             self._waiting[self._number] = self._loop.create_future()
             self._loop.call_soon(self._request)
-        # One writer that is cancelled must not cancel what the others wait for.
+        # Cancelling one writer must not cancel the future that the others await.
         await asyncio.shield(self._waiting[self._number])
 
     def _request(self) -> None:
@@ -84,8 +83,8 @@ class GroupSync:
             self._waiting.pop(group).set_result(None)
 
     def _failed(self, error: BaseException) -> None:
-        """In the thread."""
-        with suppress(RuntimeError):  # the loop is closed: nobody waits any more
+        """Called in the sync thread."""
+        with suppress(RuntimeError):  # the loop is closed, so no task is waiting
             self._loop.call_soon_threadsafe(self._give_up, error)
 
     def _give_up(self, error: BaseException) -> None:
@@ -93,10 +92,10 @@ class GroupSync:
         waiting, self._waiting = self._waiting, {}
         for group in waiting.values():
             group.set_exception(_lost(error))
-            group.exception()  # all its writers may have been cancelled: then nobody asks for it
+            group.exception()  # mark it as retrieved: all its writers may have been cancelled
 
     async def close(self) -> None:
-        """Wait for the syncs that are asked for, then end the thread."""
+        """Wait for the requested syncs, then stop the thread."""
         try:
             while self._waiting:
                 await asyncio.wait(self._waiting.values())
@@ -105,4 +104,4 @@ class GroupSync:
 
 
 def _lost(failure: BaseException) -> OutcomeUnknown:
-    return OutcomeUnknown(f"a sync failed, so this may be lost: {failure}")
+    return OutcomeUnknown(f"a sync failed, so this write may be lost: {failure}")

@@ -1,7 +1,7 @@
-"""A repository over a `Storage`, the interface that nodes use too: in memory, or in RocksDB.
+"""A repository on top of `Storage`, the interface that nodes also use, in memory or in RocksDB.
 
-A partition's log has one writer, this one, so nothing is ever truncated and everything written is
-committed. A read returns only when everything that it found is durable.
+The repository is the only writer of each log, so it never truncates and every entry is committed. A read
+returns only when everything that it found is durable.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from allsource.storage.model.log import (
 )
 from allsource.storage.model.partition import EntityId, partition_of, partition_of_tag
 
-_TERM = 1  # one writer needs no other term; a log that was a node's goes on in that node's last one
+_TERM = 1  # a single writer needs one term; a log from a node continues in its last term
 _SCAN_BYTES = 1 << 20
 _SCAN_ENTRIES = 1000
 _BACKWARD_ENTRIES = 64
@@ -57,7 +57,7 @@ _Slice = TypeVar("_Slice", StreamSlice, TagSlice)
 
 
 class LogRepository(EventStreamRepository):
-    """See the module's page."""
+    """An `EventStreamRepository` that writes each append as one log entry of a `Storage`."""
 
     def __init__(
         self,
@@ -66,22 +66,20 @@ class LogRepository(EventStreamRepository):
         limits: Limits | None = None,
         clock_us: Callable[[], int] = lambda: time_ns() // 1000,
     ) -> None:
-        """`opener` is called (in a thread: it may block) when the `async with` begins."""
+        """`opener` may block. It is called in a thread when the `async with` begins."""
         super().__init__(limits=limits, clock_us=clock_us)
         self._opener = opener
         self._is_entered = False
         self._opened: Storage | None = None
         self._sync: GroupSync
         self._ends: dict[int, PartitionState] = {}
-        """Where the partitions' logs end, kept up to date here."""
+        """The current end of each partition's log."""
         self._durable: dict[int, int] = {}
-        """Up to which index each of them is known to be synced."""
+        """The last synced index of each partition."""
 
     async def __aenter__(self) -> Self:
-        if self._is_entered:  # its events in memory would be gone
-            raise StorageFault(
-                "this repository is open already: use it within the `async with` that it has"
-            )
+        if self._is_entered:  # reopening would lose the events of an in-memory store
+            raise StorageFault("this repository is already open; use it inside its existing `async with`")
         self._is_entered = True
         opening: Future[Storage] = Future()
         try:
@@ -89,7 +87,7 @@ class LogRepository(EventStreamRepository):
             self._sync = GroupSync(opening.result())
         except BaseException:
             self._is_entered = False
-            opening.add_done_callback(_close_again)  # if cancelled: in the thread, which cannot be stopped
+            opening.add_done_callback(_close_again)  # if cancelled, the thread keeps running
             raise
         self._opened = opening.result()
         self._ends, self._durable = {}, {}
@@ -103,8 +101,8 @@ class LogRepository(EventStreamRepository):
         if storage is not None:
             try:
                 await self._sync.close()
-            finally:  # also where this task is cancelled: the storage would stay locked
-                # In a thread: closing waits for a checkpoint that is being made, and for a last sync.
+            finally:  # even if this task is cancelled, or the storage would stay locked
+                # Use a thread, because closing waits for a running checkpoint and a final sync.
                 await asyncio.to_thread(storage.close)
 
     @property
@@ -118,7 +116,7 @@ class LogRepository(EventStreamRepository):
     ) -> AppendResult:
         storage = self._storage
         self._end(partition)
-        # Callers act on each of these answers, so what an answer rests on is made durable first.
+        # Callers act on every outcome, so the entry that decides the outcome must be durable first.
         match decide(request, checked, _Log(storage, partition)):
             case Known((index, ordinal)):
                 await self._wait_until_durable(partition, index)
@@ -162,7 +160,7 @@ class LogRepository(EventStreamRepository):
         self._durable[partition] = max(self._durable.get(partition, 0), covered)
 
     def _end(self, partition: int) -> PartitionState:
-        """The end of a partition's log. All that an opened storage holds at first is durable."""
+        """The end of a partition's log. Everything in a newly opened storage is durable."""
         end = self._ends.get(partition)
         if end is None:
             end = self._ends[partition] = self._storage.load(partition)
@@ -185,7 +183,7 @@ class LogRepository(EventStreamRepository):
         version = _first_wanted(start, head.version, backward=backward)
         found: list[Event] = []
         while len(found) < most and 1 <= version <= head.version:
-            # Each slice has at least one event, and only `until_us` can leave it out.
+            # Each slice has at least one event, and only `until_us` can exclude it.
             at_once = _SLICES if until_us is not None else min(_SLICES, most - len(found))
             slices = self._storage.slices(
                 partition, stream, version, forward=not backward, slices_max=at_once
@@ -206,7 +204,7 @@ class LogRepository(EventStreamRepository):
         return found
 
     def _entries_of(self, partition: int, slices: Sequence[_Slice]) -> Iterator[tuple[_Slice, Entry]]:
-        """The slices with the entries that hold them, each entry fetched once, when its turn comes."""
+        """Yield each slice with its entry. Entries are fetched lazily, once each."""
         entries = self._fetched(partition, list(dict.fromkeys(piece.index for piece in slices)))
         entry: Entry | None = None
         for piece in slices:
@@ -215,8 +213,8 @@ class LogRepository(EventStreamRepository):
             yield piece, entry
 
     def _fetched(self, partition: int, indexes: Sequence[int]) -> Iterator[Entry]:
-        """The entries at these indexes. The first may hold a thousand events, and be all that is wanted: so
-        it begins with one, and fetches more at a time as long as they are small."""
+        """Yield the entries at these indexes. The first alone may satisfy the read, so the batch size
+        starts at one and grows while the entries are small."""
         done, at_once = 0, 1
         while done < len(indexes):
             entries = self._storage.entries_at(partition, indexes[done : done + at_once])
@@ -249,7 +247,7 @@ class LogRepository(EventStreamRepository):
                     break
             last_piece = slices[-1]
             number = last_piece.first_number - 1 if backward else last_piece.first_number + last_piece.count
-            await asyncio.sleep(0)  # a long scan must not hold up the loop
+            await asyncio.sleep(0)  # a long scan must not block the loop
         return found[:most]
 
     async def _mark(self, partition: int, name: str) -> MarkAt | None:
@@ -286,8 +284,8 @@ class LogRepository(EventStreamRepository):
     async def _walk(
         self, partition: int, first: int, last: int, most: int, *, backward: bool
     ) -> AsyncIterator[Entry]:
-        """The entries `first` to `last`, or `backward` from `last` to `first`, each durable. At most `most`
-        are read at a time."""
+        """Yield the entries from `first` to `last`, reversed if `backward`, once they are durable. Reads at
+        most `most` at a time."""
         most = min(most, _BACKWARD_ENTRIES if backward else _SCAN_ENTRIES)
         while first <= last:
             entries: Iterable[Entry]
@@ -302,7 +300,7 @@ class LogRepository(EventStreamRepository):
                 await self._wait_until_durable(partition, entries[-1].index)
             for entry in entries:
                 yield entry
-            await asyncio.sleep(0)  # a long scan must not hold up the loop
+            await asyncio.sleep(0)  # a long scan must not block the loop
 
     def _index_of(self, partition: int, position: int) -> int:
         index = self._storage.index_of_position(partition, position)
@@ -310,7 +308,7 @@ class LogRepository(EventStreamRepository):
         return index
 
     def _first_index_at(self, partition: int, time_us: int) -> int:
-        """The first index whose entry is of this time or later. (Times never decrease in a partition.)"""
+        """The first index with this timestamp or a later one. Timestamps never decrease in a partition."""
         low, high = 1, self._end(partition).last_index + 1
         while low < high:
             middle = (low + high) // 2
@@ -320,12 +318,12 @@ class LogRepository(EventStreamRepository):
                 high = middle
         return low
 
-    # -- copies
+    # -- checkpoints
 
     async def checkpoint(self, path: Path | str) -> None:
         await asyncio.to_thread(self._storage.checkpoint, Path(path))
 
-    # -- facts
+    # -- stream metadata
 
     async def _stream_info(self, stream: EntityId) -> StreamInfo:
         partition = self._holder_of(stream, partition_of(stream, self.partition_count))
@@ -349,7 +347,7 @@ class LogRepository(EventStreamRepository):
         return [_info(partition, stream, head) for stream, head in found]
 
     async def _partition_stats(self, partition: int) -> PartitionStats:
-        """By walking the heads of the partition's streams."""
+        """Compute the statistics by scanning the heads of the partition's streams."""
         versions: list[int] = []
         updates: list[int] = []
         wanted = StreamsRead(partition, "", "", _PAGE)
@@ -368,7 +366,7 @@ class LogRepository(EventStreamRepository):
             newest_update_us=max(updates, default=None),
         )
 
-    # -- small things
+    # -- helpers
 
     @property
     def _storage(self) -> Storage:
@@ -423,7 +421,7 @@ def _open(opener: Callable[[], Storage], opening: Future[Storage]) -> None:
 
 
 def _close_again(opening: Future[Storage]) -> None:
-    """Close what was opened for somebody who no longer waits for it. His event loop may have ended."""
+    """Close a storage whose opening was cancelled. The caller's event loop may have ended."""
     if opening.exception() is None:
         opening.result().close()
 
@@ -437,8 +435,8 @@ class _Wanted(NamedTuple):
 
 
 def _events_of(entry: Entry, part_number: int, wanted: _Wanted, first: int) -> list[Event]:
-    """The wanted events of one part of an entry, in reading order. `first`: the version, or the tag number,
-    of the part's first event. Only the chunks that hold a wanted event are unpacked."""
+    """The wanted events of one part of an entry, in reading order. `first` is the version or tag number of
+    the part's first event. Only chunks that hold a wanted event are unpacked."""
     placed = entry.placed()[part_number]
     start, most, backward = wanted
     ahead = start - first
@@ -452,7 +450,7 @@ def _events_of(entry: Entry, part_number: int, wanted: _Wanted, first: int) -> l
 
 
 def _first_wanted(start: int | None, newest: int, *, backward: bool) -> int:
-    """The version or tag number that a read begins with. Backward, behind the end is the end."""
+    """The version or tag number at which a read starts. A backward read is clamped to the newest."""
     if start is None:
         return newest if backward else 1
     return min(start, newest) if backward else start

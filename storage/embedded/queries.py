@@ -1,8 +1,7 @@
-"""What a repository is asked, checked: the same arguments mean the same in every backend.
+"""Validated read arguments, so that they mean the same in every backend.
 
-`EventStreamRepository` makes these of its callers' arguments, and a backend answers them. Whatever is
-wrong with an argument is `InvalidRequest` here, before a backend is asked. Times are microseconds since
-1970.
+`EventStreamRepository` builds these queries from its callers' arguments, and a backend executes them. A bad
+argument raises `InvalidRequest` before it reaches a backend. Times are microseconds since 1970.
 """
 
 from __future__ import annotations
@@ -23,16 +22,16 @@ from allsource.storage.model.subscriptions import types_of
 from allsource.storage.model.times import as_microseconds
 
 NO_LIMIT = 1 << 62
-"""`most` of a question that wants all."""
+"""The value of `most` in a query without a limit."""
 
 
 class StreamRead(NamedTuple):
-    """Up to `most` events of a stream; raises `NotFound` if there is none of this name."""
+    """A query for up to `most` events of a stream. It raises `NotFound` if the stream does not exist."""
 
     stream: str
     partition: int
     start: int | None
-    """The version to begin with; None: the stream's natural end."""
+    """The version to start at. None means the first, or the newest if `backward`."""
     most: int
     backward: bool
     until_us: int | None
@@ -48,7 +47,7 @@ class StreamRead(NamedTuple):
         backward: bool,
         as_of: datetime | None,
     ) -> StreamRead:
-        """From a caller's arguments."""
+        """Validate a caller's arguments and build the query."""
         stream = EntityId(entity_id)
         return cls(
             stream,
@@ -65,11 +64,11 @@ class PartitionRead(NamedTuple):
 
     partition: int
     start: int | None
-    """The position to begin with; None: the partition's natural end."""
+    """The position to start at. None means the first, or the newest if `backward`."""
     most: int
     backward: bool
     types: tuple[str, ...] | None
-    """Only events of these types; None: of all."""
+    """Only events of these types. None means all types."""
     since_us: int | None
     """Only events of this time or later."""
     until_us: int | None
@@ -87,7 +86,7 @@ class PartitionRead(NamedTuple):
         since: datetime | None,
         until: datetime | None,
     ) -> PartitionRead:
-        """From a caller's arguments."""
+        """Validate a caller's arguments and build the query."""
         return cls(
             checked_partition(partition, partition_count),
             _start_of("from_position", from_position),
@@ -100,16 +99,16 @@ class PartitionRead(NamedTuple):
 
 
 class TagRead(NamedTuple):
-    """Up to `most` events of all streams with a `{tag}`, by their numbers under it."""
+    """A query for up to `most` events of all streams with a `{tag}`, ordered by tag number."""
 
     tag: str
     partition: int
     start: int | None
-    """The number to begin with; None: the tag's natural end."""
+    """The tag number to start at. None means the first, or the newest if `backward`."""
     most: int
     backward: bool
     types: tuple[str, ...] | None
-    """Only events of these types; None: of all."""
+    """Only events of these types. None means all types."""
 
     @classmethod
     def of(
@@ -121,7 +120,7 @@ class TagRead(NamedTuple):
         backward: bool,
         types: Collection[str] | None,
     ) -> TagRead:
-        """From a caller's arguments."""
+        """Validate a caller's arguments and build the query."""
         check_tag(tag)
         return cls(
             tag,
@@ -134,35 +133,35 @@ class TagRead(NamedTuple):
 
 
 class StreamsRead(NamedTuple):
-    """Facts of up to `most` streams, in the order of their names' UTF-8 bytes."""
+    """A query for the metadata of up to `most` streams, in UTF-8 byte order of their names."""
 
     partition: int | None
-    """None: those of all partitions, in one order."""
+    """None merges the streams of all partitions into one order."""
     prefix: str
     after: str
-    """Only streams behind this name."""
+    """Only streams that sort after this name."""
     most: int
 
     @classmethod
     def of(cls, partition: int | None, prefix: str, after: str, limit: int | None) -> StreamsRead:
-        """From a caller's arguments; the partition is checked already."""
+        """Validate a caller's arguments and build the query. The partition is already validated."""
         check_beginning(prefix, "prefix")
         check_beginning(after, "after")
         return cls(partition, prefix, after, page_size(limit))
 
 
 def checked_partition(partition: int, partition_count: int) -> int:
-    """The partition's number, if there is one."""
+    """Return `partition`. Raises `InvalidRequest` if it is out of range."""
     return whole_number("partition", partition, 0, partition_count - 1)
 
 
 def checked_types(types: Iterable[str] | None) -> tuple[str, ...] | None:
-    """The event types that are asked for; None is all, and an empty list none."""
+    """Validate a filter of event types. None matches all types, and an empty list matches none."""
     return None if types is None else types_of("types", types)
 
 
 def page_size(limit: int | None) -> int:
-    """How many a page may hold; None is all. Raises `InvalidRequest` below 1."""
+    """Validate a page size. None means no limit. Raises `InvalidRequest` below 1."""
     if limit is None or is_deprecated_zero(limit, "limit_zero"):
         return NO_LIMIT
     return whole_number("limit", limit)

@@ -1,9 +1,14 @@
-"""files: data directories, whatever database is in them.
+"""files: data directories and durable files, independent of the database inside them.
 
-`directory` claims one for this process, `format` is the file that says whose it is, `synced` how far its
-database is known to be durable, and `durable` how such small files are written. `checkpoint`
-makes a copy of one come into being, whole or not at all, and `cut` records where a restore ends its logs.
-`sync_thread` is the one thread that waits for the
-disk, of a node and of an embedded store. `room` is a full disk by any of its names, and `descriptors` how
-many open files the database may have. Nothing here knows what the database writes.
+Modules
+    directory    claims and locks a data directory
+    format       the FORMAT file, which identifies the directory's owner
+    synced       the SYNCED file, which records how far the database is durable
+    durable      fsync, and durable writes of small files
+    checkpoint   creates, lists and removes checkpoint directories atomically
+    cut          the CUT file, which records where a restore ends each log
+    restoring    keeps a directory from being used until its restore is complete
+    sync_thread  the thread that runs syncs, for a node or an embedded store
+    disk_full    recognizes the errors that mean a full disk
+    descriptors  how many files the database may keep open
 """

@@ -1,15 +1,15 @@
-"""Checkpoints: whole copies of a data directory, and how one comes into being all at once or not at all.
+"""Checkpoints: complete copies of a data directory, created atomically.
 
-A checkpoint has the shape of a data directory (`directory`), and its FORMAT carries a mark. It is good
-for reading: `allsource verify --data-dir` walks it, and the first time that it is opened as a repository
-it becomes a store of its own (`rocksdb.adoption`). A node never starts from one: it would have forgotten
-votes and acknowledgements (RULES.md rule 9), and `claim_directory` refuses it.
+A checkpoint has the layout of a data directory (`directory`), and its FORMAT marks it as a checkpoint.
+`allsource verify --data-dir` can check it, and opening it as a repository turns it into an independent
+store (`rocksdb.adoption`). A node never starts from one, because it lacks later votes and acknowledgements
+(RULES.md rule 9); `claim_directory` rejects it.
 
-It is built under another name (`.NAME.unfinished`, locked), FORMAT last, everything fsynced, and then
-renamed. A crash leaves at most that directory, which nothing opens, and which the next attempt at the
-same place removes, or the next start of the store if it lies in its directory or in its `checkpoints/`.
+A checkpoint is built in a locked directory `.NAME.unfinished`, with FORMAT written last, then fsynced and
+renamed. A crash leaves at most that directory, which nothing opens. The next attempt with the same name
+removes it. So does the next start of the store, if it is in the data directory or in `checkpoints/`.
 
-This module knows nothing of RocksDB; `rocksdb.checkpoint` fills what is built here.
+This module is independent of RocksDB; `rocksdb.checkpoint` supplies the contents.
 """
 
 from __future__ import annotations
@@ -45,19 +45,19 @@ NO_LINKS = frozenset((errno.EXDEV, errno.EPERM, errno.EMLINK, errno.EOPNOTSUPP, 
 
 
 class CheckpointExists(Rejected):
-    """There is something at the place where the checkpoint should go."""
+    """The checkpoint's target path already exists."""
 
     code = "checkpoint_exists"
 
 
 class CheckpointFailed(Rejected):
-    """The checkpoint could not be made; nothing of it is left, and the store goes on."""
+    """The checkpoint could not be created. No partial copy remains, and the store is unaffected."""
 
     code = "checkpoint_failed"
 
 
 class TooManyCheckpoints(Rejected):
-    """A node keeps as many checkpoints as it may."""
+    """The node already has the maximum number of checkpoints."""
 
     code = "too_many_checkpoints"
 
@@ -67,17 +67,17 @@ class CheckpointInfo(NamedTuple):
 
     name: str
     taken: str
-    """When, RFC 3339; empty once it was opened as a repository: it is no checkpoint any more."""
+    """The creation time (RFC 3339). Empty once the checkpoint was opened as a repository."""
     size_bytes: int
-    """Of all its files. Most are shared with the store as long as that keeps them too."""
+    """The total size of its files. Most are hard links, shared with the store until it deletes them."""
 
 
 def check_name(name: str) -> str:
-    """The name of a checkpoint, if it is one: it will be a directory's; raises `InvalidRequest`."""
+    """Return `name` if it is valid as a checkpoint's directory name. Raises `InvalidRequest`."""
     if not _NAME.fullmatch(name):
         raise InvalidRequest(
-            "a checkpoint's name is 1 to 64 letters, digits, '.', '_' or '-' and does not begin with a dot;"
-            f" {name[:80]!r} is none"
+            "a checkpoint's name must be 1 to 64 letters, digits, '.', '_' or '-' and must not begin"
+            f" with a dot; got {name[:80]!r}"
         )
     _check_ending(name)
     return name
@@ -85,11 +85,11 @@ def check_name(name: str) -> str:
 
 def _check_ending(name: str) -> None:
     if name.endswith(UNFINISHED):
-        raise InvalidRequest(f"a name that ends with {UNFINISHED} is never opened; {name!r} cannot be used")
+        raise InvalidRequest(f"names that end with {UNFINISHED} are reserved; {name!r} cannot be used")
 
 
 def place_for(data_dir: Path, name: str) -> Path:
-    """Where a node's checkpoint of this name goes. Makes the directory above it, durably."""
+    """The path of a node's checkpoint with this name. Creates its parent directory durably."""
     place = data_dir / CHECKPOINTS / check_name(name)
     with _explained(place):
         if not place.parent.is_dir():
@@ -108,10 +108,10 @@ def marked(source: Format, incarnation: int) -> Format:
 
 @contextmanager
 def built_at(target: Path) -> Iterator[Path]:
-    """Build a directory in the path that is given to the `with` block; at its end it is `target`, durably.
+    """Yield a temporary directory, and durably rename it to `target` when the `with` block ends.
 
-    The block makes the contents of its files durable itself. If it raises, or the end does, nothing is
-    left. Raises `CheckpointExists`, `CheckpointFailed`, `DiskFull`, `InvalidRequest`; errors of ours pass.
+    The block must sync the files that it writes. On any error, nothing remains. Raises `CheckpointExists`,
+    `CheckpointFailed`, `DiskFull` or `InvalidRequest`. An `AllsourceError` from the block propagates.
     """
     _check_ending(target.name)
     _check_target(target)
@@ -138,12 +138,12 @@ def _check_target(target: Path) -> None:
             f"{target} exists already; choose another name, or remove it first", path=str(target)
         )
     if not target.parent.is_dir():
-        raise CheckpointFailed(f"{target.parent} is not a directory; make it first", path=str(target))
+        raise CheckpointFailed(f"{target.parent} is not a directory; create it first", path=str(target))
 
 
 def _take_place(place: Path) -> int:
-    """Make the directory, or empty the one that a killed process left; its lock."""
-    if place.is_symlink():  # ours never is: what it leads to is somebody else's
+    """Create the directory, or empty one that a killed process left. Returns its lock."""
+    if place.is_symlink():  # allsource creates no symbolic links, so the target is not ours to empty
         raise CheckpointFailed(f"{place} is a symbolic link; remove it first", path=str(place))
     is_new = not place.exists()
     place.mkdir(DIRECTORY_MODE, exist_ok=True)
@@ -171,7 +171,7 @@ def _take_place(place: Path) -> int:
 
 @contextmanager
 def scratch(directory: Path) -> Iterator[Path]:
-    """A directory in this one for the time of the `with` block; `sweep` removes it after a kill."""
+    """Yield a temporary subdirectory. If the process is killed, `sweep` removes it later."""
     place = directory / f".{uuid4().hex}{UNFINISHED}"
     lock = _take_place(place)
     try:
@@ -201,7 +201,7 @@ def list_checkpoints(checkpoints: Path) -> list[CheckpointInfo]:
     found = []
     for path in sorted(checkpoints.iterdir()):
         if not path.name.startswith("."):
-            with suppress(StorageFault):  # of another kind, or being removed
+            with suppress(StorageFault):  # not a checkpoint, or being removed
                 found.append(read_checkpoint(path))
     return found
 
@@ -220,15 +220,17 @@ def check_room(checkpoints: Path, most: int) -> None:
 
 
 def remove_checkpoint(checkpoints: Path, name: str) -> CheckpointInfo:
-    """Remove the checkpoint of this name for good; what it was. Raises `InvalidRequest` for no name,
-    `NotFound`, and `CheckpointFailed` if it is in use or no checkpoint any more."""
+    """Permanently remove a checkpoint, and return its metadata. Raises `InvalidRequest` for an invalid
+    name, `NotFound`, or `CheckpointFailed` if it is in use or is no longer a checkpoint."""
     place = checkpoints / check_name(name)
     if place.is_symlink() or not place.is_dir():
         raise NotFound(f"there is no checkpoint {name!r} on this node", checkpoint=name)
     try:
         found = read_checkpoint(place)
     except StorageFault as error:
-        raise CheckpointFailed(f"{place} is no checkpoint; nothing was removed", path=str(place)) from error
+        raise CheckpointFailed(
+            f"{place} is not a checkpoint; nothing was removed", path=str(place)
+        ) from error
     if not found.taken:
         raise CheckpointFailed(
             f"{place} was opened as a repository and may have events of its own; nothing was removed: "
@@ -241,7 +243,8 @@ def remove_checkpoint(checkpoints: Path, name: str) -> CheckpointInfo:
         except DirectoryInUse as error:
             raise CheckpointFailed(f"{error.message}; nothing was removed", path=str(place)) from None
         try:
-            # Renamed first: what a crash leaves is no checkpoint any more, and `sweep` removes it.
+            # Rename first, so that a crash leaves a directory that `sweep` removes, not a partial
+            # checkpoint.
             gone = checkpoints / f".{uuid4().hex}{UNFINISHED}"
             os.rename(place, gone)
             fsync_directory(checkpoints)
@@ -252,7 +255,7 @@ def remove_checkpoint(checkpoints: Path, name: str) -> CheckpointInfo:
 
 
 def read_checkpoint(path: Path) -> CheckpointInfo:
-    """What is at a checkpoint's place; raises `StorageFault` if it is none."""
+    """Return the metadata of the checkpoint at `path`. Raises `StorageFault` if there is none."""
     format = read_format(path)
     if format is None:
         raise StorageFault(f"{path} is not a checkpoint: it has no FORMAT", path=str(path))
@@ -267,7 +270,7 @@ def size_of(path: Path) -> int:
         for name in names:
             try:
                 total += os.stat(os.path.join(directory, name)).st_size
-            except FileNotFoundError:  # somebody removes or opens it just now
+            except FileNotFoundError:  # it is being removed or opened concurrently
                 continue
     return total
 
@@ -313,10 +316,12 @@ def _explained(target: Path) -> Iterator[None]:
     except OSError as error:
         what = f"the checkpoint {target} could not be made"
         if means_full(error):
-            raise DiskFull(f"{what}: its disk is full; nothing of it is left", path=str(target)) from error
+            raise DiskFull(
+                f"{what}: its disk is full; no partial copy remains", path=str(target)
+            ) from error
         if error.errno in (errno.EEXIST, errno.ENOTEMPTY):
             raise CheckpointExists(f"{target} exists already; choose another name") from error
         raise CheckpointFailed(
-            f"{what}: {error.strerror or error}; let it go to a directory that this user may write",
+            f"{what}: {error.strerror or error}; choose a directory that this user can write to",
             path=str(target),
         ) from error

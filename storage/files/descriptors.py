@@ -1,16 +1,16 @@
-"""How many file descriptors of a process the database may have open: one number for two users.
+"""The number of file descriptors that the database may keep open.
 
-`rocksdb.options` tells RocksDB, and `cluster.budgets.descriptors` leaves as many out when it counts what is
-there for sockets.
+`rocksdb.options` passes it to RocksDB, and `cluster.budgets.descriptors` subtracts it from the descriptors
+available for sockets.
 """
 
 from __future__ import annotations
 
 DATABASE_FILES_MIN = 64
 DATABASE_FILES_MAX = 65_536
-"""More than the files of terabytes; each open one costs some memory."""
+"""Enough for terabytes of data. Each open file costs some memory."""
 
 
 def database_files(descriptors: int) -> int:
-    """RocksDB's share of so many descriptors: a quarter."""
+    """RocksDB's part of a process's descriptor limit: a quarter."""
     return max(DATABASE_FILES_MIN, min(descriptors // 4, DATABASE_FILES_MAX))

@@ -1,23 +1,22 @@
-"""The data directory of a node: whose it is, who has it open, and how far it is known to be durable.
+"""A node's data directory: its owner, its lock, and how far it is known to be durable.
 
-A cluster loses data when a process takes a directory for what it is not: another node's, a newer
-version's, half made, or in use. So a directory says who it is, and is claimed before anything else is
-opened in it::
+A cluster can lose data if a process opens a directory that belongs to another node or a newer version, is
+half created, or is in use. A directory therefore records its identity, and is claimed before anything in it
+is opened::
 
-    FORMAT   JSON: magic, format version, cluster, node and replica id, partitions, time of creation;
-             in a checkpoint also the mark that it is one, and then the format version is 2
-    LOCK     locked (flock) by the process that has it open, which writes its pid into it; processes that
-             only read share the lock, and write nothing
-    SYNCED   how far the storage was certainly synced (see `storage.files.synced`)
-    RESTORING  only while the directory is filled from checkpoints (`storage.files.restoring`)
-    DAMAGED  only if a damaged block of the database was ever met: what was found
-    db/      the backend's own files
-    checkpoints/   copies that were asked of a node (`storage.files.checkpoint`)
+    FORMAT        JSON: magic, format version, cluster, node and replica id, partitions, creation time; in a
+                  checkpoint also the checkpoint marker
+    LOCK          locked (flock) by the writer, which stores its pid in it; readers take a shared lock
+    SYNCED        how far the storage is known to be synced (`storage.files.synced`)
+    RESTORING     present while the directory is filled from checkpoints (`storage.files.restoring`)
+    DAMAGED       present if a corrupt database block was found; describes the corruption
+    db/           the backend's files
+    checkpoints/  the node's checkpoints (`storage.files.checkpoint`)
 
-A directory is *made* in this order: FORMAT.new, then db/, then FORMAT.new is renamed to FORMAT. A crash
-in between leaves a FORMAT.new, and the next start makes it anew: nothing in it was ever acknowledged. A
-FORMAT whose db/ has vanished is never made anew (RULES.md rule 9: it would forget its votes). For the
-same reason a checkpoint is refused by `claim_directory`: it *has* forgotten. `claim_existing` takes it.
+Creation writes FORMAT.new, then db/, and then renames FORMAT.new to FORMAT. After a crash in between, the
+next start creates the directory again, which is safe because nothing was acknowledged. If FORMAT exists but
+db/ is missing, the database is never re-created, because the node would lose its votes (RULES.md rule 9).
+`claim_directory` rejects a checkpoint for the same reason; `claim_existing` accepts one.
 """
 
 from __future__ import annotations
@@ -40,14 +39,14 @@ from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory
 _LOCK, _SYNCED, _DATABASE, _DAMAGED = "LOCK", "SYNCED", "db", "DAMAGED"
 CHECKPOINTS = "checkpoints"
 RESTORING = "RESTORING"
-"""While this is there, the directory has a part of its events (`storage.files.restoring`)."""
+"""The marker file of an incomplete restore (`storage.files.restoring`)."""
 UNFINISHED = ".unfinished"
-"""How the name of a checkpoint in the making ends; whatever lies in such a directory, it is not opened."""
+"""The name suffix of a checkpoint under construction. Such a directory is never opened."""
 _TOKEN = os.urandom(8).hex()
-"""Tells this process from others of its number: containers that share a volume may each have a first."""
-# A fresh file system's root is as good as empty; checkpoints outlive the database that they were made of.
+"""Distinguishes processes with the same pid, such as in containers that share a volume."""
+# A new file system's root counts as empty, and checkpoints can outlive their database.
 HARMLESS = frozenset((_LOCK, "lost+found", CHECKPOINTS))
-"""What an empty directory may hold."""
+"""The names that a directory may contain and still count as empty."""
 _HALF_MADE = HARMLESS | {FORMAT_NEW, _SYNCED, _DATABASE}
 
 
@@ -77,30 +76,30 @@ class DataDirectory:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether a damaged block of the database was met, now or by an earlier process."""
+        """Whether this process or an earlier one found a corrupt database block."""
         return (self.path / _DAMAGED).exists()
 
     @property
     def suspicion(self) -> str:
-        """What was found, a line for each time; empty if nothing was."""
+        """The recorded corruption, one line per finding, or ""."""
         return (self.path / _DAMAGED).read_text(errors="replace") if self.is_suspect else ""
 
     def suspect(self, found: str) -> None:
-        """Remember that one was met."""
+        """Durably record that a corrupt block was found."""
         write_durably(self.path / _DAMAGED, f"{self.suspicion}{found}\n".encode())
 
     def warn(self, copy: Path) -> None:
-        """Have a copy of the database remember it too: it has the same damaged blocks."""
+        """Copy the corruption record to a copy of the database, which has the same corrupt blocks."""
         if self.is_suspect:
             write_durably(copy / _DAMAGED, self.suspicion.encode())
 
     def clear(self) -> None:
-        """Nothing that was found damaged is in the database any more."""
+        """Remove the corruption record, once all corrupt blocks are gone."""
         (self.path / _DAMAGED).unlink(missing_ok=True)
         fsync_directory(self.path)
 
     def made(self) -> None:
-        """The database of a new directory is in place and durable: from now on the directory counts."""
+        """Mark a new directory as complete. Its database must already be durable."""
         with explained(self.path, "finish making"):
             os.rename(self.path / FORMAT_NEW, self.path / FORMAT)
             fsync_directory(self.path)
@@ -114,11 +113,11 @@ class DataDirectory:
 
 
 _claimed: set[int] = set()
-"""The locks of this process's directories."""
+"""The lock descriptors that this process holds."""
 
 
 def _forget_claims() -> None:
-    """In a child that was forked: the locks are its parent's, and would last as long as the child."""
+    """Close the parent's locks in a forked child, which would otherwise hold them until it exits."""
     while _claimed:
         os.close(_claimed.pop())
 
@@ -129,11 +128,10 @@ os.register_at_fork(after_in_child=_forget_claims)
 def claim_directory(
     path: Path, *, cluster_id: str, node_id: str, partitions: int, restores: bool = False
 ) -> DataDirectory:
-    """Claim `path` for this node, making it if it is empty or missing. `restores`: to fill it from
-    checkpoints.
+    """Claim `path` for this node, creating it if it is empty or missing. A restore sets `restores`.
 
-    Raises `DirectoryInUse`, `ForeignDirectory`, `FormatTooNew`, `Corrupt`, or `StorageFault` (cannot be
-    read or written); each says what to do. Nothing of a directory that is refused is changed.
+    Raises `DirectoryInUse`, `ForeignDirectory`, `FormatTooNew`, `Corrupt`, or `StorageFault` for an I/O
+    error. A rejected directory is left unchanged.
     """
     _refuse_unfinished(path)
     with explained(path, "use"):
@@ -165,10 +163,10 @@ def claim_directory(
 
 
 def claim_existing(path: Path, *, read_only: bool = False) -> DataDirectory:
-    """Claim the data directory or checkpoint that is at `path`, whosever it is, to check or adopt it.
-    `read_only`: share it with other readers, and write nothing into it.
+    """Claim any owner's data directory or checkpoint, to verify or adopt it. With `read_only`, share it
+    with other readers and write nothing.
 
-    Raises as `claim_directory` does; a directory that is none of ours is `ForeignDirectory`.
+    Raises the errors of `claim_directory`; `ForeignDirectory` if it is not an allsource directory.
     """
     _refuse_unfinished(path)
     with explained(path, "use"):
@@ -180,7 +178,7 @@ def claim_existing(path: Path, *, read_only: bool = False) -> DataDirectory:
             )
         lock = _share_lock(path) if read_only else take_lock(path)
         try:
-            found = read_format(path)  # again: now nobody else changes it
+            found = read_format(path)  # read it again under the lock
             assert found is not None, f"{path / FORMAT} vanished"
             return DataDirectory(path, lock, found, is_new=False)
         except BaseException:
@@ -190,7 +188,7 @@ def claim_existing(path: Path, *, read_only: bool = False) -> DataDirectory:
 
 
 def claim_to_read(path: Path, *, cluster_id: str, node_id: str, partitions: int) -> DataDirectory:
-    """Claim this node's existing directory read-only. Refuses what `claim_directory` refuses."""
+    """Claim this node's existing directory read-only. Rejects what `claim_directory` rejects."""
     directory = claim_existing(path, read_only=True)
     try:
         if (path / RESTORING).exists():
@@ -205,8 +203,8 @@ def claim_to_read(path: Path, *, cluster_id: str, node_id: str, partitions: int)
 
 def _half_restored(path: Path) -> ForeignDirectory:
     return ForeignDirectory(
-        f"{path} was being restored from checkpoints, and that has not ended; run `allsource restore`"
-        " again, to its end",
+        f"{path} was being restored from checkpoints, and the restore did not finish; run `allsource"
+        " restore` again",
         path=str(path),
     )
 
@@ -222,10 +220,10 @@ def _refuse_unfinished(path: Path) -> None:
 def _refuse_checkpoint(path: Path, found: Format) -> None:
     if found.checkpoint is not None:
         raise ForeignDirectory(
-            f"{path} is a checkpoint of {found.source}, taken {found.checkpoint.taken}: it knows no vote"
-            " and no acknowledgement that was given later, so a node that started from it could lose"
+            f"{path} is a checkpoint of {found.source}, taken {found.checkpoint.taken}: it lacks the votes"
+            " and acknowledgements that were given later, so a node that started from it could lose"
             " acknowledged events. Give the node its own directory back, or keep it stopped: its peers hold"
-            " the events and go on. To read the checkpoint, open it as a repository:"
+            " the events. To read the checkpoint, open it as a repository:"
             f' open_repository("rocksdb://{path.absolute()}")',
             path=str(path),
         )
@@ -260,8 +258,8 @@ def take_lock(path: Path) -> int:
 
 
 def _share_lock(path: Path) -> int | None:
-    """Keep writers out of a directory without writing to it; raises `DirectoryInUse`. None if it has no
-    lock file or its file system has no locks: no writer can have it open then."""
+    """Keep writers out of a directory without writing to it; raises `DirectoryInUse`. Returns None if it
+    has no lock file or its file system has no locks: no writer can have it open then."""
     try:
         lock = os.open(path / _LOCK, os.O_RDONLY | os.O_CLOEXEC)
     except FileNotFoundError:
@@ -284,7 +282,7 @@ def _in_use(path: Path, lock: int) -> DirectoryInUse:
         fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         if (holder, token) == (str(os.getpid()), _TOKEN):
-            where = f"in use by this process ({holder}) already; take that store, or close it first"
+            where = f"in use by this process ({holder}) already; reuse that store, or close it first"
         else:
             where = f"in use by the process {holder}; stop that process or choose another data_dir"
     else:  # the file names the last writer, which is gone

@@ -1,8 +1,8 @@
-"""A full disk by any of its names: no bytes left, no inodes, a quota, a limit on a file's size.
+"""Recognizes a full disk: no free bytes or inodes, an exceeded quota, or a file size limit.
 
-Each library says it in its own way, and an operator does the same about all of them: make room. So it is
-one error, `DiskFull`, wherever the request that met it has changed nothing and can be tried again; and
-`DiskRanFull` where a write was under way, after which the database takes no more until it is opened anew.
+The remedy is the same for all of these, so they share two errors. `DiskFull` means that the request changed
+nothing and can be retried. `DiskRanFull` means that a write was in flight, and the database rejects writes
+until it is reopened.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from allsource.storage.model.errors import DiskFull, DiskRanFull
 
 _NUMBERS = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 _WORDS = ("No space left on device", "Disk quota exceeded", "File too large")
-"""The same in the texts of RocksDB's errors (`strerror`)."""
+"""The same errors as they appear in RocksDB's messages (`strerror`)."""
 
 _MEANS = "the disk is full: no bytes or no inodes are left, or a quota is reached"
 
 
 def means_full(error: BaseException) -> bool:
-    """Whether an error of the operating system, or of RocksDB, says that there is no room."""
+    """Whether an error from the operating system or RocksDB means that the disk is full."""
     if isinstance(error, OSError):
         return error.errno in _NUMBERS
     text = str(error)
@@ -28,12 +28,12 @@ def means_full(error: BaseException) -> bool:
 
 
 def disk_full(doing: str, path: Path) -> DiskFull:
-    """The error for something that was not done because there was no room."""
-    return DiskFull(f"cannot {doing} {path}: {_MEANS}; free some, then try again", path=str(path))
+    """The error for an operation that had no effect because the disk is full."""
+    return DiskFull(f"cannot {doing} {path}: {_MEANS}; free some space, then try again", path=str(path))
 
 
 def disk_ran_full(path: Path) -> DiskRanFull:
-    """The error for a write or a sync that met a full disk half way."""
+    """The error for a write or sync during which the disk filled up."""
     return DiskRanFull(
-        f"{path}: {_MEANS}, in the middle of a write; free some, then start again", path=str(path)
+        f"{path}: {_MEANS}, in the middle of a write; free some space, then start again", path=str(path)
     )

@@ -1,4 +1,4 @@
-"""Small files that are all there or not at all, durable, and readable by this user alone."""
+"""Durable writes of small files that only the current user can read."""
 
 from __future__ import annotations
 
@@ -13,9 +13,8 @@ from allsource.storage.files.disk_full import disk_full, means_full
 from allsource.storage.model.errors import StorageFault
 
 DIRECTORY_MODE, FILE_MODE = 0o700, 0o600
-"""For this user alone, whatever the umask: the events may hold what nobody else should read. The backend's
-own files get the umask's mode, and nobody else reaches them through the directory; a node's process sets
-the umask to 077 besides."""
+"""Private to the user regardless of the umask, because events may be confidential. The backend's files
+follow the umask, but the directory's mode protects them. A node also sets its umask to 077."""
 
 _UNSUPPORTED = frozenset((errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY))
 
@@ -46,8 +45,8 @@ def flush_drive_cache(directory: Path) -> None:
 
 
 def write_durably(path: Path, content: bytes) -> None:
-    """Write a file and make it durable, its name too. What was there before may be half overwritten by a
-    crash: to replace a file, write another one and rename it."""
+    """Write a file, and sync it and its directory. This is not atomic: to replace a file safely, write
+    another one and rename it."""
     with open(path, "wb", opener=_private) as file:
         file.write(content)
         file.flush()
@@ -70,7 +69,7 @@ def fsync_directory(path: Path) -> None:
 
 @contextmanager
 def explained(path: Path, doing: str) -> Iterator[None]:
-    """Turn what the operating system says into a `StorageFault` or `DiskFull` about a data directory."""
+    """Convert an `OSError` into a `StorageFault` or `DiskFull` about a data directory."""
     try:
         yield
     except OSError as error:

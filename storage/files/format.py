@@ -1,4 +1,4 @@
-"""FORMAT: the file that says whose a data directory is, and whether it is a checkpoint."""
+"""FORMAT: the file that identifies a data directory's owner, and marks a checkpoint."""
 
 from __future__ import annotations
 
@@ -38,14 +38,14 @@ class Layout(Enum):
 
 @dataclass(frozen=True, slots=True)
 class CheckpointMark:
-    """What makes a directory a checkpoint: a copy that knows nothing of what happened later."""
+    """The marker that identifies a directory as a checkpoint."""
 
     id: str
     """UUID (hex); the replica id of the store that it becomes when it is opened as a repository."""
     taken: str
-    """RFC 3339, UTC. For people."""
+    """The creation time (RFC 3339, UTC)."""
     incarnation: int
-    """Of the process that took it."""
+    """The incarnation of the process that created the checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,7 @@ class Format:
     replica_id: str
     partitions: int
     created: str
-    """RFC 3339, UTC. For people; nothing depends on it."""
+    """The creation time (RFC 3339, UTC). It is informational only."""
     checkpoint: CheckpointMark | None = None
     magic: str = _MAGIC
     layout: Layout = Layout.CURRENT
@@ -65,7 +65,7 @@ class Format:
 
     @property
     def source(self) -> str:
-        """Whose events these are, for people."""
+        """The owner of the events, for messages."""
         if self.cluster_id == STANDALONE:
             return "a repository"
         return f"node {self.node_id!r} of cluster {self.cluster_id!r}"
@@ -116,12 +116,12 @@ def read_format(directory: Path) -> Format | None:
 
 
 def write_format(directory: Path, format: Format) -> None:
-    """Put a FORMAT into a directory. A crash leaves the older one (or none) or the new one, never half."""
+    """Replace a directory's FORMAT atomically and durably."""
     write_durably(directory / FORMAT_NEW, format.encode())
     os.rename(directory / FORMAT_NEW, directory / FORMAT)
     fsync_directory(directory)
 
 
 def now_rfc3339() -> str:
-    """The time, for people."""
+    """The current time in RFC 3339 format."""
     return datetime.now(UTC).isoformat(timespec="seconds")

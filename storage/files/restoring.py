@@ -1,10 +1,9 @@
-"""A data directory that is being filled with the events of a checkpoint, and may not be used before the
-end.
+"""Keeps a data directory from being used until its restore from checkpoints is complete.
 
-A node that started from a part of the events could win an election against one that has all. So the
-directory holds a mark, RESTORING, from before the first write until every directory of the new cluster is
-whole. `directory.claim_directory` refuses one with the mark. A further attempt empties it: nobody has ever
-used it.
+A node that started with only some of the events could win an election against one that has all. The
+directory therefore holds the marker file RESTORING from before the first write until every directory of the
+new cluster is complete. `directory.claim_directory` rejects a marked directory. Another restore empties it,
+which is safe because it was never used.
 """
 
 from __future__ import annotations
@@ -27,8 +26,8 @@ from allsource.storage.model.errors import ForeignDirectory
 
 
 def check_empty(paths: Sequence[Path], cluster_id: str) -> None:
-    """Raise `ForeignDirectory` unless each directory is missing, empty, or what an attempt has left.
-    `cluster_id`: of the new cluster."""
+    """Raise `ForeignDirectory` unless each directory is missing, empty, or left by an interrupted restore.
+    `cluster_id` is the id of the new cluster."""
     names: dict[Path, set[str]] = {}
     for path in paths:
         with explained(path, "use"):
@@ -38,27 +37,28 @@ def check_empty(paths: Sequence[Path], cluster_id: str) -> None:
         if path in left or not (found := sorted(names[path] - HARMLESS)):
             continue
         made = read_format(path) if left else None
-        if made is not None and made.cluster_id == cluster_id:  # the marks go one after the other
+        if made is not None and made.cluster_id == cluster_id:  # the markers are removed one by one
             raise ForeignDirectory(
-                f"{path} is whole: the attempt before was interrupted at its very end. Nothing was changed;"
-                " restore the nodes that are left alone (--id), from the same checkpoints",
+                f"{path} is already restored: the previous attempt was interrupted just before it"
+                " finished. Nothing was changed; restore only the remaining nodes (--id), from the"
+                " same checkpoints",
                 path=str(path),
             )
         raise ForeignDirectory(
-            f"{path} is not empty (it holds {found[0]!r}); events are restored into empty or new"
-            " directories alone. Nothing was changed",
+            f"{path} is not empty (it holds {found[0]!r}); restore into an empty or new directory."
+            " Nothing was changed",
             path=str(path),
         )
 
 
 def claim_to_restore(path: Path, cluster_id: str, node_id: str, partitions: int) -> DataDirectory:
-    """Claim an empty directory (`check_empty`) for this node, and mark it. What an attempt has left goes,
-    unless that is still under way (`DirectoryInUse`)."""
+    """Claim an empty directory (`check_empty`) for this node, and mark it. Removes what an earlier attempt
+    left, or raises `DirectoryInUse` if that attempt is still running."""
     with explained(path, "prepare"):
         path.mkdir(DIRECTORY_MODE, parents=True, exist_ok=True)
         lock = take_lock(path)
         try:
-            check_empty([path], cluster_id)  # again: now nobody else changes it
+            check_empty([path], cluster_id)  # check again under the lock
             for entry in path.iterdir():
                 if entry.name not in HARMLESS and entry.name != RESTORING:
                     shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
@@ -72,7 +72,7 @@ def claim_to_restore(path: Path, cluster_id: str, node_id: str, partitions: int)
 
 
 def restored(path: Path) -> None:
-    """All is written everywhere: the directory, which is still claimed, counts from now on."""
+    """Remove the marker from a claimed directory, once all directories are completely restored."""
     with explained(path, "finish restoring"):
         (path / RESTORING).unlink()
         fsync_directory(path)

@@ -1,18 +1,17 @@
-"""The one thread that may block on the disk: of a node, and of an embedded store.
+"""The only thread of a node or an embedded store that blocks on the disk.
 
-The event loop writes (microseconds) and never syncs (a fifth of a millisecond on a good day, seconds on a
-bad one). It numbers its writes and asks here for a sync. One is under way at a time, and what is written
-meanwhile goes with the next: group commit without a timer. A sync that follows another at once first lets
-the loop write what has come to it, for at most as long as the last one took. Linux's journal does the same
-(`jbd2_journal_stop`). A lone writer never waits for that, and a busy node makes a fifth fewer syncs.
+The event loop writes, which takes microseconds, but never syncs, which takes from 0.2 ms to seconds. It
+numbers its writes and requests a sync here. One sync runs at a time, and writes made meanwhile share the
+next: group commit without a timer. Between back-to-back syncs, the loop may write pending requests for at
+most the duration of the last sync, as Linux's journal does (`jbd2_journal_stop`). A lone writer never waits
+for that, and a busy node makes a fifth fewer syncs.
 
-Loop and thread wake each other through two pipes, because `os.write` lets go of the interpreter first. A
-queue or `call_soon_threadsafe` wakes the other while holding it. The kernel then tends to run the woken
-thread in the waker's place, where it can only wait for the interpreter: for milliseconds on a busy machine.
+The loop and the thread wake each other through two pipes, because `os.write` releases the GIL first. A
+queue or `call_soon_threadsafe` wakes the other thread while holding the GIL. The kernel then tends to run
+the woken thread on the waker's core, where it waits for the GIL, for milliseconds on a busy machine.
 
-A failed sync is never tried again (RULES.md rule 16): a kernel may report a failed write-back once and then
-forget it, so nothing that a retry says could be believed. Whatever else ends the thread is no better, since
-nothing would be durable any more: it is told as a failed sync too.
+A failed sync is never retried (RULES.md rule 16): a kernel may report a failed write-back only once, so a
+successful retry proves nothing. Any other error that ends the thread is also reported as a failed sync.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable
 
 QUIET_ITERATIONS = 3
-"""After so many iterations of the loop without a write, nothing is on its way from a socket to the log."""
+"""After this many loop iterations without a write, no request is in flight from a socket to the log."""
 
 _SYNC, _STOP, _DONE = b"s", b"x", b"d"
 
@@ -40,8 +39,8 @@ class _Pipe:
 
 
 class SyncThread:
-    """Runs `sync` in a thread of its own, which `start` begins and `stop` ends. All methods are for the
-    thread of the loop."""
+    """Runs `sync` in a dedicated thread between `start` and `stop`. Call all methods from the event
+    loop."""
 
     def __init__(
         self,
@@ -53,10 +52,10 @@ class SyncThread:
         failed: Callable[[BaseException], None],
         is_urgent: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`clock` gives microseconds. After each sync the loop calls `done(number, microseconds)`: every
-        write up to that number is durable. `failed(error)` is called once, *in the thread*, which ends with
-        it: no later number is ever done, and `running_for` grows for ever. While `is_urgent`, no sync waits
-        for more writes."""
+        """`clock` returns microseconds. After each sync, the loop calls `done(number, microseconds)`: every
+        write up to that number is durable. `failed(error)` is called once, *in the thread*, which then
+        exits; no later number completes, and `running_for` keeps growing. While `is_urgent` returns true, a
+        sync does not wait for more writes."""
         self._loop = loop
         self._sync = sync
         self._clock = clock
@@ -64,7 +63,7 @@ class SyncThread:
         self._failed = failed
         self._is_urgent = is_urgent
         self._may_order = False
-        """The thread runs, and no sync is ordered whose end the loop has not dealt with."""
+        """True if the thread is running and the loop has handled every completed sync."""
         self._wanted = self._told = 0
         self._synced = self._took_us = self._began_us = 0
         """Written by the thread alone."""
@@ -84,7 +83,7 @@ class SyncThread:
         self._order_next()
 
     def request(self, number: int) -> None:
-        """Sync everything written up to `number`, soon. Numbers rise from 1. Never blocks."""
+        """Request a sync of all writes up to `number`. Numbers increase from 1. Never blocks."""
         self._wanted = number
         if self._may_order:
             self._order_next()
@@ -95,8 +94,8 @@ class SyncThread:
         return now - began if began else 0
 
     def stop(self) -> None:
-        """Let the thread sync what it was asked to, and end; the loop calls `done` for that later. Blocks
-        for two syncs at most."""
+        """Finish the requested syncs and stop the thread. The loop calls `done` for them later. Blocks for
+        at most two syncs."""
         thread, self._thread, self._may_order = self._thread, None, False
         if thread is not None:
             self._loop.remove_reader(self._answers.reader)
@@ -122,8 +121,8 @@ class SyncThread:
             self._gather(self._synced, QUIET_ITERATIONS, self._clock() + wait_us)
 
     def _gather(self, seen: int, timeouts: int, until_us: int) -> None:
-        """Order the next sync, if one is wanted, when the loop has written nothing behind `seen` for
-        `timeouts` more iterations, or at that time."""
+        """Start the next requested sync once the loop has written nothing after `seen` for `timeouts` more
+        iterations, or at `until_us`."""
         if self._thread is None:
             return
         timeouts = timeouts - 1 if self._wanted == seen else QUIET_ITERATIONS
@@ -141,12 +140,12 @@ class SyncThread:
                 os.write(self._answers.writer, _DONE)
             if self._wanted > self._synced:
                 self._sync_once()
-        except BaseException as error:  # whatever it was, the data may not be on the disk
+        except BaseException as error:  # after any error, the data may not be on disk
             self._began_us = self._began_us or 1
             self._failed(error)
 
     def _sync_once(self) -> None:
-        number = self._wanted  # first: what is written from now on may be missed by this sync
+        number = self._wanted  # read it first: this sync may miss later writes
         began = self._began_us = self._clock()
         self._sync()
         self._synced, self._took_us, self._began_us = number, self._clock() - began, 0

@@ -1,4 +1,4 @@
-"""`SyncedMark`: how far a database was certainly synced, kept in a file beside it."""
+"""`SyncedMark`: a file beside the database that records how far it is known to be synced."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
 
 
 class SyncedMark:
-    """How far the database was synced, kept beside it: what tells a torn tail from corruption.
+    """The sequence number that the last completed sync covered. It distinguishes a torn tail from
+    corruption.
 
-    A write-ahead log that ends early looks the same whether the power failed in the middle of a record
-    (harmless: nobody was told of it) or whether its end was damaged, cut or removed later. The mark is
-    the sequence number that the last finished sync covered. It is written *after* the sync and not
-    synced itself, so it may lag behind but never runs ahead: a database that ends before its mark has
-    lost what was durable (RULES.md rule 17).
+    A write-ahead log that ends early looks the same after a power loss in the middle of a record (harmless,
+    because the record was never acknowledged) and after later corruption or truncation. The mark is written
+    *after* each sync and is not synced itself, so it can lag but never runs ahead. A database that ends
+    before its mark has lost durable data (RULES.md rule 17).
     """
 
     def __init__(self, path: Path, *, read_only: bool = False) -> None:
@@ -31,16 +31,17 @@ class SyncedMark:
         if raw != self._packed(self.sequence):
             os.close(self._file)
             raise Corrupt(
-                f"{path} is unreadable, so a damaged log could not be told from a clean one; {BEGIN_ANEW}"
+                f"{path} is unreadable, so the log cannot be checked for lost writes; {BEGIN_ANEW}"
             )
 
     @classmethod
     def write(cls, path: Path, sequence: int) -> None:
-        """Make the mark of a database that holds everything up to `sequence`, durably."""
+        """Durably create the mark for a database that holds everything up to `sequence`."""
         write_durably(path, cls._packed(sequence))
 
     def advance(self, sequence: int) -> None:
-        """Everything up to `sequence` has been synced. Any thread, one at a time."""
+        """Record that everything up to `sequence` is synced. Any thread can call it, but not
+        concurrently."""
         os.pwrite(self._file, self._packed(sequence), 0)
         self.sequence = sequence
 

@@ -1,27 +1,36 @@
-"""model: what an event is, where it belongs, and what a log record says. Pure.
+"""model: events, partitioning and the log format, as pure code.
 
-What lives here
-    errors      the one family of errors that every door, peer and client speaks
-    partition   `EntityId` and `PartitionKey`: which of the 32 partitions a stream belongs to
-    expected    what a writer expects of a stream
-    arguments   what public calls are asked with, checked in one wording
-    events      what an event is · `json_text`, `times`, `printable`
-    chunks      events packed, compressed or not: the form in which they travel and lie
-    append      the one decision: may an append happen, and as what
-    priority    which appends a nearly full disk still accepts
-    answers     what public calls answer with
-    entry       the log record (format 2): the appends of one turn, with their boundaries
-    log         a partition's log as values: what a write changes, what a start reads
-    restore_point   where a restore ends each log, and how far it rewinds consumer groups
-    history     which continuation of a restored or recovered log a position belongs to · `forced`
-    identity    who a data directory is
-    streams     `EventStream`, one stream as an aggregate
-    writes      several writes of one partition folded into one
-    recent      a bounded cache of what was used last · `packing`, values as msgpack · `structs`
-    audit       a log held against its indexes · `index_rows`, what these hold and should hold
+Modules
+    errors         the exception hierarchy that nodes and clients share
+    partition      `EntityId` and `PartitionKey`: maps a stream to its partition
+    expected       expected versions, for optimistic concurrency
+    arguments      validation of the arguments of public calls
+    events         `NewEvent` and `Event`
+    json_text      JSON encoding and validation of event data
+    times          conversion between microseconds and `datetime`
+    printable      escapes untrusted text for terminals
+    chunks         packed, optionally compressed events, as they are sent and stored
+    blobs          deprecated predecessors of the functions in `chunks`
+    append         decides whether an append is accepted, and with which versions
+    priority       which appends a nearly full disk still accepts
+    answers        the result types of public calls
+    entry          the log record (format 2): one batch of appends
+    log            the value types of a partition's log: writes, hard state and index rows
+    writes         merges several writes to one partition
+    restore_point  where a restore ends each log, and how far it rewinds consumer groups
+    history        which continuation of a restored or recovered log a position belongs to
+    forced         forced reconfiguration of an offline log
+    identity       the identity of a data directory
+    streams        `EventStream`: one stream as an aggregate
+    subscriptions  selections, cursors and batches
+    groups         the stream, mark and event names of consumer groups
+    verification   checks a log against its indexes
+    index_rows     the rows that the indexes should hold
+    recent         a bounded cache of recently used values
+    packing        msgpack encoding
+    structs        struct base classes for compiled modules
 
-What may not
-    asyncio, threads, sockets, files, clocks, chance. Times are passed in, and so are ids, except that
-    `events.new_event_id` draws one for an event that was given none. This folder imports nothing of ours
-    but itself.
+Constraints
+    No asyncio, threads, sockets, files, clocks or randomness. Callers pass in times and ids; the exception
+    is `events.new_event_id`. From the rest of allsource, this package imports only `config.compat`.
 """

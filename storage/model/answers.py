@@ -1,4 +1,4 @@
-"""What users ask for and are answered with, in a repository as in a cluster: plain values."""
+"""The argument and result types that repositories and the cluster client share."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class StreamAppend(NamedTuple):
 
 
 class AppendedStream(NamedTuple):
-    """The versions that an append's events got in one stream."""
+    """The versions that an append assigned in one stream."""
 
     stream: str
     first_version: Natural
@@ -29,13 +29,13 @@ class AppendedStream(NamedTuple):
 
 
 class AppendResult(NamedTuple):
-    """An append that is committed (or, in a repository, durable).
+    """The result of an append that is committed (in a repository: durable).
 
-    `duplicate`: an earlier call had appended these very events; this is its answer again. (Where one call
-    had to be sent twice on its way, that alone does not make it a duplicate.)
+    `duplicate` is true if an earlier call appended the same events; this is then the original result. An
+    automatic resend within one call does not count as a duplicate.
 
-    `tag_number`: the number of its last event under the `{tag}` that all its streams share; 0 without one.
-    Its other events have the numbers before, and the next append may expect it (`expected_tag`).
+    `tag_number` is the number of the append's last event under the `{tag}` that all its streams share, or 0
+    if they share none. Its other events have the preceding numbers. Pass it as the next `expected_tag`.
     """
 
     partition: int
@@ -50,17 +50,18 @@ class AppendResult(NamedTuple):
 
     @property
     def token(self) -> str:
-        """Opaque to callers: a read with it sees this append, on any replica. Empty without a log."""
+        """An opaque consistency token: a read that passes it sees this append, on any replica. Empty if the
+        backend has no log."""
         return make_token(self.partition, self.index) if self.index else ""
 
 
 def make_token(partition: int, index: int) -> str:
-    """The position token for an entry (`cluster.protocol.requests.parse_token` reads it)."""
+    """The consistency token of an entry (`cluster.protocol.requests.parse_token` parses it)."""
     return f"{partition}:{index}"
 
 
 class StreamInfo(NamedTuple):
-    """A stream's facts. Times are microseconds since 1970 (UTC), and as `datetime`s beside them."""
+    """The metadata of a stream. Times are microseconds since 1970 (UTC), also available as `datetime`."""
 
     stream: str
     partition: int
@@ -80,8 +81,8 @@ class StreamInfo(NamedTuple):
 
 
 class PartitionStats(NamedTuple):
-    """Figures of one partition. Times are microseconds since 1970 (UTC), and `datetime`s beside them; None
-    if the partition holds no stream."""
+    """Statistics of one partition. Times are microseconds since 1970 (UTC), also available as `datetime`.
+    They are None if the partition has no streams."""
 
     partition: int
     stream_count: int
@@ -93,7 +94,7 @@ class PartitionStats(NamedTuple):
 
     @property
     def oldest_update(self) -> datetime | None:
-        """When the stream was appended to that has been left alone for longest."""
+        """The time of the last append to the least recently updated stream."""
         return None if self.oldest_update_us is None else as_datetime(self.oldest_update_us)
 
     @property

@@ -1,8 +1,8 @@
-"""Arguments of public calls, checked before anything is done, in one wording for every door.
+"""Validates the arguments of public calls, with the same messages in every API.
 
-An argument is refused here, where its name is known, rather than at the other end of a connection that
-others share. Types are meant strictly: `True` is no number, `"1"` is none, and 1.0 is no version.
-What is refused is an `InvalidRequest` that names the argument, what is allowed and what came.
+An argument is checked where its name is known, before it is sent over a shared connection. Types are
+strict: `True`, `"1"` and 1.0 are not integers. A bad argument raises an `InvalidRequest` that gives its
+name, the allowed values and the actual value.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ def is_async(function: object) -> bool:
 
 
 def shown(value: object) -> str:
-    """A value for an error message: short, whatever it is, with its type where that matters."""
+    """Format any value briefly for an error message, with its type where that matters."""
     if isinstance(value, int) and abs(value) > 10**40:
         return f"a number of {math.ceil(value.bit_length() * math.log10(2))} digits"
     if value is None or type(value) in (int, float):

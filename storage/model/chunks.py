@@ -1,20 +1,19 @@
-"""Chunks: the packed events of an append, in pieces that can be read, checked and erased one by one.
+"""Chunks: the packed events of an append, in pieces that can be read, checked and erased separately.
 
-A chunk's bytes are one msgpack array of events, each an array of five, compressed or not::
+A chunk is one msgpack array of events, optionally compressed::
 
     chunk = [event, ...]
     event = [id: bin 16, type: str, data: bin, metadata: bin, encoding: 0 | 1]
 
-The client library (or the HTTP door) packs it once, the owner checks it once (`check_chunks`), then the
-same bytes go to disk, to the followers and to readers. Version, position and timestamp are not in it: they
-follow from the log entry that carries the chunk, so that nobody needs to rewrite it.
+The client library or the HTTP API packs a chunk once, and the leader validates it once (`check_chunks`).
+The same bytes then go to disk, to followers and to readers. Versions, positions and timestamps come from
+the enclosing log entry, so a chunk is never rewritten.
 
-A chunk holds at most `CHUNK_EVENTS_MAX` events, and at most `CHUNK_RAW_MAX` bytes unless it is one event:
-ten events of a stream cost one chunk, however large the append was that they came in.
+A chunk holds at most `CHUNK_EVENTS_MAX` events, and at most `CHUNK_RAW_MAX` bytes unless it is a single
+event. A short read therefore unpacks little, however large the append was.
 
-A chunk comes from outside. It says how large it will be, and is not unpacked beyond that; it is decoded by
-its type, never as "whatever msgpack holds": 8 MiB of empty arrays would be eight million objects, where the
-typed decoder stops at the first that is no event.
+Chunks are untrusted. Decompression stops at the declared size, and decoding is typed. A generic decoder
+would turn 8 MiB of empty arrays into eight million objects; the typed one stops at the first non-event.
 """
 
 from __future__ import annotations
@@ -44,17 +43,17 @@ from allsource.storage.model.packing import Natural, new_tuple, pack
 PLAIN = 0
 """The bytes are the array itself."""
 ZSTD = 1
-"""The bytes are one zstd frame (RFC 8878) that says its content's size."""
+"""The bytes are one zstd frame (RFC 8878) that declares its content size."""
 
 CHUNK_EVENTS_MAX = 256
 CHUNK_RAW_MAX = 64 << 10
 COMPRESS_FROM = 1 << 10
-"""Bytes from which on the client library compresses a chunk, if that makes it smaller by an eighth."""
+"""The size from which the client library compresses a chunk, provided that saves an eighth."""
 
 EVENT_OVERHEAD_BYTES = 64
-"""What an event takes in a chunk beside its type, data and metadata, at most."""
+"""The maximum size of a packed event, excluding its type, data and metadata."""
 EVENT_RAW_MAX = (256 << 20) + EVENT_OVERHEAD_BYTES + EVENT_TYPE_BYTES_MAX
-"""Bytes of a chunk of one event as large as a configuration may allow."""
+"""The size of a chunk that holds the largest event that any configuration allows."""
 _LEVEL = 1  # higher levels save a few per cent and take twice the time
 
 PackedEvent = tuple[
@@ -69,8 +68,8 @@ _UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError)
 
 
 class Chunk(NamedTuple):
-    """Some events of one stream, packed: `count` of them, `raw_size` bytes before `codec` (`PLAIN`, `ZSTD`)
-    made `data` of them."""
+    """`count` packed events of one stream. `data` is encoded with `codec` (`PLAIN` or `ZSTD`), and
+    `raw_size` is its uncompressed size."""
 
     count: Natural  # type: ignore[assignment]  # a field, not tuple.count
     raw_size: Natural
@@ -79,7 +78,7 @@ class Chunk(NamedTuple):
 
 
 class CheckedEvents(NamedTuple):
-    """What is known of an append's events for one stream once they were checked."""
+    """A summary of the validated events of one part of an append."""
 
     count: int  # type: ignore[assignment]
     first_id: bytes
@@ -100,7 +99,7 @@ def pack_events(
 
 
 def pack_chunks(events: Sequence[PackedEvent], *, compress: bool = True) -> tuple[Chunk, ...]:
-    """The same for events as chunks hold them."""
+    """Like `pack_events`, for events that are already in packed field order."""
     if len(events) > CHUNK_EVENTS_MAX:
         starts = range(0, len(events), CHUNK_EVENTS_MAX)
         return tuple(
@@ -117,7 +116,7 @@ def pack_chunks(events: Sequence[PackedEvent], *, compress: bool = True) -> tupl
 
 
 def _cut(events: Sequence[PackedEvent], compress: bool) -> list[Chunk]:
-    """Chunks of events that are too large for one."""
+    """Split events that are too large for one chunk."""
     chunks: list[Chunk] = []
     first = size = 0
     for at, (_, type_, data, metadata, _) in enumerate(events):
@@ -142,14 +141,13 @@ def _chunk(count: int, raw: bytes, compress: bool) -> Chunk:
 
 
 def unpack_chunk(chunk: Chunk) -> list[PackedEvent]:
-    """`(id, type, data, metadata, encoding)` of each event of a chunk that was checked before it was
-    stored; raises `Corrupt` if it has gone bad since."""
+    """Return `(id, type, data, metadata, encoding)` for each event of a stored chunk. Raises `Corrupt`."""
     try:
         events = _decode_events(_raw(chunk))
     except (*_UNREADABLE, _NotItsSize, zstandard.ZstdError) as error:
         raise Corrupt(f"a log entry holds unreadable events: {error}") from error
     if len(events) != chunk.count:
-        raise Corrupt(f"a log entry holds {len(events)} events where {chunk.count} are said to be")
+        raise Corrupt(f"a log entry holds {len(events)} events but declares {chunk.count}")
     return events
 
 
@@ -170,8 +168,8 @@ def decode_chunk(
 ) -> list[Event]:
     """The stored events of a chunk that an entry carries. The three numbers are those of its first event;
     `first_tag_number` is 0 for a stream without a tag. Raises `Corrupt`."""
-    # The fields are spelled out: with a star it takes a fifth longer, and a scan does little else.
-    if chunk.count == 1:  # so many chunks are single that this halves what they cost
+    # The fields are listed explicitly: star-unpacking is a fifth slower, and this dominates a scan.
+    if chunk.count == 1:  # single events are common, and this path halves their cost
         ((id_, type_, data, metadata, encoding),) = unpack_chunk(chunk)
         return [
             new_tuple(
@@ -215,17 +213,17 @@ def decode_chunk(
 
 
 class _NotItsSize(ValueError):
-    """A compressed chunk does not hold as many bytes as it says."""
+    """A compressed chunk's size differs from its declared size."""
 
 
 def _raw(chunk: Chunk) -> bytes:
-    """The array of events. Never more than `raw_size` bytes are made."""
+    """Return the uncompressed array of events, allocating at most `raw_size` bytes."""
     if chunk.codec == PLAIN:
         return chunk.data
-    # Asked first: the decompressor makes as much room as the frame claims, whatever limit it is given.
+    # Check first: the decompressor allocates the size that the frame declares, ignoring any limit.
     claimed = zstandard.frame_content_size(chunk.data)
     if claimed != chunk.raw_size or claimed > EVENT_RAW_MAX:
-        raise _NotItsSize(f"{chunk.raw_size} bytes are said to be in a zstd frame that claims {claimed}")
+        raise _NotItsSize(f"the chunk declares {chunk.raw_size} bytes, but its zstd frame claims {claimed}")
     return _decompressed_by_zstd(chunk.data)
 
 
@@ -253,21 +251,20 @@ def _decompressed_by_zstd(data: bytes) -> bytes:
 
 _compressors: list[zstandard.ZstdCompressor] = []
 _decompressors: list[zstandard.ZstdDecompressor] = []
-"""Those not in use: two threads must not use one at a time (`pop` and `append` are one step each)."""
+"""Pools of idle instances, which are not thread-safe. `pop` and `append` are atomic."""
 
 
 # -- checking
 
 
 def check_chunks(chunks: Sequence[Chunk], *, events_max: int, event_bytes_max: int) -> CheckedEvents:
-    """Check the chunks of one stream that came from outside.
+    """Validate the untrusted chunks of one stream.
 
-    Checked are their sizes and shapes, each event's id (16 bytes, no id twice), type, sizes and encoding. A
-    type is checked in full only the first time that it is met. JSON data is not parsed here: its encoder
-    vouches for it (the client library encodes it, the HTTP door has parsed it). Raises `InvalidRequest` or
-    `TooLarge`.
+    Checks their sizes and structure, and each event's id (16 bytes, unique), type, size and encoding. Valid
+    types are cached. JSON data is not parsed here, because the client library has encoded it or the HTTP
+    API has parsed it. Raises `InvalidRequest` or `TooLarge`.
     """
-    if len(chunks) == 1:  # by far the most
+    if len(chunks) == 1:  # the common case
         events = _checked_chunk(chunks[0], events_max, event_bytes_max)
     else:
         by_chunk = _checked_by_chunk(chunks, events_max, event_bytes_max)
@@ -278,7 +275,7 @@ def check_chunks(chunks: Sequence[Chunk], *, events_max: int, event_bytes_max: i
 def check_in_steps(
     chunks: Sequence[Chunk], *, events_max: int, event_bytes_max: int
 ) -> Generator[None, None, CheckedEvents]:
-    """`check_chunks`, with a pause after each chunk."""
+    """Like `check_chunks`, but yields after each chunk."""
     events: list[PackedEvent] = []
     for some in _checked_by_chunk(chunks, events_max, event_bytes_max):
         events += some
@@ -289,19 +286,18 @@ def check_in_steps(
 def check_events(
     events: Sequence[PackedEvent], chunks: Sequence[Chunk], *, events_max: int, event_bytes_max: int
 ) -> CheckedEvents:
-    """The same for who has just made the `chunks` of these events: they need not be unpacked again."""
+    """Like `check_chunks`, for a caller that has just packed `events`. Avoids unpacking them."""
     if len(events) > events_max:
         raise too_many_events(events_max, len(events))
     if set(map(len, map(_id_of, events))) != {16}:
-        raise InvalidRequest("an event's id is 16 bytes; make events with NewEvent")
+        raise InvalidRequest("an event id must be 16 bytes; create events with NewEvent")
     return _checked_together(events, chunks, event_bytes_max)
 
 
 def _checked_together(
     events: Sequence[PackedEvent], chunks: Sequence[Chunk], event_bytes_max: int
 ) -> CheckedEvents:
-    """What is asked of every event is asked without a loop in Python: that is half of what it costs to take
-    thousands."""
+    """Run the per-event checks. They avoid Python loops, which would double the cost of a large append."""
     raw_size = 0
     for chunk in chunks:
         raw_size += chunk.raw_size
@@ -350,12 +346,12 @@ def _checked_chunk(chunk: Chunk, events_max: int, event_bytes_max: int) -> list[
         raise InvalidRequest(f"a chunk of several events has at most {CHUNK_RAW_MAX} bytes, not {raw_size}")
     if codec == PLAIN:
         if raw_size != len(data):
-            raise InvalidRequest(f"a chunk of {len(data)} bytes is said to have {raw_size}")
+            raise InvalidRequest(f"a chunk has {len(data)} bytes but declares {raw_size}")
     elif codec != ZSTD:
         raise InvalidRequest(f"a chunk's codec is {PLAIN} (none) or {ZSTD} (zstd), not {codec}")
     raw = data if codec == PLAIN else _decompressed(chunk)
-    if array_length(raw) != count:  # asked first: what it claims is what is made
-        raise InvalidRequest(f"a chunk does not hold the {count} events that it is said to hold")
+    if array_length(raw) != count:  # check first: the decoder allocates the declared length
+        raise InvalidRequest(f"a chunk does not hold the {count} events that it declares")
     try:
         return _decode_events(raw)
     except _UNREADABLE as error:
@@ -373,8 +369,8 @@ def _decompressed(chunk: Chunk) -> bytes:
 
 
 def array_length(packed: bytes | memoryview) -> int:
-    """The length that a msgpack array claims, 0 for anything else. A claim that is too high is refused
-    before anything is decoded."""
+    """The declared length of a msgpack array, or 0 for any other value. Lets callers reject an excessive
+    length before decoding."""
     kind = packed[0] if packed else 0
     if 0x90 <= kind <= 0x9F:
         return kind - 0x90
@@ -384,5 +380,5 @@ def array_length(packed: bytes | memoryview) -> int:
 
 
 def same_content(one: Sequence[Chunk], other: Sequence[Chunk]) -> bool:
-    """Whether two runs of chunks hold the same events, however they were cut and packed."""
+    """Whether two sequences of chunks hold the same events, however they were split and compressed."""
     return tuple(one) == tuple(other) or unpack_chunks(one) == unpack_chunks(other)

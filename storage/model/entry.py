@@ -1,10 +1,10 @@
-"""The log entry: what one turn of a partition's owner adds to its log, and its bytes (log format 2).
+"""The log entry: one batch that a partition's leader adds to its log, and its encoding (log format 2).
 
 A record is a fixed header, the heads, and the chunks, big-endian::
 
-    crc32          u32   of everything behind it up to the end of the heads
+    crc32          u32   of everything after it up to the end of the heads
     format         u8    2
-    kind           u8    EVENTS, NOOP or CONFIG; others are refused, not skipped
+    kind           u8    EVENTS, NOOP or CONFIG; others are rejected, not skipped
     flags          u8    0
     partition      u16
     term           u64
@@ -17,24 +17,24 @@ A record is a fixed header, the heads, and the chunks, big-endian::
                          CONFIG: msgpack {"voters": [...], "learners": [...], "outgoing": [...]},
                                  and "fork": [after, history] in an entry that starts a history
                          NOOP:   empty
-    chunks               the chunks' bytes (`chunks`), one behind the other, in the order of the heads
+    chunks               the chunks' bytes (`chunks`), concatenated, in the order of the heads
 
     append = [[part, ...], [mark, ...]]
     part   = [stream, first_version, count, first_id, first_tag_number, [type, ...], [chunk, ...]]
     chunk  = [count, raw_size, stored_size, codec, crc32]
     mark   = [name, position, generation]
 
-An entry carries *all* appends that its partition was given in one turn. Each of them keeps its own place
-in it: `(index, ordinal)` names an append (`Place`), and acknowledgement, retry, conflict and read are cut
-along its boundaries. Each chunk has a checksum of its own, in the heads, and the header's covers the heads:
-so a follower verifies everything, and a reader no more than it shows.
+An entry holds *all* appends that its partition received in one loop iteration. `(index, ordinal)`
+identifies an append (`Place`); acknowledgements, retries, conflicts and reads work per append. The heads
+hold a checksum for each chunk, and the header's checksum covers the heads. A follower verifies everything,
+and a reader only the chunks that it returns.
 
 The same bytes go to disk, to the followers and (the chunks) to readers: an entry is encoded once, by the
-owner. A follower decodes the heads, which its indexes need, never the events.
+leader. A follower decodes the heads, which its indexes need, never the events.
 
-A record comes from a disk or a peer. It is decoded by its type, every number and length in it has a
-bound, and what the heads say must agree with itself and with the bytes behind them: else it is `Corrupt`.
-In memory it becomes its own bytes and some thirty times its heads, at most, whatever it holds.
+A record comes from a disk or a peer. Decoding is typed, and bounds every number and length. The heads must
+be consistent with each other and with the chunks, or the record is `Corrupt`. A decoded record uses at most
+its own size plus about thirty times the size of its heads.
 """
 
 from __future__ import annotations
@@ -78,15 +78,15 @@ _CRC = struct.Struct(">I")
 _SPAN = struct.Struct(">QI")
 _SPAN_AT = _HEADER.size - 24  # first_position and count are followed by timestamp and heads' length
 _PLACE = struct.Struct(">H8xQ")
-_PLACE_AT = _CRC.size + 3  # the partition, and behind the term the index
+_PLACE_AT = _CRC.size + 3  # the partition, then the term (skipped), then the index
 _HEADS_BYTES_AT = _HEADER.size - 4
 HEADER_BYTES = _HEADER.size
 
 APPENDS_MAX = 100_000
-"""Appends of one entry, and parts and marks of one append: far more than a turn takes."""
+"""The limit on appends per entry, and on parts and marks per append. Real batches are far smaller."""
 NUMBERS_END = 1 << 62
-"""Terms, indexes, positions, versions, numbers and times of a record lie below: what is counted on from
-them still fits into eight signed bytes, as databases and other languages have them."""
+"""The exclusive upper bound for terms, indexes, positions, versions, numbers and times in a record. It
+leaves room to keep counting within a signed 64-bit integer."""
 
 _VALUES_PER_BYTE = 10  # measured: a part of 60 bytes becomes structs and strings of 570
 _ENTRY_BYTES = 300
@@ -99,7 +99,7 @@ _Type = Annotated[str, msgspec.Meta(min_length=1, max_length=EVENT_TYPE_BYTES_MA
 
 
 class ChunkHead(PackedStruct, frozen=True):
-    """A chunk as the heads have it (`chunks.Chunk`), with the checksum of its `stored_size` bytes."""
+    """The header of a `chunks.Chunk`, with the checksum of its `stored_size` bytes."""
 
     count: Annotated[int, msgspec.Meta(ge=1, le=CHUNK_EVENTS_MAX)]
     raw_size: Annotated[int, msgspec.Meta(ge=1, le=EVENT_RAW_MAX)]
@@ -128,7 +128,7 @@ class Part(PackedStruct, frozen=True):
 
 
 class Mark(NamedTuple):
-    """A named number of the partition, moved by an append: `position` of `generation`."""
+    """A named position in a partition, like a committed offset. `generation` is its fencing token."""
 
     name: _Name
     position: _Any
@@ -136,8 +136,8 @@ class Mark(NamedTuple):
 
 
 class Append(PackedStruct, frozen=True):
-    """One append of an entry: all or nothing. It names each mark once; a stream that it names again goes on
-    where the part before left it."""
+    """One atomic append of an entry. Each mark appears once. If a stream appears again, its versions
+    continue from the previous part."""
 
     parts: Annotated[tuple[Part, ...], msgspec.Meta(max_length=APPENDS_MAX)]
     marks: Annotated[tuple[Mark, ...], msgspec.Meta(max_length=APPENDS_MAX)] = ()
@@ -171,7 +171,7 @@ class StoredAppend(NativeStruct, frozen=True, gc=False):
 
 
 class PlacedPart(NativeStruct, frozen=True, gc=False):
-    """A part of an entry, and where in it: the position of its first event, and its first chunk's byte."""
+    """A part of an entry, with the position of its first event and the offset of its first chunk."""
 
     part: Part
     first_position: int
@@ -200,7 +200,7 @@ class Entry(NativeStruct, eq=False, gc=False):
 
     @property
     def next_position(self) -> int:
-        """The position of the first event behind this entry."""
+        """The position of the first event after this entry."""
         return self.first_position + self.count
 
     @property
@@ -212,7 +212,7 @@ class Entry(NativeStruct, eq=False, gc=False):
 
     @property
     def memory_bytes(self) -> int:
-        """About what it takes in memory: its record, and the values that its heads became."""
+        """The approximate memory use of the record and its decoded heads."""
         return len(self.record) + _VALUES_PER_BYTE * _heads_bytes(self.record) + _ENTRY_BYTES
 
     def placed(self) -> list[PlacedPart]:
@@ -237,7 +237,7 @@ class Entry(NativeStruct, eq=False, gc=False):
         return found
 
     def chunk(self, head: ChunkHead, at: int) -> Chunk:
-        """The chunk with this head, whose bytes begin at `at`; raises `Corrupt` if they are not its own."""
+        """The chunk with this head at offset `at`. Raises `Corrupt` if it fails its checksum."""
         data = self.record[at : at + head.stored_size]
         if zlib.crc32(data) != head.crc32:
             raise Corrupt(
@@ -246,7 +246,7 @@ class Entry(NativeStruct, eq=False, gc=False):
         return new_tuple(Chunk, (head.count, head.raw_size, head.codec, data))
 
     def stored(self, ordinal: int, history: int = ORIGIN) -> StoredAppend:
-        """The append with this number. `history`: that of this entry."""
+        """The append with this ordinal. `history` is the history id of this entry."""
         position = self.first_position
         for append in self.appends[:ordinal]:
             for part in append.parts:
@@ -300,7 +300,7 @@ class Entry(NativeStruct, eq=False, gc=False):
         return found
 
     def payload(self) -> bytes:
-        """The heads' bytes: of a CONFIG entry, its configuration."""
+        """The encoded heads. For a CONFIG entry, this is the configuration."""
         return self.record[HEADER_BYTES : HEADER_BYTES + _heads_bytes(self.record)]
 
     def __eq__(self, other: object) -> bool:
@@ -312,7 +312,7 @@ class Entry(NativeStruct, eq=False, gc=False):
 
 def chunk_heads(chunks: Sequence[Chunk]) -> tuple[ChunkHead, ...]:
     """The heads of an append's chunks of one stream."""
-    if len(chunks) == 1:  # by far the most, and on the path of every append
+    if len(chunks) == 1:  # the common case, on the path of every append
         return (_head_of(chunks[0]),)
     return tuple([_head_of(chunk) for chunk in chunks])
 
@@ -355,10 +355,10 @@ def make_entry(
 
 
 def decode_entry(record: bytes, *, whole: bool = True) -> Entry:
-    """Read and verify a record from a disk or a peer; raises `Corrupt` with what is wrong.
+    """Decode and verify a record from a disk or a peer. Raises `Corrupt`.
 
-    Not `whole`: the checksum of header and heads alone. That is for records of one's own disk, which were
-    verified when they came; the chunks are left to whoever reads them (`Entry.chunk`).
+    With `whole=False`, only the checksum of the header and heads is verified. Use that for local records,
+    which were fully verified on arrival; `Entry.chunk` verifies each chunk when it is read.
     """
     if len(record) < HEADER_BYTES:
         raise Corrupt(f"log record of {len(record)} bytes is shorter than its header")
@@ -384,11 +384,11 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:
         if whole and not fault:
             fault = _fault_of(appends, record, end, count)
     elif end != len(record):
-        fault = f"{len(record) - end} bytes lie behind its end"
+        fault = f"{len(record) - end} extra bytes follow its end"
     elif kind == NOOP and heads_bytes:
-        fault = f"it has {heads_bytes} bytes of heads, and is of a kind that has none"
+        fault = f"it has {heads_bytes} bytes of heads, but its kind allows none"
     elif count:
-        fault = f"it claims {count} events, and is of a kind that has none"
+        fault = f"it claims {count} events, but its kind allows none"
     if fault:
         raise Corrupt(f"log record {partition}/{index} of {len(record)} bytes: {fault}")
     return Entry(partition, index, term, kind, first_position, count, timestamp_us, appends, bytes(record))
@@ -406,8 +406,8 @@ def _appends_of(record: bytes, end: int) -> tuple[tuple[Append, ...], str]:
 
 
 def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) -> str:
-    """What is wrong with these heads and their chunks, empty if nothing is. They must account for every
-    byte, every event and every chunk's checksum."""
+    """Describe what is wrong with these heads and their chunks, or return "". The heads must account for
+    every byte, every event and every chunk's checksum."""
     at, found, crc32 = end, 0, zlib.crc32
     for append in appends:
         parts, marks = append.parts, append.marks
@@ -422,7 +422,7 @@ def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) 
                 if (raw_size > CHUNK_RAW_MAX and head.count > 1) or (
                     raw_size != stored_size and head.codec == PLAIN
                 ):
-                    return f"a chunk of {stream!r} has a size that no chunk has"
+                    return f"a chunk of {stream!r} has an invalid size"
                 found += head.count
                 at = behind
             if found != behind_part:
@@ -442,7 +442,7 @@ def _fault_of_names(parts: Sequence[Part], marks: Sequence[Mark]) -> str:
     behind: dict[str, int] = {}
     for part in parts:
         if behind.get(part.stream, part.first_version) != part.first_version:
-            return f"an append goes back to {part.stream!r}, and not to where it left it"
+            return f"an append has parts for {part.stream!r} whose versions are not consecutive"
         behind[part.stream] = part.first_version + part.count
     if len({mark.name for mark in marks}) != len(marks):
         return "an append names a mark twice"
@@ -461,16 +461,15 @@ def _fault_of_name(name: str) -> str:
 
 
 def check_record(record: bytes, partition: int, index: int) -> None:
-    """Verify that a record that is passed on without being decoded is the one that it should be, by its
-    header and heads. Raises `Corrupt`. What is in its chunks, the receiver checks.
-    """
+    """Verify the checksum, partition and index of a record that is forwarded without decoding. Raises
+    `Corrupt`. The receiver verifies the chunks."""
     if (
         len(record) < HEADER_BYTES
         or zlib.crc32(record[4 : HEADER_BYTES + _heads_bytes(record)]) != _CRC.unpack_from(record)[0]
     ):
         raise Corrupt(f"log record {partition}/{index} of {len(record)} bytes fails its CRC")
     if _PLACE.unpack_from(record, _PLACE_AT) != (partition, index):
-        raise Corrupt(f"at {partition}/{index} lies the log record of another entry")
+        raise Corrupt(f"the log record at {partition}/{index} belongs to another entry")
 
 
 def span_of(record: bytes) -> tuple[int, int]:
@@ -485,11 +484,11 @@ def _heads_bytes(record: bytes) -> int:
 
 
 class Configuration(NamedTuple):
-    """Who votes in a group (RULES.md rules 7 and 8).
+    """The voters of a Raft group (RULES.md rules 7 and 8), as sorted replica names.
 
-    `outgoing` is the old voter set while two must agree (joint consensus, Raft §6), else empty. Names of
-    replicas, sorted. `learners` has a place in the log and no use: who only follows is not in it.
-    `fork`: the history that this entry starts, if it starts one, and the log index after which it does.
+    `outgoing` is the old voter set during joint consensus (Raft §6), and otherwise empty. `learners` is
+    part of the format but unused: non-voters are not in the configuration. If this entry starts a history,
+    `fork` holds its id and the log index after which it starts.
     """
 
     voters: tuple[str, ...]
@@ -498,7 +497,7 @@ class Configuration(NamedTuple):
     fork: Fork | None = None
 
     def encode(self, why: str = "") -> bytes:
-        """The payload of a CONFIG entry. `why` is for whoever reads the log later, and nobody else."""
+        """The payload of a CONFIG entry. `why` is a note for people who inspect the log."""
         said = {"voters": self.voters, "learners": self.learners, "outgoing": self.outgoing}
         optional = {"why": why, "fork": self.fork}
         return pack({**said, **{key: value for key, value in optional.items() if value}})
@@ -513,13 +512,13 @@ class Configuration(NamedTuple):
         return cls(found.voters, found.learners, found.outgoing, found.fork and Fork(*found.fork))
 
     def members(self) -> tuple[str, ...]:
-        """Everybody who receives the log, sorted, each once."""
+        """All replicas that receive the log, sorted and without duplicates."""
         return _members_of(self)
 
 
 @lru_cache(maxsize=1024)
 def _members_of(configuration: Configuration) -> tuple[str, ...]:
-    """Each group is asked some times in each heartbeat, and few configurations are in use."""
+    """Cached: every heartbeat needs this several times per group, and few configurations are in use."""
     return tuple(sorted({*configuration.voters, *configuration.learners, *configuration.outgoing}))
 
 

@@ -22,8 +22,8 @@ NO_STREAM = 0
 ExpectedVersion = int
 
 Expectation: TypeAlias = str | int
-"""How callers say it: one of the words, or the version. `parse_expected` reads it. (Not a `Literal` of the
-words: callers compute what they expect, and their type checker would know it as `str | int`.)"""
+"""An expectation as callers pass it: a keyword or a version (see `parse_expected`). It is not a `Literal`,
+because a computed expectation has the type `str | int`."""
 
 _WORDS = {"any": ANY, "exists": EXISTS, "no_stream": NO_STREAM}
 _NAMES = {value: word for word, value in _WORDS.items()}

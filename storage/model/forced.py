@@ -1,10 +1,9 @@
-"""Giving a log to other voters by force, while nobody has it open (RULES.md rule 30).
+"""Forced reconfiguration of an offline log (RULES.md rule 30).
 
-Normally the voters of a log agree on who comes after them. Where they cannot, because the log is to begin a
-new cluster or because most of them are gone for good, somebody has to say it for them. What is written
-then: an entry that says for ever what was done, and a configuration, both in a term that the old voters
-have never been in, and both committed. Everything before them is committed with them, whether it had been
-or not.
+Normally a log's voters agree on their successors. They cannot when the log starts a new cluster, or when a
+majority is permanently lost, so an operator forces the change. This appends a permanent record of the
+action and a new configuration, both committed, in a term that the old voters never reached. That also
+commits all earlier entries, whether or not they were committed before.
 """
 
 from __future__ import annotations
@@ -27,22 +26,24 @@ from allsource.storage.model.history import Fork
 from allsource.storage.model.log import HardState, PartitionState, PartitionWrite, forks_in
 
 FORCED = "forced/"
-"""Before a partition's number, a key of `Storage.put_meta`: what was done to it, until the node's log has
-told it."""
+"""The prefix of a per-partition key of `Storage.put_meta`. Its value describes the forced change, and is
+kept until the node has logged it."""
 RESTORED = "restored"
 """A key of `Storage.put_meta`, in a restored data directory: a digest of what the whole cluster was
-restored from. The founders compare it before any of them votes."""
+restored from. The initial members compare it before any of them votes."""
 COPY_OFFSET = "copy-offset"
-"""A key of `Storage.put_meta`, in a restored data directory: the number, in decimal, of the founders'
-replicas. It is above every replica number in the restored logs."""
+"""A key of `Storage.put_meta`, in a restored data directory: the number, in decimal, of the initial
+members' replicas. It is above every replica number in the restored logs."""
 
 
 def forced(
     state: PartitionState, voters: Iterable[str], why: str, *, term: int = 0, history: int = 0
 ) -> PartitionWrite:
-    """The write after which the log that `state` describes has these voters. `why` is what the log says of
-    it. `term`: the newest that an old voter may have been in, where `state` does not know it.
-    `history`: the id of the history that starts here, if the log may have lost entries (`history`)."""
+    """Return the write that gives these voters to the log that `state` describes.
+
+    `why` is recorded in the log. `term` is the newest term that an old voter may have reached, if `state`
+    does not know it. `history` is the id of the history that starts here, if the log may have lost entries.
+    """
     term = max(term, state.hard.term, state.last_term) + 1
     fork = Fork(_confirmed(state), history) if history else None
     entry = make_entry(
@@ -76,7 +77,7 @@ def start_history(state: PartitionState, voters: Iterable[str], history: int) ->
 def own_events(
     state: PartitionState, stream: str, first_version: int, events: Sequence[NewEvent]
 ) -> PartitionWrite:
-    """The write that appends events to a log that is one node's alone, committed."""
+    """Return the write that appends committed events to a log with a single voter."""
     chunks = pack_events(events, compress=False)
     types = tuple(dict.fromkeys(event.type for event in events))
     part = Part(stream, first_version, len(events), events[0].id, 0, types, chunk_heads(chunks))

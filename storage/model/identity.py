@@ -1,4 +1,4 @@
-"""`Identity`: who a data directory is. Peers remember it, so that an emptied or copied one is found out."""
+"""The identity of a data directory. Peers remember it to detect a wiped or copied directory."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ FOUNDING_ID = "founding_id"
 
 
 class Identity(NamedTuple):
-    """Who a data directory is (RULES.md rule 9)."""
+    """The identity of a data directory (RULES.md rule 9)."""
 
     cluster_id: str
     node_id: str
     replica_id: str
-    """UUID (hex) made when the directory was; a wiped directory is another replica."""
+    """A UUID (hex) created with the directory. A wiped directory is a different replica."""
     incarnation: int
-    """Raised and synced at every start."""
+    """Incremented and synced at every start."""

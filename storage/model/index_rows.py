@@ -1,9 +1,8 @@
-"""The rows of a partition's indexes, as an audit compares them with the log.
+"""The rows of a partition's indexes, and their comparison with the log.
 
-To look up each row that the log promises would read the disk in no order; to hold all rows would take
-memory without end. So both sides are walked once and summed up: the keys are divided into some thousand
-shares, and of each share the hashes of its rows are added. Where the sums of a share differ, its rows are
-read once more and compared one by one.
+Looking up every expected row would cause random reads, and holding all rows would take unbounded memory.
+Instead, each side is scanned once: keys are hashed into a few thousand buckets, and the row hashes in each
+bucket are summed. Only the buckets whose sums differ are read again and compared row by row.
 """
 
 from __future__ import annotations
@@ -17,27 +16,27 @@ from allsource.storage.model.partition import tag_of
 
 SHARES = 1 << 12
 SHARES_TOLD = 64
-"""Of an index's shares that differ, so many are compared row by row: that bounds the memory it takes."""
+"""The maximum number of differing buckets that are compared row by row. It bounds memory use."""
 
 Row: TypeAlias = tuple[Any, ...]
 
 
 class Index(NamedTuple):
-    """One of a partition's indexes: what a row of it consists of, in this order."""
+    """The columns of one of a partition's indexes, in order."""
 
     name: str
     key: tuple[str, ...]
-    """The columns that no two rows share."""
+    """The columns of the unique key."""
     value: tuple[str, ...]
 
     @property
     def at(self) -> int:
-        """In which column a row says which entry it is about."""
+        """The number of the column that holds the log index."""
         return (*self.key, *self.value).index("index")
 
 
 SLICES = Index("versions", ("stream", "version"), ("count", "index", "part", "timestamp_us"))
-"""The stream, and what a `StreamSlice` has; the next two likewise."""
+"""The stream name and the fields of a `StreamSlice`. The next two indexes follow the same pattern."""
 IDS = Index("event ids", ("id",), ("index", "append"))
 TAG_SLICES = Index("tags", ("tag", "number"), ("count", "index", "part"))
 MARKS = Index("marks", ("mark", "index", "append"), ("position", "generation"))
@@ -45,7 +44,7 @@ INDEXES = (SLICES, IDS, TAG_SLICES, MARKS)
 
 
 def rows_of(entry: Entry) -> tuple[list[Row], list[Row], list[Row], list[Row]]:
-    """What each of `INDEXES` must hold of an entry."""
+    """The rows that each of `INDEXES` must hold for an entry."""
     slices: list[Row] = []
     ids: list[Row] = []
     tag_slices: list[Row] = []
@@ -84,20 +83,20 @@ def rows_of_maps(
 
 
 class Sums:
-    """What an index holds, or should hold, in the size of its number of shares."""
+    """A fixed-size digest of an index: one sum of row hashes per bucket."""
 
     def __init__(self, kind: Index) -> None:
         self.kind = kind
         self._sums = [0] * SHARES
 
     def add(self, rows: Iterable[Row]) -> None:
-        """Count these rows in, in any order."""
+        """Add rows, in any order."""
         sums, width = self._sums, len(self.kind.key)
         for row in rows:
             sums[hash(row[:width]) % SHARES] += hash(row)
 
     def differ(self, other: Sums) -> list[int]:
-        """The shares of which one has other rows than the other."""
+        """The buckets in which the two digests differ."""
         pairs = zip(self._sums, other._sums, strict=True)
         return [share for share, (one, another) in enumerate(pairs) if one != another]
 
@@ -105,9 +104,9 @@ class Sums:
 def contradictions(
     expected: Sums, right: Callable[[], Iterable[Row]], stored: Callable[[], Iterable[Row]]
 ) -> Iterator[str]:
-    """A sentence for each row that is wrong, missing or left over.
+    """Yield a message for each wrong, missing or extra row.
 
-    `expected` has the sums of the rows that are `right`. Both are walked again if anything differs.
+    `expected` is the digest of the `right` rows. If the digests differ, both sides are scanned again.
     """
     kind, found = expected.kind, Sums(expected.kind)
     found.add(stored())
@@ -115,8 +114,8 @@ def contradictions(
         yield from _compare(kind, frozenset(shares[:SHARES_TOLD]), right(), stored())
     if len(shares) > SHARES_TOLD:
         yield (
-            f"the index of {kind.name} differs in {len(shares)} of {SHARES} shares of its rows; told are "
-            f"those of {SHARES_TOLD}"
+            f"the index of {kind.name} differs in {len(shares)} of {SHARES} hash buckets; only the"
+            f" rows of {SHARES_TOLD} are listed"
         )
 
 

@@ -1,8 +1,7 @@
-"""A partition's log as values: what a write changes of it, what a start reads of it, what its indexes say.
+"""The value types of a partition's log: writes, startup state and index rows.
 
-Consensus makes these, a `Storage` (`storage.interface`) keeps them, and neither knows the other.
-
-Positions, versions and indexes count from 1; 0 means "none yet". Partitions count from 0.
+Consensus creates these values and a `Storage` stores them, so neither depends on the other. Positions,
+versions and indexes count from 1, and 0 means none. Partitions count from 0.
 """
 
 from __future__ import annotations
@@ -21,12 +20,12 @@ class HardState(NamedTuple):
 
     term: int = 0
     vote: str = ""
-    """The replica that got this one's vote in `term`; empty: nobody."""
+    """The replica that this one voted for in `term`, or empty."""
     commit: int = 0
 
 
 class TermStart(NamedTuple):
-    """From `index` on, entries are of `term`."""
+    """The entries from `index` on have this `term`."""
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
     term: int
@@ -46,14 +45,14 @@ def forks_in(configurations: Sequence[ConfigurationAt]) -> Lineage:
 
 @dataclass(slots=True)
 class LogMarks:
-    """What a start wants to know of a whole log, however long: a handful of entries. A backend that keeps
-    them in memory keeps them in step with every write."""
+    """The term starts and configurations of a log, which a node needs at startup. A backend that holds them
+    in memory updates them with every write."""
 
     terms: list[TermStart] = field(default_factory=list)
     configurations: list[ConfigurationAt] = field(default_factory=list)
 
     def append(self, entry: Entry) -> bool:
-        """The log has a further entry. Whether it opens a term."""
+        """Record an appended entry. Returns whether it starts a term."""
         opens_term = not self.terms or entry.term != self.terms[-1].term
         if opens_term:
             self.terms.append(TermStart(entry.index, entry.term))
@@ -62,7 +61,7 @@ class LogMarks:
         return opens_term
 
     def truncate(self, first: int) -> None:
-        """The entries from `first` on are gone."""
+        """Remove the records of the entries from `first` on."""
         while self.terms and self.terms[-1].index >= first:
             self.terms.pop()
         while self.configurations and self.configurations[-1].index >= first:
@@ -87,15 +86,15 @@ class PartitionState:
 
 
 class PartitionWrite(NativeStruct):
-    """One partition's share of an atomic write. Truncation comes first, then the entries."""
+    """One partition's part of an atomic write. The truncation applies before the entries."""
 
     partition: int
     hard: HardState | None = None
     truncate_from: int | None = None
-    """Drop this index and all behind it, with what the indexes hold of them."""
+    """Remove this entry and all later ones, with their index rows."""
     entries: Sequence[Entry] = ()
     may_be_lost: bool = False
-    """Nothing rests on it, so that it need not be synced: it tells the commit index alone."""
+    """The write only updates the commit index, so it needs no sync."""
 
 
 class StreamHead(NativeStruct, frozen=True, gc=False):

@@ -1,7 +1,7 @@
-"""Values as msgpack: the one way in which records, blobs and frames are packed.
+"""The msgpack encoder for all records, chunks and frames.
 
-msgspec gives the same bytes as msgpack-python (a test compares them) in a fourth of its time, and in a
-fiftieth where a value of some hundred kilobytes is in them, which the other copies several times.
+msgspec produces the same bytes as msgpack-python (a test compares them) in a quarter of the time. For
+values of some hundred kilobytes, which msgpack-python copies several times, it takes a fiftieth.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ import msgspec
 from msgspec.structs import astuple
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
-"""A whole number as frames have it: what is decoded by its type is refused if it is none."""
+"""A non-negative 63-bit integer. Typed decoding rejects other values."""
 
 new_tuple = tuple.__new__
-"""`new_tuple(cls, fields)` is what the constructor of a `NamedTuple` does in the end, in half its time. For
-what is made for each append or event; nothing checks that the fields are all there."""
+"""`new_tuple(cls, fields)` creates a `NamedTuple` in half the time of its constructor. Use it for
+per-append and per-event objects. It does not check the number of fields."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def pack(value: Any) -> bytes:
-    """`value` as msgpack. For what msgpack cannot say it raises `ValueError` (a lone surrogate),
-    `OverflowError` (2**64) or `TypeError`."""
+    """Encode `value` as msgpack. Raises `ValueError` (a lone surrogate), `OverflowError` (2**64) or
+    `TypeError` if that is impossible."""
     try:
         return _encode(value)
     except TypeError:  # subclasses of str, bytes or int, which msgspec does not take

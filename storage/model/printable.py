@@ -1,10 +1,10 @@
-"""Text from outside, made fit to be shown: on a terminal it must say what it says and do nothing.
+"""Escapes untrusted text so that it is safe to print on a terminal.
 
-A name, an event's data or a peer's words may hold an escape sequence that clears the screen or types for
-the user, a bidi override that turns a line around (CVE-2021-42574), a zero-width character that makes two
-names look the same, half a surrogate pair that no terminal can be sent. Whatever Unicode does not call
-printable (C0, C1, DEL, format characters, surrogates, line separators, spaces other than the common one) is
-escaped as JSON escapes it, so that shown JSON is still the same JSON.
+A name, event data or a peer's message can contain an escape sequence that clears the screen or injects
+input, a bidi override that reverses a line (CVE-2021-42574), a zero-width character that makes two names
+look alike, or a lone surrogate that cannot be encoded. Every non-printable character (C0, C1, DEL, format
+characters, surrogates, line separators, spaces other than U+0020) is escaped as in JSON, so printed JSON
+keeps its meaning.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ def printable(text: str) -> str:
 
 
 def printable_lines(text: str) -> str:
-    """The same for text of several lines: its newlines stay."""
+    """Like `printable`, but keeps newlines."""
     return "\n".join(map(printable, text.split("\n")))
 
 

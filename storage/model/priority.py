@@ -1,8 +1,8 @@
 """Which appends may use the free space that `limits.disk_free_bytes_min` holds back (RULES.md rule 24).
 
-A nearly full disk refuses events. Two kinds of small writes must continue: consumers record their
+A nearly full disk rejects events. Two kinds of small writes must continue: consumers record their
 progress, and the operator changes the cluster map to add the nodes that end the shortage. The storage
-refuses each priority at a lower level of free space, so consumers cannot use up the space of the map.
+rejects each priority at a lower level of free space, so consumers cannot use up the space of the map.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from allsource.storage.model.partition import AUDIT_STREAM, CONTROL_STREAM, GROU
 
 
 class Priority(IntEnum):
-    """How long an append is accepted while a disk fills up. The lowest is refused first."""
+    """How long an append is accepted while a disk fills up. The lowest is rejected first."""
 
     EVENTS = 0
     """The events of applications."""

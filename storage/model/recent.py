@@ -1,16 +1,15 @@
-"""`Recent`: a bounded cache of what was used last, at a dict's price.
+"""`Recent`: a bounded cache of recently used values, as fast as a dict.
 
-Two generations instead of a list in order of use. New values go into the young generation. When that is
-full it becomes the old one, and the old one is dropped. A value that is asked for and found in the old one
-moves back up. So whatever was used since the last two changes of generation is still there.
+It approximates LRU with two generations. New values go into the young generation. When that is full, it
+replaces the old one. A hit in the old generation moves the value back to the young one.
 
-Invariant: a young value hides an old one of the same key, so an outdated value is never found. Each
-generation takes up `size_max`, plus what was added between two calls of `age` (`put` calls it each time).
-Nothing that was added since the last call of `age` is dropped: an owner's newest stream heads depend on
-that, which storage does not have yet.
+Invariants: a young value hides an old one with the same key, so a stale value is never returned. Each
+generation holds `size_max`, plus whatever was added between two calls of `age` (`put` always calls it).
+Nothing added since the last `age` is evicted. A leader relies on that for stream heads that are not yet in
+storage.
 
-The young generation is the dict itself, because hits are on the path of every append: `cache[key]` finds a
-young value without running any Python. Only a miss comes to `__missing__`.
+The young generation is the dict itself, so a hit, which is on the path of every append, runs no Python
+code. Only a miss calls `__missing__`.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ V = TypeVar("V")
 
 
 class Recent(dict[K, V | None], Generic[K, V]):
-    """See the module's page. `cache[key]` is the value, or None if it is not known. A dict's other
-    questions (`in`, `get`, `len`) are about the young generation alone."""
+    """A two-generation cache. `cache[key]` returns None on a miss. The other dict operations (`in`, `get`,
+    `len`) see only the young generation."""
 
     __slots__ = ("_old", "_size", "_size_max", "_size_of")
 
     def __init__(self, size_max: int, size_of: Callable[[V], int] | None = None) -> None:
-        """`size_max`: how much a generation holds, in values, or in the sum of what `size_of` says of each
-        (for which every value must come by `put`)."""
+        """`size_max` is the capacity of a generation: a number of values, or the sum of `size_of` over
+        them. With `size_of`, add values only through `put`."""
         super().__init__()
         self._old: dict[K, V | None] = {}
         self._size_max = size_max
@@ -53,8 +52,8 @@ class Recent(dict[K, V | None], Generic[K, V]):
         self.age()
 
     def age(self) -> None:
-        """Begin a new generation if the young one is full. From here on everything may be dropped that was
-        put before."""
+        """Start a new generation if the young one is full. After this call, any earlier value may be
+        evicted."""
         full = len(self) if self._size_of is None else self._size
         if full >= self._size_max:
             self._old = dict(self)
@@ -75,18 +74,18 @@ class Recent(dict[K, V | None], Generic[K, V]):
 
 
 class Doorkeeper(Generic[K]):
-    """Lets a value into a cache the second time that it comes (2Q: Johnson and Shasha, VLDB 1994).
+    """Admits a value to a cache on its second use (2Q: Johnson and Shasha, VLDB 1994).
 
-    To keep a value of many objects that is never asked for again may cost more than to make it: its memory
-    has grown cold by the time it is freed and used again. And it pushes out what is in use.
+    Caching a large value that is never used again can cost more than creating it, because its memory is
+    cold by the time it is freed and reused. It also evicts values that are in use.
     """
 
     def __init__(self, size_max: int) -> None:
-        """`size_max`: that of the cache. A key is known for as long as its value would have been kept."""
+        """`size_max` is the cache's capacity. A key is remembered as long as its value would have been."""
         self._sizes: Recent[K, int] = Recent(size_max, int)
 
     def admits(self, key: K, size: int) -> bool:
-        """Whether the value of this key has come before."""
+        """Whether this key was seen recently."""
         if self._sizes[key] is not None:
             return True
         self._sizes.put(key, size)

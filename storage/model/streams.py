@@ -1,11 +1,8 @@
-"""`EventStream`: one stream as an aggregate, with its invariants, apart from any storage.
+"""`EventStream`: one stream as an aggregate, independent of storage.
 
-A stream's versions count from 1 without gaps. Two of them matter: `current_version`, the newest that
-was appended here, and `watermark`, up to which events are stored for good. Between them lie the
-`pending` events, which a repository's `save_stream` stores, expecting the stream still to be at the
-watermark: a copy that went stale is refused, never merged.
-
-Pure: time, ids and storage come from outside.
+Versions count from 1 without gaps. `current_version` is the newest version in this object, and `watermark`
+the newest that is durably stored. The events between them are `pending`. A repository's `save_stream`
+appends them with the watermark as the expected version, so a stale object is rejected, never merged.
 """
 
 from __future__ import annotations
@@ -20,7 +17,7 @@ from allsource.storage.model.partition import PARTITION_COUNT, EntityId, Partiti
 
 
 class VersionedEvent(NamedTuple):
-    """An event of a stream and its version. `stored` is what the storage made of it, None while pending."""
+    """An event and its version. `stored` is the stored event, or None while it is pending."""
 
     version: int
     event: NewEvent
@@ -28,10 +25,10 @@ class VersionedEvent(NamedTuple):
 
 
 class EventStream:
-    """See the module's page. Not shared between tasks or threads: load a copy each."""
+    """A stream's stored and pending events. Each task or thread must load its own instance."""
 
     def __init__(self, entity_id: str, *, partition_count: int = PARTITION_COUNT) -> None:
-        """A stream without events; raises `InvalidRequest` for an id that no stream may have."""
+        """Create an empty stream. Raises `InvalidRequest` for an invalid id."""
         self._entity_id = EntityId(entity_id)
         self._partition_key = PartitionKey.from_entity_id(self._entity_id, partition_count)
         self._events: list[VersionedEvent] = []
@@ -49,10 +46,10 @@ class EventStream:
         expected_version: str | int | None = None,
         partition_count: int = PARTITION_COUNT,
     ) -> EventStream:
-        """Rebuild a stream from what a storage holds, believing nothing.
+        """Rebuild a stream from stored events, and validate them.
 
-        Raises `InvalidRequest` if the watermark lies behind the version, the number of events differs
-        from it, the versions are not 1, 2, 3..., or an event is of another stream.
+        Raises `InvalidRequest` if the watermark exceeds the version, the number of events differs from the
+        version, the versions are not 1, 2, 3..., or an event belongs to another stream.
         """
         stream = cls(entity_id, partition_count=partition_count)
         if not 0 <= watermark <= current_version:
@@ -73,7 +70,7 @@ class EventStream:
             stream.expect_version(expected_version)
         return stream
 
-    # -- what it is
+    # -- state
 
     @property
     def entity_id(self) -> EntityId:
@@ -90,12 +87,12 @@ class EventStream:
 
     @property
     def watermark(self) -> int:
-        """The version up to which all events are stored for good."""
+        """The version up to which all events are durably stored."""
         return self._watermark
 
     @property
     def pending(self) -> list[NewEvent]:
-        """The events behind the watermark, in order."""
+        """The events after the watermark, in order."""
         return [item.event for item in self._events[self._watermark :]]
 
     def events_from(self, version: int) -> list[VersionedEvent]:
@@ -109,7 +106,7 @@ class EventStream:
             for version, item in enumerate(self._events, 1)
         )
 
-    # -- changing it
+    # -- changes
 
     @property
     def expected_version(self) -> str | int | None:
@@ -117,9 +114,9 @@ class EventStream:
         return None if self._expected is None else show_expected(self._expected)
 
     def expect_version(self, expected: str | int) -> None:
-        """Let the *next* append happen only at this version ("any", "no_stream", "exists" or a number).
+        """Set the expected version of the *next* append: "any", "no_stream", "exists" or a number.
 
-        An append that succeeds uses the expectation up; one that fails leaves it in place.
+        A successful append clears the expectation. A failed one keeps it.
         """
         self._expected = parse_expected(expected)
 
@@ -137,9 +134,9 @@ class EventStream:
         return version
 
     def committed(self, stored: Iterable[Event]) -> None:
-        """The storage has stored these, the oldest pending events, for good: move the watermark.
+        """Advance the watermark past `stored`, which must be the oldest pending events.
 
-        Raises `InvalidRequest`, having changed nothing, if they are not those events.
+        Raises `InvalidRequest` and changes nothing if they are not.
         """
         confirmed = []
         for version, event in enumerate(stored, self._watermark + 1):

@@ -1,4 +1,4 @@
-"""The two kinds of structs that compiled modules have. This one is not compiled (`node.compiled`)."""
+"""Base classes for the structs of compiled modules. This module is not compiled (`node.compiled`)."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from typing import TypeAlias
 import msgspec
 
 NativeStruct: TypeAlias = msgspec.Struct
-"""The base of structs that msgspec never gets to see: they are not packed, decoded, `replace`d or hashed.
-In a compiled node they are C structs."""
+"""The base of structs that are never packed, decoded, `replace`d or hashed by msgspec. In a compiled node
+they are C structs."""
 
 
 class PackedStruct(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):

@@ -1,14 +1,13 @@
-"""What a subscription follows, where it stands, and what it is told: spans that cover every number.
+"""The value types of subscriptions: selections, spans and cursors.
 
-Events are numbered without gaps in three ways: by position in a partition, by version in a stream, by tag
-number under a tag. Each such sequence is a `Track`. A subscription follows one track, or the tracks of all
-partitions, and asks for what is at or behind a number. The answer is a `Span`: every number from `first` to
-before `next` is accounted for, and the matching events are inside. What a filter leaves out only widens
-spans, so a filter that never matches still moves the cursor; and because each span begins where the former
-one ended, nothing can be missing without being noticed (`Span.check`).
+Events have three kinds of gapless numbers: positions in a partition, versions in a stream, and tag numbers.
+Each such sequence is a `Track`. A subscription follows one track, or the tracks of all partitions. It
+requests the events from some number on, and gets a `Span`: the matching events from `first` up to but
+excluding `next`. A span also covers filtered-out events, so the cursor advances even if the filter never
+matches. Each span starts where the previous one ended, so a gap is always detected (`Span.check`).
 
-A `Cursor` says for each track which number comes next. The subscriber keeps it as text, which also names
-the history of each track's last event (`history`).
+A `Cursor` holds the next number of each track. Subscribers store it as text, which also records the history
+of each track's last event (`history`).
 """
 
 from __future__ import annotations
@@ -33,13 +32,13 @@ from allsource.storage.model.partition import (
 )
 
 TYPES_MAX = 256
-"""Event types that one subscription may name, wanted and unwanted each."""
+"""The maximum length of a subscription's `types`, and of its `not_types`."""
 
 Kind = Literal["partition", "stream", "tag"]
 
 
 class Track(NamedTuple):
-    """Events that are numbered without gaps. `name`: of the stream or tag; empty for a partition."""
+    """A gapless sequence of events. `name` is the stream or tag, and is empty for a partition."""
 
     kind: Kind
     partition: int
@@ -56,8 +55,8 @@ class Track(NamedTuple):
 
 
 class Selection(NamedTuple):
-    """Which events are wanted: of one stream, one tag, one partition, or everything; of streams with this
-    `prefix` only; of these `types` only, if any, and none of `not_types`."""
+    """The events that a subscription selects: one stream, one tag, one partition or everything, filtered by
+    stream `prefix`, `types` (if not empty) and `not_types`."""
 
     stream: str = ""
     tag: str = ""
@@ -67,7 +66,7 @@ class Selection(NamedTuple):
     not_types: tuple[str, ...] = ()
 
     def tracks(self, partition_count: int) -> list[Track]:
-        """The tracks on which they are; raises `InvalidRequest` for a partition that there is not."""
+        """The tracks that hold the selected events. Raises `InvalidRequest` for an unknown partition."""
         if self.stream:
             return [Track("stream", partition_of(self.stream, partition_count), self.stream)]
         if self.tag:
@@ -100,8 +99,8 @@ def selection_of(
     *,
     types_max: int | None = TYPES_MAX,
 ) -> Selection:
-    """The arguments of a subscription, checked; raises `InvalidRequest`. `types_max`: None for who filters
-    in its own process where `types` are more than a node takes."""
+    """Validate the arguments of a subscription. Raises `InvalidRequest`. A caller that can filter locally
+    passes `types_max=None` to allow more types than a node accepts."""
     given = {"stream": stream, "tag": tag, "partition": partition, "prefix": prefix}
     named = [name for name, value in given.items() if value is not None]
     if len(named) > 1 and named != ["partition", "prefix"]:
@@ -135,10 +134,9 @@ def types_of(name: str, types: Iterable[str], most: int | None = TYPES_MAX) -> t
 
 
 class Span(NamedTuple):
-    """Every number of a track from `first` to before `next` is accounted for: the wanted events are here.
+    """The selected events of a track from `first` up to but excluding `next`.
 
-    `newest`: the number of the newest event that the asked replica knew of; with `next` behind it, it had
-    nothing further.
+    `newest` is the number of the newest event that the replica knew. If `next` is greater, it had no more.
     """
 
     first: int
@@ -148,12 +146,12 @@ class Span(NamedTuple):
 
     @property
     def reaches_the_end(self) -> bool:
-        """Whether there was nothing behind it when it was read."""
+        """Whether no later events existed when it was read."""
         return self.next > self.newest
 
     def check(self, track: Track, first: int, selection: Selection) -> None:
-        """Raise `Corrupt` unless it covers what was asked for: it begins at `first`, its events come in
-        order, and where nothing is filtered, all of them are there."""
+        """Raise `Corrupt` unless the span starts at `first`, its events are in order, and it has no gaps if
+        nothing is filtered."""
         number = first
         if self.first != first or self.next < first:
             raise Corrupt(f"{track}: asked from {first} on, and got {self.first} to before {self.next}")
@@ -178,8 +176,7 @@ _KINDS = ("everything", "partition", "stream", "tag")
 
 
 def write_cursor(cursor: Mapping[Track, int], lineages: Mapping[Track, Lineage] | None = None) -> str:
-    """A cursor over the tracks of one selection as text, which may stand in URLs and headers. `lineages`:
-    of the tracks that have forks."""
+    """Encode a cursor as text that is safe in URLs and headers. `lineages` covers the tracks with forks."""
     version, histories = _IN_ORIGIN, []
     if lineages:
         found = [history_at(lineages.get(track, ()), following - 1) for track, following in cursor.items()]
@@ -190,12 +187,13 @@ def write_cursor(cursor: Mapping[Track, int], lineages: Mapping[Track, Lineage] 
 
 
 def read_cursor(text: str, tracks: Sequence[Track]) -> Cursor:
-    """The cursor over these tracks that was written so; raises `InvalidRequest` for any other text."""
+    """Decode a cursor for these tracks. Raises `InvalidRequest` for any other text."""
     return read_cursor_and_lineages(text, tracks)[0]
 
 
 def read_cursor_and_lineages(text: str, tracks: Sequence[Track]) -> tuple[Cursor, dict[Track, Lineage]]:
-    """`read_cursor`, and as much of the tracks' lineages as the text knows: the last history of each."""
+    """Like `read_cursor`, and also return the part of each lineage that the text holds: its last
+    history."""
     try:
         raw = base64.b64decode(text.encode("ascii") + b"=" * (-len(text) % 4), b"-_", validate=True)
         version, kind, scope, *numbers = msgpack.unpackb(raw)
@@ -213,8 +211,8 @@ def read_cursor_and_lineages(text: str, tracks: Sequence[Track]) -> tuple[Cursor
         raise _no_cursor(text)
     if (kind, scope) != _scope(tracks) or len(numbers) != len(tracks):
         raise InvalidRequest(
-            f"the cursor {shown(text)} is of another subscription: of another stream, tag or partition, or "
-            "of a cluster with another number of partitions"
+            f"the cursor {shown(text)} belongs to another subscription: a different stream, tag or"
+            " partition, or a cluster with a different number of partitions"
         )
     lineages: dict[Track, Lineage] = {
         track: (Fork(0, history),) for track, history in zip(tracks, histories, strict=True) if history
@@ -223,7 +221,7 @@ def read_cursor_and_lineages(text: str, tracks: Sequence[Track]) -> tuple[Cursor
 
 
 def _scope(tracks: Sequence[Track]) -> tuple[int, int]:
-    """What tells the tracks of one selection from those of another."""
+    """A fingerprint that distinguishes the tracks of different selections."""
     kind, partition, name = tracks[0]
     if len(tracks) > 1:
         return 0, len(tracks)

@@ -1,4 +1,4 @@
-"""Times as people use them, beside the microseconds that are stored."""
+"""Conversions between stored microseconds, `datetime` and RFC 3339 text."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def as_datetime(microseconds: int) -> datetime:
 def as_microseconds(moment: datetime) -> int:
     """A time as whole microseconds since 1970; raises `InvalidRequest` if it has no time zone."""
     if not isinstance(moment, datetime):
-        raise InvalidRequest(f"a time is a datetime, not {shown(moment)}")
+        raise InvalidRequest(f"a time must be a datetime, not {shown(moment)}")
     if moment.tzinfo is None:
         raise InvalidRequest("a time needs its time zone, for example datetime.now(UTC)")
     return (moment - _EPOCH) // _MICROSECOND

@@ -1,10 +1,11 @@
-"""Checking a partition's log, and its indexes against a replay of it.
+"""Verifies a partition's log, and checks its indexes against a replay of it.
 
-The promise "indexes are the log" (storage.interface) can only be checked from outside the code that
-keeps it, so this walks the raw records once, replays what they mean, and compares each index with what it
-should hold (`index_rows`). Streams' heads, tags' numbers and marks are held in memory.
+The guarantee that indexes match the log (`storage.interface`) needs a check that is independent of the code
+that maintains them. This module replays the raw records, and compares each index with the expected rows
+(`index_rows`). Stream heads, tag numbers and marks are held in memory.
 
-Pure: the backend hands in the records and the rows. Faults are sentences for an operator.
+It is pure: the backend supplies the records and rows. Each problem is reported as a message for an
+operator.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from allsource.storage.model.log import LogMarks, MarkAt, PartitionState, Stream
 from allsource.storage.model.partition import tag_of
 
 _STREAMS = 1000
-"""Asked for at a time."""
+"""The page size for listing streams."""
 
 Records: TypeAlias = Callable[[], Iterable[tuple[int, bytes]]]
-"""Gives the raw log, `(index, record)` in order, each time anew."""
+"""Returns a new iterator over the raw log, as `(index, record)` in order."""
 
 
 class Indexed(Protocol):
-    """What the audit asks a backend for, beside the log."""
+    """What verification needs from a backend, besides the log."""
 
     def streams(self, partition: int, *, after: str, limit: int) -> list[tuple[str, StreamHead]]: ...
 
@@ -39,10 +40,7 @@ class Indexed(Protocol):
 
 
 def audit(state: PartitionState, records: Records, indexed: Indexed) -> Iterator[str]:
-    """One sentence for each fault of the partition, none if all is well.
-
-    `state` is what a start would load.
-    """
+    """Yield one message for each problem in the partition. `state` is the result of `Storage.load`."""
     for fault in _faults(state, records, indexed):
         yield f"partition {state.partition}: {fault}"
 
@@ -57,21 +55,21 @@ def _faults(state: PartitionState, records: Records, indexed: Indexed) -> Iterat
     for number, expected in enumerate(replay.rows):
         try:
             yield from _check_index(number, expected, replay, records, indexed)
-        except Corrupt as error:  # the others can still be looked at
+        except Corrupt as error:  # the other indexes can still be checked
             yield f"the index of {expected.kind.name} cannot be read: {error.message}"
     if not replay.skipped:
-        # What an unreadable record added is not known, so these could only accuse the innocent.
+        # The contents of an unreadable record are unknown, so these checks would report false errors.
         yield from _check_state(replay, state)
-        yield from _check_heads(replay, indexed)  # last: a backend may raise where a stream's rows are gone
+        yield from _check_heads(replay, indexed)  # last: a backend may raise if a stream's rows are missing
 
 
 @dataclass(slots=True)
 class _Replay:
-    """What the log means so far."""
+    """The state that results from the records read so far."""
 
     partition: int
     faults: list[str] = field(default_factory=list)
-    """What was found since they were last told."""
+    """The problems that have not been reported yet."""
     skipped: set[int] = field(default_factory=set)
     """The indexes of the records that cannot be read."""
     last_index: int = 0
@@ -109,7 +107,7 @@ class _Replay:
             if entry.first_position != self.next_position:
                 say(f"{at} starts at position {entry.first_position}, expected {self.next_position}")
         if entry.term < self.last_term:
-            say(f"{at} has term {entry.term} behind term {self.last_term}")
+            say(f"{at} has term {entry.term} after term {self.last_term}")
         if entry.timestamp_us < self.last_timestamp_us:
             say(f"{at} has an earlier timestamp than the entry before it")
         try:
@@ -130,7 +128,7 @@ class _Replay:
         head = self.heads.get(part.stream)
         version = head.version if head else 0
         if part.first_version != version + 1 and not self.skipped:
-            say(f"{at}: it goes on at version {part.first_version} behind {version}")
+            say(f"{at}: it continues at version {part.first_version} after {version}")
         try:
             found = check_chunks(entry.chunks(placed), events_max=part.count, event_bytes_max=1 << 62)
         except (InvalidRequest, Corrupt) as error:
@@ -150,7 +148,7 @@ class _Replay:
         newest = self.tags.get(tag, 0)
         expected = newest + 1 if tag else 0
         if part.first_tag_number != expected and not self.skipped:
-            self.faults.append(f"{at}: its tag goes on at number {part.first_tag_number} behind {newest}")
+            self.faults.append(f"{at}: its tag continues at number {part.first_tag_number} after {newest}")
         if tag:
             self.tags[tag] = part.first_tag_number + part.count - 1
 

@@ -1,9 +1,8 @@
-"""Putting several writes of one partition together, so that a backend meets each partition once.
+"""Merges several writes to one partition, so that a backend handles each partition once.
 
-`Storage.write` may name a partition more than once (a vote, then entries, then a truncation and other
-entries). Backends build one batch from what is on disk now, and a truncation must be worked out
-against that, not against a half-built batch. So what comes later in the call is folded into what came
-before, and every backend sees the one form: truncate first, then append.
+One `Storage.write` call can name a partition more than once, for example a vote, then entries, then a
+truncation. A backend computes a truncation from the stored log, not from its half-built batch. Later writes
+are therefore folded into earlier ones, so each partition gets one truncation followed by one append.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ def combined(writes: Sequence[PartitionWrite]) -> Sequence[PartitionWrite]:
 
 
 def check_continues(write: PartitionWrite, last_index: int) -> None:
-    """Assert that the entries go on where the log ends, which has `last_index` entries now."""
+    """Assert that the entries continue a log that now has `last_index` entries."""
     end = last_index
     if write.truncate_from is not None:
         end = min(end, write.truncate_from - 1)
@@ -38,7 +37,7 @@ def _folded(earlier: PartitionWrite, later: PartitionWrite) -> PartitionWrite:
     truncate_from, entries = earlier.truncate_from, list(earlier.entries)
     if later.truncate_from is not None:
         entries = [entry for entry in entries if entry.index < later.truncate_from]
-        # A cut among the earlier entries lies behind the end of what is on disk: harmless there.
+        # A truncation within the earlier entries is past the end of the stored log, so it is harmless.
         truncate_from = min(truncate_from or later.truncate_from, later.truncate_from)
     return PartitionWrite(
         earlier.partition,

@@ -1,26 +1,38 @@
-"""postgres: events in a PostgreSQL server, for those who want to ask for them in SQL.
+"""postgres: stores events in PostgreSQL, so that they can be queried with SQL.
 
-What lives here
-    the server   `driver` (asyncpg when it is wanted, where the server is, what its errors mean) ·
-                 `migrations/` (the schema, plain SQL, version by version) · `migrate` (bringing a schema
-                 up to date, refusing one that is not ours) · `format1` (migrating log format 1) · `tables`
-                 (writing `events`, `event_streams` and `marks`)
-    repository   `PostgresEventStreamRepository`: appends are transactions (`appending`) on connections of
-                 a `pool`; many processes may share it
-    a node       `storage` (the node's `Storage`) over `overlay`
-                 (what is not in the database yet), `seen` (what need not be asked), `partition_log`,
-                 `log_tables` and `log_indexes` (statements) and `session` (connections, the lock, syncs)
-                 on `bridge` (a private event loop); `projection` copies what the cluster has committed
-                 to the tables that people query, and `erasing` deletes what was dropped
+Shared modules
+    driver         imports asyncpg lazily, parses URLs and translates errors
+    migrations/    the schema, as versioned SQL files
+    migrate        creates or upgrades a schema, and rejects a foreign one
+    format1        migrates a schema of log format 1
+    tables         writes the query tables `events`, `event_streams` and `marks`
 
-An example, to be pasted into ``python -m asyncio``: what is appended can be asked for in SQL::
+Modules of the repository
+    repository     `PostgresEventStreamRepository`, which many processes can share
+    appending      one append as one transaction
+    pool           the connection pool
+
+Modules of a node's storage
+    storage        `PostgresStorage`, the implementation of `Storage`
+    overlay        writes that are not in the database yet
+    key_filter     a Bloom filter that avoids lookups of unknown keys
+    partition_log  the in-memory state of each log
+    log_tables     the SQL statements for the log
+    log_indexes    the SQL statements for its indexes
+    session        connections, the schema lock and syncs
+    bridge         a private event loop for asyncpg
+    projection     copies committed entries to the query tables
+    erasing        deletes the rows of dropped partitions
+
+An example to paste into ``python -m asyncio``. It appends an event and queries it with SQL::
 
     import asyncpg
+
     from allsource.storage.model.events import NewEvent
     from allsource.storage.repository import open_repository
 
     url = "postgresql://user:password@localhost/shop"
-    async with open_repository(url) as events:  # makes the schema `allsource`, or brings it up to date
+    async with open_repository(url) as events:  # creates or upgrades the schema `allsource`
         await events.append_to_stream("order-1", [NewEvent.json("OrderPlaced", {"total": 42})], "no_stream")
 
     connection = await asyncpg.connect(url)
@@ -28,34 +40,34 @@ An example, to be pasted into ``python -m asyncio``: what is appended can be ask
     print([tuple(row) for row in rows])
     await connection.close()
 
-What is not here
-    asyncio in what a node calls (`storage`): asyncpg forces it on what stands behind that, and
-    `bridge` keeps it there. Nothing imports asyncpg before somebody asks for PostgreSQL.
+Constraints
+    The methods that a node calls (`storage`) are synchronous; `bridge` confines asyncpg's event loop.
+    asyncpg is imported only when PostgreSQL is used.
 
 Trade-offs
-    *Two layouts in one schema.* A node must be able to cut its log; people must never see what was cut. So
-    the log has tables of its own, and `events` is a copy that follows the commit index a moment later. It
-    costs the disk twice. A repository has no log: a committed transaction is the truth.
+    *One schema has two layouts.* A node must be able to truncate its log, and SQL users must never see
+    truncated events. The log therefore has its own tables, and `events` is a copy that closely follows the
+    commit index. That doubles the disk usage. A repository has no log: its transactions write `events`.
 
-    *Payloads are kept twice*, as JSONB to query and as bytes: JSONB drops the order and spelling of what
-    it is given and cannot hold everything that JSON can (`\\u0000`).
+    *Payloads are stored twice*, as JSONB for queries and as bytes. JSONB loses key order and formatting,
+    and cannot hold all JSON (`\\u0000`).
 
-    *A sync is one statement* that takes arrays, so one round trip and one transaction whatever it carries:
-    a tenth of the time of a statement for each entry.
+    *A sync is one statement* with array arguments: one round trip and one transaction, whatever its size.
+    It takes a tenth of the time of one statement per entry.
 
-    *Versions are checked twice*: by us under the partition's row lock, and by the statement that writes,
-    which moves a stream only from the version that was seen. So also those who write by hand cannot make
-    two events of one version.
+    *Versions are checked twice*: in Python under the partition's row lock, and by the writing statement,
+    which updates a stream only if it still has the version that was read. Even manual writes cannot create
+    two events with one version.
 
-    *A tag's newest number is looked up, not kept:* one look into the index that makes its numbers unique
-    costs an append less than a row of its own that every append would write again.
+    *A tag's newest number is looked up, not stored.* One lookup in its unique index costs less than a row
+    that every append would rewrite.
 
-    *Every move of a mark stays in a node's log tables*, because a mark is asked for as it was at the commit
-    index and a truncation must find the one before.
+    *Every move of a mark stays in a node's log tables*, because marks are read as of the commit index, and
+    a truncation must find the previous value.
 
-    *A partition that is dropped leaves its rows behind*, to be deleted later, and goes on under another
-    number: a node waits for that, and to delete 60,000 entries takes half a second.
+    *A dropped partition's rows are deleted later*, and its log continues under a new id. The node waits for
+    a drop, and deleting 60,000 entries takes half a second.
 
-    *A filter of 10 bits for each event id* answers "appended before?" with a certain no in 2 us instead
-    of 150 us. It is read from the log at every start, in the background: a second for a million appends.
+    *A Bloom filter with 10 bits per event id* rules out a duplicate in 2 us instead of 150 us. It is
+    rebuilt from the log in the background at every start, which takes a second per million appends.
 """

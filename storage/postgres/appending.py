@@ -1,11 +1,11 @@
-"""One append inside a transaction: take the partition's lock, decide, and write.
+"""Runs one append inside a transaction: lock the partition, decide, and write.
 
-The decision is `storage.model.append`'s, put to what is there *after* the lock was taken. The statement
-that writes (`tables`) moves a stream only from the version that was seen then. So those who change
-streams by hand, without the lock, are noticed: `LostRace`.
+`storage.model.append` decides, based on the state *after* the lock was taken. The writing statement
+(`tables`) updates a stream only if it still has that version, so a manual change that bypasses the lock
+raises `LostRace`.
 
-The usual append (one stream, no tag, no marks) saves a round trip: it is written by the statement that
-takes the lock, and decided afterwards, on what that statement found. A refusal rolls it back.
+The common append (one stream, no tag, no marks) saves a round trip. One statement takes the lock and
+writes, and the decision is made afterwards from its result. A rejection rolls the write back.
 """
 
 from __future__ import annotations
@@ -35,17 +35,17 @@ _APPENDED = f"""
 
 
 class LostRace(Exception):
-    """Somebody moved a stream without its partition's lock, or has just stored the same ids. Look again."""
+    """Another writer changed a stream without the partition's lock, or just stored the same ids. Retry."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Log:
-    """A partition's log for `model.append.decide`, as the holder of the partition's lock sees it. There are
-    no indexes: a `Place` has the append's position in the place of one."""
+    """The view of a partition that `model.append.decide` gets under the lock. There is no log, so a `Place`
+    holds the append's position instead of a log index."""
 
     versions: Mapping[str, int]
     known: Place | None
-    """Of the oldest append that has one of the ids."""
+    """The place of the oldest append that has one of the ids."""
     tags: Mapping[str, int]
     marks: Mapping[str, MarkAt]
 
@@ -64,7 +64,7 @@ class _Log:
 
 @dataclass(frozen=True, slots=True)
 class Appending:
-    """An append that is wanted; `checked` is what `check_append` said of its parts."""
+    """A pending append. `checked` is the result of `check_append`."""
 
     partition: int
     request: AppendRequest
@@ -72,8 +72,8 @@ class Appending:
     clock_us: Callable[[], int]
 
     async def run(self, connection: Any) -> AppendResult:
-        """Do it in the transaction that this connection is in. Raises what is decided, or `LostRace`:
-        then the caller must roll back."""
+        """Run the append in the connection's open transaction. If it raises a rejection or `LostRace`, the
+        caller must roll back."""
         parts = self.request.parts
         try:
             usual = len(parts) == 1 and not self.request.marks and not tag_of(parts[0].stream)
@@ -84,7 +84,7 @@ class Appending:
             raise LostRace from error
 
     async def _write_then_decide(self, connection: Any) -> AppendResult | None:
-        """None, and nothing is written, if it looks like a retry or a conflict."""
+        """Returns None, and writes nothing, if the append looks like a retry or a conflict."""
         stream, expected, chunks = self.request.parts[0]
         before = await connection.fetchrow(
             APPEND_AT_END,
@@ -101,7 +101,7 @@ class Appending:
         decided = decide(self.request, self.checked, _Log({stream: version}, None, {}, {}))
         if isinstance(decided, Unmet):
             raise decided.error
-        assert isinstance(decided, NewAppend), "the unique index of ids has let it in"
+        assert isinstance(decided, NewAppend), "the unique index of ids accepted the append"
         return result_of(
             StoredAppend(self.partition, 0, position + 1, decided.append.parts), duplicate=False
         )
@@ -123,7 +123,7 @@ class Appending:
                 return result_of(new, duplicate=False)
 
     async def _look(self, connection: Any) -> tuple[_Log, int, int]:
-        """Take the partition's lock; what is there, and its last position and time."""
+        """Lock the partition, and return its state, last position and last timestamp."""
         streams = [part.stream for part in self.request.parts]
         ids = [UUID(bytes=part.first_id) for part in self.checked]
         tags = list({tag for stream in streams if "{" in stream and (tag := tag_of(stream))})
@@ -154,8 +154,8 @@ class Appending:
             raise LostRace
 
     async def _stored(self, connection: Any, position: int) -> tuple[StoredAppend, list[tuple[Chunk, ...]]]:
-        """The append at this position and its content; of a longer one than ours, one event more than we
-        have. One of marks alone has none."""
+        """The stored append at this position, and its content. Reads at most one event more than this
+        append has. An append of marks alone has no content."""
         count = sum(part.count for part in self.checked)
         streams: dict[str, list[Event]] = {}
         if count:

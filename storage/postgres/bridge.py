@@ -1,9 +1,9 @@
-"""Calling asyncpg from code that cannot await.
+"""Calls asyncpg from synchronous code.
 
-`storage.interface` is called from an event loop that must not be re-entered, and from a sync thread;
-asyncpg's connections belong to one loop. So they live on a private loop in a thread of its own, and a
-call hands a coroutine over and waits. A look into the database costs two thread switches and a round
-trip; what is looked at often is therefore kept in memory (`overlay`, `seen`).
+`Storage` is called from an event loop that must not be re-entered, and from a sync thread, but an asyncpg
+connection belongs to one loop. The connections therefore use a private loop in its own thread, and a caller
+submits a coroutine and blocks. Each query costs two thread switches and a round trip, so frequent lookups
+are served from memory (`overlay`, `key_filter`).
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ class Bridge:
         self._thread.start()
 
     def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run it over there and wait for what it returns or raises."""
+        """Run a coroutine on the private loop, and wait for its result."""
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     def close(self) -> None:
-        """Cancel what still runs over there and end the thread."""
+        """Cancel the remaining tasks and stop the thread."""
         self.call(_cancel_others())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()

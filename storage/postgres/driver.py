@@ -1,12 +1,11 @@
-"""The driver, where the server is, and what its errors mean to a caller.
+"""Loads the driver, parses connection URLs, and translates the server's errors.
 
-asyncpg is an extra (`pip install 'allsource[postgres]'`), so nothing imports it before somebody asks for
-PostgreSQL; everybody here gets it from `driver()`.
+asyncpg is an optional dependency (`pip install 'allsource[postgres]'`), so this package imports it only
+through `driver()`.
 
-An error of the server before COMMIT is definite: the transaction is rolled back, whatever was the matter.
-A connection that breaks before COMMIT is sent is definite too, for the same reason. Only a connection that
-breaks while COMMIT is under way leaves the outcome unknown. `explain` cannot tell that: whoever sent the
-COMMIT must (`pool`).
+A server error or a lost connection before COMMIT is a definite failure, because the transaction rolls back.
+The outcome is unknown only if the connection breaks while COMMIT is in flight. `explain` cannot detect that
+case; the code that sends COMMIT does (`pool`).
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ MISSING_DRIVER = "the PostgreSQL driver is not installed; run: pip install 'alls
 
 
 def driver() -> ModuleType:
-    """asyncpg; raises `StorageFault` with the line that installs it."""
+    """Import asyncpg. Raises `StorageFault` with the installation command if it is missing."""
     try:
         return importlib.import_module("asyncpg")
     except ImportError:
@@ -39,21 +38,21 @@ class Target:
     """A schema in a database."""
 
     dsn: str
-    """For asyncpg (libpq's form). Holds a password: never printed."""
+    """The connection string in libpq's format. It can contain a password, so never print it."""
     schema: str
 
     @property
     def shown(self) -> str:
-        """How messages name it."""
+        """A description for messages, without the password."""
         parts = urlsplit(self.dsn)
         host = parts.hostname or dict(parse_qsl(parts.query)).get("host") or "the local server"
         return f"schema {self.schema!r} of {parts.path.strip('/') or 'the default database'} at {host}"
 
 
 def parse_target(url: str, schema: str = SCHEMA) -> Target:
-    """Read `postgresql://user:password@host/database?schema=NAME`; `schema` if the URL names none.
+    """Parse `postgresql://user:password@host/database?schema=NAME`. `schema` is the default.
 
-    Raises `StorageFault`, without the password in it.
+    Raises `StorageFault`, whose message omits the password.
     """
     try:
         parts = urlsplit(url)
@@ -73,13 +72,13 @@ def parse_target(url: str, schema: str = SCHEMA) -> Target:
 
 
 def with_schema(url: str, schema: str) -> str:
-    """The same database, another schema."""
+    """The same URL with another schema."""
     parts = urlsplit(parse_target(url).dsn)
     return urlunsplit(parts._replace(query=urlencode([*parse_qsl(parts.query), ("schema", schema)])))
 
 
 def node_target(url: str, node_id: str) -> Target:
-    """Where a node keeps its log: nodes share the URL of their configuration, each has its own schema."""
+    """The schema of a node's log. All nodes share the configured URL, and each has its own schema."""
     shared = parse_target(url)
     _check_schema(schema := f"{shared.schema}_{node_id}")
     return Target(shared.dsn, schema)
@@ -98,13 +97,12 @@ def quoted(name: str) -> str:
 
 
 def session_settings(target: Target, **more: str) -> dict[str, str]:
-    """What every session of ours is started with.
+    """The settings of every session.
 
-    We choose the isolation level. Under a stricter default of the user's, an append that got its lock
-    would read what was there before it had it. Our statements are lookups by key, so they are planned
-    once, for any argument (planning an append took as long as doing it), and without scans of a table
-    that was empty at the time. (A join that is planned after ANALYZE found a handful of streams may still
-    go through all of them, until autovacuum analyzes the table again.)
+    The isolation level is fixed: under a stricter default, an append would read a snapshot from before it
+    got its lock. All statements are key lookups, so they use generic plans (planning an append takes as
+    long as running it), and never a scan that was chosen while a table was empty. A join planned after
+    ANALYZE found only a few streams may still scan them all, until autovacuum analyzes the table again.
     """
     return {
         "search_path": quoted(target.schema),
@@ -140,7 +138,7 @@ def connection_errors() -> tuple[type[BaseException], ...]:
 
 
 def all_errors() -> tuple[type[BaseException], ...]:
-    """Those, and ours."""
+    """`connection_errors()` and `AllsourceError`."""
     return (*connection_errors(), AllsourceError)
 
 
@@ -154,12 +152,12 @@ def is_lost(error: BaseException) -> bool:
         OSError,
         TimeoutError,
     )
-    # ... but a cancelled statement ends only itself, and a value that could not be encoded was never sent.
+    # A cancelled statement leaves the connection intact, and an unencodable value was never sent.
     return isinstance(error, lost) and not isinstance(error, (asyncpg.QueryCanceledError, ValueError))
 
 
 def is_passing(error: BaseException) -> bool:
-    """Whether the same transaction may well succeed at once: deadlocks and serialization failures."""
+    """Whether an immediate retry may succeed: true for deadlocks and serialization failures."""
     asyncpg = driver()
     return isinstance(error, (asyncpg.SerializationError, asyncpg.DeadlockDetectedError))
 
@@ -171,19 +169,21 @@ def is_full(error: BaseException) -> bool:
 
 
 def explain(error: BaseException, target: Target) -> AllsourceError:
-    """The error of our family for something that surely did not happen."""
+    """Translate the error of an operation that definitely had no effect."""
     asyncpg = driver()
     where, said = target.shown, str(error) or type(error).__name__
     if is_full(error):
-        return DiskFull(f"the disk of the PostgreSQL server is full ({said}); reads go on")
+        return DiskFull(f"the disk of the PostgreSQL server is full ({said}); reads still work")
     if isinstance(error, asyncpg.QueryCanceledError):
         return Overloaded(f"{where}: a statement took too long and was rolled back ({said})")
     if isinstance(error, asyncpg.LockNotAvailableError):
-        return Overloaded(f"{where}: others hold its locks for too long ({said}); try again")
+        return Overloaded(f"{where}: other sessions have held its locks for too long ({said}); try again")
     if isinstance(error, asyncpg.TooManyConnectionsError):
-        return Overloaded(f"{where}: the server takes no more connections ({said}); raise max_connections")
+        return Overloaded(
+            f"{where}: the server accepts no more connections ({said}); raise max_connections"
+        )
     if is_passing(error):
-        return Overloaded(f"{where}: rolled back again and again ({said}); try again")
+        return Overloaded(f"{where}: the transaction was rolled back repeatedly ({said}); try again")
     if isinstance(error, (asyncpg.InvalidAuthorizationSpecificationError, asyncpg.InvalidCatalogNameError)):
         return StorageFault(f"{where}: {said}; correct the connection string")
     if isinstance(error, asyncpg.InsufficientPrivilegeError):

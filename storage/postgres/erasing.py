@@ -1,9 +1,8 @@
-"""Where the tables have the log of a partition, and how the rows of one that was dropped go away.
+"""Assigns log ids to partitions, and deletes the rows of dropped logs in the background.
 
-To delete a log's rows takes half a second for 60,000 entries, and a node waits for `Storage.drop`. So rows
-stay where they are: the partition goes on with a log under another number, which is written down in the
-transaction of the drop. Rows under a former number are nobody's, and are deleted in the background, a few
-at a time. If that is interrupted, the next start goes on with it.
+Deleting a log takes half a second per 60,000 entries, and a node waits for `Storage.drop`. A drop therefore
+only gives the partition a new log id, in the same transaction. Rows with an old id are deleted later in
+small batches, and the next start resumes an interrupted deletion.
 """
 
 from __future__ import annotations
@@ -15,15 +14,14 @@ from typing import Any
 from allsource.storage.postgres.driver import all_errors
 
 STRIDE = 2048
-"""More than a cluster has partitions. A partition's first log has the partition's number, each later one
-a number that is so much higher."""
+"""More than the maximum partition count. A partition's first log id is its number; each drop adds this."""
 RETRY_AFTER_S = 0.5
 
 _LOG_ID = "log id/"
 _LOG_IDS = f"SELECT name, value FROM meta WHERE starts_with(name, '{_LOG_ID}')"
-# The last table that rows are deleted from tells whether there are any left.
+# `log` is emptied last, so it shows whether any rows are left.
 _LEFT = "SELECT id FROM unnest($1::integer[]) AS id WHERE EXISTS (SELECT FROM log WHERE partition_id = id)"
-# From the end: who copies from the log just then (`projection`) meets no hole in it.
+# Delete from the end, so that a concurrent `projection` never sees a hole.
 _DELETE = tuple(
     f"""
     DELETE FROM {table} WHERE ctid = ANY (ARRAY(
@@ -39,12 +37,12 @@ def partition_of(log_id: int) -> int:
 
 
 def named(log_ids: dict[int, int]) -> dict[str, bytes]:
-    """As small named values, by which a start finds them."""
+    """Encode log ids as metadata values, which `read_log_ids` reads at startup."""
     return {f"{_LOG_ID}{partition}": b"%d" % log_id for partition, log_id in log_ids.items()}
 
 
 async def read_log_ids(connection: Any, partitions: int) -> dict[int, int]:
-    """By partition, the number under which the tables have its log."""
+    """The current log id of each partition."""
     changed = {
         int(name.removeprefix(_LOG_ID)): int(value) for name, value in await connection.fetch(_LOG_IDS)
     }
@@ -52,24 +50,24 @@ async def read_log_ids(connection: Any, partitions: int) -> dict[int, int]:
 
 
 class Erasing:
-    """Lives on the private loop (`bridge`)."""
+    """Deletes dropped logs. It runs on the private loop (`bridge`)."""
 
     def __init__(self, connect: Callable[[], Awaitable[Any]]) -> None:
         self._connect = connect
         self._over: asyncio.Queue[int] = asyncio.Queue()
 
     def erase(self, log_id: int) -> None:
-        """Nobody needs this log any more."""
+        """Queue a log for deletion."""
         self._over.put_nowait(log_id)
 
     async def find(self, connection: Any, log_ids: dict[int, int]) -> None:
-        """Go on with what an earlier process has left, beside the logs that there are."""
+        """Queue the dropped logs that an earlier process left."""
         former = [over for partition, now in log_ids.items() for over in range(partition, now, STRIDE)]
         for row in await connection.fetch(_LEFT, former):
             self.erase(row["id"])
 
     async def run(self) -> None:
-        """Delete for ever. Nothing of the node depends on it: what fails is tried again."""
+        """Delete queued logs until cancelled. The node does not depend on this, so failures are retried."""
         while True:
             log_id = await self._over.get()
             try:

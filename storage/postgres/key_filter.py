@@ -1,9 +1,8 @@
-"""`KeyFilter`: what is surely not in the database, known without asking it.
+"""`KeyFilter`: rules out keys that are not in the database, without a query.
 
-A round trip costs fifty times what an append may cost, and the answer to "has this event id been appended
-before?", which every append asks, is nearly always no. A Bloom filter over all ids, streams and tags of the
-log, with 10 bits for each, says no with certainty, or "perhaps", wrongly for one key in a hundred. Only
-then is the database asked.
+Every append checks whether its event id already exists, and it almost never does. A round trip costs fifty
+times the time budget of an append. A Bloom filter over all ids, streams and tags, with 10 bits per key,
+answers "no" with certainty, and has 1% false positives. Only a "maybe" queries the database.
 """
 
 from __future__ import annotations
@@ -15,11 +14,11 @@ _WORD = (1 << 64) - 1
 
 
 class BloomFilter:
-    """For `capacity` keys, given as any whole numbers that are spread well (as `hash` makes them)."""
+    """A Bloom filter for `capacity` keys. Keys must be well-distributed integers, such as from `hash`."""
 
     def __init__(self, capacity: int) -> None:
         self.room = max(capacity, _FILTER_KEYS_MIN)
-        """How many more keys it takes before it errs more often than one in a hundred."""
+        """How many more keys fit before the false positive rate exceeds 1%."""
         bits = 1 << (self.room * _BITS_PER_KEY - 1).bit_length()
         self._mask = bits - 1
         self._bits = bytearray(bits >> 3)
@@ -45,16 +44,15 @@ class BloomFilter:
 
 
 def tag_key(tag: str) -> str:
-    """The key of a tag, which is no stream's that is likely."""
+    """The filter key of a tag. It is unlikely to equal a stream name."""
     return f"{{{tag}}}"
 
 
 class KeyFilter:
-    """Whether a stream, a tag or an event id can be in the database at all.
+    """Whether a stream, a tag or an event id may be in the database.
 
-    What was there when the process started is read in the background; until `complete`, the answer is
-    always "perhaps". What is added meanwhile goes into filters of its own, so that two threads never
-    write into one.
+    The existing keys are loaded in the background. Until `complete` is called, the answer is always
+    "maybe". New keys go into separate filters, so that two threads never write to the same one.
     """
 
     def __init__(self) -> None:
@@ -66,7 +64,7 @@ class KeyFilter:
         self._stored = stored
 
     def add(self, partition: int, key: str | bytes) -> None:
-        """This was appended."""
+        """Record an appended key."""
         newest = self._since[-1]
         if newest.room <= 0:
             newest = BloomFilter(2 * sum(_FILTER_KEYS_MIN << n for n in range(len(self._since))))
@@ -82,7 +80,7 @@ class KeyFilter:
         return self.may_hold(partition, tag_key(tag))
 
     def may_hold(self, partition: int, key: str | bytes) -> bool:
-        """False: surely not."""
+        """False means that the key is definitely absent."""
         stored = self._stored
         if stored is None:
             return True

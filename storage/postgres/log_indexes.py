@@ -1,7 +1,7 @@
-"""What the indexes of the replicated log answer from the database: streams, event ids, tags and marks.
+"""Queries on the indexes of the replicated log: streams, event ids, tags and marks.
 
-Every question takes a `bound`: only rows with a smaller log index count. The others were cut off by a
-truncation that is still in memory (`overlay`).
+Every query takes a `bound`, and ignores rows at or above that log index. Those rows were removed by a
+truncation that is still only in memory (`overlay`).
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ _STREAMS = f"""
     AS head (version, log_index, created_us, updated_us)
     ORDER BY page.stream_id
 """
-# All rows of an index in the order of their keys, from behind a key on.
+# All rows of an index in key order, starting after a given key.
 _ROWS = {
     SLICES: """
         SELECT stream_id, first_version, event_count, log_index, part, timestamp_us FROM log_parts
@@ -167,7 +167,7 @@ async def mark(connection: Any, log_id: int, name: str, bound: int) -> MarkAt | 
 
 
 async def rows(connection: Any, log_id: int, index: Index, bound: int, last: Row | None) -> list[Row]:
-    """The next rows of one of an audit's indexes behind the `last` one; none behind its end."""
+    """The next page of an index's rows after `last`, for verification. Empty at the end."""
     key = _BEFORE_ALL[index] if last is None else last[: len(index.key)]
     statement = f"{_ROWS[index]} LIMIT {_ROWS_MAX}"
     return [tuple(row) for row in await connection.fetch(statement, log_id, bound, *key)]

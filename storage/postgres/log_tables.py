@@ -1,8 +1,8 @@
-"""The replicated log in the database: its statements, and what they take and answer.
+"""The SQL statements that read and write the replicated log. `log_indexes` queries its indexes.
 
-`log_indexes` has what its indexes are asked. Each question names a log by its number in the tables, which
-is the partition's until that is dropped (`erasing`). One that takes a `bound` counts only rows with a
-smaller log index: the others were cut off by a truncation that is still in memory (`overlay`).
+A query selects a log by its log id, which equals the partition number until the partition is dropped
+(`erasing`). A query with a `bound` ignores rows at or above that log index: a truncation that is still only
+in memory (`overlay`) has removed them.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _POSITION = """
 
 
 class Loaded(NamedTuple):
-    """What a start reads of a partition; the last record is not verified yet."""
+    """A partition's state at startup. The last record is not verified yet."""
 
     hard: HardState
     last_record: bytes | None
@@ -45,7 +45,7 @@ class Loaded(NamedTuple):
 
 
 async def load(connection: Any, log_id: int) -> Loaded:
-    """One partition as it stands in the database."""
+    """Load one partition's state from the database."""
     hard = await connection.fetchrow(
         "SELECT term, vote, commit_index FROM hard_states WHERE partition_id = $1",
         partition_of(log_id),
@@ -76,7 +76,7 @@ async def load(connection: Any, log_id: int) -> Loaded:
 
 
 async def write(connection: Any, incarnation: int, layer: Layer, log_ids: Mapping[int, int]) -> None:
-    """Everything of a layer, in one transaction, to the logs of these numbers."""
+    """Write a layer to the logs with these ids, in one transaction."""
     await connection.execute(WRITE, incarnation, *_arguments(layer, log_ids))
 
 

@@ -1,11 +1,9 @@
-"""Bringing a schema up to date, and refusing one that is not ours.
+"""Creates or upgrades a schema, and rejects one that belongs to another owner.
 
-The steps are plain SQL files, `migrations/NNNN_name.sql`, applied in order, each once, all in one
-transaction together with the note that they were: a schema is at one version or at the next, never in
-between. An advisory lock makes a second process wait until the first has committed, then find nothing
-left to do. A file that was released is never changed; what is new goes into a new one.
-
-A schema of log format 1 is migrated in the same transaction (`format1`).
+Migrations are SQL files, `migrations/NNNN_name.sql`. They are applied in order and recorded in one
+transaction, so a schema is never between versions. An advisory lock makes a second process wait for the
+first. Never change a released file; add a new one. A schema of log format 1 is migrated in the same
+transaction (`format1`).
 """
 
 from __future__ import annotations
@@ -45,7 +43,7 @@ _SAYS_FORMAT = """
 
 @dataclass(frozen=True, slots=True)
 class Migration:
-    """One file."""
+    """One migration file."""
 
     version: int
     name: str
@@ -54,7 +52,7 @@ class Migration:
 
 @dataclass(frozen=True, slots=True)
 class Wanted:
-    """Whose the schema is, or is to be."""
+    """The expected owner of a schema."""
 
     kind: str
     partitions: int
@@ -63,7 +61,7 @@ class Wanted:
 
 
 def migrations() -> list[Migration]:
-    """All that this version of allsource knows, oldest first."""
+    """All migrations of this version of allsource, oldest first."""
     folder = resources.files("allsource.storage.postgres") / "migrations"
     found = []
     for file in folder.iterdir():
@@ -76,11 +74,10 @@ def migrations() -> list[Migration]:
 async def prepare(
     connection: Any, target: Target, wanted: Wanted, *, lock_timeouts_s: float = LOCK_TIMEOUTS_S
 ) -> Identity:
-    """Make the schema or bring it up to date, check whose it is, and return that.
+    """Create or upgrade the schema, check its owner, and return its identity.
 
-    May be called at any time, by many at once. Raises `FormatTooNew`, `ForeignDirectory`, `Corrupt` or
-    `DirectoryInUse` (a node of log format 1 is running), having changed nothing, or `StorageFault` for a
-    server that cannot be used.
+    Concurrent calls are safe. Raises `FormatTooNew`, `ForeignDirectory`, `Corrupt` or `DirectoryInUse` (a
+    node of log format 1 is running) without changing anything, or `StorageFault` if the server is unusable.
     """
     await _check_server(connection, target)
     progress = None
@@ -126,7 +123,9 @@ async def schema_version(connection: Any) -> int:
 async def _check_server(connection: Any, target: Target) -> None:
     major = connection.get_server_version().major
     if major < SERVER_VERSION_MIN:
-        raise StorageFault(f"{target.shown}: PostgreSQL {major} is too old; it takes {SERVER_VERSION_MIN}")
+        raise StorageFault(
+            f"{target.shown}: PostgreSQL {major} is too old; use {SERVER_VERSION_MIN} or later"
+        )
     encoding = await connection.fetchval("SHOW server_encoding")
     if encoding != "UTF8":
         raise StorageFault(f"{target.shown}: the database is encoded in {encoding}; it must be UTF8")
@@ -147,7 +146,7 @@ async def _make_schema(connection: Any, target: Target) -> None:
 
 
 async def _log_format(connection: Any, target: Target) -> int:
-    """The schema's log format. Refuses a schema of a newer version, before anything is changed."""
+    """The schema's log format. Rejects a schema of a newer version, before anything is changed."""
     applied, known = await schema_version(connection), migrations()[-1].version
     if applied > known:
         raise FormatTooNew(

@@ -1,16 +1,14 @@
-"""What was written and is not in the database yet, as layers above it.
+"""In-memory layers of writes that are not in the database yet.
 
-`Storage.write` must be visible at once and may not wait for a server. So a write goes into the newest
-layer, in memory; a sync freezes that layer, puts an empty one above it, and carries the frozen one into
-the database in a single transaction. A read consults the layers from the newest down, then the database.
+`Storage.write` must be visible at once and cannot wait for the server, so it goes into the newest layer. A
+sync freezes that layer, puts an empty one above it, and writes the frozen one to the database in one
+transaction. A read checks the layers from newest to oldest, and then the database.
 
-A truncation is one number, the layer's *floor*: whatever lies below the layer, in older layers or in the
-database, holds only for indexes less than the floor. Every index row names its log index, so this single
-rule undoes the places of streams, tags and event ids and the moves of marks alike; heads follow from them.
-(For a layer that only appended, the floor is where it began: nothing below reaches so far, and the rule
-costs nothing.)
+A truncation is one number, the layer's *floor*: older layers and the database are valid only below that
+index. Every index row has a log index, so this one rule undoes stream slices, tag slices, event ids and
+mark moves, and heads are derived from those. A layer that only appends has its first index as its floor.
 
-Pure: no I/O, no threads. `storage` says which thread may change which layer, and when.
+This module is pure. `storage` defines which thread may change which layer.
 """
 
 from __future__ import annotations
@@ -32,13 +30,13 @@ Row = TypeVar("Row", bound="StreamSlice | TagSlice | MarkAt")
 
 @dataclass(slots=True)
 class PartitionLayer:
-    """One partition's share of a layer. `entries[i]` has the index `floor + i`."""
+    """One partition's part of a layer. `entries[i]` has the index `floor + i`."""
 
     floor: int = INDEX_MAX
     cuts: bool = False
     """Whether something below was truncated, so that the database must delete from `floor` on."""
     drops: bool = False
-    """Whether the partition was dropped: what lies below is a log that is over."""
+    """Whether the partition was dropped, which makes everything below this layer obsolete."""
     entries: list[Entry] = field(default_factory=list)
     opens_term: list[bool] = field(default_factory=list)
     """For each entry, whether it is the first of its term."""
@@ -50,11 +48,11 @@ class PartitionLayer:
 
     @classmethod
     def dropped(cls) -> PartitionLayer:
-        """The share of a partition that begins anew, at entry 1."""
+        """The layer of a dropped partition, whose log restarts at index 1."""
         return cls(floor=1, drops=True, hard=HardState())
 
     def truncate(self, first: int) -> None:
-        """Drop `first` and all behind it, here and below."""
+        """Remove the entry `first` and all later ones, in this layer and below."""
         kept = self.entries[: max(first - self.floor, 0)] if self.entries else []
         opens_term = self.opens_term
         if first < self.floor:
@@ -110,7 +108,7 @@ class Layer:
         return bool(self.partitions or self.meta)
 
     def of(self, partition: int) -> PartitionLayer:
-        """The partition's share, to be changed."""
+        """The partition's mutable part of this layer."""
         found = self.partitions.get(partition)
         if found is None:
             found = self.partitions[partition] = PartitionLayer()
@@ -118,7 +116,7 @@ class Layer:
 
 
 class Overlay:
-    """One partition as the layers have it, newest first."""
+    """A read view of one partition through all layers, newest first."""
 
     def __init__(self, layers: Sequence[Layer], partition: int) -> None:
         self._shares: list[tuple[PartitionLayer, int]] = []
@@ -129,7 +127,7 @@ class Overlay:
                 self._shares.append((share, bound))
                 bound = min(bound, share.floor)
         self.bound = bound
-        """Of the database only indexes less than this count."""
+        """The database is valid only below this index."""
 
     def entry(self, index: int) -> Entry | None:
         """The entry at `index`, None if only the database can have it."""
@@ -183,7 +181,7 @@ class Overlay:
         return None
 
     def index_rows(self, index: Index) -> Iterator[IndexRow]:
-        """The rows of one of an audit's indexes that lie above the database."""
+        """The rows of one index that are above the database, for verification."""
         for share, bound in self._shares:
             for row in rows_of_maps(index, share.slices, share.ids, share.tags, share.marks):
                 if row[index.at] < bound:
@@ -203,7 +201,7 @@ def _ascending(layers: Sequence[tuple[Sequence[Row], int]]) -> Iterator[Row]:
 
 
 def _newest(rows: Sequence[Row], bound: int) -> Row | None:
-    """The last row of a layer that counts."""
+    """The last row of a layer below `bound`."""
     return next((row for row in reversed(rows) if row.index < bound), None)
 
 
@@ -215,9 +213,9 @@ def page(
     slices_max: int,
     stored: Callable[[int], Sequence[Slice]],
 ) -> list[Slice]:
-    """Slices from the one that holds version (or number) `start`, as `Storage.slices` wants them.
+    """The result of `Storage.slices`, from the slice that holds version or number `start`.
 
-    `above` are those above the database, ascending; `stored(most)` asks the database for its own.
+    `above` holds the slices in the layers, ascending. `stored(most)` queries the database for the others.
     """
     if forward:
         newer = [piece for piece in above if piece[0] + piece.count > start]

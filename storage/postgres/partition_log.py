@@ -1,4 +1,4 @@
-"""What a node keeps in memory of each partition's log: where it ends, and its few marks."""
+"""The in-memory state of a partition's log: its end, term starts and configurations."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from allsource.storage.postgres.log_tables import Loaded
 
 
 class PartitionLog:
-    """What is kept in memory of one partition, in step with every write."""
+    """The in-memory state of one partition, updated with every write."""
 
     __slots__ = ("hard", "last_index", "last_term", "marks", "next_position", "timestamp_us")
 
@@ -24,11 +24,11 @@ class PartitionLog:
         self.timestamp_us = last.timestamp_us if last else 0
 
     def append(self, entry: Entry) -> bool:
-        """The log has a further entry. Whether it opens a term."""
+        """Record an appended entry. Returns whether it starts a term."""
         self._end(entry)
         return self.marks.append(entry)
 
     def truncate(self, first: int, last: Entry | None) -> None:
-        """Everything from `first` on is gone; `last` is the end."""
+        """Remove everything from `first` on. `last` is the new last entry."""
         self.marks.truncate(first)
         self._end(last)

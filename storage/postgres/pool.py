@@ -1,4 +1,4 @@
-"""A repository's connections: a bounded pool, single statements, and transactions with honest outcomes."""
+"""A repository's bounded connection pool, with transactions that report an unknown outcome as such."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from allsource.storage.postgres.driver import (
 T = TypeVar("T")
 
 IDLE_S = 300.0
-"""No connection rests for longer: it takes a place at the server, and a firewall may forget it."""
+"""The maximum idle time of a connection. It occupies a server slot, and a firewall may drop it."""
 
 
 class Pool:
-    """Connections to one schema: none before `open`, none after `close`."""
+    """The connections to one schema, between `open` and `close`."""
 
     def __init__(
         self,
@@ -43,14 +43,14 @@ class Pool:
         self._durability = durability
         self._pool: Any = None
         self._callers = 0
-        """Those who have a connection, or wait for one."""
+        """The number of callers that hold or wait for a connection."""
         self._kept: Any = None
-        """The last caller's connection, while there is no caller. To give it back to asyncpg and fetch it
-        again takes a task, two timers and three turns of the loop."""
+        """The last caller's connection, kept while the pool is idle. Releasing and reacquiring it would
+        cost a task, two timers and three loop iterations."""
         self._timer: asyncio.TimerHandle | None = None
 
     async def open(self) -> None:
-        """From now on connections are made when they are wanted."""
+        """Create the pool. Connections are opened on demand."""
         milliseconds = str(int(self._statement_timeout_s * 1000))
         settings = {
             "statement_timeout": milliseconds,
@@ -62,7 +62,7 @@ class Pool:
             min_size=0,
             max_size=self._size,
             timeout=CONNECT_TIMEOUT_S,
-            # The server ends a statement in time; this is for a server that says nothing any more.
+            # The server enforces the statement timeout. This one covers an unresponsive server.
             command_timeout=self._statement_timeout_s + 5,
             max_inactive_connection_lifetime=IDLE_S,
             reset=_leave_as_it_is,
@@ -70,7 +70,7 @@ class Pool:
         )
 
     async def close(self) -> None:
-        """Wait for what is under way, then close every connection."""
+        """Wait for operations in flight, then close every connection."""
         pool, self._pool = self._pool, None
         if self._timer is not None:
             self._timer.cancel()
@@ -81,13 +81,13 @@ class Pool:
             await pool.close()
 
     def terminate(self) -> None:
-        """Break every connection off where it stands."""
+        """Abort every connection immediately."""
         self._pool.terminate()
 
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[Any]:
         """A connection; raises `Overloaded` if none becomes free in time."""
-        pool = self._pool  # closing forgets it, and waits for what is under way
+        pool = self._pool  # `close` clears the attribute, then waits for operations in flight
         if pool is None:
             raise StorageFault("this repository is not open; use it in `async with`")
         connection = self._take_kept()
@@ -120,7 +120,7 @@ class Pool:
 
     async def _acquire(self, pool: Any) -> Any:
         try:
-            # Not acquire's own timeout: before Python 3.12 that is a task, a tenth of a small read.
+            # Before Python 3.12, acquire's own timeout creates a task, which costs a tenth of a small read.
             async with asyncio.timeout(self._acquire_timeout_s):
                 return await pool.acquire()
         except TimeoutError as error:
@@ -132,7 +132,7 @@ class Pool:
             raise explain(error, self._target) from error
 
     async def fetch(self, query: str, *arguments: Any) -> list[Any]:
-        """The rows of a query. Asked once more, on another connection, if the first one is lost."""
+        """Run a query and return its rows. Retries once on another connection if the first is lost."""
         for left in (1, 0):
             try:
                 async with self.connection() as connection:
@@ -144,8 +144,8 @@ class Pool:
         raise AssertionError("the last try returns or raises")
 
     async def transaction(self, work: Callable[[Any], Awaitable[T]]) -> T:
-        """Do the work in one transaction. What this raises, except `OutcomeUnknown`, is definite: nothing
-        happened."""
+        """Run `work` in one transaction. Every error except `OutcomeUnknown` means that it had no
+        effect."""
         async with self.connection() as connection:
             try:
                 await connection.execute("BEGIN")
@@ -153,7 +153,7 @@ class Pool:
             except Exception:
                 await _roll_back(connection)
                 raise
-            except BaseException:  # cancelled: there is no time for a conversation
+            except BaseException:  # cancelled: do not wait for a rollback
                 _drop(connection)
                 raise
             await self._commit(connection)
@@ -164,10 +164,10 @@ class Pool:
             await connection.execute("COMMIT")
         except connection_errors() as error:
             if is_lost(error):
-                _drop(connection)  # it may still be in the transaction, and the pool does not ask
+                _drop(connection)  # it may still be in the transaction, and the pool does not check
                 raise OutcomeUnknown(
-                    f"{self._target.shown} was lost while it committed ({error});"
-                    " retry with the same event ids"
+                    f"the connection to {self._target.shown} was lost during a commit ({error}); retry"
+                    " with the same event ids"
                 ) from error
             await _roll_back(connection)
             raise
@@ -177,7 +177,7 @@ class Pool:
 
 
 async def _leave_as_it_is(connection: Any) -> None:
-    """We change nothing in a session, so there is nothing to reset (it would be one more round trip)."""
+    """Skip the session reset, which would cost a round trip: no session state is changed."""
 
 
 async def _roll_back(connection: Any) -> None:
@@ -191,6 +191,6 @@ async def _roll_back(connection: Any) -> None:
 
 
 def _drop(connection: Any) -> None:
-    """Break it off; the server rolls back what it has lost."""
-    with suppress(driver().InterfaceError):  # it broke by itself, and the pool has it back already
+    """Abort the connection. The server rolls back its transaction."""
+    with suppress(driver().InterfaceError):  # it already broke and returned to the pool
         connection.terminate()

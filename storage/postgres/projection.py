@@ -1,14 +1,13 @@
-"""Copying what the cluster has committed from a node's log to the tables that people query.
+"""Copies committed entries from a node's log to the query tables.
 
-A node's log may hold what is never committed. So `events`, `event_streams` and `marks` follow the commit
-index that is stored with the log, never the log's end, a moment behind it: one transaction copies a stretch
-of several partitions and notes how far it went (`partitions.log_index`). It is a copy that can always be
-continued from there, and nothing of the node depends on it. So a failure here (the tables were changed by
-hand, the server went away) does not stop the node: it is counted, and tried again on a fresh connection.
+A log can hold entries that are never committed. `events`, `event_streams` and `marks` therefore follow the
+stored commit index, with a short lag. Each transaction copies a range of several partitions and records its
+progress in `partitions.log_index`. The node does not depend on this copy, so a failure, such as a manual
+change or a lost server, is only counted and retried on a new connection.
 
-A commit index never goes back, except to 0, when the partition is dropped (`Storage.drop`). So a copy that
-reaches beyond the commit index is one of a log that is gone: it is removed, and begun anew. If the log has
-already grown past it, the copy goes on instead: what was committed is the same in every copy of a log.
+A commit index decreases only to 0, when the partition is dropped (`Storage.drop`). A copy beyond the commit
+index thus belongs to a dropped log, and is removed and rebuilt. If the new log has already grown past the
+copy, copying simply continues, because committed entries are the same in every replica.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from allsource.storage.postgres.driver import all_errors
 from allsource.storage.postgres.tables import Recording
 
 EVENTS_MAX = 1000
-"""Events in one transaction, about."""
+"""The approximate number of events per transaction."""
 BYTES_MAX = 4 << 20
 RETRY_AFTER_S = 0.5
 _REMOVE = (
@@ -37,10 +36,11 @@ _REMOVE = (
 
 
 class Projection:
-    """Lives on the private loop (`bridge`); the two figures may be read from anywhere."""
+    """The copying task. It runs on the private loop (`bridge`); any thread can read `lag` and
+    `failures`."""
 
     def __init__(self, connect: Callable[[], Awaitable[Any]], log_ids: Mapping[int, int]) -> None:
-        """`log_ids`: by partition, the number that its log has now in the tables (`erasing`)."""
+        """`log_ids` holds the current log id of each partition (`erasing`)."""
         self._connect = connect
         self._log_ids = log_ids
         self._connection: Any = None
@@ -68,7 +68,7 @@ class Projection:
         await self._idle.wait()
 
     async def run(self) -> None:
-        """Copy for ever."""
+        """Copy until cancelled."""
         try:
             while True:
                 try:
@@ -86,7 +86,7 @@ class Projection:
     async def _copy_all(self) -> None:
         if self._connection is None:
             self._connection = await self._connect()
-            # Not what this process remembers: a COMMIT whose answer was lost may have happened.
+            # Reread the progress: a COMMIT whose response was lost may have succeeded.
             rows = await self._connection.fetch("SELECT partition_id, log_index FROM partitions")
             self._done = dict(rows)
         self._wake.clear()
@@ -124,7 +124,7 @@ class Projection:
             self._done.update(dict.fromkeys(dropped, 0))
 
     async def _add(self, recording: Recording, partition: int, first: int, last: int) -> int:
-        """Add a stretch of a log; returns its last index."""
+        """Add a range of a log, and return its last index."""
         rows = await log_tables.entries(self._connection, self._log_ids[partition], first, last, BYTES_MAX)
         if not rows:
             raise Corrupt(f"partition {partition} has no entry {first}, which is committed")
@@ -141,7 +141,7 @@ class Projection:
 
 
 def _record(recording: Recording, entry: Entry) -> None:
-    """Add an entry's appends, and that it is copied."""
+    """Add an entry's appends, and record the entry as copied."""
     partition, timestamp_us, position = entry.partition, entry.timestamp_us, entry.first_position
     placed = iter(entry.placed())
     for append in entry.appends:

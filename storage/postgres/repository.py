@@ -1,22 +1,20 @@
-"""`PostgresEventStreamRepository`: streams in a database that other processes may use at the same time.
+"""`PostgresEventStreamRepository`: streams in a database that several processes can use concurrently.
 
-The same promises as the other repositories, kept by a database instead of a log of our own. An append is
-one transaction: it locks its partition's row, so that positions are given without gaps and become visible
-in order; and it is decided as in the others, by what is there *after* it got the lock (`appending`).
+It gives the same guarantees as the other repositories, using transactions instead of a log. An append locks
+its partition's row, so positions are gapless and become visible in order. It is decided on the state
+*after* it got the lock (`appending`).
 
-What becomes of an append when something breaks::
+The outcome of an append after a failure::
 
-    the server or the connection is lost before COMMIT was sent   Unavailable: nothing happened
-    ... while COMMIT was under way                                OutcomeUnknown: the same event ids again
-                                                                  tell, and store nothing twice
-    deadlock, serialization failure                               rolled back and retried, TRIES times;
-                                                                  then Overloaded: nothing happened
-    no free connection within `acquire_timeout_s`                 Overloaded: nothing happened
-    a statement or a lock takes longer than `statement_timeout_s` Overloaded: rolled back
-    the server's disk is full                                     DiskFull: rolled back; reads go on
-    the task is cancelled                                         as if the connection was lost
+    the connection is lost before COMMIT is sent       Unavailable: no effect
+    the connection is lost while COMMIT is in flight   OutcomeUnknown: retry with the same event ids
+    deadlock or serialization failure                  tried TRIES times, then Overloaded: no effect
+    no free connection within `acquire_timeout_s`      Overloaded: no effect
+    a statement or lock exceeds `statement_timeout_s`  Overloaded: rolled back
+    the server's disk is full                          DiskFull: rolled back; reads still work
+    the task is cancelled                              the same as a lost connection
 
-A read that finds its connection lost is asked once more, on another one.
+A read whose connection is lost is retried once on another connection.
 """
 
 from __future__ import annotations
@@ -55,13 +53,13 @@ from allsource.storage.postgres.tables import EVENT_COLUMNS, events_of
 
 TRIES = 5
 RETRY_AFTER_S = 0.01
-"""Before the second try; twice as long before each further one."""
+"""The delay before the first retry. It doubles for each further one."""
 
 _INFO = "stream_id, partition_id, current_version, created_at, updated_at"
 
 
 class PostgresEventStreamRepository(EventStreamRepository):
-    """See the module's page. Use it in `async with`."""
+    """A repository in PostgreSQL that several processes can share. Use it in `async with`."""
 
     _compresses = False
     _look_every_s = 0.25
@@ -78,9 +76,10 @@ class PostgresEventStreamRepository(EventStreamRepository):
         limits: Limits | None = None,
         clock_us: Callable[[], int] = lambda: time_ns() // 1000,
     ) -> None:
-        """`url` is `postgresql://user:password@host/database`, its `?schema=` beats `schema`.
+        """`url` is `postgresql://user:password@host/database`; its `?schema=` overrides `schema`.
 
-        `pool_size` connections at most. `durability` "os" returns before the server's disk has it.
+        `pool_size` is the maximum number of connections. With `durability="os"`, an append returns before
+        the server has synced it.
         """
         super().__init__(limits=limits, clock_us=clock_us)
         self.target = parse_target(url, schema)
@@ -118,7 +117,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        """As the others; the outcomes are those of the module's page."""
+        """Run the append in a transaction, with retries. The module docstring lists the outcomes."""
         appending = Appending(partition, request, checked, self._clock_us)
         wait = RETRY_AFTER_S
         for left in reversed(range(TRIES)):
@@ -126,7 +125,10 @@ class PostgresEventStreamRepository(EventStreamRepository):
                 return await self._pool.transaction(appending.run)
             except LostRace as error:
                 if left == 0:
-                    raise Overloaded(f"{self.target.shown}: others change its streams by hand") from error
+                    raise Overloaded(
+                        f"{self.target.shown}: its streams are being changed by hand, without the"
+                        " partition lock; try again"
+                    ) from error
             except connection_errors() as error:
                 if left == 0 or not is_passing(error):
                     raise explain(error, self.target) from error
@@ -137,7 +139,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
     # -- reading
 
     async def _read_stream(self, wanted: StreamRead) -> list[Event]:
-        """As the others; raises `NotFound`, `Unavailable` or `Overloaded`."""
+        """Raises `NotFound`, `Unavailable` or `Overloaded`."""
         where = _Where()
         where.add("stream_id = {}", wanted.stream)
         where.begin("version", wanted.start, backward=wanted.backward)
@@ -152,7 +154,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         return events_of(rows)
 
     async def _read_partition(self, wanted: PartitionRead) -> list[Event]:
-        """As the others, with the filters in the database."""
+        """Read a partition, filtering in the database."""
         where = _Where()
         where.add("partition_id = {}", wanted.partition)
         where.begin("position", wanted.start, backward=wanted.backward)
@@ -168,7 +170,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         return events_of(rows)
 
     async def _read_tag(self, wanted: TagRead) -> list[Event]:
-        """As the others, with the filter in the database."""
+        """Read a tag, filtering in the database."""
         where = _Where()
         where.add("tag = {}", wanted.tag)
         where.begin("tag_number", wanted.start, backward=wanted.backward)
@@ -187,13 +189,15 @@ class PostgresEventStreamRepository(EventStreamRepository):
         )
         return MarkAt(rows[0]["position"], rows[0]["generation"], 0, 0) if rows else None
 
-    # -- copies
+    # -- checkpoints
 
     async def checkpoint(self, path: Path | str) -> None:
         """Raises `CheckpointsUnsupported`, which says what to do instead."""
-        raise CheckpointsUnsupported(f"a repository in PostgreSQL makes no checkpoints: {NO_CHECKPOINTS}")
+        raise CheckpointsUnsupported(
+            f"a repository in PostgreSQL does not support checkpoints: {NO_CHECKPOINTS}"
+        )
 
-    # -- facts
+    # -- stream metadata
 
     async def _stream_info(self, stream: EntityId) -> StreamInfo:
         rows = await self._pool.fetch(
@@ -258,17 +262,17 @@ class _Where:
         self.arguments: list[Any] = []
 
     def add(self, condition: str, argument: Any) -> None:
-        """A condition on one argument, which stands where the braces are."""
+        """Add a condition, in which `{}` is the placeholder for `argument`."""
         self.arguments.append(argument)
         self._conditions.append(condition.format(f"${len(self.arguments)}"))
 
     def begin(self, column: str, start: int | None, *, backward: bool) -> None:
-        """From this version or position on; None: from the natural end."""
+        """Start at this version or position. None adds no condition."""
         if start is not None:
             self.add(f"{column} <= {{}}" if backward else f"{column} >= {{}}", start)
 
     def moment(self, comparison: str, time_us: int | None) -> None:
-        """How the events' times compare with this one, if there is one."""
+        """Compare the events' timestamps with `time_us`, unless it is None."""
         if time_us is not None:
             self.add(f"timestamp {comparison} {{}}", as_datetime(time_us))
 

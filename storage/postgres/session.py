@@ -1,14 +1,12 @@
-"""A process's hold on its schema: the lock, the connection that writes, the one that reads.
+"""A node's session with its schema: the lock, one writing connection and one reading connection.
 
-One process at a time: the connection that writes holds an advisory lock for as long as it lives, and is
-never made anew. So a process that lost its connection cannot write any more, and one that is started
-while a killed one's last transaction still runs waits for it. (A pooler between us and the server that
-shares sessions would break that: connect directly.) The connection that reads holds nothing and is
-replaced once if it breaks.
+Only one process can write. The writing connection holds an advisory lock for its lifetime and is never
+reopened. A process that loses it can no longer write, and a new process waits for the last transaction of a
+killed one. A pooler that shares sessions would break this, so connect directly. The reading connection
+holds no lock, and a query reconnects once if it breaks.
 
-Also started here, on connections of their own: the copying to the tables that people query
-(`projection`), deleting what was dropped (`erasing`), and reading at the start which streams, tags and
-event ids there are (`seen.KeyFilter`).
+The session also starts three background tasks, each with its own connection: `projection`, `erasing`, and
+the initial load of the `key_filter`.
 """
 
 from __future__ import annotations
@@ -40,13 +38,13 @@ from allsource.storage.postgres.projection import Projection
 T = TypeVar("T")
 
 FULL_PATIENCE_S = 60.0
-"""How long a sync goes on trying while the server's disk is full; then it fails."""
+"""How long a sync retries while the server's disk is full."""
 FULL_RETRY_S = 0.25
 TRIES = 5
-"""How often a sync is tried that the server rolls back because of a deadlock or the like."""
+"""How often a sync is tried if the server rolls it back, for example after a deadlock."""
 READ_TIMEOUT_S = 30.0
 CATCH_UP_S = 2.0
-"""How long `close` waits for the tables that people query."""
+"""How long `close` waits for the query tables to catch up."""
 
 _NEXT_INCARNATION = "UPDATE store SET incarnation = incarnation + 1 RETURNING incarnation"
 _SEEN_COUNT = """
@@ -58,7 +56,7 @@ _SEEN = "SELECT partition_id, stream_id, first_version, first_id, tag, first_tag
 
 
 class Session:
-    """Its calls block. Any thread may make them; `flush` is called by one at a time."""
+    """Blocking access to a node's schema. Any thread can call it, but `flush` calls must not overlap."""
 
     identity: Identity
     projection: Projection
@@ -66,11 +64,12 @@ class Session:
     def __init__(
         self, target: Target, wanted: Wanted, *, fsync: bool, lock_timeouts_s: float = LOCK_TIMEOUTS_S
     ) -> None:
-        """Make or update the schema and take it; raises `StorageFault` and its kinds, or `Unavailable`."""
+        """Create or upgrade the schema, and lock it. Raises `StorageFault`, a subclass, or
+        `Unavailable`."""
         self.target = target
         self.seen = KeyFilter()
         self.full: str | None = None
-        """Why the sync that is running does not end: the server's disk is full."""
+        """Set while the running sync is blocked because the server's disk is full."""
         self.flushes = self.reads = 0
         self._fsync = fsync
         self._writer: Any = None
@@ -101,14 +100,14 @@ class Session:
         ]
 
     async def _connect_aside(self) -> Any:
-        """A connection for what can be done again after a crash."""
+        """Open a connection without synchronous commit, for work that can be repeated after a crash."""
         return await connect(self.target, synchronous_commit="off")
 
     async def _read_seen(self) -> None:
-        """Fill the filter with what the log held at the start.
+        """Load the keys of the existing log into the filter.
 
-        Until then every question is asked, and for good if the server fails here: that is slower and
-        not wrong, and whoever writes or reads next will meet the same server.
+        Until this succeeds, every lookup queries the database, which is slower but correct. An error is
+        ignored, because the next read or write reports any problem with the server.
         """
         try:
             await self._read_all_seen(await connect(self.target))
@@ -141,7 +140,7 @@ class Session:
     def ask_log(
         self, question: Callable[..., Coroutine[Any, Any, T]], partition: int, *arguments: Any, **named: Any
     ) -> T:
-        """As `ask`, of the log that the partition has now."""
+        """Like `ask`, but passes the partition's current log id first."""
         return self.ask(question, self._log_ids[partition], *arguments, **named)
 
     async def _answer(self, question: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
@@ -168,8 +167,7 @@ class Session:
     def flush(self, layer: Layer) -> None:
         """Store a layer durably, in one transaction.
 
-        What it raises leaves open whether that happened, except where the server said that it rolled
-        back; those are tried again here. The caller must not go on.
+        Confirmed rollbacks are retried. If this raises, the outcome is unknown and the caller must stop.
         """
         self._call(self._flush(layer))
 
@@ -182,7 +180,7 @@ class Session:
             while not await self._write(layer, {**self._log_ids, **begun}):
                 tries += self.full is None
                 if tries == TRIES or loop.time() > deadline:
-                    raise explain(TimeoutError("rolled back again and again"), self.target)
+                    raise explain(TimeoutError("rolled back repeatedly"), self.target)
                 await asyncio.sleep(FULL_RETRY_S if self.full else 0)
         finally:
             self.full = None
@@ -195,7 +193,7 @@ class Session:
         )
 
     async def _write(self, layer: Layer, log_ids: Mapping[int, int]) -> bool:
-        """False: surely rolled back, and worth another try."""
+        """Returns False if the write was definitely rolled back and can be retried."""
         try:
             if layer.meta and not self._fsync:
                 await self._write_for_sure(layer, log_ids)
@@ -209,15 +207,16 @@ class Session:
         return True
 
     async def _write_for_sure(self, layer: Layer, log_ids: Mapping[int, int]) -> None:
-        """Small named values are durable with every durability: a node is known by them to its peers."""
+        """Write with synchronous commit. Metadata is always durable, because it identifies a node to
+        peers."""
         async with self._writer.transaction():
             await self._writer.execute("SET LOCAL synchronous_commit = on")
             await log_tables.write(self._writer, self.identity.incarnation, layer, log_ids)
 
-    # -- the end
+    # -- closing
 
     def catch_up(self) -> None:
-        """Give the tables that people query a moment to show all that is committed."""
+        """Wait briefly for the query tables to show everything that is committed."""
         self._bridge.call(self._catch_up())
 
     async def _catch_up(self) -> None:
@@ -225,7 +224,7 @@ class Session:
             async with asyncio.timeout(CATCH_UP_S):
                 await self.projection.caught_up()
         except TimeoutError:
-            return  # the next start goes on from its mark
+            return  # the next start resumes from the recorded progress
 
     def close(self) -> None:
         """Drop the connections, and with them the lock."""

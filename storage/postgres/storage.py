@@ -1,20 +1,17 @@
-"""`PostgresStorage`: a node's share of the replicated log in a PostgreSQL server, in a schema of its own.
+"""`PostgresStorage`: a node's replicated logs in its own PostgreSQL schema.
 
-How the promises of `storage.interface` are kept by a server that is a round trip away:
+It gives the guarantees of `storage.interface` although the server is a round trip away:
 
-* A write goes into a layer in memory (`overlay`) and is visible at once.
-* A sync carries the whole layer into the database with one statement (`write_log`), so in one
-  transaction: all of it is there after a crash, or nothing, and never something later without something
-  earlier. With durability "os" the server answers before its own disk has it.
-* A sync that fails is fatal: whether it was committed is unknown, so this object takes no write any more
-  and the process must exit; at the next start the log tells. Two exceptions, because the server says that
-  it rolled back: serialization failures are tried again, and while its disk is full the sync goes on
-  trying (so that the node's heartbeats stop, RULES.md rule 25) and `pressure` refuses new appends.
+* A write goes into an in-memory layer (`overlay`), and is visible at once.
+* A read uses the caches, then the layers, and only then the database.
+* A sync writes the whole layer with one statement (`write_log`), so it is atomic and ordered. With
+  durability "os", the server responds before it has synced.
+* A failed sync is fatal, because its outcome is unknown: this object rejects further writes and the process
+  must exit. The next start reads the outcome from the log. Confirmed rollbacks are the exception.
+  Serialization failures are retried. While the server's disk is full, the sync keeps retrying, which stops
+  the node's heartbeats (RULES.md rule 25), and `pressure` rejects new appends.
 
-An answer comes from the caches, else from the layers in memory (`overlay`), else from the database, which
-costs a round trip (`session`).
-
-`session` has the connections and the rule that one process at a time has the schema.
+`session` manages the connections, and ensures that only one process uses the schema.
 """
 
 from __future__ import annotations
@@ -64,14 +61,14 @@ CACHED_BYTES = 24 << 20
 CACHED_READ_BYTES = 8 << 20
 _AUDIT_BYTES = 8 << 20
 UNSYNCED_BYTES_MAX = 64 << 20
-"""Beyond this much that waits for a sync, new appends are refused."""
+"""New appends are rejected while more than this many bytes wait for a sync."""
 
 
 class PostgresStorage:
-    """See the module's page, and `storage.interface` for what the methods promise.
+    """A `Storage` in PostgreSQL. See `storage.interface` for the guarantees of its methods.
 
-    Threads, beyond the interface's rules: `_layers` is replaced as a whole, under `_lock`, and its newest
-    layer is changed by the writing thread alone, under the same lock. `_flushing` keeps syncs apart.
+    Locking: `_layers` is replaced as a whole under `_lock`. Only the writing thread changes the newest
+    layer, under the same lock. `_flushing` serializes syncs.
     """
 
     def __init__(
@@ -84,7 +81,7 @@ class PostgresStorage:
         durability: str = "fsync",
         lock_timeouts_s: float = LOCK_TIMEOUTS_S,
     ) -> None:
-        """Connect, make or update the schema and take it; raises `StorageFault` and its kinds."""
+        """Connect, create or upgrade the schema, and lock it. Raises `StorageFault` or a subclass."""
         session = Session(
             target,
             Wanted(NODE, partition_count, cluster_id, node_id),
@@ -104,7 +101,7 @@ class PostgresStorage:
         self._recent: Recent[tuple[int, int], Entry] = Recent(CACHED_BYTES, lambda e: len(e.record))
         """Entries that were written here or verified."""
         self._read: Recent[tuple[int, int], Entry] = Recent(CACHED_READ_BYTES, lambda e: len(e.record))
-        """Entries whose chunks are verified by those who read them."""
+        """Entries whose chunks are verified only when they are read."""
         self.partition_count = partition_count
         self.identity = session.identity
         self._fault: StorageFault | None = None
@@ -116,7 +113,7 @@ class PostgresStorage:
     def write(self, writes: Sequence[PartitionWrite]) -> None:
         self._check_writable()
         writes = combined(writes)
-        ends = [self._end_after_cut(write) for write in writes]  # all that may fail, before any change
+        ends = [self._end_after_cut(write) for write in writes]  # fail before any change
         with self._lock:
             for write, end in zip(writes, ends, strict=True):
                 self._apply(write, end)
@@ -149,7 +146,7 @@ class PostgresStorage:
             layer.size += len(entry.record)
 
     def _note(self, entry: Entry) -> None:
-        """Note an entry in what is kept in memory."""
+        """Update the key filter and the caches for a new entry."""
         partition, seen = entry.partition, self._seen
         for ordinal, append in enumerate(entry.appends):
             for part in append.parts:
@@ -162,7 +159,8 @@ class PostgresStorage:
                 self._marks.put((partition, name), moved)
 
     def _note_head(self, entry: Entry, part: Part) -> None:
-        """A head that is not remembered is not asked for: a replica reads fewer streams than it writes."""
+        """Update a stream's head. An uncached head is not fetched: a replica writes more streams than it
+        reads."""
         partition, stream = entry.partition, part.stream
         created_us = entry.timestamp_us
         if part.first_version == 1:
@@ -231,7 +229,7 @@ class PostgresStorage:
         return NO_CHECKPOINTS
 
     def checkpoint(self, target: Path) -> None:
-        raise CheckpointsUnsupported(f"storage in PostgreSQL makes no checkpoints: {NO_CHECKPOINTS}")
+        raise CheckpointsUnsupported(f"PostgreSQL storage does not support checkpoints: {NO_CHECKPOINTS}")
 
     def pressure(self) -> Refusal | None:
         if self._session.full is not None:
@@ -243,7 +241,7 @@ class PostgresStorage:
             )
         return None
 
-    # -- the start
+    # -- startup
 
     def load(self, partition: int) -> PartitionState:
         log = self._log(partition)
@@ -298,7 +296,7 @@ class PostgresStorage:
         return [self._decoded(partition, index, record) for index, record in rows]
 
     def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
-        # The newest are kept decoded; older ones cost a round trip, beside which decoding is little.
+        # New entries are cached decoded. Older ones cost a round trip, which dwarfs the decoding.
         return [entry.record for entry in self.entries(partition, first, last, bytes_max)]
 
     def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
@@ -329,7 +327,7 @@ class PostgresStorage:
         entry = decode_entry(record, whole=whole)
         if entry.index != index or entry.partition != partition:
             raise Corrupt(
-                f"{self.target.shown}: at {partition}/{index} lies the entry"
+                f"{self.target.shown}: expected entry {partition}/{index}, found entry"
                 f" {entry.partition}/{entry.index}; {PEERS_GO_ON}"
             )
         (self._recent if whole else self._read).put((partition, index), entry)
@@ -437,7 +435,7 @@ class PostgresStorage:
         overlay = self._overlay(partition)
         found = overlay.mark(name, index_max)
         if found is None:
-            # One that was never set is asked for once: whoever asks is about to set it.
+            # A missing mark is not cached, because the caller is usually about to set it.
             bound = min(overlay.bound, index_max + 1)
             found = self._session.ask_log(log_indexes.mark, partition, name, bound)
         if found is not None and index_max == INDEX_MAX:
@@ -460,7 +458,7 @@ class PostgresStorage:
                 found[stream] = head
         return sorted(found.items(), key=lambda item: item[0].encode())[:limit]
 
-    # -- the rest
+    # -- metadata, verification and lifecycle
 
     def get_meta(self, key: str) -> bytes | None:
         self._check_open()
@@ -495,7 +493,7 @@ class PostgresStorage:
             yield entry.index, entry.record
 
     def index_rows(self, partition: int, index: Index) -> Iterator[Row]:
-        """All rows of one of an audit's indexes."""
+        """All rows of one index, for verification."""
         overlay = self._overlay(partition)
         last: Row | None = None
         while rows := self._session.ask_log(log_indexes.rows, partition, index, overlay.bound, last):
@@ -545,7 +543,8 @@ class PostgresStorage:
         return log
 
     def _overlay(self, partition: int) -> Overlay:
-        # The layers first, the database after: what is carried over in between is found twice, not never.
+        # Read the layers before the database, so that a concurrent sync shows a row twice, never not at
+        # all.
         return Overlay(self._layers, partition)
 
     def _check_open(self) -> None:

@@ -1,11 +1,10 @@
-"""Writing `events`, `event_streams` and `marks`: one statement, for an append and for a node's copying.
+"""Writes `events`, `event_streams` and `marks` in one statement, for a repository or a node's projection.
 
-The statement is also the last wall of optimistic locking: a stream is only moved from the version that
-the writer saw, a mark only forward, and the statement says how many it moved. A smaller number than was
-asked for means that somebody else moved one first: the writer must roll back. Behind that stand the tables'
-own constraints.
+The statement also enforces optimistic concurrency. It updates a stream only from the version that the
+writer read, moves a mark only forward, and returns how many it changed. A lower count than expected means
+that another writer came first, and the caller must roll back. Table constraints are the final safeguard.
 
-`APPEND_AT_END` writes the same rows for the usual append of a repository, whose writer has seen nothing.
+`APPEND_AT_END` writes the same rows for a repository's common append, without a prior read.
 """
 
 from __future__ import annotations
@@ -80,11 +79,11 @@ _MARKED = """, marked AS (
 """
 _RECORD = f"{_APPENDED} {_COUNT}"
 _RECORD_WITH_MARKS = f"{_APPENDED} {_MARKED} {_COUNT} + (SELECT count(*) FROM marked)"
-"""They take `Recording.arguments()` and answer how many streams and marks were moved.
+"""Both statements take `Recording.arguments()`, and return how many streams and marks they changed.
 
-Each event has the number of its part. What the events of a part share is sent once for each part, in arrays
-of their own (a third less to send for a hundred events). Subscripts, because a join's plan would depend on
-how many there are; streams and tags are repeated, because a subscript into an array of texts is a search.
+Each event carries its part number. Values that a part's events share are sent once, in separate arrays,
+which saves a third for a hundred events. They are read by subscript, because a join's plan would depend on
+their number. Streams and tags are repeated, because a subscript into a text array is a linear search.
 """
 
 APPEND_AT_END = """
@@ -123,13 +122,13 @@ WITH ended AS (
 )
 SELECT position, version FROM ended, moved
 """
-"""Puts events behind one stream without a tag, wherever that ends, and takes the partition's lock for it.
+"""Locks the partition and appends events to the end of one untagged stream.
 
-It takes the partition, the stream, the exact version that is expected or NULL, the time in microseconds,
-the number of events, and their five columns. The answer has the position and the version that
-were the last ones before. Those are as new as the lock, since UPDATE and ON CONFLICT work on a row's newest
-version (PostgreSQL's manual, 13.2.1). The two subqueries see only what was there when the statement began:
-they spare most retries and conflicts a write in vain, with an answer of no row, and promise nothing.
+The arguments are the partition, the stream, the exact expected version or NULL, the time in microseconds,
+the event count, and the events' five columns. It returns the previous last position and version. These are
+current as of the lock, because UPDATE and ON CONFLICT use a row's newest version (PostgreSQL manual,
+13.2.1). The two subqueries see only the statement's snapshot. They let most retries and conflicts skip the
+write and return no row, but guarantee nothing.
 """
 
 EVENT_COLUMNS = (
@@ -236,7 +235,7 @@ class Recording:
         self.end(partition, position - 1, timestamp_us)
 
     def end(self, partition: int, last_position: int, timestamp_us: int, log_index: int = 0) -> None:
-        """The partition ends so. (`add` says it, too.)"""
+        """Set the end of a partition. `add` also calls this."""
         self._ends[partition] = _End(last_position, timestamp_us, log_index)
 
     def _move(self, part: Part, partition: int, timestamp_us: int, expected: int | None) -> None:
@@ -250,11 +249,11 @@ class Recording:
 
     @property
     def statement(self) -> str:
-        """What records it."""
+        """The SQL statement that writes this recording."""
         return _RECORD_WITH_MARKS if self._marks else _RECORD
 
     def arguments(self) -> list[Any]:
-        """What the statement takes."""
+        """The arguments of `statement`."""
         moved, ends = self._streams.values(), self._ends.values()
         return [
             list(self._streams),

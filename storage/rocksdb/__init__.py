@@ -1,22 +1,24 @@
-"""rocksdb: the default storage of a node, and of a repository without a cluster.
+"""rocksdb: the default storage backend of nodes and embedded repositories.
 
-What lives here
-    keys        the bytes of keys and small values: their order is the order we want
-    batch       one write of the interface as one RocksDB batch, indexes and truncation included
-    storage     `RocksStorage`, the interface over both
-    options     every option that is not RocksDB's default, and why
-    opening     opening and recovery: up to the first broken record, and whether that is far enough
-    wal         whether the write-ahead log files are complete, checked before recovery
-    contiguity  whether a partition's log has a hole, checked after recovery
-    database    a database that is open, with its lock and its syncs
-    pressure    when appends are refused, long before RocksDB would slow them down
-    mending     a damaged file goes, while the store goes on; `families` says which of two counts
-    tidying     reclaims the space of dropped partitions, blob files included
-    checkpoint  a copy of a database that is open
-    adoption    a copy becomes a store of its own
-    migration   a directory of log format 1 is converted when it is opened
-    figures     RocksDB's own figures, for the metrics
+Modules
+    storage     `RocksStorage`, the implementation of `Storage`
+    keys        the encoding of keys and small values
+    batch       turns one write into one RocksDB batch, including indexes and truncation
+    options     every non-default option, with its reason
+    opening     opens the database of a claimed directory, and checks its identity
+    database    an open database; crash recovery; translation of RocksDB's errors
+    wal         checks before recovery that the write-ahead log files are complete
+    contiguity  checks after recovery that no partition's log has a hole
+    pressure    rejects appends well before the disk fills up or RocksDB stalls
+    repair      replaces a column family that has a corrupt file, online
+    families    tracks which copy of a column family is active
+    reclaim     frees the space of dropped partitions, including blob files
+    checkpoint  copies an open database
+    adoption    turns a checkpoint into an independent store
+    restoring   builds the data directories of a new cluster from checkpoints
+    migration   converts a directory of log format 1 when it is opened
+    metrics     RocksDB's properties, for /metrics
 
-What may not
-    Consensus, sockets, asyncio. `keys` is pure.
+Constraints
+    No consensus, sockets or asyncio. `keys` is pure.
 """

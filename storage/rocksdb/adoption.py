@@ -1,14 +1,12 @@
-"""A checkpoint becomes an event store of its own, the first time that it is opened as a repository.
+"""Turns a checkpoint into an independent store when it is first opened as a repository.
 
-Of a node's log only what was committed is events: each partition is cut to its commit index (of a
-repository's checkpoint that cuts nothing). The votes go, and the identity becomes a new one, so that no
-cluster ever meets this store under the old name. Each log starts a new history (`model.history`), because
-the original may have later events.
+Each partition is truncated to its commit index, which removes nothing from a repository's checkpoint. Votes
+are cleared and the store gets a new identity, so no cluster can mistake it for the original. Each log
+starts a new history (`model.history`), because the original may have later events.
 
-Every step may be interrupted and done again: the database changes first, its own replica id last of
-all in it, and is synced; only then does FORMAT lose the mark, by one rename. Until that rename the
-directory is a checkpoint, and the next opening begins anew; in what was cut already there is nothing left
-to cut.
+Every step is idempotent. The database changes first, its replica id last, and is synced. Then one rename
+removes the checkpoint marker from FORMAT. Until that rename the directory is still a checkpoint, and the
+next open repeats the steps.
 """
 
 from __future__ import annotations
@@ -28,8 +26,8 @@ from allsource.storage.rocksdb.storage import RocksStorage
 
 
 def prepare_repository(path: Path, *, cluster_id: str, node_id: str) -> int:
-    """Make a store of its own of the checkpoint at `path`, if one is there; the number of partitions that
-    the store at `path` has, or is to have. Raises `StorageFault` and its kinds."""
+    """Adopt the checkpoint at `path`, if it is one. Returns the partition count of the existing or future
+    store at `path`. Raises `StorageFault` or a subclass."""
     found = read_format(path)
     if found is None:
         return PARTITION_COUNT
@@ -70,8 +68,8 @@ def _adopt(path: Path, cluster_id: str, node_id: str) -> None:
         )
     except OSError as error:
         raise StorageFault(
-            f"the checkpoint {path} could not become a store: {error.strerror or error}; nothing of it is"
-            " lost, open it again when that is mended",
+            f"the checkpoint {path} could not become a store: {error.strerror or error}; no data was"
+            " lost. Fix the cause and open it again",
             path=str(path),
         ) from error
     finally:

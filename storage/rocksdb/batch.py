@@ -1,8 +1,8 @@
-"""How a `Storage.write` becomes one RocksDB batch, truncation and indexes included.
+"""Turns a `Storage.write` into one RocksDB batch, including truncations and indexes.
 
-Everything is worked out against the database as it is, plus an overlay of what this batch has already
-decided (tails and heads), because a batch cannot be read back. The caller applies the overlays to its
-caches only when RocksDB has taken the batch: a refused write changes nothing.
+A batch cannot be read back, so the builder reads the database plus an overlay of the tails and heads that
+this batch has changed. The caller copies the overlay to its caches only after RocksDB has accepted the
+batch, so a rejected write changes nothing.
 """
 
 from __future__ import annotations
@@ -20,13 +20,14 @@ from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.database import Batch, Database, of_partition
 
 HeadCache: TypeAlias = Recent[bytes, StreamHead]
-"""The heads that were used last, by key. One comes in when it is asked for, and writes keep it up to date.
-Not when its stream is created: a follower is seldom asked, and to keep all was a twentieth of its work."""
+"""Recently used stream heads, by key. A read adds a head, and writes keep it current. Creating a stream
+does not add one: followers rarely read heads, and caching all of them would be a twentieth of their work.
+"""
 CACHED_HEADS = 1 << 15
 
 
 class Tail(NativeStruct, frozen=True, gc=False):
-    """How a partition's log ends."""
+    """The end of a partition's log."""
 
     last_index: int = 0
     last_term: int = 0
@@ -35,8 +36,8 @@ class Tail(NativeStruct, frozen=True, gc=False):
 
 
 def dropping(database: Database, partitions: Iterable[int], meta: Mapping[str, bytes]) -> Batch:
-    """The batch that erases partitions, if any, and sets named values. It names ranges of keys and reads
-    none of them."""
+    """Build the batch that erases these partitions and sets metadata values. It uses range deletes, and
+    reads nothing."""
     batch, handles = database.batch(), database.handles
     for partition in partitions:
         for family in keys.BY_PARTITION:
@@ -60,12 +61,12 @@ class BatchBuilder:
         tail_of: Callable[[int], Tail],
         batch: Any = None,
     ) -> None:
-        """`batch` to put it into, if it is not one for the whole database."""
+        """`batch` replaces the default batch, which writes to the whole database."""
         self.batch = batch or database.batch()
         self.tails: dict[int, Tail] = {}
         """The new tails."""
         self.heads: dict[bytes, StreamHead | None] = {}
-        """The new heads by key, as far as they are known without asking; None: no longer known."""
+        """The new heads by key, where known without a read. None invalidates a cached head."""
         self.has_entries = False
         self._database = database
         self._cache = cache
@@ -77,7 +78,7 @@ class BatchBuilder:
         self._meta = handles[keys.META]
 
     def add_all(self, writes: Iterable[PartitionWrite]) -> bool:
-        """Add them all. True if anything was truncated."""
+        """Add the writes. Returns whether anything was truncated."""
         truncated = False
         for write in writes:
             try:
@@ -110,7 +111,7 @@ class BatchBuilder:
         put, prefix = self.batch.put, keys.partition_prefix(partition)
         for entry in entries:
             index = entry.index
-            assert index == last_index + 1, f"entry {partition}/{index} behind {last_index}"
+            assert index == last_index + 1, f"entry {partition}/{index} after {last_index}"
             assert entry.partition == partition, f"entry of partition {entry.partition}"
             assert entry.first_position == position, f"position {entry.first_position}, not {position}"
             put(keys.entry_key(partition, index), entry.record, self._events)
@@ -124,11 +125,11 @@ class BatchBuilder:
         return Tail(last_index, last_term, position, entries[-1].timestamp_us)
 
     def index(self, entry: Entry) -> None:
-        """Add what the indexes say of an entry that is in the log already."""
+        """Add the index rows of an entry that is already in the log."""
         self._index(keys.partition_prefix(entry.partition), entry)
 
     def _index(self, prefix: bytes, entry: Entry) -> None:
-        # The hottest lines of the room: the keys are spelled out, a function call each would add 1 us.
+        # The hottest code in this package. Keys are built inline, because each call would add 1 us.
         put, heads, index, timestamp_us = self.batch.put, self.heads, entry.index, entry.timestamp_us
         number = 0
         for ordinal, append in enumerate(entry.appends):
@@ -143,7 +144,7 @@ class BatchBuilder:
                     head = heads[key] if key in heads else self._cache[key]
                     if head is not None:
                         assert head.version == first_version - 1, (
-                            f"{stream!r}: {first_version} behind {head}"
+                            f"{stream!r}: {first_version} after {head}"
                         )
                         heads[key] = StreamHead(
                             first_version + count - 1, index, head.created_us, timestamp_us
@@ -172,7 +173,7 @@ class BatchBuilder:
             for ordinal, append in enumerate(entry.appends):
                 for part in append.parts:
                     key = prefix + part.stream.encode()
-                    self.heads[key] = None  # what the cache says of it is of the time before
+                    self.heads[key] = None  # the cached head is now stale
                     if part.first_version == 1:
                         delete(key, self._streams)
                     delete(key + b"\0" + keys.pack_u64(part.first_version), self._slices)

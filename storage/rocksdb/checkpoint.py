@@ -1,17 +1,16 @@
-"""A consistent copy of an open RocksDB, while its writer goes on.
+"""Creates a consistent copy of an open RocksDB while writes continue.
 
-RocksDB's own checkpoint writes every memtable to a file, then hard-links all files, which never change,
-and copies the few that do. It is consistent over all column families and costs no space until compaction
-replaces the linked files. But rocksdict 0.3.29 holds the interpreter for the whole call: with 40 MB in a
-memtable, 85 ms without a heartbeat. `flush`, however, lets go of it (measured: other threads never wait
-for more than 5 ms). So everything is flushed first, and once more what came meanwhile, until nothing is
-left or little. The call then costs 3 fsyncs, or 20 if all families have something. Under 2 and 20 MB/s of
-writes the process stood still for 5 to 16 ms, and for 30 ms beside two others that wrote and fsynced all
-the time; a disk that is slower to sync makes it longer. Hence a cluster's nodes are asked one after another
-(`allsource checkpoint`).
+RocksDB's checkpoint flushes every memtable, hard-links the immutable files, and copies the few mutable
+ones. It is consistent across column families, and uses no space until compaction replaces the linked files.
 
-Links end at the file system's border, where RocksDB would copy all of it in that same call. So a
-checkpoint for another file system is made beside the database first, and copied from there by us.
+However, rocksdict 0.3.29 holds the GIL for the whole call: with 40 MB in a memtable, that is 85 ms without
+a heartbeat. `flush` releases the GIL (other threads wait at most 5 ms), so this module flushes repeatedly
+until little or nothing is left. The checkpoint call then costs 3 fsyncs, or 20 if every family has data.
+Measured pauses are 5 to 16 ms under 2 and 20 MB/s of writes, and 30 ms beside two processes that write and
+fsync constantly. A slower disk makes them longer, so `allsource checkpoint` handles one node at a time.
+
+Hard links cannot cross file systems, and RocksDB would copy every file inside that same call. A checkpoint
+for another file system is therefore created beside the database first, and copied from there.
 """
 
 from __future__ import annotations
@@ -40,20 +39,20 @@ from allsource.storage.rocksdb.pressure import free_bytes
 
 _FLUSHES_MIN, _FLUSHES_MAX = 3, 6
 _LITTLE_BYTES = 4 << 20
-"""What may be left in memtables when the interpreter is held: not much beside the syncs."""
+"""The memtable size that is small enough to flush while the GIL is held."""
 
 
 def take_checkpoint(
     database: Database, source: DataDirectory, incarnation: int, target: Path, disk_free_bytes_min: int
 ) -> None:
-    """Make `target` a checkpoint with everything that was written before this call.
+    """Create `target` as a checkpoint of everything written before this call.
 
-    For a thread of its own. Raises `CheckpointExists`, `CheckpointFailed`, `DiskFull`, `InvalidRequest`
-    (nothing is left of it, the store goes on) or `Corrupt`.
+    Call it in its own thread. Raises `Corrupt`, or one of `CheckpointExists`, `CheckpointFailed`,
+    `DiskFull` and `InvalidRequest`, which leave no partial copy and do not affect the store.
     """
     target = target.absolute()
     if (target.parent.resolve() / target.name).is_relative_to(database.path.resolve()):
-        raise InvalidRequest(f"{target} is inside the database; choose a place outside of it")
+        raise InvalidRequest(f"{target} is inside the database; choose a path outside it")
     with built_at(target) as place:
         sequence = database.db.latest_sequence_number()
         near = can_link(database.path / "CURRENT", place)
@@ -78,9 +77,10 @@ def _copy_through_stage(database: Database, path: Path) -> None:
     with scratch(database.path.parent) as stage:
         if not can_link(database.path / "CURRENT", stage):
             raise CheckpointFailed(
-                f"the file system of {database.path} has no hard links, or nothing but the database lies on"
-                " it; a checkpoint of a store in use is made of such links, beside it. Nothing was made."
-                " Stop what has it open, and copy the directory"
+                f"the file system of {database.path} has no hard links, or the database is a mount"
+                " point of its own; a checkpoint of an open store needs hard links beside the"
+                " database. Nothing was created. Stop the process that has it open, and copy the"
+                " directory"
             )
         _link_files(database, stage / "db")
         copy_files(stage / "db", path)
@@ -91,13 +91,14 @@ def _link_files(database: Database, path: Path) -> None:
 
 
 def _check_room(database: Database, place: Path, disk_free_bytes_min: int, *, near: bool) -> None:
-    """Flushing takes room on the store's disk, and a copy elsewhere as much as the store has."""
+    """Check that there is space for the flush and, on another file system, for a full copy."""
     memtables = _memtable_bytes(database)
     free = free_bytes(database.path)
     if free < memtables + disk_free_bytes_min:
         raise DiskFull(
-            f"the disk is nearly full: {free >> 20} MiB free, {disk_free_bytes_min >> 20} MiB must stay"
-            " free (a checkpoint keeps files alive that compaction would remove); nothing was made"
+            f"the disk is nearly full: {free >> 20} MiB free, {disk_free_bytes_min >> 20} MiB must"
+            " stay free (a checkpoint retains files that compaction would remove); nothing was"
+            " created"
         )
     if near:
         return
@@ -105,13 +106,13 @@ def _check_room(database: Database, place: Path, disk_free_bytes_min: int, *, ne
     free = free_bytes(place)
     if free < needed:
         raise DiskFull(
-            f"there is not enough room for the checkpoint in {place.parent}: it needs {needed >> 20} MiB,"
-            f" {free >> 20} MiB are free; nothing was made"
+            f"there is not enough space for the checkpoint in {place.parent}: it needs {needed >> 20}"
+            f" MiB, {free >> 20} MiB are free; nothing was created"
         )
 
 
 def _flush_the_bulk(database: Database) -> None:
-    """Flush until nothing is left; if writes go on and on, until little is."""
+    """Flush until the memtables are empty, or, under constant writes, small."""
     for done in range(_FLUSHES_MAX):
         if _is_flushed(database) or (done >= _FLUSHES_MIN and _memtable_bytes(database) <= _LITTLE_BYTES):
             return
@@ -135,11 +136,11 @@ def _memtable_bytes(database: Database) -> int:
 
 
 def _explained(error: Exception, database: Database, target: Path) -> Exception:
-    """What an exception of rocksdict means here."""
+    """Translate an exception of rocksdict into a checkpoint error."""
     fault = fault_of(error, database.path)
     if isinstance(fault, Corrupt):
         return fault
     text = " ".join(str(error).split())
     if means_full(error):
         return DiskFull(f"the disk is full: {text}; nothing is left of the checkpoint {target}")
-    return CheckpointFailed(f"the checkpoint {target} could not be made: {text}; nothing of it is left")
+    return CheckpointFailed(f"the checkpoint {target} could not be made: {text}; no partial copy remains")

@@ -1,18 +1,16 @@
-"""Opening RocksDB, telling a torn tail from corruption, and speaking of its faults in our words.
+"""Opens RocksDB, distinguishes a torn tail from corruption, and translates RocksDB's errors.
 
-RocksDB's own recovery modes do not know what was acknowledged. One refuses to open when the last,
-never acknowledged record is half written; the other opens happily when somebody cut the log in the
-middle. (Both were tried: removing the whole log file goes unnoticed in any mode.) So it recovers up to
-the first record that is not whole, and the `SyncedMark` says whether that was far enough. If it was
-not, the log files as they were found are kept aside: recovery is about to drop what it could not read.
-A hole before the end does not change where recovery ends; `wal` looks for holes first.
+RocksDB's recovery modes do not know what was acknowledged. One fails if the last, unacknowledged record is
+half written; another accepts a log that was truncated in the middle; none notices a deleted log file. This
+module recovers up to the first incomplete record, and uses the `SyncedMark` to check that this is far
+enough. If it is not, the original log files are preserved, because recovery discards what it cannot read. A
+hole before the end does not change where recovery ends, so `wal` checks for holes first.
 
-Errors come from rocksdict as plain `Exception`s with RocksDB's text. `fault_of` turns them into errors of
-ours, which say what to do.
+rocksdict raises plain `Exception`s with RocksDB's text. `fault_of` turns them into allsource errors.
 
-Two traps of rocksdict 0.3.29: `keys()` and `items()` end silently at a damaged block, so `Database.scan`
-drives an iterator and asks for its status. And the database stays locked until each column family is
-closed too and nobody holds a handle of one any more.
+rocksdict 0.3.29 has two pitfalls. `keys()` and `items()` stop silently at a corrupt block, so
+`Database.scan` uses an iterator and checks its status. The database stays locked until every column family
+is closed and every handle is released.
 """
 
 from __future__ import annotations
@@ -61,12 +59,12 @@ from allsource.storage.rocksdb.options import RocksOptions, database_options, fa
 from allsource.storage.rocksdb.wal import check_logs
 
 _REPLACE = f"`allsource verify` shows what is damaged; {BEGIN_ANEW}"
-"""What to do with a damaged database that does not open."""
+"""Advice for a corrupt database that does not open."""
 _REPAIRED = (
-    "a node fetches what is damaged anew from its peers; where it has none or does not start, and for a "
-    "repository, `allsource verify` says what to do"
+    "a node fetches the damaged data again from its peers; if it has no peers or does not start, or"
+    " if this is a repository, run `allsource verify` for advice"
 )
-"""... and with one that is open: nobody is to throw away what is being repaired."""
+"""Advice for a corrupt database that is open. It must not suggest discarding data under repair."""
 _LOST_FILE = re.compile(r"No such file or directory.*\d\.(sst|blob)|\d\.(sst|blob): No such file")
 _BLOB_FILE = re.compile(r"blob_file_number: (\d+) .*total_blob_bytes: (\d+) .*garbage_blob_bytes: (\d+)")
 _LINKS = "allsource-read-only-"
@@ -92,8 +90,8 @@ class Database:
     def __init__(
         self, path: Path, options: RocksOptions, *, read_only: bool = False, without: Collection[Path] = ()
     ) -> None:
-        """Open or create; raises `StorageFault` and its kinds. `read_only`: write nothing below `path`,
-        and ignore the files in `without`."""
+        """Open or create the database. Raises `StorageFault` or a subclass. With `read_only`, write nothing
+        below `path`, and ignore the files in `without`."""
         self.path = path
         self._links = _link_files(path, without) if read_only else None
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
@@ -134,7 +132,7 @@ class Database:
         return BothBatch(self.handles[family], copy)
 
     def write(self, batch: Batch) -> None:
-        """Carry out a batch."""
+        """Apply a batch."""
         self.db.write(batch.batch if isinstance(batch, BothBatch) else batch)
 
     def put_meta(self, values: dict[bytes, bytes]) -> None:
@@ -162,10 +160,10 @@ class Database:
         found = sorted(tuple(map(int, fields)) for fields in _BLOB_FILE.findall(listing))
         return [BlobFile(self.path / f"{number:06}.blob", size, garbage) for number, size, garbage in found]
 
-    # -- putting a copy in the place of a family (`mending`)
+    # -- replacing a column family with a copy (`repair`)
 
     def begin_copy(self, family: str) -> Any:
-        """Make an empty family, which each batch from now on changes as it changes this one; its handle."""
+        """Create an empty family that receives every later write to `family`. Returns its handle."""
         name = next_name(self._names[family])
         self._copy = self.db.create_column_family(name, self._family_options[family])
         self._copy.set_options({"disable_auto_compactions": "false"})
@@ -173,7 +171,7 @@ class Database:
         return self._copied[1]
 
     def take_copy(self, sync: Callable[[], None]) -> None:
-        """The copy is whole: have it count, durably (`sync`), and drop the family with all its files."""
+        """Durably activate the finished copy, and drop the old family with all its files."""
         assert self._copied is not None, "a copy was begun"
         (family, handle), self._copied = self._copied, None
         old, name = self._names[family], next_name(self._names[family])
@@ -186,7 +184,7 @@ class Database:
         self._set_attributes()
         sync()
         self.db.drop_column_family(old)
-        with suppress(Exception):  # it cannot flush what was dropped, and lets go of it
+        with suppress(Exception):  # closing a dropped family fails to flush, but releases it
             replaced.close()
 
     def abort_compactions(self) -> None:
@@ -238,7 +236,7 @@ def open_recovered(
         return Database(path, options)
     replay = check_logs(path, mark.sequence)
     if read_only or replay.last_sequence < mark.sequence:
-        # Recovery rewrites the MANIFEST. Refusing without it lets an operator put a lost file back.
+        # Recovery rewrites the MANIFEST. Failing before that lets an operator put a lost file back.
         database = Database(path, options, read_only=True, without=replay.unsynced)
         _check_end(database, mark, path)
         if read_only:
@@ -271,11 +269,10 @@ def _check_end(database: Database, mark: SyncedMark, logs: Path) -> None:
 
 
 def _keep_aside(path: Path, aside: Path) -> None:
-    """Link the write-ahead logs into `aside`, where recovery cannot remove them, or copy them where files
-    cannot be linked.
+    """Hard-link or copy the write-ahead logs into `aside`, where recovery cannot delete them.
 
-    Links cost nothing and recovery never changes a log in place. What an earlier start that failed has
-    put there stays: it is the older evidence.
+    Links are enough, because recovery never changes a log in place. Files from an earlier failed start are
+    kept, since they are the older evidence.
     """
     logs = [log for log in path.glob("*.log") if log.stat().st_size] if path.is_dir() else []
     if not logs:
@@ -293,7 +290,7 @@ def _keep_aside(path: Path, aside: Path) -> None:
 
 
 def fault_of(error: Exception, path: Path, *, advice: str = _REPAIRED) -> AllsourceError:
-    """Our error for an exception of rocksdict, or of a file beside the database. `advice` is for damage."""
+    """Translate an exception from rocksdict or a file operation. `advice` is added for corruption."""
     if isinstance(error, AllsourceError):
         return error
     text = _IN_LINKS.sub("db", " ".join(str(error).split()))
@@ -309,7 +306,7 @@ def fault_of(error: Exception, path: Path, *, advice: str = _REPAIRED) -> Allsou
 
 
 def of_partition(error: Exception, partition: int, path: Path) -> Exception:
-    """The same error; if it means damage, with the partition that was being read (rule 17)."""
+    """Translate the error, and add the partition to it if it is `Corrupt` (rule 17)."""
     if type(error) is Exception:
         error = fault_of(error, path)
     if isinstance(error, Corrupt):
@@ -327,15 +324,16 @@ class HasDatabasePath(Protocol):
     path: Path
 
     def note_damage(self, fault: Corrupt) -> None:
-        """RocksDB has met a damaged block."""
+        """Record that RocksDB found a corrupt block."""
 
 
 _S = TypeVar("_S", bound=HasDatabasePath)
 
 
 def noted_fault(owner: HasDatabasePath, error: Exception) -> AllsourceError:
-    """`fault_of`, after damage was noted. To be raised at once: a frame that has it in a variable, and the
-    traceback, keep each other and the cursors below, and a database with a cursor does not close."""
+    """Like `fault_of`, but also records corruption. Raise the result at once: storing it in a variable
+    creates a cycle with its traceback that keeps cursors alive, and a database with a cursor cannot close.
+    """
     fault = fault_of(error, owner.path)
     if isinstance(fault, Corrupt):
         owner.note_damage(fault)
@@ -343,15 +341,15 @@ def noted_fault(owner: HasDatabasePath, error: Exception) -> AllsourceError:
 
 
 def named_faults(method: Callable[Concatenate[_S, _P], _R]) -> Callable[Concatenate[_S, _P], _R]:
-    """Let a method raise rocksdict's exceptions as `fault_of` names them, and all others as they are."""
+    """Decorate a method to translate rocksdict's exceptions with `fault_of`."""
 
     @wraps(method)
     def wrapper(self: _S, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
         try:
             return method(self, *args, **kwargs)
         except Exception as error:
-            # rocksdict raises bare `Exception`; a subclass (other than its own) is ours or a mistake, or
-            # comes from a file that we keep beside the database.
+            # rocksdict raises a bare `Exception` or `DbClosedError`. Any other type is an allsource error,
+            # a bug, or an I/O error on a file beside the database.
             if type(error) is Exception:
                 raise noted_fault(self, error) from error
             if isinstance(error, DbClosedError | OSError):

@@ -1,12 +1,11 @@
-"""The column families of a database, some of which were replaced: which one on the disk counts.
+"""Tracks which column family on disk is active for each role.
 
-A family of ours (`keys`) lies under its own name until `mending` puts a copy in its place; the copy's name
-has a number behind it, `events.1`. RocksDB's default family, which is not used otherwise, says which one
-counts::
+A family (`keys`) is stored under its role's name until `repair` replaces it with a numbered copy, such as
+`events.1`. RocksDB's otherwise unused default family maps each role to its active family::
 
     events -> events.1
 
-A family that does not count is what an interrupted copy has left. It is dropped at the next opening.
+An inactive family is left over from an interrupted repair. It is dropped at the next open.
 """
 
 from __future__ import annotations
@@ -25,19 +24,19 @@ _NUMBER = "."
 
 
 def role_of(name: str) -> str:
-    """Which family of ours lies, or lay, under this name."""
+    """The role of the column family with this name."""
     return name.partition(_NUMBER)[0]
 
 
 def next_name(name: str) -> str:
-    """The name of what is to take the place of the family with this one."""
+    """The name for the copy that replaces this family."""
     role, _, number = name.partition(_NUMBER)
     return f"{role}{_NUMBER}{int(number or 0) + 1}"
 
 
 def options_on_disk(path: Path, options: Mapping[str, Options]) -> dict[str, Options]:
-    """The families to open at `path`, with the options of their roles: those that are there, or those of a
-    new database. `options` are by role. Raises `Corrupt` if an existing database lacks a role."""
+    """The families to open at `path`, with their options: the existing ones, or those of a new database.
+    `options` is keyed by role. Raises `Corrupt` if an existing database lacks a role."""
     if not (path / "CURRENT").exists():
         return dict(options)
     there = [name for name in Rdict.list_cf(str(path)) if name != _DEFAULT]
@@ -50,26 +49,26 @@ def options_on_disk(path: Path, options: Mapping[str, Options]) -> dict[str, Opt
 
 
 def names_that_count(db: Rdict) -> dict[str, str]:
-    """By role."""
+    """The name of the active family for each role."""
     return {role: (db.get(role.encode()) or role.encode()).decode() for role in COLUMN_FAMILIES}
 
 
 def make_count(batch: WriteBatch, name: str) -> None:
-    """Have the family of this name count from now on, in the place of the one with its role."""
+    """Make this family the active one for its role."""
     batch.put(role_of(name).encode(), name.encode())
 
 
 def drop_others(db: Rdict, there: Iterable[str], counting: Mapping[str, str]) -> None:
-    """Drop the families that do not count."""
+    """Drop the inactive families."""
     for name in set(there) - set(counting.values()):
         db.drop_column_family(name)
 
 
 class OneFamilyBatch:
-    """A batch that keeps what is put into one family, for the copy of that family alone."""
+    """A batch that redirects one family's puts to its copy, and discards all others."""
 
     def __init__(self, source: Any, copy: Any) -> None:
-        """The two handles."""
+        """`source` and `copy` are column family handles."""
         self.batch = WriteBatch(raw_mode=True)
         self._source = source
         self._copy = copy
@@ -80,13 +79,10 @@ class OneFamilyBatch:
 
 
 class BothBatch:
-    """A batch that changes a family and the copy of it that is being made alike.
-
-    It stands where a `WriteBatch` does; `batch` is what RocksDB takes.
-    """
+    """A `WriteBatch` wrapper that applies one family's changes to its copy too. Pass `batch` to RocksDB."""
 
     def __init__(self, source: Any, copy: Any) -> None:
-        """The two handles."""
+        """`source` and `copy` are column family handles."""
         self.batch = WriteBatch(raw_mode=True)
         self._source = source
         self._copy = copy

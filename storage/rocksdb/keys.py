@@ -1,6 +1,6 @@
-"""The bytes of RocksDB keys and of the small values, so that byte order is the order we want.
+"""Encodes RocksDB keys and small values so that byte order equals logical order.
 
-Column families (the user's names first) and what they hold, numbers big-endian::
+Column families and their rows, with big-endian numbers::
 
     events           partition u16, index u64               -> the entry's record (storage.model.entry)
     streams          partition u16, stream                  -> created_us u64
@@ -16,10 +16,10 @@ Column families (the user's names first) and what they hold, numbers big-endian:
                      'i'                                    -> incarnation u64, replica id
 
 Names (of streams, tags and marks) are UTF-8 without control characters, so a 0x00 can only be the end of
-one: the slices of `a` and `a1` never mix, and those of a stream lie together, ascending by version.
+one: the slices of `a` and `a1` never mix, and those of a stream are adjacent, ascending by version.
 
-Nothing is ever written over. What a stream's, a tag's or a mark's newest state is, its last slice or move
-says; what a truncation takes back, it deletes.
+Index rows are never overwritten. The last slice or move gives the newest state of a stream, tag or mark,
+and a truncation deletes rows.
 """
 
 from __future__ import annotations
@@ -66,18 +66,17 @@ pack_move = _MOVE.pack
 """`(position, generation)`."""
 
 LAST = b"\xff" * 8
-"""Behind a prefix: as high as any number."""
+"""A key suffix that sorts at or after every number."""
 INCARNATION = b"i"
 
 
 def stream_key(partition: int, stream: str) -> bytes:
-    """Key in `streams`; with 0x00 and a version behind it, key in `partition_index`."""
+    """The key in `streams`. Followed by 0x00 and a version, it is a key in `partition_index`."""
     return _PARTITION.pack(partition) + stream.encode()
 
 
 def prefix_of(partition: int, name: str) -> bytes:
-    """What the keys of all slices of this stream or tag, or of all moves of this mark, begin with; and no
-    others."""
+    """The key prefix of exactly the slices of this stream or tag, or the moves of this mark."""
     return b"%b%b\0" % (_PARTITION.pack(partition), name.encode())
 
 
@@ -104,24 +103,24 @@ def unpack_u64(value: bytes) -> int:
 
 
 def slice_of(key: bytes, value: bytes) -> StreamSlice:
-    """What a row of `partition_index` says."""
+    """Decode a row of `partition_index`."""
     index, part, count, timestamp_us = _SLICE.unpack(value)
     return new_tuple(StreamSlice, (index_of(key), count, index, part, timestamp_us))
 
 
 def tag_slice_of(key: bytes, value: bytes) -> TagSlice:
-    """What a row of `tags` says."""
+    """Decode a row of `tags`."""
     index, part, count = _TAG_SLICE.unpack(value)
     return TagSlice(index_of(key), count, index, part)
 
 
 def place_of(value: bytes) -> Place:
-    """What a value of `ids` says."""
+    """Decode a value of `ids`."""
     return Place._make(_PLACE.unpack(value))
 
 
 def move_of(key: bytes, value: bytes) -> MarkAt:
-    """What a row of `marks` says."""
+    """Decode a row of `marks`."""
     return MarkAt(*_MOVE.unpack(value), *_PLACE.unpack(key[-_PLACE.size :]))
 
 
@@ -147,7 +146,7 @@ ROWS = {
     TAG_SLICES: (TAGS, _tag_row),
     MARK_ROWS: (MARKS, _mark_row),
 }
-"""For each index that an audit asks for, its family and how a row of it is read."""
+"""The column family and row decoder of each index that verification checks."""
 
 
 def partition_of(key: bytes) -> int:
@@ -167,7 +166,7 @@ def pack_hard(hard: HardState) -> bytes:
 
 
 def unpack_hard(value: bytes) -> HardState:
-    """What `pack_hard` made."""
+    """The inverse of `pack_hard`."""
     term, commit = _HARD.unpack_from(value)
     return HardState(term, value[_HARD.size :].decode(), commit)
 

@@ -1,7 +1,7 @@
-"""From a claimed directory to an open database whose identity is known.
+"""Opens the database of a claimed directory, and establishes its identity.
 
-What is found is checked before anything is changed: that a directory in use still has its database, that
-everything synced is in it (`database.open_recovered`), and that the two belong together.
+Before changing anything, it checks that a used directory still has its database, that the database holds
+every synced write (`database.open_recovered`), and that the two belong together.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from allsource.storage.rocksdb.options import RocksOptions
 
 
 class Opened(NamedTuple):
-    """An open database, with what belongs to it."""
+    """An open database with its sync marker and identity."""
 
     database: Database
     mark: SyncedMark
     identity: Identity
 
     def close(self) -> None:
-        """Give both files back."""
+        """Close the database and the sync marker."""
         self.database.close()
         self.mark.close()
 
@@ -40,7 +40,7 @@ class Opened(NamedTuple):
         self.mark.advance(covered)
 
     def start_incarnation(self, replica_id: str, incarnation: int) -> Opened:
-        """Write down who this is from now on, durably."""
+        """Durably store a new replica id and incarnation."""
         value = keys.pack_incarnation(incarnation, replica_id)
         self.database.put_meta({keys.INCARNATION: value})
         self.sync()
@@ -49,13 +49,13 @@ class Opened(NamedTuple):
 
 
 def open_database(directory: DataDirectory, options: RocksOptions, *, read_only: bool = False) -> Opened:
-    """Open or make the database of a directory, in a new incarnation.
+    """Open or create the database of a directory, and start a new incarnation.
 
-    `read_only`: in the incarnation that it had last, and no file is changed. Raises `StorageFault` and its
-    kinds, or what rocksdict raises.
+    With `read_only`, the incarnation stays and no file changes. Raises `StorageFault`, a subclass, or an
+    exception of rocksdict.
     """
     if directory.is_new:
-        # What a crash left of an earlier attempt: it was never used.
+        # Remove what a crash left of an earlier attempt. It was never used.
         shutil.rmtree(directory.database, ignore_errors=True)
         directory.synced.unlink(missing_ok=True)
     elif not (directory.database / "CURRENT").exists():
@@ -65,8 +65,7 @@ def open_database(directory: DataDirectory, options: RocksOptions, *, read_only:
         )
     elif not directory.synced.exists():
         raise Corrupt(
-            f"{directory.synced} is missing, so a damaged log could not be told from a clean one;"
-            f" {BEGIN_ANEW}"
+            f"{directory.synced} is missing, so the log cannot be checked for lost writes; {BEGIN_ANEW}"
         )
     if not read_only:
         for place in (directory.path, directory.path / CHECKPOINTS):
@@ -97,7 +96,7 @@ def _stored_identity(directory: DataDirectory, database: Database) -> Identity:
     made = directory.format
     stored = database.meta.get(keys.INCARNATION)
     incarnation, replica_id = keys.unpack_incarnation(stored) if stored else (0, made.replica_id)
-    # A checkpoint may have been left in the middle of becoming a store of its own (`adoption`).
+    # An interrupted adoption (`adoption`) leaves the checkpoint's id in the database.
     known = {made.replica_id} | ({made.checkpoint.id} if made.checkpoint is not None else set())
     if replica_id not in known or (stored is None and not directory.is_new):
         raise Corrupt(

@@ -1,14 +1,12 @@
-"""How RocksDB is set up for this work, and why.
+"""The RocksDB options, and the reasons for them.
 
-The work: entries arrive in order of index in each of some 32 partitions, are read back soon or in
-order, and are almost never deleted; event ids are looked up with each append and almost never found;
-stream heads are overwritten all the time. One thread writes, on the event loop, so nothing may ever
-make it wait: where RocksDB would slow a writer down, it is told not to, and `pressure` refuses
-new appends long before.
+Entries arrive in index order in about 32 partitions, are read soon or sequentially, and are almost never
+deleted. Every append looks up event ids, which almost never exist. The only writer is the event loop, which
+must never block. Write stalls are therefore disabled, and `pressure` rejects new appends long before.
 
-Prefixes are sought without a prefix extractor: its filters want one length for all, and what is sought
-here is a partition (in every file anyway) or a stream, whose ids differ in length. A seek lands on a
-stream's first slice, whose key alone says where the stream ends; whole keys have filters.
+There is no prefix extractor. Its filters need fixed-length prefixes, but seeks are by partition, which is
+in every file anyway, or by stream, whose ids vary in length. A seek lands on a stream's first slice, and
+the keys show where the stream ends. Whole keys have Bloom filters.
 """
 
 from __future__ import annotations
@@ -35,17 +33,17 @@ MEMTABLES_MAX = 8
 """Write buffers per column family; writes would stop when all are full."""
 BLOB_FILE_BYTES = 256 << 20
 COMPACTION_BYTES_MAX = 1600 << 20
-"""Of `events`. `tidying` lowers both for a while."""
+"""For `events`. `reclaim` lowers both temporarily."""
 _NEVER = 1 << 20
 _NEVER_BYTES = 1 << 50
 _BLOOM_BITS = 10
 _LEVEL0_FILES = 4
 _BLOB_BYTES_MIN = 4 << 10
 _ARENA_BLOCK_BYTES = 256 << 10
-"""A write buffer grows by so much. RocksDB's own megabyte would be asked of the system each time, and
-faulted in (`node.daemon.LARGE_BYTES`); smaller blocks are those of the last buffer again."""
+"""The step by which a write buffer grows. RocksDB's default of 1 MiB would be mapped and faulted in each
+time (`node.daemon.LARGE_BYTES`); smaller blocks reuse the previous buffer's memory."""
 _SYNCED_AT_ONCE_BYTES = 256 << 10
-"""Of a table that is being written. A sync of the log may stand behind so much: 1.5 ms at 180 MB/s."""
+"""How much of a new table is synced at a time. A log sync may wait for that much: 1.5 ms at 180 MB/s."""
 
 
 def _background_jobs() -> int:
@@ -54,16 +52,16 @@ def _background_jobs() -> int:
 
 @dataclass(frozen=True, slots=True)
 class RocksOptions:
-    """What an operator may set (config.schema says when to)."""
+    """The options that an operator can set (see `config.schema`)."""
 
     write_buffer_bytes: int = 64 << 20
-    """In memory before entries go to a file, for `events`; the indexes get a quarter of it each."""
+    """The memtable size of `events`. Each index gets a quarter of it."""
     block_cache_bytes: int = 128 << 20
     """Shared by all column families; holds indexes and filters of the files too."""
     background_jobs: int = field(default_factory=_background_jobs)
     """Threads that flush and compact."""
     compacts: bool = True
-    """False: once a damaged block was met, which a compaction must not meet."""
+    """False after a corrupt block was found, because a compaction must not read it."""
 
 
 def database_options(options: RocksOptions) -> Options:
@@ -71,18 +69,18 @@ def database_options(options: RocksOptions) -> Options:
     o = _from_file()[0]
     o.create_if_missing(True)
     o.create_missing_column_families(True)
-    # Stop at the first record that is not whole, in every log; `database.open_recovered` decides what it
-    # means. (`tolerate_corrupted_tail_records` goes on with the next log file: it would leave a hole.)
+    # Stop at the first incomplete record of any log; `database.open_recovered` decides what that means.
+    # `tolerate_corrupted_tail_records` would continue with the next log file and leave a hole.
     o.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
     # A seldom written family (meta) pins old log files. Flushing it early keeps restarts short.
     o.set_max_total_wal_size(2 * options.write_buffer_bytes)
     o.set_db_write_buffer_size(4 * options.write_buffer_bytes)
     o.set_max_background_jobs(options.background_jobs)
-    # Sync files bit by bit as they are written: the log's sync would wait for a whole one, 0.2 s and more.
-    # It takes `strict_bytes_per_sync`, because rocksdict's RocksDB is built without sync_file_range.
+    # Sync tables incrementally, or a log sync would wait 0.2 s or more for a whole table. This needs
+    # `strict_bytes_per_sync`, because rocksdict's RocksDB is built without sync_file_range.
     o.set_bytes_per_sync(_SYNCED_AT_ONCE_BYTES)
     o.set_writable_file_max_buffer_size(_SYNCED_AT_ONCE_BYTES)
-    # There is one writer: what lets several in at once only costs.
+    # There is only one writer, so support for concurrent writers is pure overhead.
     o.set_allow_concurrent_memtable_write(False)
     o.set_enable_write_thread_adaptive_yield(False)
     # Deleting files belongs to the background, not to the thread that drops an iterator.
@@ -116,7 +114,7 @@ def family_options(options: RocksOptions) -> dict[str, Options]:
     events.set_blob_file_size(BLOB_FILE_BYTES)
     events.set_max_compaction_bytes(COMPACTION_BYTES_MAX)
     events.set_blob_compression_type(DBCompressionType.lz4())
-    # Nearly every id that is asked for is new: let the write buffer say so without a search.
+    # Almost every id lookup is a miss. A memtable Bloom filter avoids the search.
     families[IDS].set_memtable_whole_key_filtering(True)
     families[IDS].set_memtable_prefix_bloom_ratio(0.02)  # ten bits for each id
     families[IDS].set_compression_type(DBCompressionType.none())
@@ -126,8 +124,8 @@ def family_options(options: RocksOptions) -> dict[str, Options]:
 
 
 def _family(cache: Cache, write_buffer_bytes: int, *, background_jobs: int) -> Options:
-    # The write buffer looks for a key's place from where the last one of its partition went. Entries and
-    # ids mostly go right behind it, and other keys are spared the search through the other partitions.
+    # Insert hints: the memtable search starts at the partition's previous insert. Entries and ids usually
+    # go directly after it, and other keys skip the other partitions.
     o = _from_file()[1]["by_partition"]
     table = BlockBasedOptions()
     table.set_block_cache(cache)
@@ -135,8 +133,8 @@ def _family(cache: Cache, write_buffer_bytes: int, *, background_jobs: int) -> O
     # In the cache, so that memory stays within what was configured however large the database grows.
     table.set_cache_index_and_filter_blocks(True)
     table.set_pin_l0_filter_and_index_blocks_in_cache(True)
-    # In pieces of 4 KiB. The cache has 64 shards and keeps nothing that is larger than one: the whole
-    # filter of a file with two million keys would be read again for each key that is looked up.
+    # Partition indexes and filters into 4 KiB blocks. The cache has 64 shards and keeps nothing larger than
+    # a shard, so the filter of a file with two million keys would be reread for every lookup.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())
     table.set_partition_filters(True)
     table.set_pin_top_level_index_and_filter(True)
@@ -147,12 +145,12 @@ def _family(cache: Cache, write_buffer_bytes: int, *, background_jobs: int) -> O
     o.set_write_buffer_size(write_buffer_bytes)
     o.set_arena_block_size(min(_ARENA_BLOCK_BYTES, write_buffer_bytes // 8))
     o.set_max_write_buffer_number(MEMTABLES_MAX)
-    # Each compaction of level 0 rewrites the whole level below, so that is to be about as large as level 0.
+    # Each compaction of level 0 rewrites the whole next level, so keep that about as large as level 0.
     o.set_max_bytes_for_level_base(_LEVEL0_FILES * write_buffer_bytes)
     o.set_target_file_size_base(min(_LEVEL0_FILES * write_buffer_bytes, 64 << 20))
     o.set_level_compaction_dynamic_level_bytes(True)
     o.set_max_subcompactions(background_jobs)
-    # Never slow a writer down: see the module's page.
+    # Never stall the writer, which is the event loop.
     o.set_level_zero_file_num_compaction_trigger(_LEVEL0_FILES)
     o.set_level_zero_slowdown_writes_trigger(_NEVER)
     o.set_level_zero_stop_writes_trigger(_NEVER)

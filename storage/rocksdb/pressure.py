@@ -1,9 +1,9 @@
-"""Seeing a full disk or a write stall before it comes.
+"""Detects a nearly full disk or an imminent write stall.
 
-RocksDB makes its writer wait when flushing or compacting falls behind, and fails for good when the
-disk is full in the middle of a write. Its writer is our event loop, heartbeats included. So the node
-asks here before it gives an append a version, and refuses while there is still room for what must go
-on: votes, what a leader elsewhere has already sent, and appends of a higher `Priority`.
+RocksDB blocks its writer when flushes or compactions lag, and fails permanently if the disk fills up during
+a write. That writer is the event loop, which also sends heartbeats. The node therefore checks here before
+it assigns versions. It rejects appends while space remains for essential writes: votes, entries that
+another leader has already sent, and appends of a higher `Priority`.
 """
 
 from __future__ import annotations
@@ -27,32 +27,32 @@ _DISK_EVERY_S = 0.1
 _IMMUTABLE_MAX = MEMTABLES_MAX // 2
 # Reads consult every file of level 0; many of them mean that compaction does not keep up.
 _LEVEL0_MAX = 64
-# Of a family that may not be compacted (`mending`): slow reads are better than no writes.
+# The limit for a family with compaction disabled (`repair`): slow reads are better than no writes.
 _LEVEL0_UNCOMPACTED_MAX = 2048
-# Until the disk has been asked: assume room, for what does not fit fails anyway.
+# Assume free space until the first measurement. A write that does not fit fails anyway.
 _UNKNOWN = 1 << 62
-# What is left to writes that may not be refused early (see `refuses`).
+# The space reserved for writes that must not be rejected early (see `refuses`).
 _RESERVE_BYTES_MAX = 64 << 20
 # The free space that appends of these priorities need, in multiples of that reserve.
 _BOOKKEEPING_RESERVES = 2.0
 _MEMBERSHIP_RESERVES = 1.125
 
 
-# RocksDB makes a file for each flush, compaction and write-ahead log. Above the first limit new appends are
-# taken, above the second what may not be refused early: 40 files are some minutes of flushing.
+# RocksDB creates a file for each flush, compaction and write-ahead log. New appends need the first number
+# of free inodes, and essential writes the second: 40 files last for some minutes of flushing.
 _INODES_MIN = 128
 _INODES_RESERVE = 40
 
 
 class Room(NamedTuple):
-    """What this user may still use of a file system."""
+    """The free bytes and inodes that this user has on a file system."""
 
     free_bytes: int
     inodes: int
 
 
 def room(path: Path) -> Room:
-    """The room on the file system of `path`. One that makes inodes as needed has no end of them."""
+    """The free space on the file system of `path`. Dynamically allocated inodes count as unlimited."""
     stat = os.statvfs(path)
     return Room(stat.f_bavail * stat.f_frsize, stat.f_favail if stat.f_files else _UNKNOWN)
 
@@ -63,7 +63,7 @@ def free_bytes(path: Path) -> int:
 
 
 class Pressure:
-    """The newest figures, looked up at most every 20 ms (RocksDB) and 100 ms (disk)."""
+    """Decides on backpressure. It polls RocksDB at most every 20 ms, and the disk every 100 ms."""
 
     def __init__(
         self,
@@ -85,7 +85,7 @@ class Pressure:
         self._look_at = self._disk_at = float("-inf")
 
     def refusal(self) -> Refusal | None:
-        """Why new appends should be refused now, else None."""
+        """Why new appends must be rejected now, or None."""
         now = self._clock()
         if now >= self._look_at:
             self._look_at = now + _LOOK_EVERY_S
@@ -94,14 +94,14 @@ class Pressure:
         return self._refusal
 
     def refuses(self, size: int) -> str | None:
-        """Why a write of `size` bytes cannot be taken at all, else None.
+        """Why even an essential write of `size` bytes must be rejected, or None.
 
-        Stricter for new appends (`refusal`) than for this: between the two limits lies the room for
-        what followers must store and for votes.
+        This limit is lower than that of `refusal`. The space between them is for votes and replicated
+        entries.
         """
         now = self._clock()
         self._look_at_disk(now)
-        self._free -= size  # until the next look, assume that it costs what it holds
+        self._free -= size  # an estimate until the next measurement
         if self._free < self._reserve_bytes:
             return f"{max(self._free, 0)} bytes are free on the disk of {self._database.path}"
         if self._inodes < _INODES_RESERVE:
@@ -114,8 +114,7 @@ class Pressure:
             try:
                 self._free, self._inodes = self._measure(self._database.path)
             except OSError:
-                # A disk that does not answer even this fails a write or a sync, which is where it counts.
-                # Until then, what was known of its room stands.
+                # Keep the last measurement. If the disk has failed, the next write or sync reports it.
                 return
 
     def _room(self) -> Refusal | None:
@@ -130,7 +129,7 @@ class Pressure:
         return Refusal(DiskFull, f"the disk is nearly full: {left}", self._refused_priority())
 
     def _refused_priority(self) -> Priority:
-        """The highest priority that a nearly full disk refuses. Every priority stops above the reserve:
+        """The highest priority that a nearly full disk rejects. Every priority stops above the reserve:
         below it a replica cannot write its log, and then serves no reads either."""
         if self._has_less_than(_MEMBERSHIP_RESERVES) or self._stall_reason() is not None:
             return Priority.MEMBERSHIP

@@ -65,7 +65,7 @@ class Reclaimer:
     def __init__(self, database: Database, damage: Damage) -> None:
         self._database = database
         self._damage = damage
-        self._thread = ThreadPoolExecutor(1, "allsource-tidy")  # begins with the first task
+        self._thread = ThreadPoolExecutor(1, "allsource-tidy")  # starts with the first task
         self._last: Future[None] | None = None
         self._retry: Timer | None = None
         self._is_closing = False
@@ -86,7 +86,7 @@ class Reclaimer:
             self._retry.cancel()
 
     def _reclaim(self, partitions: Sequence[int]) -> None:
-        with suppress(Exception):  # the next write meets any error that matters
+        with suppress(Exception):  # the next write reports any error that matters
             # `events` comes last: its tombstones tell the next start that work is left.
             for family in reversed(keys.BY_PARTITION):
                 for partition in partitions:
@@ -115,7 +115,7 @@ class Reclaimer:
                 events.set_options(_NOT_COLLECTING)
 
     def _compact(self, family: str, begin: bytes | None, end: bytes | None) -> None:
-        # A compaction must not meet a corrupt block. `mending` copies only what was not dropped.
+        # A compaction must not read a corrupt block. `repair` copies only what was not dropped.
         if not self._is_closing and family not in self._damage.families:
             options = CompactOptions()
             options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())

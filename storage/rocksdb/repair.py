@@ -1,19 +1,17 @@
-"""How a database gets rid of a file with a damaged block, while it goes on.
+"""Removes a file with a corrupt block from a database, online.
 
-RocksDB cannot do that. A compaction that meets the block makes it take no write any more, though everything
-in the block may have been deleted long ago, and until one meets it, the block stays. But RocksDB drops a
-whole column family without reading it. So what the family with the damaged file holds is copied into a new
-one, a little at a time; when all of it is there, the new one takes the place of the old.
+RocksDB cannot do that itself. The block stays until a compaction reads it, and then RocksDB rejects all
+writes, even if the block held only deleted data. But RocksDB can drop a whole column family without reading
+it. This module therefore copies the affected family incrementally, and then swaps in the copy.
 
-Invariant: of what was copied, and of every key that was written since the copy began, the copy says what
-the family says. For each write changes both in one batch (`families.BothBatch`), and copying is the work of
-the thread that writes.
+Invariant: the copy equals the family for every key that was copied, or written since copying began. Each
+write updates both in one batch (`families.BothBatch`), and copying runs in the writing thread.
 
-A crash: until `families` durably says that the copy counts, the next start drops the copy, from then on the
-family. Both are whole then, so that either is right. A full disk: nothing is copied while room is short.
+After a crash, the next start drops whichever family is not durably marked as active (`families`). At the
+time of the swap both are complete, so either outcome is correct. Copying pauses while disk space is low.
 
-What a damaged block held must be gone before: a copy that meets it raises `Corrupt` with the partition.
-When that was dropped (`Storage.drop`), copying goes on.
+Live data in a corrupt block must be dropped first. Copying raises `Corrupt` with the affected partition,
+and can continue after `Storage.drop`.
 """
 
 from __future__ import annotations
@@ -47,11 +45,12 @@ class Log(Protocol):
 
 
 class Damage:
-    """The families that have damaged files. They are not compacted until they are mended."""
+    """Tracks the column families with corrupt files, and disables their compaction until they are
+    repaired."""
 
     def __init__(self, database: Database, directory: DataDirectory, log: Log, partitions: int) -> None:
-        """The database is open; if the directory is suspect, none of its families is compacted yet.
-        `partitions`: how many logs there are."""
+        """If the directory is suspect, the database must have been opened with compaction disabled.
+        `partitions` is the number of logs."""
         self._database = database
         self._log = log
         self._partitions = partitions
@@ -68,12 +67,12 @@ class Damage:
                 self.note(Corrupt(f"{blob.path} is missing or truncated"))
 
     def note(self, fault: Corrupt) -> None:
-        """A block fails its checksum: compact no more where it is, now and after a restart."""
+        """Record a corrupt block, and disable compaction of its family, including after a restart."""
         try:
             found = [
                 one for one in families_with(self._database, fault.message) if one not in self.families
             ]
-        except DbClosedError:  # it was met as the database closed: the next start finds the families
+        except DbClosedError:  # found while closing: the next start determines the families
             with suppress(OSError):
                 if fault.message not in self._directory.suspicion:
                     self._directory.suspect(fault.message)
@@ -85,7 +84,7 @@ class Damage:
                 self._directory.suspect(fault.message)
 
     def mend(self, bytes_max: int, sync: Callable[[], None]) -> bool:
-        """Copy a little more of the first of them. False: no family has a damaged file (any more)."""
+        """Copy the next part of the first corrupt family. Returns False if no corrupt family remains."""
         if not self.families:
             return False
         if self._copying is None:
@@ -101,13 +100,13 @@ class Damage:
 
     def _compact(self, families: Iterable[str], disabled: str) -> None:
         for family in families:
-            with suppress(Exception):  # a compaction may have met the block already
+            with suppress(Exception):  # a compaction may have failed on the block already
                 self._database.families[family].set_options({"disable_auto_compactions": disabled})
 
 
 def families_with(database: Database, found: str) -> list[str]:
-    """The families that the files belong to which are named in `found`, the texts of RocksDB's errors. All,
-    if it names none."""
+    """The families that own the files named in `found`, which holds RocksDB's error messages. Returns all
+    families if it names no file."""
     has_blob = _BLOB.search(found) is not None  # only `events` has them
     numbers = set(_FILE.findall(found))
     if not numbers:
@@ -122,11 +121,11 @@ def families_with(database: Database, found: str) -> list[str]:
 
 
 class Copying:
-    """The copying of one family, partition by partition along the log, whose end is known.
+    """Copies one column family, partition by partition, up to the known end of each log.
 
-    An iterator that walks over the end of a partition would read the block behind it too, which may be the
-    damaged one: so the neighbour of a damaged partition would be blamed for it, again and again. And an
-    index is not copied but written anew from the log, so that damage in it costs no partition.
+    An iterator that ran past a partition's end would read the next block too. If that were the corrupt one,
+    the intact neighbour would be blamed every time. Indexes are rebuilt from the log rather than copied, so
+    a corrupt index never costs a partition.
     """
 
     def __init__(self, database: Database, family: str, log: Log, partitions: int) -> None:
@@ -139,7 +138,7 @@ class Copying:
         self._copy = database.begin_copy(family)
 
     def step(self, bytes_max: int) -> bool:
-        """Copy about so much, one entry at least; False if nothing was left. Raises `Corrupt`."""
+        """Copy about `bytes_max`, and at least one entry. Returns False when done. Raises `Corrupt`."""
         if self.family == keys.META:
             self._copy_all()
             return False
@@ -171,7 +170,7 @@ class Copying:
         return len(records)
 
     def _indexed(self, entries: Sequence[Entry]) -> WriteBatch:
-        """What the entries have in this index."""
+        """The rows that these entries have in this index."""
         batch = OneFamilyBatch(self._database.handles[self.family], self._copy)
         builder = BatchBuilder(self._database, Recent(1), lambda _: Tail(), batch)
         for entry in entries:
@@ -179,7 +178,7 @@ class Copying:
         return batch.batch
 
     def _copy_all(self) -> None:
-        """Of `meta`, which is small."""
+        """Copy `meta` in one step, since it is small."""
         batch = WriteBatch(raw_mode=True)
         try:
             for key, value in self._database.scan(keys.META, b""):

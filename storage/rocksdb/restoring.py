@@ -1,16 +1,12 @@
-"""The data directories of a new cluster, made of checkpoints of an old one's nodes.
+"""Builds the data directories of a new cluster from the checkpoints of an old cluster's nodes.
 
-What was committed is the same in every checkpoint, as far as each one reaches. Each log is copied up to the
-restore point (`model.restore_point`), and where one checkpoint has a damaged record, that record is taken
-from another. Every record is verified before it is written, and the indexes are built anew. Then the log
-gets its new voters (`model.forced`); it keeps the entries that name the old ones, as it keeps everything.
+Committed entries are identical in every checkpoint that has them. Each log is copied up to the restore
+point (`model.restore_point`). Every record is verified first, and a corrupt one is taken from another
+checkpoint. The indexes are rebuilt. The log then gets its new voters (`model.forced`), and keeps its old
+configuration entries. The old cluster map is not copied: the control partition stays empty, and the new
+cluster bootstraps from its config file.
 
-The old cluster's map does not come along: the control partition stays empty, and the new cluster founds
-itself, as its file says.
-
-A node must not start from a directory that has a part of the events: it could win an election against one
-that has all. So each directory is marked before anything is written, and the marks go when everything is
-written everywhere. A directory that still has one is refused by nodes, and emptied by the next attempt.
+No node may start until every directory is complete. `storage.files.restoring` enforces that.
 """
 
 from __future__ import annotations
@@ -54,7 +50,7 @@ class Place(NamedTuple):
 
 
 class Restored(NamedTuple):
-    """What became of one partition."""
+    """The result of restoring one partition."""
 
     partition: int
     events: int
@@ -74,10 +70,10 @@ class _Copy(NamedTuple):
 
 
 class Restoring:
-    """The restoring of one cluster. To be used in a `with`, which gives the checkpoints back."""
+    """The restore of one cluster. Use it in a `with` statement, which releases the checkpoints."""
 
     def __init__(self, checkpoints: Sequence[Path], *, all_events: bool = False) -> None:
-        """Open the checkpoints, changing nothing. `all_events`: restore what lies after a cut too. Raises
+        """Open the checkpoints, changing nothing. `all_events`: restore the events after a cut too. Raises
         `InvalidRequest` if something is missing or they do not belong together, and `StorageFault`."""
         formats = {path: _format_of(path) for path in checkpoints}
         # The order of the arguments must not change what is written: each machine may use another one.
@@ -100,8 +96,8 @@ class Restoring:
             self._copies = [_copies(storages, partition) for partition in range(self.source.partitions)]
             if missing := ", ".join(str(p) for p, copies in enumerate(self._copies) if not copies):
                 raise InvalidRequest(
-                    f"no checkpoint has anything of partition {missing} that was committed: name one of a"
-                    " node that kept it, too"
+                    f"no checkpoint has committed entries of partition {missing}: also name a"
+                    " checkpoint of a node that had a replica of it"
                 )
             self._sources = list(map(_source, formats, formats.values(), storages))
             self.ignored: dict[Path, list[int]] = {}
@@ -154,12 +150,14 @@ class Restoring:
         voters: Sequence[Sequence[str]] = (),
         meta: Mapping[str, bytes] | None = None,
     ) -> Iterator[Restored]:
-        """Make the data directories, telling of each partition. `replicas`: by partition, the nodes that
-        are to keep it; those of them that have no place are written elsewhere, from the same checkpoints.
-        `voters`: by partition, the names of these replicas, if they are not the nodes' names. `meta` is
-        stored in each directory.
+        """Create the data directories, and yield the result of each partition.
 
-        Raises `StorageFault` and its kinds; no directory can be started from then, or before the end.
+        `replicas` lists the nodes of each partition. Nodes that are not in `places` are restored elsewhere,
+        from the same checkpoints. `voters` lists each partition's replica names, if they differ from the
+        node names. `meta` is stored in each directory.
+
+        Raises `StorageFault` or a subclass. No node can start from a directory until the iteration
+        completes.
         """
         check_empty([path for _, path in places], cluster_id)
         with ExitStack() as undo:
@@ -223,9 +221,9 @@ class Restoring:
             for entry in found:
                 if (entry.index, entry.first_position) != (index, position) or entry.term < term:
                     raise Corrupt(
-                        f"the checkpoints do not agree about entry {index} of partition {partition}: one"
-                        " of them is of a cluster that was recovered by force; name those of one side"
-                        " alone"
+                        f"the checkpoints do not agree about entry {index} of partition {partition}:"
+                        " one of them comes from a cluster that was recovered by force; use only"
+                        " checkpoints from one side of that recovery"
                     )
                 index, term, position = index + 1, entry.term, entry.next_position
             yield found
@@ -293,7 +291,7 @@ def _copies(storages: Sequence[RocksStorage], partition: int) -> list[_Copy]:
         try:
             hard = storage.load(partition).hard
         except Corrupt:
-            continue  # another one may be whole
+            continue  # another checkpoint may be intact
         if hard.commit:
             found.append(_Copy(storage, hard.commit, hard.term))
     return sorted(found, key=lambda copy: -copy.commit)
@@ -313,7 +311,7 @@ def _contradict(one: _Copy, other: _Copy, partition: int) -> bool:
 
 
 def _verified(copy: _Copy, partition: int, first: int) -> list[Entry]:
-    """Entries from `first` on, up to one that is damaged or not committed here."""
+    """The entries from `first` on, up to one that is corrupt or not committed in this checkpoint."""
     size = _BATCH_BYTES
     while True:
         try:
@@ -322,7 +320,7 @@ def _verified(copy: _Copy, partition: int, first: int) -> list[Entry]:
         except Corrupt:
             if not size:
                 return []
-            size >>= 4  # it lies further on, perhaps
+            size >>= 4  # the corrupt record may be further on
     found = []
     for record in records:
         try:

@@ -1,16 +1,12 @@
-"""A node's default storage: one RocksDB for the logs of all its partitions and their indexes.
+"""A node's default storage: one RocksDB for the logs and indexes of all its partitions.
 
-One `write` call is one `WriteBatch`, so log, indexes and hard states change together or not at all.
-RocksDB hands each batch to the operating system before `write` returns (rocksdict does not offer
-`manual_wal_flush`): a killed process loses nothing that it wrote, a power cut loses what was not
-synced. `sync` fsyncs the write-ahead log; with durability "os" there is nothing left for it to do.
+One `write` call is one `WriteBatch`, so logs, indexes and hard states change atomically. RocksDB passes
+each batch to the operating system before `write` returns (rocksdict has no `manual_wal_flush`). A killed
+process therefore loses no write, and a power loss only unsynced ones. `sync` fsyncs the write-ahead log,
+and does nothing with durability "os".
 
-What a start needs is never found by a scan: the end of a log by one reverse seek, terms and configurations
-by small marks in `meta`, holes by counting keys (`contiguity`).
-
-`keys` has the layout, `batch` how a write becomes a batch, `opening` and
-`database` opening and faults, `pressure` the refusals, `checkpoint` copies, `options` the tuning, and
-`figures` what /metrics shows.
+Startup normally scans no log. It finds the end of a log with one reverse seek, terms and configurations
+through markers in `meta`, and holes by counting keys (`contiguity`).
 """
 
 from __future__ import annotations
@@ -77,11 +73,10 @@ FSYNC = "fsync"
 
 
 class RocksStorage:
-    """See the module's page, and `storage.interface` for what the methods promise.
+    """A `Storage` in RocksDB. See `storage.interface` for the guarantees of its methods.
 
-    Three things are kept in memory, and `write` keeps them in step with the database:
-    `_tails`, `_heads`, and `_found`, for each partition the entry in which its last reader was (index,
-    first position, and the position behind it).
+    `write` keeps three caches consistent with the database: `_tails`, `_heads` and `_found`. `_found` holds
+    the last entry read in each partition, as (index, first position, next position).
     """
 
     def __init__(
@@ -93,11 +88,11 @@ class RocksStorage:
         disk_free_bytes_min: int = 0,
         read_only: bool = False,
     ) -> None:
-        """Open the database in a directory that was claimed, making it if the directory is new, and
-        migrating it if it has log format 1.
+        """Open the database in a claimed directory. Creates it if the directory is new, and migrates it if
+        it has log format 1.
 
-        `read_only`: nothing is written, and recovery changes no file. Raises `StorageFault` and its kinds;
-        then the directory is released.
+        With `read_only`, no file changes, even during recovery. On failure, releases the directory and
+        raises `StorageFault` or a subclass.
         """
         self._tails: dict[int, Tail] = {}
         self._heads: HeadCache = Recent(CACHED_HEADS)
@@ -107,7 +102,7 @@ class RocksStorage:
         self.path = directory.path
         self.partition_count = directory.format.partitions
         self._fsync = durability == FSYNC
-        self._fault: StorageFault | None = None  # why nothing may be written any more
+        self._fault: StorageFault | None = None  # once set, all writes raise it
         self._closed = False
         self._directory = directory
         self._disk_free_bytes_min = disk_free_bytes_min
@@ -128,14 +123,14 @@ class RocksStorage:
             self._tidying = Reclaimer(self._database, self._damage)
             self._tidying.dropped(self._survey(self.partition_count + 1))
         else:
-            self._fault = StorageFault("this storage was opened to be checked; nothing is written")
+            self._fault = StorageFault("this storage is open read-only; nothing is written")
 
     @named_faults
     def _open(self, options: RocksOptions, *, read_only: bool) -> None:
         self._opened = open_database(self._directory, options, read_only=read_only)
         self._database, _, self.identity = self._opened
 
-    # -- the start
+    # -- startup
 
     def _survey(self, partitions: int) -> list[int]:
         """Look for holes in the logs of a database that was just recovered. Returns the partitions that
@@ -196,14 +191,14 @@ class RocksStorage:
         if truncated:
             self._heads.clear()
             self._found.clear()
-        self._heads.update(builder.heads)  # None hides what a truncation made untrue
+        self._heads.update(builder.heads)  # None invalidates a head after a truncation
         self._heads.age()
 
     def _commit(self, batch: Batch) -> None:
         try:
             self._database.write(batch)
         except Exception as error:
-            if means_full(error):  # RocksDB takes no write any more, and does not say how much it took
+            if means_full(error):  # RocksDB now rejects all writes, and this one may be partial
                 self._fault = disk_ran_full(self.path)
                 raise self._fault from error
             raise
@@ -239,7 +234,7 @@ class RocksStorage:
         except Exception as error:
             if isinstance(fault := fault_of(error, self.path), Corrupt):
                 self.note_damage(fault)
-            # The kernel may report a failed write-back once and forget it: nothing may go on after it.
+            # The kernel may report a failed write-back only once, so no write may follow.
             self._fault = (
                 disk_ran_full(self.path)
                 if means_full(error)
@@ -274,8 +269,7 @@ class RocksStorage:
         options = ReadOptions()
         options.fill_cache(False)  # type: ignore[call-arg]  # its stub has forgotten the argument
         records = self._raw(partition, first, keys.INDEX_MAX, bytes_max, options)
-        # RocksDB has verified each block and blob. To verify the chunks once more would cost ten times as
-        # much.
+        # RocksDB has verified each block and blob. Verifying the chunks too would cost ten times as much.
         for index, record in enumerate(records, first):
             check_record(record, partition, index)
         return Checked(len(records), sum(map(len, records)))
@@ -312,7 +306,7 @@ class RocksStorage:
         found: list[bytes] = []
         if first > last:
             return found
-        # The keys need not be read: each record says, under its CRC, which entry it is.
+        # Keys are not checked, because each record holds its partition and index under its CRC.
         cursor = self._database.events.iter(options)
         cursor.seek(keys.entry_key(partition, first))
         size = 0
@@ -329,9 +323,8 @@ class RocksStorage:
         return found
 
     def _record(self, partition: int, index: int) -> bytes | None:
-        """An entry by itself. A cursor reads the blocks behind and before what it is asked for, also those
-        that hold nothing any more: it may fail at the damage of a neighbour, or of what was dropped here.
-        This looks into no block but the entry's own."""
+        """Read one record with a point lookup, which touches only its own block. A cursor also reads
+        adjacent blocks, so it can fail on corruption in a neighbouring partition or in dropped data."""
         record: bytes | None = self._database.events.get(keys.entry_key(partition, index))
         return record
 
@@ -357,8 +350,8 @@ class RocksStorage:
         entry = decode_entry(record, whole=whole)
         if entry.index != index or entry.partition != partition:
             raise Corrupt(
-                f"{self.path}: at {partition}/{index} lies the entry {entry.partition}/{entry.index};"
-                f" {PEERS_GO_ON}"
+                f"{self.path}: expected entry {partition}/{index}, found entry"
+                f" {entry.partition}/{entry.index}; {PEERS_GO_ON}"
             )
         return entry
 
@@ -370,10 +363,10 @@ class RocksStorage:
 
     @named_faults
     def index_of_position(self, partition: int, position: int) -> int | None:
-        """Interpolation search: with one event an entry, the first guess is right.
+        """Interpolation search. With one event per entry, the first guess is correct.
 
-        Every other step halves the range, so that no log, however uneven, takes more than twice the
-        steps of a binary search. What was found last narrows the range: readers go on where they were.
+        Every second step bisects, so the worst case is twice the steps of a binary search. The previous
+        result narrows the range, because reads are usually sequential.
         """
         tail = self._tail(partition)
         if not 1 <= position < tail.next_position:
@@ -424,13 +417,13 @@ class RocksStorage:
         return head
 
     def _head_of(self, cursor: RdictIter, key: bytes, created: bytes) -> StreamHead:
-        """The head of the stream with this key, of its creation and of its last slice."""
+        """Build the head of the stream with this key from its creation time and last slice."""
         prefix = key + b"\0"
         cursor.seek_for_prev(prefix + keys.LAST)
         if not cursor.valid() or not cursor.key().startswith(prefix):
             cursor.status()
             raise Corrupt(
-                f"{self.path}: stream {keys.stream_of(key)!r} was created, but nothing of it is indexed;"
+                f"{self.path}: stream {keys.stream_of(key)!r} was created, but has no index rows;"
                 f" {PEERS_GO_ON}"
             )
         last = keys.slice_of(cursor.key(), cursor.value())
@@ -439,7 +432,7 @@ class RocksStorage:
 
     def place_of_append(self, partition: int, first_event_id: bytes) -> Place | None:
         key = keys.id_key(partition, first_event_id)
-        try:  # asked for each append, and `named_faults` would take as long as the lookup
+        try:  # runs for every append, and `named_faults` would double its cost
             stored = self._database.ids.get(key)
         except Exception as error:
             raise noted_fault(self, error) from error
@@ -488,7 +481,7 @@ class RocksStorage:
     ) -> list[tuple[str, StreamHead]]:
         begin = keys.stream_key(partition, prefix)
         cursor = self._database.streams.iter()
-        # 0x00 sorts behind the stream itself and before every other one that begins with it.
+        # 0x00 sorts after the stream itself, and before every longer name that starts with it.
         cursor.seek(max(begin, keys.stream_key(partition, after) + b"\0" if after else begin))
         slices = self._database.partition_index.iter()
         found: list[tuple[str, StreamHead]] = []
@@ -501,7 +494,7 @@ class RocksStorage:
         cursor.status()
         return found
 
-    # -- whether they agree
+    # -- verification
 
     def verify(self, partition: int) -> Iterator[str]:
         if isinstance(self._directory, ConvertedCopy) and partition in self._directory.faults:
@@ -521,10 +514,10 @@ class RocksStorage:
             index = keys.index_of(key)
             yield index, record
             if index >= last:
-                return  # a step further would read a block that may be damaged, and another's
+                return  # the next block belongs to another partition, and may be corrupt
 
     def index_rows(self, partition: int, index: Index) -> Iterator[Row]:
-        """All rows of one of an audit's indexes."""
+        """All rows of one index, for verification."""
         family, row_of = keys.ROWS[index]
         return starmap(row_of, self._scan(family, partition))
 
@@ -535,7 +528,7 @@ class RocksStorage:
         except Exception as error:
             raise noted_fault(self, error) from error
 
-    # -- within
+    # -- the end of a log
 
     def _tail(self, partition: int) -> Tail:
         """The end of a partition's log; the first time, it is looked up and its last record verified."""
@@ -558,13 +551,12 @@ class RocksStorage:
         try:
             cursor.status()
         except Exception:
-            # The block that a seek looks into is damaged. It holds the end of this log, or what lies
-            # behind.
+            # The seek hit a corrupt block, which holds the end of this log or the data after it.
             return self._last_index_by_asking(partition)
         return 0
 
     def _last_index_by_asking(self, partition: int) -> int:
-        """For entries behind the end no block is read, thanks to the files' filters (99 of 100)."""
+        """Binary search with point lookups. Past the end, Bloom filters avoid 99 of 100 block reads."""
 
         def is_there(index: int) -> bool:
             return self._record(partition, index) is not None
@@ -580,27 +572,26 @@ class RocksStorage:
                 missing = middle
         return there
 
-    # -- damage
+    # -- corruption
 
     @property
     def is_suspect(self) -> bool:
-        """Whether a damaged block was met, now or earlier: somebody should look what else is damaged."""
+        """Whether a corrupt block was found, now or earlier. If so, the other data should be checked."""
         return self._directory.is_suspect
 
     def note_damage(self, fault: Corrupt) -> None:
-        """A block fails its checksum. A compaction that meets it makes RocksDB take no write any more, of
-        any partition; so its family is compacted no more until it is mended (rule 17)."""
+        """Record a corrupt block, and stop compacting its family until it is repaired (rule 17). A
+        compaction that reads the block would make RocksDB reject the writes of all partitions."""
         if self._damage is not None:
             self._damage.note(fault)
 
     @named_faults
     def mend(self, bytes_max: int) -> bool:
-        """Replace what has damaged blocks by a copy, about `bytes_max` of it; False if nothing is left to
-        do.
+        """Copy about `bytes_max` of a corrupt column family. Returns False if nothing is left to repair.
 
-        For the thread that writes. Raises `Corrupt`, with the partition in its details, where a block
-        cannot be read that is still needed: `drop` that partition, and go on. `DiskFull`: there is no room
-        for a copy.
+        Call it from the writing thread. Raises `Corrupt`, with the partition in its details, if live data
+        is unreadable: `drop` that partition and continue. Raises `DiskFull` if there is no space for the
+        copy.
         """
         if self._fault is not None:
             raise self._fault
@@ -610,7 +601,7 @@ class RocksStorage:
             raise DiskFull(
                 f"{full}: a damaged file waits to be replaced; free some space", path=str(self.path)
             )
-        if not self._checkpointing.acquire(blocking=False):  # it walks over the families
+        if not self._checkpointing.acquire(blocking=False):  # a checkpoint iterates over the families
             return True
         try:
             return self._damage.mend(bytes_max, self._sync)
@@ -620,7 +611,7 @@ class RocksStorage:
     def pressure(self) -> Refusal | None:
         return self._pressure.refusal()
 
-    # -- the rest
+    # -- metadata and metrics
 
     @named_faults
     def get_meta(self, key: str) -> bytes | None:
@@ -636,18 +627,18 @@ class RocksStorage:
 
     @named_faults
     def check_meta(self) -> None:
-        """Read all named values, to which no partition's `verify` leads. Raises `Corrupt`."""
+        """Read all metadata values, which no partition's `verify` covers. Raises `Corrupt`."""
         for _ in self._database.scan(keys.META, keys.named_key("")):
             pass
 
     @named_faults
     def properties(self) -> Mapping[str, int]:
         found = figures(self._database)
-        with suppress(OSError):  # the disk does not say; the other figures are still of interest
+        with suppress(OSError):  # the other metrics are still useful
             found = {**found, "disk_free_bytes": free_bytes(self.path)}
         return found
 
-    # -- copies
+    # -- checkpoints
 
     @property
     def no_checkpoints(self) -> str:
@@ -670,13 +661,13 @@ class RocksStorage:
             self._checkpointing.release()
 
     def become(self, replica_id: str) -> None:
-        """Have another replica id from now on, in the database, durably (FORMAT is for the caller)."""
+        """Durably store a new replica id in the database. The caller updates FORMAT."""
         self.identity = self._opened.start_incarnation(replica_id, 1).identity
 
-    # -- the end
+    # -- closing
 
     def close(self) -> None:
-        with self._checkpointing:  # one that is being made needs the database to its end
+        with self._checkpointing:  # a running checkpoint needs the database until it ends
             self._close()
 
     def _close(self) -> None:
@@ -691,7 +682,7 @@ class RocksStorage:
             finally:
                 self._directory.release()
 
-    @named_faults  # here, where the directory is still claimed: damage is written down in it
+    @named_faults  # while the directory is still claimed, so that corruption can be recorded in it
     def _close_database(self) -> None:
         self._closed = True
         ran_full = isinstance(self._fault, DiskRanFull)
@@ -701,7 +692,7 @@ class RocksStorage:
                 self._tidying.close()
             self._opened.close()
         except Exception:
-            if not ran_full:  # else it says again what was said
+            if not ran_full:  # a full disk was already reported
                 raise
 
 
@@ -715,7 +706,7 @@ def claim_and_open(
     options: RocksOptions | None = None,
     disk_free_bytes_min: int = 0,
 ) -> RocksStorage:
-    """The storage in a directory of this node, made if need be; raises `StorageFault` and its kinds."""
+    """Claim this node's directory and open its storage, creating both if needed. Raises `StorageFault`."""
     return RocksStorage(
         claim_directory(data_dir, cluster_id=cluster_id, node_id=node_id, partitions=partitions),
         durability=durability,
@@ -730,7 +721,7 @@ _Row = TypeVar("_Row", StreamSlice, TagSlice)
 def _rows(cursor: RdictIter, prefix: bytes, start: int, *, forward: bool) -> Iterator[tuple[bytes, bytes]]:
     """The rows under a prefix from the newest at or before `start` on; forward, from the first if there is
     none."""
-    if forward and start <= 1:  # the most: a cursor that turns round seeks in every file again
+    if forward and start <= 1:  # the common case: reversing a cursor seeks in every file again
         cursor.seek(prefix)
     else:
         cursor.seek_for_prev(prefix + keys.pack_u64(min(max(start, 0), keys.INDEX_MAX)))
@@ -754,7 +745,7 @@ def _page(
     forward: bool,
     slices_max: int,
 ) -> list[_Row]:
-    """Up to `slices_max` slices; forward without the first if it ends before `start`."""
+    """Up to `slices_max` slices. Going forward, skips the first if it ends before `start`."""
     found: list[_Row] = []
     for key, value in rows:
         row = row_of(key, value)

@@ -1,6 +1,6 @@
-"""What subscriptions of a repository stand on: reads, and word of the appends of this process.
+"""The subscription feed of a repository: reads, woken by the appends of this process.
 
-Where other processes append too (PostgreSQL) nobody tells, and it looks again every `look_every_s`.
+Appends by other processes (PostgreSQL) send no notification, so the feed also polls every `look_every_s`.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ from allsource.storage.model.history import Fork, Lineage, current_history
 from allsource.storage.model.subscriptions import Selection, Span, Track
 
 WAIT_S = 30.0
-"""After so long without news an empty span says that there was none."""
+"""The long-poll timeout, after which the feed returns an empty span."""
 
 
 class News:
-    """Tells who waits that something was appended."""
+    """Notifies waiting subscriptions of appends."""
 
     def __init__(self) -> None:
         self._next = asyncio.Event()
 
     def tell(self) -> None:
-        """Something was."""
+        """Wake all waiters."""
         self._next.set()
         self._next = asyncio.Event()
 
     async def wait(self, most_s: float) -> None:
-        """Return when something is, or after so long."""
+        """Wait for the next append, or for `most_s` seconds."""
         with suppress(TimeoutError):
             async with asyncio.timeout(most_s):
                 await self._next.wait()
 
 
 class Repository(Protocol):
-    """The part of a repository that it reads with."""
+    """The read methods that the feed needs from a repository."""
 
     @property
     def partition_count(self) -> int: ...
@@ -70,7 +70,7 @@ class RepositoryFeed:
     """The spans of a repository (`subscription.Feed`)."""
 
     is_closed = False
-    """A repository that was closed says so itself, with a `StorageFault`."""
+    """Always false: a closed repository raises `StorageFault` itself."""
 
     def __init__(
         self, repository: Repository, news: News, look_every_s: float, lineage_of: Callable[[int], Lineage]
@@ -94,7 +94,7 @@ class RepositoryFeed:
         end = loop.time() + (WAIT_S if waits else 0.0)
         while not (found := await self._read(track, first, limit)) and loop.time() < end:
             await self._news.wait(self._look_every_s)
-        if not found:  # the track may end before `first`, and who follows it is to know
+        if not found:  # the subscriber must learn if the track ends before `first`
             return Span(first, first, await self.newest(track), [])
         following = track.number_of(found[-1]) + 1
         newest = following - 1 if len(found) < limit else following  # a full page: there may be more

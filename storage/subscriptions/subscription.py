@@ -1,15 +1,15 @@
-"""`Subscription`: the events of one track, or of all partitions merged, from a cursor on and without end.
+"""`Subscription`: an endless iterator over the events of one track, or of all partitions merged.
 
-Each track has a task that asks its `Feed` for the next span, from where the last one ended, and again when
-there was trouble: the death of a node is a pause, never a gap. Spans are handed out in the order in which
-they came, so events of one partition (so of one stream, of one tag) are in order, and those of several mix.
+Each track has a task that requests the next span from its `Feed` and retries after errors, so a node
+failure causes a pause, never a gap. Spans are delivered in arrival order. Events of one partition, and
+therefore of one stream or tag, stay in order; events of different partitions interleave.
 
 Each request names the history that the track follows. When a restore or a forced recovery has started
 another one, the subscription fetches the track's lineage. It continues if everything that it has read still
 exists, and raises `HistoryChanged` if not.
 
-What was fetched and not taken yet is bounded: tracks ask no further while more than `HELD_BYTES_MAX` waits.
-Each of them may have a page on its way then.
+Backpressure: tracks stop fetching while more than `HELD_BYTES_MAX` is buffered. Each may still have one
+page in flight.
 """
 
 from __future__ import annotations
@@ -45,16 +45,16 @@ from allsource.storage.model.times import as_microseconds
 Start: TypeAlias = Literal["beginning", "end"] | datetime
 
 HELD_BYTES_MAX = 16 << 20
-"""Of events that were fetched and not taken yet, as they lie in memory."""
+"""The memory limit for events that are fetched but not yet delivered."""
 PAGE_EVENTS = 1000
-"""Events that are asked for at a time."""
+"""The number of events per request."""
 
 _EVENT_BYTES = 400
-"""About what an event takes in memory besides its data and metadata; a span without any takes no more."""
+"""The approximate memory use of an event without its data and metadata, or of an empty span."""
 _BACKOFF_S = 0.02
 _BACKOFF_MAX_S = 1.0
 _UNREADABLE_MAX = 8
-"""Spans in a row that did not cover what was asked for. Another replica may have them whole."""
+"""How many invalid spans in a row are retried. Another replica may have the data intact."""
 
 
 class Feed(Protocol):
@@ -65,15 +65,17 @@ class Feed(Protocol):
 
     @property
     def is_closed(self) -> bool:
-        """Whether nothing will ever come again."""
+        """Whether the feed is permanently closed."""
         ...
 
     async def follow(
         self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
     ) -> Span:
-        """What there is at or behind the number `first`, at most `limit` events. If there is nothing: an
-        empty span at once, or, if it `waits`, what comes, or an empty span after a while. Raises
-        `Unavailable` for what may pass, and `HistoryChanged` unless `history` is the current one."""
+        """Return at most `limit` events from the number `first` on.
+
+        If there are none, return an empty span: at once, or after a long poll if `waits` is true. Raises
+        `Unavailable` for temporary errors, and `HistoryChanged` unless `history` is the current one.
+        """
         ...
 
     async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
@@ -82,7 +84,7 @@ class Feed(Protocol):
         ...
 
     async def newest(self, track: Track) -> int:
-        """The number of the newest event, with every append seen that was acknowledged before; 0: none."""
+        """The number of the newest event, or 0. It reflects every append acknowledged before this call."""
         ...
 
     async def time_at(self, track: Track, number: int) -> int:
@@ -91,18 +93,21 @@ class Feed(Protocol):
 
 
 class Batch(NamedTuple):
-    """Events of one partition, in order, perhaps none: then only the cursor has moved."""
+    """Ordered events of one partition. A batch without events only advances the cursor."""
 
     events: list[Event]
     cursor: str
-    """Go on behind these events with `after=cursor`."""
+    """Pass it as `after` to resume after these events."""
     caught_up: bool
-    """Whether there was nothing further when it was made."""
+    """Whether no later events existed when the batch was created."""
 
 
 class Subscription:
-    """See the module's page. Use it in `async with`, and iterate over it (`async for event in ...`) or over
-    `batches()`, one at a time. After a `break` or a timeout, iterate again: it goes on where it stands."""
+    """An ordered, resumable iterator over stored and new events.
+
+    Use it in `async with`. Iterate over either the subscription or `batches()`, not both at once. After a
+    `break` or a timeout, a new iteration resumes at the cursor.
+    """
 
     def __init__(
         self,
@@ -113,7 +118,7 @@ class Subscription:
         start: Start = "beginning",
         page: int = PAGE_EVENTS,
     ) -> None:
-        """`after`: a cursor; without one it begins at `start`. `page`: events that are asked for at a time.
+        """Start after the cursor `after`, or else at `start`. `page` is the number of events per request.
         Raises `InvalidRequest`."""
         if not isinstance(after, str):
             raise InvalidRequest(f"after must be a cursor, which is a string, not {shown(after)}")
@@ -127,9 +132,10 @@ class Subscription:
         self._start = start
         self._cursor: Cursor = {}
         self._lineages: dict[Track, Lineage] = {}
-        """Of the tracks that have forks."""
+        """The lineages of the tracks that have forks."""
         self.trusts_cursor = False
-        """Set before it is opened: the numbers in `after` count in the current history, whichever it is."""
+        """Set it before opening to accept the numbers in `after` in the current history, whichever it
+        is."""
         self._tasks: list[asyncio.Task[None]] = []
         self._ready: deque[tuple[Track, Span]] = deque()
         self._begun: tuple[Track, Span] | None = None
@@ -137,19 +143,19 @@ class Subscription:
         self._room = asyncio.Event()
         self._room.set()
         self.held_bytes_max = HELD_BYTES_MAX
-        """Less for one of several that share the room."""
+        """The buffer limit. Lower it if several subscriptions share a memory budget."""
         self._held = 0
         self._at_end: set[Track] = set()
         self._failure: Exception | None = None
         self.trouble: AllsourceError | None = None
-        """Why nothing comes just now, if something is wrong. It is tried again without end."""
+        """The error that is currently delaying events, if any. The subscription retries indefinitely."""
 
     async def __aenter__(self) -> Self:
         tracks = self._selection.tracks(self._feed.partition_count)
         if self._after:
             self._cursor, self._lineages = read_cursor_and_lineages(self._after, tracks)
         else:
-            if self._start != "beginning":  # first: if a fork comes between, the numbers are refused
+            if self._start != "beginning":  # first, so that a concurrent fork is detected
                 found = await asyncio.gather(*[self._feed.lineage(track) for track in tracks])
                 self._lineages = {track: one for track, one in zip(tracks, found, strict=True) if one}
             firsts = await asyncio.gather(*[first_of(self._feed, track, self._start) for track in tracks])
@@ -163,7 +169,7 @@ class Subscription:
         await self._stop()
 
     async def rest(self) -> None:
-        """Fetch nothing until `go_on`, and forget what was fetched and not given out yet."""
+        """Stop fetching until `go_on`, and discard the buffered events."""
         await self._stop()
         self._ready.clear()
         self._at_end.clear()
@@ -171,7 +177,7 @@ class Subscription:
         self._room.set()
 
     def go_on(self) -> None:
-        """Fetch what comes behind the cursor."""
+        """Start fetching after the cursor."""
         self._tasks = [asyncio.create_task(self._pull(track)) for track in self._cursor]
 
     async def _stop(self) -> None:
@@ -182,9 +188,9 @@ class Subscription:
 
     @property
     def cursor(self) -> str:
-        """Where it stands: behind the event, or the batch, that was given out last."""
+        """The position after the last delivered event or batch."""
         if not self._cursor:
-            raise InvalidRequest("this subscription was not begun: use it in `async with`")
+            raise InvalidRequest("this subscription is not open: use it in `async with`")
         return write_cursor(self._cursor, self._lineages)
 
     async def __aiter__(self) -> AsyncGenerator[Event, None]:
@@ -196,7 +202,7 @@ class Subscription:
             self.passed(track, span.next)
 
     async def batches(self) -> AsyncGenerator[Batch, None]:
-        """Events by the handful, with the cursor behind them: quicker than one by one."""
+        """Iterate over batches of events, each with its cursor. This is faster than event by event."""
         while True:
             track, span = await self.next_unpassed()
             self.passed(track, span.next)
@@ -204,7 +210,7 @@ class Subscription:
 
     @property
     def is_caught_up(self) -> bool:
-        """Whether there was nothing further behind what was given out last."""
+        """Whether no events were known beyond the last delivered one."""
         return not self._ready and len(self._at_end) == len(self._cursor)
 
     def history_of(self, track: Track) -> int:
@@ -212,11 +218,11 @@ class Subscription:
         return current_history(self._lineages.get(track, ()))
 
     def passed(self, track: Track, following: int) -> None:
-        """Everything before the number `following` was given out."""
+        """Record that everything before the number `following` was delivered."""
         self._cursor[track] = following
 
     async def next_unpassed(self) -> tuple[Track, Span]:
-        """As `next_span`, for those who may break off in the middle: what they did not pass comes again."""
+        """Like `next_span`, but first return the rest of a span that was only partly `passed`."""
         if self._begun is not None:
             track, span = self._begun
             first = self._cursor[track]
@@ -227,7 +233,7 @@ class Subscription:
         return self._begun
 
     async def next_span(self) -> tuple[Track, Span]:
-        """What comes next, for those who give out its events themselves, and say so (`passed`)."""
+        """Return the next span. The caller delivers its events, and reports them with `passed`."""
         while not self._ready:
             if isinstance(self._failure, HistoryChanged):
                 self._failure.details["cursor"] = await self._rewound()
@@ -263,7 +269,7 @@ class Subscription:
     # -- fetching
 
     async def _pull(self, track: Track) -> None:
-        first, waits = self._cursor[track], False  # that there is nothing now is news too: `is_caught_up`
+        first, waits = self._cursor[track], False  # no wait at first: `is_caught_up` needs an empty span
         trusted = self.trusts_cursor
         try:
             while True:
@@ -283,12 +289,12 @@ class Subscription:
         except Exception as error:
             self._failure = error
             self._news.set()
-            for task in self._tasks:  # what they have brought is given out, and then the failure
+            for task in self._tasks:  # buffered spans are delivered first, then the failure
                 if task is not asyncio.current_task():
                     task.cancel()
 
     async def _span(self, track: Track, first: int, *, waits: bool, trusted: bool) -> Span:
-        """The next span, however long it takes. Raises what waiting does not mend."""
+        """Fetch the next span, retrying temporary errors indefinitely. Raises permanent errors."""
         tries = unreadable = 0
         while True:
             try:
@@ -338,15 +344,15 @@ def _history_changed(track: Track, last: int, end: int | None) -> HistoryChanged
 
 
 def _ahead_of_store(track: Track, span: Span) -> Unavailable:
-    """Why nothing may ever come to who begins at this span, unless its replica is only behind."""
+    """The error for a cursor past the end of its track. It is harmless if the replica is only lagging."""
     return Unavailable(
-        f"{track} ends at {span.newest}, and the next event is to be {span.first}: the cursor is of "
-        "another store, or this one is an older copy"
+        f"{track} ends at {span.newest}, but the cursor expects event {span.first} next: the cursor"
+        " belongs to another store, or this store is an older copy"
     )
 
 
 def check_start(start: object) -> None:
-    """Raise `InvalidRequest` unless something can begin there."""
+    """Raise `InvalidRequest` unless `start` is a valid starting point."""
     if isinstance(start, datetime):
         as_microseconds(start)
     elif start not in ("beginning", "end"):
@@ -354,14 +360,14 @@ def check_start(start: object) -> None:
 
 
 async def first_of(feed: Feed, track: Track, start: Start) -> int:
-    """The number of the first event from `start` on; behind the newest if there is none yet."""
+    """The number of the first event from `start` on, or the next number if there is none yet."""
     if start == "beginning":
         return 1
     low, high = 1, await feed.newest(track) + 1
     if not isinstance(start, datetime):
         return high
     time_us = as_microseconds(start)
-    while low < high:  # times do not go back on a track
+    while low < high:  # timestamps never decrease on a track
         middle = (low + high) // 2
         if await feed.time_at(track, middle) < time_us:
             low = middle + 1

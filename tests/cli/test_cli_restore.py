@@ -189,9 +189,7 @@ def test_until_the_last_directory_is_whole_not_one_can_be_used(
     capsys.readouterr()
     assert restore(file, copy) == (1 if done else 0)
     if done:
-        assert "n1 is whole: the attempt before was interrupted" in " ".join(
-            capsys.readouterr().err.split()
-        )
+        assert "n1 is already restored" in " ".join(capsys.readouterr().err.split())
         more = [word for n in range(5 - left, 5) for word in ("--id", f"n{n}")]
         assert restore(file, copy, more=more) == 0
         assert restore(file, copy) == 1

@@ -153,7 +153,7 @@ async def test_a_fault_says_what_to_do(one: Nodes, monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(checkpoint.os, "link", refuse)
     status, refusal = await make(one, "x")
     assert (status, refusal["error"], refusal["definite"]) == (500, "checkpoint_failed", True)
-    assert "Permission denied; let it go to a directory that this user may write" in refusal["message"]
+    assert "Permission denied; choose a directory" in refusal["message"]
 
 
 async def test_another_backend_has_none(tmp_path: Path) -> None:
@@ -162,7 +162,7 @@ async def test_another_backend_has_none(tmp_path: Path) -> None:
     try:
         for answer in (await make(nodes, "x"), await nodes.http("n1", "/v1/checkpoints")):
             assert (answer[0], answer[1]["error"]) == (501, "not_supported")
-            assert "gone when its process ends" in answer[1]["message"]
+            assert "only in memory" in answer[1]["message"]
     finally:
         await nodes.stop()
 

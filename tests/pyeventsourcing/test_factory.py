@@ -27,7 +27,7 @@ def factory(name: str = "", **settings: str) -> AllsourceFactory:
     [
         ("", {"ALLSOURCE_URL": ""}, "set ALLSOURCE_URL to where the events are"),
         ("Shop", {"ALLSOURCE_URL": ""}, "set SHOP_ALLSOURCE_URL or ALLSOURCE_URL"),
-        ("", {"ALLSOURCE_URL": "/var/lib/shop"}, "an address begins with"),
+        ("", {"ALLSOURCE_URL": "/var/lib/shop"}, "must begin with"),
         ("", {"ALLSOURCE_URL": "rocksdb://var"}, "three slashes"),
         ("my}shop", {}, "tag"),
     ],

@@ -65,7 +65,7 @@ def test_what_cannot_be_opened_says_so_each_time(tmp_path: Path) -> None:
             lease.ask(append)
     lease.close()
     nowhere = Lease("nowhere://")
-    with pytest.raises(ProgrammingError, match="unknown kind of repository"):
+    with pytest.raises(ProgrammingError, match="unknown repository scheme"):
         nowhere.ask(append)
     nowhere.close()
 

@@ -118,7 +118,7 @@ async def test_an_address_opens_its_repository(tmp_path: Path) -> None:
      "rocksdb:///data/shop#1", "rocksdb:///data/shop?1", "rocksdb:///a?durability="],
 )  # fmt: skip
 def test_other_addresses_are_refused_with_the_right_form(address: str) -> None:
-    with pytest.raises(InvalidRequest, match=r"begins with|write (memory|rocksdb)"):
+    with pytest.raises(InvalidRequest, match=r"must begin with|use (memory|rocksdb)"):
         open_repository(address)
 
 
@@ -160,7 +160,7 @@ async def test_who_enters_an_open_repository_takes_nothing_from_others() -> None
     entered = await asyncio.gather(events.__aenter__(), events.__aenter__(), return_exceptions=True)
     assert [type(one) for one in entered] == [type(events), StorageFault]
     await events.append_to_stream("s", new())
-    with pytest.raises(StorageFault, match="open already"):
+    with pytest.raises(StorageFault, match="already open"):
         await events.__aenter__()
     assert await events.count_streams() == 1
     await events.__aexit__(None, None, None)
@@ -178,7 +178,7 @@ async def test_a_cursor_of_a_newer_copy_is_told_as_trouble(monkeypatch: pytest.M
         await older.append_to_stream("s", new(1))
         async with older.subscribe(stream="s", after=cursor) as subscription:
             await until(lambda: subscription.trouble is not None)
-            assert "ends at 1, and the next event is to be 4" in str(subscription.trouble)
+            assert "ends at 1, but the cursor expects event 4" in str(subscription.trouble)
             await older.append_to_stream("s", new(2))
             await until(lambda: subscription.trouble is None)
 
@@ -459,5 +459,5 @@ async def test_a_short_read_of_large_entries_reads_few() -> None:
 
 async def test_who_makes_no_checkpoints_says_so(tmp_path: Path) -> None:
     async with open_repository("memory://") as events:
-        with pytest.raises(CheckpointsUnsupported, match="makes no checkpoints"):
+        with pytest.raises(CheckpointsUnsupported, match="does not support checkpoints"):
             await events.checkpoint(tmp_path / "copy")

@@ -159,7 +159,7 @@ def test_whatever_has_the_name_is_left_alone(
 
 
 def test_places_where_none_can_be(storage: RocksStorage, writing: Writing, tmp_path: Path) -> None:
-    with pytest.raises(CheckpointFailed, match=r"missing is not a directory; make it first"):
+    with pytest.raises(CheckpointFailed, match=r"missing is not a directory"):
         storage.checkpoint(tmp_path / "missing" / "copy")
     with pytest.raises(InvalidRequest, match="inside the database"):
         storage.checkpoint(storage.path / "db" / "copy")
@@ -168,7 +168,7 @@ def test_places_where_none_can_be(storage: RocksStorage, writing: Writing, tmp_p
         with pytest.raises(InvalidRequest, match="inside the database"):
             storage.checkpoint(roundabout)
     (tmp_path / "by").unlink()
-    with pytest.raises(InvalidRequest, match=r"ends with \.unfinished is never opened"):
+    with pytest.raises(InvalidRequest, match=r"end with \.unfinished are reserved"):
         storage.checkpoint(tmp_path / "copy.unfinished")
     with pytest.raises(CheckpointFailed, match="name too long"):
         storage.checkpoint(tmp_path / ("n" * 250))
@@ -261,7 +261,7 @@ def test_no_room_is_said_before_anything_is_done(
     room = {storage.path / "db": 1 << 40}
     monkeypatch.setattr(rocksdb_checkpoint, "free_bytes", lambda path: room.get(path, 1000))
     monkeypatch.setattr(rocksdb_checkpoint, "can_link", lambda file, directory: False)
-    with pytest.raises(DiskFull, match="not enough room for the checkpoint"):
+    with pytest.raises(DiskFull, match="not enough space for the checkpoint"):
         storage.checkpoint(tmp_path / "copy")
     assert [path.name for path in tmp_path.iterdir()] == ["store"]
 
@@ -470,7 +470,7 @@ def test_names_that_are_none(name: str) -> None:
 
 
 def test_a_name_that_would_never_be_opened_is_none() -> None:
-    with pytest.raises(InvalidRequest, match="is never opened"):
+    with pytest.raises(InvalidRequest, match="are reserved"):
         check_name("a.unfinished")
 
 

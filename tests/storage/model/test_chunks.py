@@ -327,8 +327,8 @@ def test_a_compressed_chunk_that_lies_is_refused(lie: str) -> None:
 @pytest.mark.parametrize(
     ("chunk", "says"),
     [
-        (Chunk(1, len(RAW) + 1, PLAIN, RAW), "is said to have"),
-        (Chunk(1, 0, PLAIN, RAW), "is said to have"),
+        (Chunk(1, len(RAW) + 1, PLAIN, RAW), "bytes but declares"),
+        (Chunk(1, 0, PLAIN, RAW), "bytes but declares"),
         (Chunk(1, len(RAW), 2, RAW), "codec"),
         (Chunk(1, len(RAW), -1, RAW), "codec"),
         (Chunk(0, len(RAW), PLAIN, RAW), "1 to 256 events, not 0"),
@@ -414,7 +414,7 @@ def test_a_frame_that_claims_more_than_any_event_has_is_not_unpacked() -> None:
 def test_a_stored_chunk_holds_as_many_events_as_it_says() -> None:
     (chunk,) = pack_events(some(2))
     for count in (1, 3):
-        with pytest.raises(Corrupt, match=f"2 events where {count} are said"):
+        with pytest.raises(Corrupt, match=f"2 events .* {count}$"):
             unpack_chunk(chunk._replace(count=count))
 
 

@@ -245,8 +245,8 @@ def test_what_is_changed_below_is_right() -> None:
         ({"position": 2**63}, "too large"),
         ({"timestamp": NUMBERS_END}, "too large"),
         ({"heads_bytes": 2**32 - 1}, "CRC"),
-        ({"kind": NOOP}, "lie behind its end"),
-        ({"kind": CONFIG}, "lie behind its end"),
+        ({"kind": NOOP}, "extra bytes"),
+        ({"kind": CONFIG}, "extra bytes"),
     ],
 )
 def test_a_header_that_says_what_it_should_not(header: dict[str, int], says: str) -> None:
@@ -256,12 +256,12 @@ def test_a_header_that_says_what_it_should_not(header: dict[str, int], says: str
 
 @pytest.mark.parametrize("kind", [NOOP, CONFIG])
 def test_only_events_are_counted(kind: int) -> None:
-    with pytest.raises(Corrupt, match=r"log record 3/9 of .*: it claims 1 events, and is of a kind that"):
+    with pytest.raises(Corrupt, match=r"log record 3/9 of .*: it claims 1 events, but its kind"):
         decode_entry(signed({"kind": kind}, b""))
 
 
 def test_a_noop_is_a_header() -> None:
-    with pytest.raises(Corrupt, match="it has 1 bytes of heads, and is of a kind that has none"):
+    with pytest.raises(Corrupt, match="1 bytes of heads"):
         decode_entry(signed({"kind": NOOP, "count": 0}, b"x"))
     assert decode_entry(signed({"kind": NOOP, "count": 0}, b"")).kind == NOOP
 
@@ -314,10 +314,10 @@ def test_a_noop_is_a_header() -> None:
         (of_chunk(0, CHUNK_EVENTS_MAX + 1), "<= 256"),
         (of_chunk(1, 0), ">= 1"),
         (of_chunk(1, EVENT_RAW_MAX + 1), "unreadable heads"),
-        (of_chunk(1, RIGHT.raw_size + 1), "a size that no chunk has"),
+        (of_chunk(1, RIGHT.raw_size + 1), "invalid size"),
         (of_chunk(2, 0), ">= 1"),
         (of_chunk(2, len(RIGHT.data) - 1), "CRC"),
-        (of_chunk(2, EVENT_RAW_MAX), "a size that no chunk has"),
+        (of_chunk(2, EVENT_RAW_MAX), "invalid size"),
         (of_chunk(2, 2**63), "unreadable heads"),
         (of_chunk(3, 2), "<= 1"),
         (of_chunk(3, -1), ">= 0"),
@@ -341,7 +341,7 @@ def test_heads_that_say_what_they_should_not(heads: bytes, says: str) -> None:
 
 def test_several_events_are_not_in_a_large_chunk() -> None:
     heads = of_part(6, [[2, (64 << 10) + 1, *HEAD[2:3], ZSTD, HEAD[4]]])
-    with pytest.raises(Corrupt, match="a size that no chunk has"):
+    with pytest.raises(Corrupt, match="invalid size"):
         decode_entry(signed({"count": 2}, heads, RIGHT.data))
 
 
@@ -349,7 +349,7 @@ def test_an_append_goes_back_to_a_stream_where_it_left_it() -> None:
     later = put(put(PART, 1, 2), 3, b"i" * 16)
     data = RIGHT.data * 2
     for wrong in ([PART, put(later, 1, 3)], [later, PART], [PART, put(PART, 3, b"i" * 16)]):
-        with pytest.raises(Corrupt, match="not to where it left it"):
+        with pytest.raises(Corrupt, match="not consecutive"):
             decode_entry(signed({"count": 2}, msgpack.packb([[wrong, []]]), data))
     assert decode_entry(signed({"count": 2}, msgpack.packb([[[PART, later], []]]), data)).count == 2
     assert decode_entry(signed({"count": 2}, msgpack.packb([[[PART], []], [[later], []]]), data)).count == 2
@@ -375,7 +375,7 @@ def test_a_record_that_is_passed_on_is_the_one_that_it_should_be() -> None:
     with pytest.raises(Corrupt, match="fails its CRC"):
         check_record(record[: HEADER_BYTES - 1], 3, 9)
     for partition, index in ((3, 8), (4, 9)):
-        with pytest.raises(Corrupt, match=f"at {partition}/{index} lies the log record of another entry"):
+        with pytest.raises(Corrupt, match=f"at {partition}/{index} .* another entry"):
             check_record(record, partition, index)
 
 
@@ -513,7 +513,7 @@ def test_a_chunk_with_other_events_than_its_head_says_is_corrupt() -> None:
     (right,) = made.append.parts
     wrong = replace(right, count=3, chunks=(replace(right.chunks[0], count=3),))
     lie = entry(appends=(NewAppend(Append((wrong,)), made.data),))
-    with pytest.raises(Corrupt, match="2 events where 3 are said"):
+    with pytest.raises(Corrupt, match=r"2 events .* 3$"):
         decode_entry(lie.record).events()
 
 

@@ -130,7 +130,7 @@ def test_a_cursor_belongs_to_its_subscription() -> None:
         text = write_cursor(dict.fromkeys(tracks, 5))
         for other in [*KINDS, *others]:
             if other != tracks:
-                with pytest.raises(InvalidRequest, match="of another subscription"):
+                with pytest.raises(InvalidRequest, match="another subscription"):
                     read_cursor(text, other)
 
 

@@ -203,7 +203,7 @@ def test_an_index_that_is_lost_as_a_whole_is_not_told_row_by_row(monkeypatch: py
     *some, last = faults_of(stored)
     assert 2 <= len(some) < 6
     assert "the index of event ids differs in " in last
-    assert last.endswith("of 4096 shares of its rows; told are those of 2")
+    assert last.endswith("of 4096 hash buckets; only the rows of 2 are listed")
 
 
 def test_an_index_that_cannot_be_read_does_not_hide_the_others() -> None:
@@ -345,10 +345,10 @@ def test_versions_numbers_and_marks_that_do_not_go_on() -> None:
     ]
     found = claiming(entries)
     assert [fault.partition(": ")[2] for fault in found[:4]] == [
-        "index 2, stream 'a{t}': it goes on at version 3 behind 1",
+        "index 2, stream 'a{t}': it continues at version 3 after 1",
         "index 2: Mark(name='m', position=5, generation=1) moves back what was "
         "MarkAt(position=5, generation=1, index=1, ordinal=0)",
-        "index 3, stream 'b{t}': its tag goes on at number 4 behind 2",
+        "index 3, stream 'b{t}': its tag continues at number 4 after 2",
         "index 3: Mark(name='m', position=6, generation=0) moves back what was "
         "MarkAt(position=5, generation=1, index=2, ordinal=0)",
     ]
@@ -371,7 +371,7 @@ def noop(index: int, term: int = 1, timestamp_us: int = 5, first_position: int =
         ([noop(1), noop(2)], 2, ""),
         ([noop(1), noop(2)], 3, "committed up to 3, but the log ends at 2"),
         ([noop(1), noop(3)], 0, "index 3 follows 1: entries are missing"),
-        ([noop(1, term=2), noop(2, term=1)], 0, "index 2 has term 1 behind term 2"),
+        ([noop(1, term=2), noop(2, term=1)], 0, "index 2 has term 1 after term 2"),
         ([noop(1), noop(2, timestamp_us=4)], 0, "index 2 has an earlier timestamp"),
         ([noop(1), noop(2, first_position=3)], 0, "index 2 starts at position 3, expected 1"),
         ([of(RIGHT), noop(2)], 0, "index 2 starts at position 1, expected 2"),

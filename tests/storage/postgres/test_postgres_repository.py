@@ -200,7 +200,7 @@ async def test_deadlocks_and_serialization_failures_are_retried(
 async def test_retries_end(own_url: str, other: Any) -> None:
     await fail_inserts(other, "40001", TRIES)
     async with repository(own_url) as events:
-        with pytest.raises(Overloaded, match="again and again"):
+        with pytest.raises(Overloaded, match="rolled back repeatedly"):
             await events.append_to_stream("a", new())
         assert (await events.append_to_stream("a", new())).first_position == 1, "a position was lost"
 

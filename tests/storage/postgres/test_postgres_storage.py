@@ -422,7 +422,7 @@ def test_too_much_that_waits_for_a_sync_is_pressure(
     ("damage", "said"),
     [
         ("UPDATE log SET record = set_byte(record, 60, 0) WHERE log_index = 3", "CRC"),
-        ("UPDATE log SET log_index = 9 WHERE log_index = 3", "lies the entry 0/3"),
+        ("UPDATE log SET log_index = 9 WHERE log_index = 3", "found entry 0/3"),
     ],
 )
 def test_a_damaged_last_record_is_corrupt(postgres_url: str, damage: str, said: str) -> None:

@@ -290,7 +290,7 @@ def test_a_flipped_bit_in_a_table_is_corruption_when_it_is_read(tmp_path: Path) 
         lambda: storage.entries_at(0, range(1, 201)),
         lambda: [storage.entries_at(0, [index]) for index in range(1, 201)],
     ):
-        with pytest.raises(Corrupt, match=r"checksum mismatch.*anew from its peers.*allsource verify"):
+        with pytest.raises(Corrupt, match=r"checksum mismatch.*from its peers.*allsource verify"):
             read()
     assert any("checksum mismatch" in fault for fault in storage.verify(0))
     assert list(storage.verify(1)) == []
@@ -346,7 +346,7 @@ def test_a_stream_without_its_only_version_row_hides_no_other_fault(tmp_path: Pa
     versions, ids, head = storage.verify(0)
     assert "stream 'a', version 1: the index of versions holds nothing" in versions
     assert f"id {id_of_b.hex()}: the index of event ids holds nothing" in ids
-    assert "stream 'a' was created, but nothing of it is indexed" in head
+    assert "stream 'a' was created, but has no index rows" in head
     storage.close()
 
 

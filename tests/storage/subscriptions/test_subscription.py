@@ -167,7 +167,7 @@ async def test_a_cursor_ahead_of_the_store_is_told_as_trouble() -> None:
     log.follow = no_news  # type: ignore[method-assign]
     async with Subscription(log, Selection(), after=cursor) as events:
         await until(lambda: events.trouble is not None)
-        assert "ends at 3, and the next event is to be 10" in str(events.trouble)
+        assert "ends at 3, but the cursor expects event 10" in str(events.trouble)
         log.append(0, 6)
         await until(lambda: events.trouble is None)
 
