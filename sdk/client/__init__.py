@@ -1,37 +1,27 @@
-"""The client library: what users of a cluster import.
+"""The client library for a running cluster.
 
-What lives here
-    client       `Client`: the calls, asynchronous
-    facts        of them, what takes several pages: lists of streams, figures
-    life         what stands behind them: opening, closing, where a call starts
-    blocking     `BlockingClient`: the same for scripts and threads
-    loop_thread  the thread behind it
-    errors       how a call can end
-    arguments    from a call's arguments to a request, or a refusal before anything is sent (pure)
-    opening      waiting for the first node, and knowing when that has no point
-    paging       reads over many pages
-    unpacking    from a page as it came to events, within bounds
-    calls        what the error of one attempt means for the whole call (pure)
-    dispatch     carries calls to nodes until their deadline; one timer for all
-    connection   one connection, a thin shell around the protocol's `ClientSession`
-    dialler      keeps connections open
-    routes, cluster_map, watch
-                 who leads what, and how the client comes to know
-    gate         how many calls may be on their way
+client                 `Client`, the asynchronous API
+blocking               `BlockingClient`, with blocking_groups, blocking_subscription and loop_thread
+consuming/             consumer groups
+errors, pages          the client's own errors, and the results of reads
+arguments, addresses   validate a call's arguments and build its request (pure)
+calls                  decides what one attempt's error means for the whole call (pure)
+dispatch               sends and retries calls until their deadline
+inflight               bounds the calls in flight
+paging, unpacking      reads of several pages, and bounded decompression of a page
+feed                   the long polls behind subscriptions
+connection, dialler    one connection, and reconnecting; tls builds the TLS context
+opening, same_cluster  the first connection, and the check that all nodes are of one cluster
+cluster_map, routes, monitor
+                       which node leads each partition, and how the client finds out
 
-What may not
-    Nothing of the node, of storage backends or of consensus: it is installed in other people's
-    services. It shares with the server only the protocol and the event types.
+This package is installed in other people's services, so it imports only the protocol and the event types:
+no server code, storage backend or consensus.
 
-Trade-offs
-    *Straight to the owner.* The client keeps the partition map and saves a hop; when the map is
-    wrong, any node forwards, so that a stale map costs time and never correctness.
-
-    *Same ids until the deadline.* An append that got no answer is sent again, elsewhere, with the same
-    event ids, and the cluster answers it once. Only at the deadline does the caller hear
-    `OutcomeUnknown`, and may itself go on in the same way.
-
-    *No task and no timer per call.* Deadlines are exact to 20 ms in return.
+The client caches the partition map and sends each call straight to the leader. Any node forwards a
+misdirected call, so a stale map costs time but never correctness. An append without a response is sent
+again with the same event ids until its deadline, and only then raises `OutcomeUnknown`. A call has no task
+or timer of its own; in return, deadlines are accurate to 20 ms.
 """
 
 from allsource.client.blocking import BlockingClient

@@ -1,4 +1,4 @@
-"""Addresses as people write them."""
+"""Parses node addresses."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ _ADDRESS = re.compile(r"(?:\[([0-9A-Fa-f:.]+(?:%[\w.-]+)?)\]|([\w.-]+)):([0-9]{1
 
 
 def read_address(text: str) -> Address:
-    """`host:port` (an IPv6 host in brackets); raises `InvalidRequest`."""
+    """Parse `host:port`, with an IPv6 host in brackets. Raises `InvalidRequest`."""
     match = _ADDRESS.fullmatch(text) if isinstance(text, str) else None
     if match and 0 < int(match[3]) < 65_536:
         return match[1] or match[2], int(match[3])
     raise InvalidRequest(
-        "an address is host:port, with a node's peer port, like 127.0.0.1:7101 or [::1]:7101,"
+        "an address is host:port, with a node's native port, like 127.0.0.1:7101 or [::1]:7101,"
         f" not {shown(text)}"
     )
 
 
 def members_in(view: Mapping[str, Any]) -> dict[str, Address]:
-    """The addresses of the nodes that `GET /v1/cluster` lists; what is none is passed over."""
+    """The node addresses in a response of `GET /v1/cluster`. Invalid entries are skipped."""
     found: dict[str, Address] = {}
     rows = view.get("nodes")
     for row in rows if isinstance(rows, list) else ():

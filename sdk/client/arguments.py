@@ -1,7 +1,7 @@
-"""From the arguments of a call to the request that is sent, or `InvalidRequest` before anything is.
+"""Validates the arguments of public calls and builds their requests.
 
-Every argument of every public call passes through here. A request that comes out can be encoded, and every
-node reads it as one: what a caller got wrong costs nobody else on the same connection anything.
+Invalid arguments raise `InvalidRequest` before anything is sent. Every request built here can be encoded
+and decoded, so one caller's mistake cannot break a connection that other calls share.
 """
 
 from __future__ import annotations
@@ -53,17 +53,17 @@ from allsource.storage.model.times import as_microseconds
 Consistency: TypeAlias = Literal["linearizable", "local"]
 
 TIMEOUT_S_MAX = 600.0
-"""Nodes give up on a request that is older, whatever its caller says."""
+"""Nodes abandon a request after this time, whatever timeout it has."""
 SECRET_CHARACTERS_MAX = 1024
 NAME_CHARACTERS_MAX = 255
-"""As the handshake has it."""
+"""The handshake's limit."""
 
 
 # -- a client
 
 
 def seeds(addresses: str | Iterable[str]) -> list[Address]:
-    """The addresses that a client begins with."""
+    """The addresses that the client dials first."""
     given = [addresses] if isinstance(addresses, str) else addresses
     if isinstance(given, bytes) or not isinstance(given, Iterable):
         raise InvalidRequest(f'addresses must be "host:port", or several of them, not {shown(addresses)}')
@@ -74,27 +74,28 @@ def seeds(addresses: str | Iterable[str]) -> list[Address]:
 
 
 def secret_of(value: object, tls: object = None) -> str:
-    """The secret, which is never shown. It may be empty with `tls`, whose certificate speaks for a user."""
+    """Validate the secret without showing it. It may be empty with `tls`, whose certificate can
+    authenticate a user."""
     if not isinstance(value, str):
         raise InvalidRequest(f"secret must be a string, not a {type(value).__name__}")
     if not value and tls is not None:
         return ""
     if not value or (not value.isascii() and _has_surrogates(value)):
-        raise InvalidRequest("secret is empty or not text: clients prove to the nodes that they know it")
+        raise InvalidRequest("secret is empty or not text: pass the client secret or an access token")
     if len(value) > SECRET_CHARACTERS_MAX:
         raise InvalidRequest(f"secret has at most {SECRET_CHARACTERS_MAX} characters")
     return value
 
 
 def tls_of(value: object) -> ssl.SSLContext | None:
-    """How to speak TLS, if that is wanted."""
+    """Validate the TLS context, if there is one."""
     if value is None or isinstance(value, ssl.SSLContext):
         return value
     raise InvalidRequest(f"tls must be an ssl.SSLContext (`tls_context` makes one), not {shown(value)}")
 
 
 def name_of(argument: str, value: object) -> str:
-    """A name that goes into the handshake; may be empty."""
+    """Validate a name for the handshake. It may be empty."""
     name = text(argument, value)
     if len(name) > NAME_CHARACTERS_MAX or not name.isprintable():
         raise InvalidRequest(
@@ -104,7 +105,7 @@ def name_of(argument: str, value: object) -> str:
 
 
 def timeout(value: float | None, default_s: float) -> float:
-    """How long a call may take."""
+    """The timeout of a call."""
     return default_s if value is None else seconds("timeout_s", value, TIMEOUT_S_MAX)
 
 
@@ -135,8 +136,8 @@ def packed_parts(
 def append_of(
     parts: tuple[AppendPart, ...], expected_tag: int | None, marks: Iterable[tuple[str, int, int]]
 ) -> AppendRequest:
-    """An append of these parts. What it says of streams together is `partition_of_append`'s to check."""
-    if expected_tag is None and marks == ():  # by far the most
+    """Build an append of these parts. `partition_of_append` checks that they share a partition."""
+    if expected_tag is None and marks == ():  # the common case
         return new_tuple(AppendRequest, (parts, ANY, (), -1))
     tag = ANY if expected_tag is None else whole_number("expected_tag", expected_tag, 0)
     request = AppendRequest(parts, tag, marks_of(marks))
@@ -185,7 +186,7 @@ def stream_read(
     token: str,
     limit_name: str = "limit",
 ) -> ReadStream:
-    """A page of a stream. The token is checked by `check_token`, once the number of partitions is known."""
+    """Build a stream read. `check_token` checks the token later, when the partition count is known."""
     check_stream_id(stream)
     return ReadStream(
         stream,
@@ -201,7 +202,7 @@ def stream_read(
 
 
 def stream_facts(stream: str, *, consistency: Consistency, token: str) -> ReadStream:
-    """A stream's facts without its events."""
+    """Build a read of a stream's metadata."""
     check_stream_id(stream)
     return ReadStream(stream, limit=0, local=is_local(consistency), token=text("token", token))
 
@@ -221,7 +222,7 @@ def partition_read(
     token: str = "",
     limit_name: str = "limit",
 ) -> ReadPartition:
-    """A page of a partition."""
+    """Build a partition read."""
     check_beginning(prefix, "prefix")
     return ReadPartition(
         whole_number("partition", partition, 0),
@@ -249,7 +250,7 @@ def tag_read(
     consistency: Consistency,
     token: str,
 ) -> ReadTag:
-    """A page of a tag."""
+    """Build a tag read."""
     check_tag(tag)
     return ReadTag(
         tag,
@@ -264,7 +265,7 @@ def tag_read(
 
 
 def _start(name: str, value: int) -> int:
-    """Where a read starts. 0 is the deprecated way to ask for the natural end."""
+    """Where a read starts. 0 is the deprecated way to ask for the default."""
     return 0 if is_deprecated_zero(value, "from_zero") else whole_number(name, value)
 
 
@@ -273,7 +274,7 @@ def _moment(moment: datetime | None) -> int | None:
 
 
 def streams_list(prefix: str, after: str, limit: int | None, *, consistency: Consistency) -> ListStreams:
-    """How to ask each partition for its streams."""
+    """Build the request for one partition's list of streams."""
     check_beginning(prefix, "prefix")
     check_beginning(after, "after")
     most = NUMBER_MAX if limit is None else whole_number("limit", limit)
@@ -281,7 +282,7 @@ def streams_list(prefix: str, after: str, limit: int | None, *, consistency: Con
 
 
 def mark_read(partition: int, name: str, *, consistency: Consistency, token: str) -> ReadMark:
-    """Where a mark is."""
+    """Build a mark read."""
     check_name(name, "a mark")
     return ReadMark(
         whole_number("partition", partition, 0), name, is_local(consistency), text("token", token)
@@ -289,7 +290,7 @@ def mark_read(partition: int, name: str, *, consistency: Consistency, token: str
 
 
 def beat_of(group: str, member: str, holds: Iterable[int], *, behind: int, leaves: bool) -> MemberBeat:
-    """A member of a group says that it lives."""
+    """Build a group member's heartbeat."""
     check_group(group)
     if member != "":
         check_name(member, "a member's name")
@@ -307,18 +308,18 @@ def partition_numbers(partitions: Iterable[int] | None) -> list[int] | None:
 
 
 def check_partition(partition: int, partitions: int) -> None:
-    """Whether the cluster has such a partition."""
+    """Raise `InvalidRequest` unless the cluster has this partition."""
     whole_number("partition", partition, 0, partitions - 1)
 
 
 def check_token(token: str, partition: int) -> None:
-    """Whether a token is one of this partition, or none."""
+    """Raise `InvalidRequest` unless the token is empty or belongs to this partition."""
     if token:
         parse_token(token, partition)
 
 
 def is_local(consistency: Consistency) -> bool:
-    """Whether any replica may answer."""
+    """Whether any replica may serve the read."""
     if isinstance(consistency, str) and consistency in ("linearizable", "local"):
         return consistency == "local"
     raise InvalidRequest(f'consistency must be "linearizable" or "local", not {shown(consistency)}')

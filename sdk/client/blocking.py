@@ -1,10 +1,10 @@
-"""The client for scripts and threads: the same calls, each waiting for its answer.
+"""The synchronous client, for scripts and threads.
 
-One thread runs an event loop for all callers, so that calls of many threads still share connections
-and writes. A call that is interrupted (Ctrl-C) is given up; an append may still happen.
+One background thread runs an event loop for all callers, so calls from many threads share connections and
+writes. Ctrl-C abandons a call, but an abandoned append may still commit.
 
-Each call repeats the signature of `Client`'s, and a test compares the pairs. They could be made from one
-another (`ParamSpec`), but then an editor shows a wrapper where it shows a signature and a docstring now.
+Each method repeats the signature of `Client`'s, and a test compares them. Generated wrappers would hide
+signatures and docstrings from editors.
 """
 
 from __future__ import annotations
@@ -114,8 +114,8 @@ class BlockingClient:
             raise
 
     def close(self) -> None:
-        """Close every connection and end the thread. May be called twice, and while other threads wait for
-        answers: their calls end as `Client.close` says."""
+        """Close every connection and stop the thread. It is safe to call twice, and while other threads
+        wait: their calls end as described in `Client.close`."""
         self._thread.stop(self._client.close)
 
     def __enter__(self) -> BlockingClient:
@@ -436,10 +436,12 @@ class BlockingClient:
         poison: Poison = "stop",
         table: Table | None = None,
     ) -> Callable[[_H], BlockingConsumer[_H]]:
-        """See `Client.consumer`. The handler is a plain function, which is called in threads, of several
-        partitions at a time: a `table` needs the asynchronous client."""
+        """See `Client.consumer`. The handler is a plain function that runs in threads, for several
+        partitions at once. A `table` requires the asynchronous client."""
         if table is not None:
-            raise InvalidRequest("a table needs handlers that take turns: use `Client` for this consumer")
+            raise InvalidRequest(
+                "a table cannot be shared by handlers in threads: use `Client` for this consumer"
+            )
         make = self._client.consumer(
             group,
             prefix=prefix,

@@ -1,4 +1,4 @@
-"""Consumer groups for threads: handlers that are plain functions, each called in a thread of its own."""
+"""Consumer groups for the synchronous client. Each handler call runs in a thread."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.subscriptions.subscription import Start
 
 IDLE_S = 10.0
-"""After so long without a handler a thread ends."""
+"""An idle handler thread exits after this time."""
 
 _NOT_HANDED_ON = (SystemExit, KeyboardInterrupt, StopIteration)
-"""Raised by a handler, these would end the event loop, or be lost on the way to it."""
+"""If a handler raised these, they would stop the event loop or be lost."""
 _H = TypeVar("_H", bound=Callable[..., Any])
 
 
 class _Threads:
-    """Threads for handlers, as many as run at a time. The loop's own are few, are needed to look up the
-    names of nodes, and take no work when the main thread has ended."""
+    """A pool with one thread for each running handler. The loop's default executor is too small, is needed
+    for DNS lookups, and accepts no work after the main thread has exited."""
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[Callable[[], object]] = SimpleQueue()
@@ -46,14 +46,14 @@ class _Threads:
             except Empty:
                 if self._idle.acquire(blocking=False):
                     return
-                continue  # a call is on its way to an idle thread
+                continue  # a call is being handed to an idle thread
             call()
             del call
             self._idle.release()
 
 
 def in_a_thread(handler: Callable[..., Any]) -> Callable[..., Any]:
-    """The handler as one that can be awaited; raises `InvalidRequest` if it is one already."""
+    """Wrap a plain function as a coroutine function. Raises `InvalidRequest` for an `async def`."""
     if is_async(handler):
         raise InvalidRequest(
             f"{shown(handler)} is an `async def`, which a blocking client does not run: make the handler a "
@@ -96,18 +96,18 @@ class BlockingConsumer(Generic[_H]):
 
     @property
     def partitions(self) -> tuple[int, ...]:
-        """Those that this member holds now."""
+        """The partitions that this member holds now."""
         return self._consumer.partitions
 
     def run(self) -> None:
-        """Work until another thread calls `stop()`, or Ctrl-C. Either way what was begun is finished first;
-        a second Ctrl-C does not wait for it. Raises as `Consumer.run` does."""
+        """Run until another thread calls `stop()`, or until Ctrl-C. Both finish the events in progress
+        first; a second Ctrl-C does not wait for them. Raises as `Consumer.run` does."""
 
         async def start() -> asyncio.Task[None]:
             return asyncio.create_task(self._consumer.run())
 
         async def end() -> None:
-            await asyncio.shield(running)  # it works on while nobody waits
+            await asyncio.shield(running)  # the consumer keeps running if this wait is interrupted
 
         running = self._thread.wait(start())
         try:
@@ -118,7 +118,7 @@ class BlockingConsumer(Generic[_H]):
             raise
 
     def stop(self) -> None:
-        """Finish what was begun, and let `run` return."""
+        """Finish the events in progress, and let `run` return."""
 
         async def stop() -> None:
             self._consumer.stop()

@@ -1,4 +1,4 @@
-"""A subscription for threads: `with`, `for`, and each wait in the thread of whoever iterates."""
+"""A subscription for the synchronous client, used with `with` and `for`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class BlockingSubscription:
 
     @property
     def cursor(self) -> str:
-        """Where it stands: behind the event, or the batch, that was given out last."""
+        """The resume point after the last event or batch that was yielded."""
         return self._subscription.cursor
 
     def __iter__(self) -> Iterator[Event]:
@@ -44,7 +44,7 @@ class BlockingSubscription:
         """See `Subscription.batches`."""
         subscription = self._subscription
         while True:
-            # Passed here, not in the loop: Ctrl-C may come when it has been found and not handed over.
+            # Advance here, not in the loop: Ctrl-C may come between the fetch and the yield.
             track, span = self._thread.wait(subscription.next_unpassed())
             subscription.passed(track, span.next)
             yield Batch(span.events, subscription.cursor, subscription.is_caught_up)

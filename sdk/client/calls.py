@@ -1,8 +1,8 @@
-"""One call and its fate: what an error of one attempt means for the whole call.
+"""Decides what the error of one attempt means for the whole call.
 
-A call may take several attempts, on several nodes. What the caller hears at the end must be true of
-all of them: after one attempt whose outcome is unknown, the refusal of the next one no longer proves
-that nothing happened. This module decides; `dispatch` carries out.
+A call may take several attempts on several nodes, and its final result must be true of all of them. After
+an attempt with an unknown outcome, a later rejection no longer proves that nothing was stored. This module
+decides, and `dispatch` acts.
 """
 
 from __future__ import annotations
@@ -69,26 +69,26 @@ _BACKOFF_MAX_S = 0.25
 
 
 class Next(Enum):
-    """What becomes of a call after an attempt failed."""
+    """What to do with a call after an attempt has failed."""
 
     SETTLE = "the error is the call's answer"
     ELSEWHERE = "try another node at once"
-    LATER = "try again after a short wait, or as soon as an owner is known"
+    LATER = "try again after a short wait, or as soon as a leader is known"
 
 
 class Carrier(Protocol):
-    """The connection on which an attempt is under way: all that a call needs of it."""
+    """The connection that carries an attempt."""
 
     def drop(self, error: Exception) -> None:
-        """End it: what it brought cannot be read."""
+        """Close it, because it delivered an unreadable response."""
         ...
 
 
 class Call:
-    """A request on its way, through all its attempts.
+    """A request and the state of its attempts.
 
-    `deadline` is a time of the event loop's clock in seconds. `future` gets the result or the error,
-    once. `partition` is -1 when any node can answer.
+    `deadline` is in seconds on the event loop's clock. `future` receives the result or the error once.
+    `partition` is -1 if any node can respond.
     """
 
     __slots__ = (
@@ -128,39 +128,40 @@ class Call:
         self.answer = ANSWER_OF[type(request)]
         self.writes = self.answer is AppendResult
         self.waits = not self.writes and isinstance(request, PageRead) and request.waits
-        """Answered when there is news: it says nothing of its node that no answer comes."""
+        """Whether it is a long poll, for which silence is no sign of a failed node."""
         self.is_live = False
-        """A call that waits for what is appended next. The owner knows first what is committed."""
+        """Whether it waits for future events, which the leader learns of first."""
         self.partition = partition
         self.local = local
         self.size = size
         self.deadline = deadline
         self.future = future
         self.connection: Carrier | None = None
-        """Where the current attempt is under way."""
+        """The connection of the current attempt."""
         self.sent_at = 0.0
         """When the current attempt's bytes were handed to the socket; 0: not yet."""
         self.retry_at = 0.0
-        """When to try again, while no attempt is under way."""
+        """When to retry, while no attempt is in flight."""
         self.attempts = 0
         self.pinned = False
-        """Meant for one node: never sent to another."""
+        """Whether it is for one node only and must not be sent to another."""
         self.may_have_happened = False
-        """An append of which an earlier attempt was sent and not answered."""
+        """Whether an earlier attempt of this append was sent and got no response."""
         self.refused_by: set[str] | None = None
-        """Nodes that see no majority."""
+        """The nodes that reported a missing quorum."""
         self.last_error: AllsourceError | None = None
 
     def lose_attempt(self) -> None:
-        """The current attempt will get no answer: its connection is gone, or its node is silent."""
+        """Record that the current attempt will get no response: its connection closed, or its node is
+        silent."""
         if self.writes and self.sent_at:
             self.may_have_happened = True
         self.connection = None
         self.sent_at = 0.0
 
     def own(self, result: Result | AllsourceError) -> Result | AllsourceError:
-        """The result as the caller should see it: an append that was answered as a duplicate is one only
-        if no earlier attempt of this very call may have stored it."""
+        """The result for the caller. `duplicate` is cleared if an earlier attempt of this same call may
+        have stored the events."""
         if self.may_have_happened and isinstance(result, AppendResult) and result.duplicate:
             return result._replace(duplicate=False)
         return result
@@ -171,13 +172,13 @@ class Call:
 
 
 def judge(call: Call, error: AllsourceError, node_id: str) -> Next:
-    """What to do after `node_id` answered the current attempt with `error`. Updates the call."""
+    """Decide what to do after `node_id` responded to the current attempt with `error`. Updates the call."""
     call.last_error = error
     match error:
         case NotOwner():
             return Next.ELSEWHERE
         case NoMajority():
-            # One node may be cut off from a majority that is well: ask the others before giving up.
+            # This node may be cut off from a healthy quorum, so try the others first.
             call.refused_by = (call.refused_by or set()) | {node_id}
             return Next.ELSEWHERE
         case ShuttingDown():
@@ -187,7 +188,9 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> Next:
             return Next.LATER
         case Unavailable():
             return Next.LATER
-        case AccessDenied() if call.may_have_happened:  # a grant was taken away: the refusal proves nothing
+        case AccessDenied() if (
+            call.may_have_happened
+        ):  # a grant was revoked, so the rejection proves nothing
             return Next.LATER
         case WrongExpectedVersion() | WrongExpectedTag() | MarkRefused():
             return Next.SETTLE if not call.may_have_happened or settles(call.request, error) else Next.LATER
@@ -196,19 +199,18 @@ def judge(call: Call, error: AllsourceError, node_id: str) -> Next:
 
 
 def asked_to_wait_s(error: AllsourceError) -> float:
-    """For how long a node asked us to wait before we try again; 0 if it did not say."""
+    """The delay that a node requested before a retry; 0 if it requested none."""
     wait_ms = error.details.get("retry_after_ms")
     return wait_ms / 1000 if isinstance(wait_ms, int | float) else 0.0
 
 
 def settles(request: Request, error: WrongExpectedVersion | WrongExpectedTag | MarkRefused) -> bool:
-    """Whether an append's refusal also proves that no earlier attempt of it has happened, or can yet.
+    """Whether the rejection of an append proves that no earlier attempt has committed or still can.
 
-    Had one happened, its event ids would be known, and the answer would be the first one's. As to what is
-    still on its way: versions, a tag's numbers and marks only grow. What is past the expected number stays
-    so, and a mark that is not moved now never will be. A stream that has not reached the expected version
-    may, and a delayed attempt would then be accepted. An append of marks alone has no ids: its refusal does
-    not tell whether it had moved them before somebody else did.
+    A committed attempt would have been recognized by its event ids. For an attempt still in flight:
+    versions, tag numbers and marks only grow, so a value past the expected one stays past it. A stream
+    below the expected version may still reach it, and then accept a delayed attempt. An append of marks
+    alone has no ids, so its rejection does not show whether it moved them before another writer did.
     """
     if isinstance(error, MarkRefused):
         return isinstance(request, AppendRequest) and bool(request.parts)
@@ -219,7 +221,8 @@ def settles(request: Request, error: WrongExpectedVersion | WrongExpectedTag | M
 
 
 def error_at_deadline(call: Call) -> AllsourceError:
-    """What to tell the caller when time is up: unknown if anything may have happened, else why not."""
+    """The error for a call that timed out: `OutcomeUnknown` if it may have committed, otherwise the reason
+    why it did not."""
     if call.may_have_happened or (call.writes and call.sent_at):
         return OutcomeUnknown(
             "no answer in time: the append may or may not have happened; "
@@ -231,6 +234,6 @@ def error_at_deadline(call: Call) -> AllsourceError:
     if call.partition < 0 or not call.writes:
         return Unavailable("no node answered in time; nothing was changed")
     return NoOwner(
-        f"no owner of partition {call.partition} could be reached in time; nothing was appended",
+        f"no leader of partition {call.partition} could be reached in time; nothing was appended",
         partition=call.partition,
     )

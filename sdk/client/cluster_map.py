@@ -1,7 +1,7 @@
-"""What a client knows of the cluster: who leads which partition, who keeps it, where the nodes are.
+"""The client's cache of each partition's leader and replicas, and of the nodes' addresses.
 
-It is a cache and may be wrong. A wrong owner costs one hop (every node forwards) or one refusal that
-names a better one, never a wrong answer: so it is filled from whatever comes by.
+It may be stale. A wrong leader costs one forwarding hop, or one rejection that names the right one, but
+never a wrong result. So any response may update it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ Address = tuple[str, int]
 
 
 class ClusterMap:
-    """Owners and replicas by partition, addresses by node id."""
+    """Leaders and replicas by partition, and addresses by node id."""
 
     def __init__(self) -> None:
         self.partitions = PARTITION_COUNT
@@ -25,7 +25,7 @@ class ClusterMap:
         self._terms = [0] * PARTITION_COUNT
 
     def learn_cluster(self, partitions: int, addresses: Mapping[str, Address]) -> None:
-        """The facts that a node tells everyone who connects."""
+        """Record what a node reports in its handshake."""
         if partitions != self.partitions:
             self.partitions = partitions
             self.owners = [None] * partitions
@@ -34,10 +34,10 @@ class ClusterMap:
         self.addresses.update(addresses)
 
     def learn_view(self, view: Mapping[str, Any]) -> dict[int, str | None]:
-        """Take over what `GET /v1/cluster` says; the partitions whose owner is another one now, each with
-        the owner that it had before as far as was known.
+        """Apply a response of `GET /v1/cluster`. Returns the partitions whose leader changed, each with its
+        previous leader if that was known.
 
-        A view is one node's, and may be old: an owner of an older term than one known is passed over.
+        The response may be stale, so a leader of an older term than the known one is ignored.
         """
         changed: dict[int, str | None] = {}
         rows = view.get("partitions")
@@ -59,6 +59,6 @@ class ClusterMap:
             self.replicas[partition] = tuple(replicas)
 
     def learn_hint(self, partition: int, owner: str | None) -> None:
-        """A node that does not lead the partition says who may."""
+        """Record the leader that another node named in a rejection."""
         if 0 <= partition < self.partitions:
             self.owners[partition] = owner

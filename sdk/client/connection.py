@@ -1,7 +1,7 @@
-"""One connection to one node: bytes in, answers out; calls in, one write per turn of the loop.
+"""One connection to one node. It sends all calls of a loop iteration in one write.
 
-A thin shell around `ClientSession`, which knows the protocol. A connection promises nothing: when it ends,
-for whatever reason, it hands back the calls that were not answered.
+`ClientSession` implements the protocol. When the connection closes, for any reason, it hands its unanswered
+calls back to the listener.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _GRACE_MS = 50
 
 
 class Listener(Protocol):
-    """Who is told what happens on a connection."""
+    """Receives the events of a connection."""
 
     def established(self, connection: NodeConnection, welcome: Welcome) -> None:
         """The handshake is done; calls may be sent."""
@@ -41,33 +41,33 @@ class Listener(Protocol):
     def answered(
         self, connection: NodeConnection, results: list[tuple[int, Result | AllsourceError]]
     ) -> None:
-        """Answers, by the id of their call."""
+        """Responses arrived, each with the id of its call."""
         ...
 
     def refused(self, connection: NodeConnection, call: Call, error: AllsourceError) -> None:
-        """A call could not even be sent (it breaks a limit of this node); nothing happened."""
+        """A call exceeds a limit of this node and was not sent."""
         ...
 
     def lost(self, connection: NodeConnection, why: Exception) -> None:
-        """The connection has ended. The listener now answers for its `calls`."""
+        """The connection has closed. The listener takes over its `calls`."""
         ...
 
 
 class Life(Protocol):
-    """Who keeps the connection, and dials again when it has ended."""
+    """The owner of the connection, which redials when it closes."""
 
     def opened(self, connection: NodeConnection) -> None:
         """The socket is connected; the handshake begins."""
         ...
 
     def ended(self, connection: NodeConnection, why: Exception) -> None:
-        """It is over, whatever it came to."""
+        """The connection has closed, or the attempt to open it has failed."""
         ...
 
 
 class NodeConnection(Connection[DiallerEvent]):
-    """See the module's page. `pending` are the calls that the node owes an answer, oldest first, `watching`
-    those that it answers when there is news."""
+    """A connection to a node. `pending` holds the calls that await a response, oldest first, and `watching`
+    holds the long polls."""
 
     def __init__(self, config: DiallerConfig, listener: Listener, life: Life) -> None:
         session = ClientSession(config, os.urandom(32))
@@ -82,15 +82,15 @@ class NodeConnection(Connection[DiallerEvent]):
         self._owed_since = 0.0
         self._owes = False
         self._written = 0
-        """Bytes that the transport was given."""
+        """Bytes handed to the transport."""
         self._arrived = 0
-        """How many of them had arrived when it was last looked."""
+        """How many of them the peer had acknowledged at the last check."""
         self._asked: int | None = None
-        """How many had been written when it was first looked since the node said something."""
+        """The value of `_written` at the first check since the node last responded."""
 
     @property
     def welcome(self) -> Welcome | None:
-        """What the node said of itself; None before the handshake is done."""
+        """The node's handshake message; None until the handshake is done."""
         return self._session.welcome
 
     @property
@@ -100,19 +100,19 @@ class NodeConnection(Connection[DiallerEvent]):
         return welcome.node_id if welcome else ""
 
     def calls(self) -> list[Call]:
-        """All that have no answer yet."""
+        """All calls that await a response."""
         return [*self.pending.values(), *self.watching.values()]
 
     def quiet_s(self, now: float) -> float:
-        """For how long somebody has waited for news here while the node said nothing at all."""
+        """How long long polls have waited here without any message from the node."""
         return now - self._owed_since if self.watching else 0.0
 
     def silence_s(self, now: float) -> float:
-        """For how long the node has owed an answer and said nothing at all.
+        """How long the node has owed a response without sending anything.
 
-        It cannot answer what has not arrived, and over a slow line a large append takes longer than a node
-        may be silent. So that is no silence, as long as more of it arrives. What is written later does not
-        count: the machine of a node that hangs takes that too.
+        A large append on a slow link can take longer to arrive than a node may stay silent, so time in
+        which its bytes keep arriving does not count. Bytes written later are ignored, because the kernel of
+        a hung node accepts them too.
         """
         if not self._owes:
             return 0.0
@@ -125,7 +125,7 @@ class NodeConnection(Connection[DiallerEvent]):
         return now - self._owed_since
 
     def send(self, call: Call) -> None:
-        """Send a call with whatever else is sent in this turn of the loop."""
+        """Send a call together with the others of this loop iteration."""
         if call.waits:
             if not self._owes and not self.watching:
                 self._owed_since = self._loop.time()
@@ -139,17 +139,17 @@ class NodeConnection(Connection[DiallerEvent]):
             self.schedule_flush()
 
     def take(self, id_: int) -> Call | None:
-        """The call of this id, which is this connection's no longer."""
+        """Remove and return the call with this id."""
         return self.pending.pop(id_, None) or self.watching.pop(id_, None)
 
     def withdraw(self, call: Call) -> None:
-        """The call is no longer this connection's; an answer that still comes is dropped."""
+        """Remove a call. A response that still arrives for it is dropped."""
         self.take(call.id)
         if not call.sent_at and call in self._outgoing:
             self._outgoing.remove(call)
 
     def drop(self, error: Exception | None = None) -> None:
-        """End the connection at once. `error` is what `lost` will be told."""
+        """Close the connection at once. `lost` receives `error`."""
         self._why = self._why or error or ConnectionAbortedError("closed by this client")
         super().drop()
 
@@ -184,7 +184,7 @@ class NodeConnection(Connection[DiallerEvent]):
         super().flush()
 
     def fail(self, error: ProtocolError) -> None:
-        """Tell the node why, and end the connection at once: its calls do not wait for that to arrive."""
+        """Send the node the reason, and close the connection without waiting for it to arrive."""
         if not self.closing:
             self._session.refuse(error)
             super().flush()
@@ -198,7 +198,7 @@ class NodeConnection(Connection[DiallerEvent]):
     # -- within
 
     def _unacknowledged(self) -> int:
-        """Bytes that the kernel has and the node's machine has not; 0 where the system does not say."""
+        """Sent bytes that the peer's kernel has not acknowledged; 0 if the system does not report them."""
         if sys.platform != "linux" or self._transport is None:
             return 0
         connected = self._transport.get_extra_info("socket")
@@ -214,13 +214,13 @@ class NodeConnection(Connection[DiallerEvent]):
         request = self._session.request
         for call in calls:
             if call.future.done():
-                continue  # its caller was cancelled: what was not sent does not happen
+                continue  # cancelled before it was sent, so it has no effect
             left_ms = int((call.deadline - now) * 1000)
             try:
-                # The node answers a little before our own deadline: it knows better what happened.
+                # The node times out slightly earlier than we do, because it knows better what happened.
                 request(call.id, max(1, left_ms - min(_GRACE_MS, left_ms // 10)), call.request)
                 call.sent_at = now
-            except Exception as error:  # whatever is wrong with one call, the others are sent
+            except Exception as error:  # one invalid call must not stop the others
                 self.take(call.id)
                 self._listener.refused(self, call, _refusal(error))
 

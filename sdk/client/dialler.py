@@ -1,7 +1,7 @@
-"""Keeps one connection to every node: dials, and dials again when it has ended.
+"""Keeps one connection to every node, and redials when one closes.
 
-How that goes is the same as between nodes (`cluster.sockets.dialling`); only the first answer may take
-longer, since clients may be far away.
+Dialling works as between nodes (`cluster.sockets.dialling`), but with a longer timeout, because clients may
+be far away.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ CONNECT_TIMEOUT_S = 5.0
 
 
 class Dialler:
-    """Dials addresses until it is closed. `failures` tells why each address cannot be reached now;
-    `on_failure` is called for each new one."""
+    """Dials addresses until it is closed. `failures` has the reason why each address is unreachable, and
+    `on_failure` is called for each new failure."""
 
     def __init__(
         self,
@@ -30,7 +30,7 @@ class Dialler:
         on_failure: Callable[[], None],
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        """`tls`: for each connection; None: nothing is encrypted."""
+        """`tls`: the context for every connection; None for plain TCP."""
         self.config = config
         self.listener = listener
         self._on_failure = on_failure
@@ -39,13 +39,13 @@ class Dialler:
         self.failures: dict[Address, Exception] = {}
 
     def dial(self, addresses: Iterable[Address]) -> None:
-        """Keep a connection to each of these too."""
+        """Keep a connection to each of these addresses too."""
         for address in addresses:
             if address not in self._lines:
                 self._lines[address] = _Line(self, address)
 
     def dial_members(self, addresses: Mapping[str, Address]) -> None:
-        """Dial the members that are not connected yet, under whatever address."""
+        """Dial the members that are not yet connected under any address."""
         connected = {line.node_id for line in self._lines.values()}
         self.dial(address for node_id, address in addresses.items() if node_id not in connected)
 
@@ -55,14 +55,14 @@ class Dialler:
         return line is not None and bool(line.node_id)
 
     async def close(self) -> None:
-        """End every connection and stop dialling."""
+        """Close every connection and stop dialling."""
         await asyncio.gather(*[line.close() for line in self._lines.values()])
         self._lines.clear()
 
     # -- called by lines
 
     def failed(self, address: Address, why: Exception) -> None:
-        """An attempt came to nothing, or a connection has ended."""
+        """Record that an attempt failed or a connection closed."""
         self.failures[address] = why
         if isinstance(why, AlreadyConnected):
             self._lines.pop(address, None)
@@ -86,12 +86,12 @@ class _Line:
 
     @property
     def node_id(self) -> str:
-        """The node that is connected, or nothing."""
+        """The connected node's id; empty if there is none."""
         connection = self._dialling.trying
         return connection.node_id if connection is not None else ""
 
     async def close(self) -> None:
-        """Hang up and dial no more; the socket is closed afterwards."""
+        """Disconnect and stop dialling. Returns when the socket is closed."""
         self._closed = True
         await self._dialling.stop()
         if self._dialling.trying is not None:

@@ -1,8 +1,8 @@
-"""Carries calls to the nodes that can answer them, again and again until the deadline.
+"""Sends calls to the nodes that can serve them, and retries until the deadline.
 
-Everything happens in callbacks of one event loop: a call costs a future and a place in two
-dictionaries, no task and no timer of its own. One timer for all (`_sweep`) ends what is late, sends
-again what waits, and asks who leads what (`watch`).
+Everything runs in callbacks of one event loop. A call costs a future and two dictionary entries, but no
+task or timer. One shared timer (`_sweep`) expires late calls, resends waiting ones, and refreshes the
+leaders (`monitor`).
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from allsource.cluster.protocol.requests import ClusterView, Request, Result
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotOwner
 
 SWEEP_S = 0.02
-"""How exact deadlines and waits are."""
+"""The accuracy of deadlines and retry delays."""
 WATCHED_S = 0.25
-"""The same for calls that wait for news: there may be ten thousand of them."""
+"""The same for long polls, of which there may be ten thousand."""
 
 _PARTITIONS_MAX = 65_536
 _HINTS_MAX = 3
 
 
 class Dispatcher:
-    """See the module's page. `on_members` is told the addresses of all members when a node tells them.
-    `shut_out`: why no node talks to this client, if they refuse it for good."""
+    """Routes and retries calls. `on_members` receives the members' addresses whenever a node reports them.
+    `shut_out` returns the reason if every node rejects this client permanently."""
 
     def __init__(
         self,
@@ -56,10 +56,10 @@ class Dispatcher:
         self._ids = 0
         self._timer: asyncio.TimerHandle | None = None
         self._news_from: dict[int, NodeConnection] = {}
-        """Who told news of a partition last. It is asked again: another replica may be cut off, and would
-        let the next call wait before it says so."""
+        """The replica that served each partition's last long poll. It gets the next one too, because
+        another replica may be cut off and would wait before it reports that."""
         self._watched_at = 0.0
-        """When the calls that wait for news were looked at last."""
+        """When the long polls were last checked."""
         self._closed = False
         self._refusal: ConnectionRefused | None = None
 
@@ -93,7 +93,8 @@ class Dispatcher:
     def start(
         self, request: Request, partition: int, timeout_s: float, size: int, *, local: bool = False
     ) -> Call:
-        """Send a call that has entered the gate. Its `future` gets the result or an `AllsourceError`."""
+        """Send a call that the in-flight limit has admitted. Its `future` gets the result or an
+        `AllsourceError`."""
         self._watch.is_used = True
         call = self._new_call(request, partition, timeout_s, size, local)
         if self._closed:
@@ -103,8 +104,8 @@ class Dispatcher:
         return call
 
     def watch(self, request: Request, partition: int, timeout_s: float, *, is_live: bool) -> Call:
-        """Send a read that waits for news, or the one before it, which only looks. It is no load, and needs
-        no room at the gate. `is_live`: nothing is there yet, as far as is known."""
+        """Send a subscription's read, which does not count against the in-flight limit. `is_live`: the
+        subscription has caught up, as far as is known."""
         self.gate.watching += 1
         call = self._new_call(request, partition, timeout_s, 0, True)
         call.waits = True
@@ -116,7 +117,7 @@ class Dispatcher:
         return call
 
     def ask(self, connection: NodeConnection, request: Request, timeout_s: float) -> Call:
-        """Ask this very node a question of our own. It is sent nowhere else and waits for no room."""
+        """Send an internal request to exactly this node, bypassing the in-flight limit."""
         self.gate.calls += 1
         call = self._new_call(request, -1, timeout_s, 0, False)
         call.pinned = True
@@ -135,25 +136,25 @@ class Dispatcher:
         if call.waits and not call.attempts:
             connection = self._teller(call)
         elif call.local:
-            connection = self.routes.reconciler(call.partition)
+            connection = self.routes.replica(call.partition)
         else:
-            connection = self.routes.leader(call.partition) or self.routes.reconciler(call.partition)
+            connection = self.routes.leader(call.partition) or self.routes.replica(call.partition)
         if connection is None:
             self._wait(call)
         else:
             self._hand_to(connection, call)
 
     def _teller(self, call: Call) -> NodeConnection | None:
-        """Whom to ask for news: the owner for what is appended next, for followers hear of it some
-        milliseconds later; but for what is stored another one, since the owner has enough to do."""
+        """Choose the node for a subscription's read: the leader for new events, because followers learn of
+        them some milliseconds later, and a follower for stored events, to spare the leader."""
         partition = call.partition
         owner = self.routes.leader(partition) if call.is_live else None
         if owner is not None and owner.node_id not in self.routes.silent:
             return owner
-        last, keepers = self._news_from.get(partition), self.routes.keepers
-        if last is not None and partition < len(keepers) and last in keepers[partition]:
+        last, replicas = self._news_from.get(partition), self.routes.replicas
+        if last is not None and partition < len(replicas) and last in replicas[partition]:
             return last
-        return self.routes.reconciler(partition)
+        return self.routes.replica(partition)
 
     @staticmethod
     def _hand_to(connection: NodeConnection, call: Call) -> None:
@@ -164,7 +165,7 @@ class Dispatcher:
         connection = self.routes.other({avoid} if call.refused_by is None else {avoid, *call.refused_by})
         call.attempts += 1
         if connection is None or call.attempts > 2 * len(self.routes.open):
-            self._wait(call)  # everybody passes it on: an election is under way
+            self._wait(call)  # every node redirects it: an election is in progress
         else:
             self._hand_to(connection, call)
 
@@ -210,7 +211,7 @@ class Dispatcher:
         for id_, outcome in results:
             call = pending.pop(id_, None) or connection.watching.pop(id_, None)
             if call is None:
-                continue  # its deadline has ended it, or it was sent elsewhere meanwhile
+                continue  # it has expired, or was sent elsewhere
             if type(outcome) is call.answer:
                 if call.waits:
                     self._news_from[call.partition] = connection
@@ -218,7 +219,7 @@ class Dispatcher:
             elif isinstance(outcome, AllsourceError):
                 self._failed(call, outcome, connection)
             else:
-                pending[id_] = call  # goes with the connection, as unanswered
+                pending[id_] = call  # retried with the connection's other unanswered calls
                 name = type(call.request).__name__
                 raise ProtocolError("malformed", f"a {name} was answered by a {type(outcome).__name__}")
 
@@ -266,12 +267,12 @@ class Dispatcher:
                 self._send(call)
                 return
         if call.refused_by and call.refused_by >= self.routes.open.keys() and not call.may_have_happened:
-            self._settle(call, error)  # no node sees a majority: waiting would not change it soon
+            self._settle(call, error)  # no node has a quorum, so a retry would not succeed soon
             return
         self._send_elsewhere(call, node_id)
 
     def take_over(self, connection: NodeConnection, calls: Iterable[Call]) -> None:
-        """These calls will get no answer from this connection: send them elsewhere, same ids."""
+        """Resend these calls elsewhere with the same ids, because this connection will not answer them."""
         for call in list(calls):
             connection.withdraw(call)
             call.lose_attempt()
@@ -281,13 +282,13 @@ class Dispatcher:
                 self._send_elsewhere(call, connection.node_id)
 
     def learn_view(self, view: ClusterView) -> None:
-        """A node says who leads what. Calls that a former owner has not answered go to the new one.
+        """Apply a node's view of the leaders, and resend the calls that a former leader has not answered.
 
-        Calls at other nodes stay: a node that never led the partition has passed the call on and will
-        answer it. And a first owner is not a new one: to learn of it is no reason to send anything twice.
+        Calls at other nodes stay there, because those nodes forward them and will respond. Learning a
+        partition's first leader is not a change, and resends nothing.
         """
         members = members_in(view.value)
-        if not members.items() <= self.map.addresses.items():  # somebody has joined since
+        if not members.items() <= self.map.addresses.items():  # a member has joined
             self.map.addresses.update(members)
             self._on_members(members)
         changed = self.map.learn_view(view.value)
@@ -301,8 +302,8 @@ class Dispatcher:
         self._retry_all()
 
     def leave_silent(self) -> None:
-        """Take away from silent nodes what others can do: local reads, and calls whose owner answers (they
-        were sent to the silent node to be passed on, before the owner was known or connected)."""
+        """Move calls away from silent nodes where another node can serve them: local reads, and calls that
+        were sent there for forwarding before their leader was known or connected."""
         routes = self.routes
         answering = len(routes.open) > len(routes.silent)
         for node_id in routes.silent:
@@ -364,7 +365,7 @@ class Dispatcher:
                 self._send(call)
 
     def close(self) -> None:
-        """End every call: unknown if it may have happened, else refused."""
+        """Fail every call: with `OutcomeUnknown` if it may have committed, otherwise with a rejection."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -378,5 +379,5 @@ class Dispatcher:
 
 
 def _over(calls: Iterable[Call], now: float) -> list[Call]:
-    """Those whose time is up, or whose caller was cancelled."""
+    """The calls that have timed out or were cancelled."""
     return [call for call in calls if call.deadline <= now or call.future.done()]

@@ -1,10 +1,8 @@
-"""What a call of the client can raise, and the errors that only a client can meet.
+"""The errors that only a client raises. `storage.model.errors` has the rest of the hierarchy.
 
-Every call ends in one of three ways: it returns (committed, or read), it raises a `Rejected` (it surely
-had no effect; the class says whether to change the request or to try again later), or it raises
-`OutcomeUnknown` (an append that may have happened: appending the same events again, with the same ids,
-is safe and tells). Reads have no effect, so they never end unknown. `storage.model.errors` draws the
-family.
+A call has three possible outcomes. It returns; it raises a `Rejected`, which means that it had no effect;
+or it raises `OutcomeUnknown`, which means that an append may have committed and can safely be repeated with
+the same event ids. Reads never raise `OutcomeUnknown`.
 """
 
 from __future__ import annotations
@@ -13,21 +11,21 @@ from allsource.storage.model.errors import Rejected, Unavailable
 
 
 class ConnectionRefused(Rejected):
-    """The cluster will not talk to this client (wrong secret, wrong cluster, other protocol version).
+    """The cluster rejects this client: wrong secret, wrong cluster, or an incompatible protocol version.
 
-    `details["reason"]` is the protocol's code for it; trying again unchanged will fail again.
+    `details["reason"]` is the protocol's error code. A retry without a change fails again.
     """
 
     code = "connection_refused"
 
 
 class ClientClosed(Unavailable):
-    """This client is closed, or was never open: no call of it will succeed any more."""
+    """The client is closed or was never opened, so none of its calls can succeed."""
 
     code = "client_closed"
 
 
 class UnreadableAnswer(Unavailable):
-    """A node answered a read with bytes that are not events; its connection was closed."""
+    """A node's response to a read did not contain valid events. The connection was closed."""
 
     code = "unreadable_answer"

@@ -1,7 +1,7 @@
-"""What subscriptions of a client stand on: local reads that wait for news, answered by any replica.
+"""The source of a client's subscriptions: long polls that any replica can serve.
 
-A replica may be a little behind the one that answered before. What it does not have yet it waits for, so a
-subscription never goes back; and when a node dies, the same read goes to another one.
+A replica that lags waits until it has the requested events, so a subscription never goes backward. When a
+node fails, the same read goes to another one.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from allsource.storage.model.history import Lineage
 from allsource.storage.model.subscriptions import TYPES_MAX, Selection, Span, Track
 
 WAIT_S = 30.0
-"""How long a node may wait for news before it says that there is none."""
+"""The timeout of a long poll."""
 
 
 class Reader(Protocol):
-    """The part of a `Client` that finds where to begin."""
+    """The methods of `Client` that find a subscription's starting point."""
 
     async def read_stream(
         self, stream: str, *, from_version: int | None = None, limit: int = 100, token: str = ""
@@ -47,19 +47,19 @@ class Reader(Protocol):
 
 
 class ClientFeed:
-    """The spans that a cluster's nodes have (`storage.subscriptions.Feed`). `dispatcher`: that of the client,
-    which raises `Unavailable` when the client is closed. `prefix`: of the streams that are followed; a user
-    may have no right to look at others."""
+    """A `storage.subscriptions.Feed` over a cluster. `dispatcher` returns the client's dispatcher, and
+    raises `Unavailable` if the client is closed. `prefix` limits all reads to the subscribed streams,
+    because the user may not be allowed to read others."""
 
     def __init__(self, dispatcher: Callable[[], Dispatcher], reader: Reader, prefix: str = "") -> None:
         self._dispatcher = dispatcher
         self._reader = reader
         self._prefix = prefix
         self._at_end: set[Track] = set()
-        """Tracks on which there was nothing further."""
+        """The tracks that have caught up."""
 
     def among(self, prefix: str) -> ClientFeed:
-        """The same for who follows streams with this prefix alone."""
+        """Return a feed for the streams with this prefix."""
         return ClientFeed(self._dispatcher, self._reader, prefix)
 
     @property
@@ -86,7 +86,7 @@ class ClientFeed:
         except NotFound:
             return Span(first, first, 0, [])
         finally:
-            call.future.cancel()  # whoever asked is gone: do not ask another node
+            call.future.cancel()  # the caller is gone, so do not retry at another node
         span = span_of(page, events_of(page, call), first, selection)
         if span.reaches_the_end:
             self._at_end.add(track)
@@ -95,19 +95,19 @@ class ClientFeed:
         return span
 
     async def newest(self, track: Track) -> int:
-        """One look past every number tells how many there are."""
+        """A read past the end returns the newest number."""
         return (await self._look(track, NUMBER_MAX))[0]
 
     async def lineage(self, track: Track, known: Lineage = ()) -> Lineage:
         return await lineage_from(partial(self._look, track, NUMBER_MAX), track, known)
 
     async def time_at(self, track: Track, number: int) -> int:
-        """Of a partition: when the first event from there on was appended that has the prefix."""
+        """For a partition: the time of the first event with the prefix at or after this number."""
         _, events = await self._look(track, number)
         return events[0].timestamp_us if events else NUMBER_MAX
 
     async def _look(self, track: Track, number: int, token: str = "") -> tuple[int, list[Event]]:
-        """The number of the track's newest event, and the event of this number."""
+        """The number of the track's newest event, and the event with this number."""
         reader = self._reader
         if track.kind == "stream":
             try:

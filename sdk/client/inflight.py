@@ -1,7 +1,7 @@
-"""Back-pressure: how many calls, and how many bytes of them, may be on their way at once.
+"""Backpressure: bounds the number and size of the calls in flight.
 
-Without a bound, a fast producer would fill its own memory with calls that wait for a slow cluster, and each
-of them would time out before it was sent.
+Without a bound, a fast producer would fill its memory with calls for a slow cluster, and each would time
+out before it was sent.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from allsource.storage.model.errors import QueueFull
 
 
 class _Place(NamedTuple):
-    """One who waits for room."""
+    """A call that waits to be admitted."""
 
     turn: asyncio.Future[None]
     size: int
@@ -22,19 +22,19 @@ class _Place(NamedTuple):
 
 
 class InflightLimit:
-    """Lets calls in while there is room, then in the order in which they came."""
+    """Admits calls while there is capacity, and otherwise in order of arrival."""
 
     def __init__(self, calls_max: int, bytes_max: int) -> None:
         self.calls = 0
         self.bytes = 0
         self.watching = 0
-        """Calls that wait for news. They are no load, and take no room."""
+        """The number of long polls, which do not count against the limit."""
         self._calls_max = calls_max
         self._bytes_max = bytes_max
         self._waiting: deque[_Place] = deque()
 
     def try_enter(self, size: int) -> bool:
-        """Enter at once if there is room and nobody waits."""
+        """Admit a call at once if there is capacity and no other call waits."""
         if self._waiting or not self._has_room(size):
             return False
         self.calls += 1
@@ -42,14 +42,14 @@ class InflightLimit:
         return True
 
     async def enter(self, size: int, deadline: float) -> None:
-        """Wait for room; raises `QueueFull` at `deadline` (see `expire`)."""
+        """Wait for capacity. Raises `QueueFull` at `deadline` (see `expire`)."""
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append(_Place(turn, size, deadline))
         try:
             await turn
         except asyncio.CancelledError:
             if turn.done() and not turn.cancelled() and turn.exception() is None:
-                self.leave(size)  # let in and cancelled in the same turn of the loop
+                self.leave(size)  # admitted and cancelled in the same loop iteration
             raise
 
     def leave(self, size: int) -> None:
@@ -67,11 +67,11 @@ class InflightLimit:
                 turn.set_result(None)
 
     def expire(self, now: float) -> None:
-        """Refuse those who have waited until their deadline."""
+        """Reject the calls that have waited until their deadline."""
         late = [place.turn for place in self._waiting if place.deadline <= now and not place.turn.done()]
         for turn in late:
             turn.set_exception(
-                QueueFull("too many calls of this client are on their way; this one was never sent")
+                QueueFull("too many calls of this client are in flight; this one was not sent")
             )
 
     def _has_room(self, size: int) -> bool:

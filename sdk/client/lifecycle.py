@@ -65,10 +65,10 @@ class ClientLife:
         self._dialler: Dialler | None = None
 
     async def open(self) -> None:
-        """Connect to at least one node; once in a client's life.
+        """Connect to at least one node. A client can be opened only once.
 
-        Raises `ConnectionRefused` (wrong secret, wrong cluster, two clusters) at once, and `Unavailable`
-        with each address's reason when none can be reached within the timeout.
+        Raises `ConnectionRefused` at once for a wrong secret, a wrong cluster or two clusters. Raises
+        `Unavailable`, with the reason for each address, if no node is reachable within the timeout.
         """
         if self._dispatcher is not None:
             raise InvalidRequest("a client is opened once; make a new one to connect again")
@@ -89,12 +89,13 @@ class ClientLife:
             await connect_to_one(self._seeds, dialler, dispatcher.connected, news, self._timeout_s)
             if not self._cluster.is_given:
                 await compare_seeds(self._seeds, dialler, news)
-        except BaseException:  # cancelled too: nobody will call `close`
+        except BaseException:  # also on cancellation, after which nobody would call `close`
             await self.close()
             raise
 
     async def close(self) -> None:
-        """Close every connection. Calls under way end as refused, or as unknown if they were sent."""
+        """Close every connection. Calls in flight are rejected, or raise `OutcomeUnknown` if they were
+        sent."""
         if self._dispatcher is not None:
             self._dispatcher.close()
         if self._dialler is not None:
@@ -118,7 +119,7 @@ class ClientLife:
         return dispatcher.start(request, partition, timeout_s=wait_s, size=_READ_ROOM, local=local)
 
     async def _wait_for_room(self, size: int, wait_s: float) -> float:
-        """Wait at the gate; what is left of `wait_s`, in seconds."""
+        """Wait for the in-flight limit, and return what is left of `wait_s`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + wait_s
         await self._gate.enter(size, deadline)

@@ -1,4 +1,4 @@
-"""A thread that runs an event loop for all other threads, and ends without leaving one of them waiting."""
+"""A thread that runs an event loop for other threads, and stops without leaving any of them blocked."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ class LoopThread:
     """The thread of one client, or repository: started once, stopped once."""
 
     def __init__(self, called: str = "client") -> None:
-        """`called`: for messages, what it is that people open and close."""
+        """`called`: the name of the object that users open and close, for messages."""
         self._called = called
         self._life = threading.RLock()
-        """Held to hand the loop a call and to take the loop away, so that no call is handed to a loop that
-        will not run any more. The garbage collector may stop a thread while its caller holds it."""
+        """Held while a call is submitted and while the loop is removed, so that no call goes to a stopped
+        loop. It is reentrant because the garbage collector may stop the thread while a caller holds it."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
         self._process = os.getpid()
 
     def start(self) -> None:
-        """Raises `InvalidRequest` the second time."""
+        """Start the thread. Raises `InvalidRequest` the second time."""
         with self._life:
             if self._thread is not None:
                 raise InvalidRequest(f"a {self._called} is opened once; make a new one to open it again")
@@ -39,9 +39,9 @@ class LoopThread:
             self._thread.start()
 
     def stop(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run `last`, then end the thread, unless that has been done or is for a parent process to do.
+        """Run `last` and stop the thread, unless it is already stopped or belongs to a parent process.
 
-        Other threads may wait meanwhile.
+        Other threads may be waiting for calls meanwhile.
         """
         if self._is_left_behind:
             return
@@ -56,7 +56,7 @@ class LoopThread:
         self._thread.join()
 
     def wait(self, call: Coroutine[Any, Any, _T]) -> _T:
-        """What the call returns or raises; `Unavailable` before `start` and after `stop`."""
+        """Run a call and wait for its result. Raises `Unavailable` before `start` and after `stop`."""
         future = self._begin(call)
         try:
             return future.result()
@@ -67,7 +67,7 @@ class LoopThread:
             raise
 
     async def answer(self, call: Coroutine[Any, Any, _T]) -> _T:
-        """The same for a coroutine of another event loop. If it is cancelled, so is the call."""
+        """Like `wait`, for a coroutine of another event loop. Cancelling it cancels the call."""
         future = asyncio.wrap_future(self._begin(call))
         try:
             await asyncio.wait((future,))
@@ -80,11 +80,11 @@ class LoopThread:
 
     @property
     def _is_left_behind(self) -> bool:
-        """Whether this process was forked from the one that started the thread: here there is none."""
+        """Whether this process was forked after the thread started, and so has no such thread."""
         return self._thread is not None and self._process != os.getpid()
 
     def _begin(self, call: Coroutine[Any, Any, _T]) -> Future[_T]:
-        if self._is_left_behind:  # nobody may ever release the lock here either
+        if self._is_left_behind:  # the lock may also be held forever in this process
             call.close()
             raise InvalidRequest(
                 f"this {self._called} was opened before the process forked, and works in the parent alone: "
@@ -101,15 +101,15 @@ class LoopThread:
             return asyncio.run_coroutine_threadsafe(call, self._loop)
 
     def each(self, found: AsyncGenerator[_T, None], at_once: int) -> Iterator[_T]:
-        """Hand over what is found in handfuls: a switch of threads costs more than an event.
+        """Iterate in batches, because a thread switch costs more than an event.
 
-        Whoever leaves early waits for nothing: it may be the garbage collector, in the loop's own thread.
+        Closing the iterator does not block: the garbage collector may do it in the loop's own thread.
         """
         try:
             while handful := self.wait(_handful(found, at_once)):
                 yield from handful
         finally:
-            with suppress(AllsourceError):  # closed with the loop, or the parent's
+            with suppress(AllsourceError):  # the loop is closed, or belongs to the parent process
                 self._begin(found.aclose())
 
 
@@ -126,7 +126,7 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
     try:
         loop.run_forever()
         tasks = asyncio.all_tasks(loop)
-        for task in tasks:  # calls that came in as the client was closed: their threads wait for an end
+        for task in tasks:  # calls that arrived during the close still have waiting threads
             task.cancel()
         if tasks:
             loop.run_until_complete(asyncio.gather(*tasks, return_exceptions=True))

@@ -1,9 +1,8 @@
-"""Keeps the client's picture of the cluster fresh: asks who leads what, and notices silent nodes.
+"""Refreshes the client's map of leaders, and detects silent nodes.
 
-A process that is killed closes its connections. One that is merely stopped, or behind a cut cable, does
-not: calls that were sent to it would wait until their deadlines while another node has long taken over. So
-a node that owes answers and says nothing is asked a question. While it stays silent, the others are asked
-who leads now, and reads that any replica can answer go to them.
+A killed process closes its connections, but a paused or unreachable one does not, and its calls would wait
+until their deadlines after another node has taken over. So a node that owes responses and sends nothing is
+probed. While it stays silent, the other nodes are asked for the current leaders, and get its local reads.
 """
 
 from __future__ import annotations
@@ -18,21 +17,21 @@ from allsource.client.routes import Routes
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster, Ping, Pong, Request
 
 SILENT_S = 0.25
-"""How long a node may owe answers and say nothing before it counts as silent."""
+"""A node that owes responses counts as silent after this long without a message."""
 QUIET_S = 1.0
-"""A node from which only news is waited for is asked for a sign of life after this long."""
+"""A node that has only long polls is pinged after this long."""
 DEAD_S = 3.0
-"""A connection that is silent for this long is closed and dialled again."""
+"""A connection that is silent for this long is closed and redialled."""
 
 _LOOK_EVERY_S = 2.0
 _LOOK_SELDOM_S = 30.0
-"""How often to look at the map while only news is waited for."""
+"""The refresh interval while the client has only long polls."""
 _LOOK_SOON_S = 0.05
 _LOOK_TIMEOUT_S = 0.5
 
 
 class Dispatching(Protocol):
-    """What the watch needs of the dispatcher."""
+    """The methods of the dispatcher that the monitor uses."""
 
     def ask(self, connection: NodeConnection, request: Request, timeout_s: float) -> Call: ...
     def leave_silent(self) -> None: ...
@@ -40,7 +39,8 @@ class Dispatching(Protocol):
 
 
 class ClusterMonitor:
-    """See the module's page. `tick` comes every few hundredths of a second while calls are under way."""
+    """Refreshes the map and probes silent nodes. `tick` is called every few hundredths of a second while
+    calls are in flight."""
 
     def __init__(self, routes: Routes, desk: Dispatching) -> None:
         self._routes = routes
@@ -50,20 +50,20 @@ class ClusterMonitor:
         self._look_at = 0.0
         self._asked: set[str] = set()
         self.is_used = False
-        """Whether anything but news was asked for since the last look at the map."""
+        """Whether there was any call other than a long poll since the last refresh."""
 
     def look_now(self) -> None:
-        """Ask for the map at once, unless that has been done."""
+        """Refresh the map now, unless a refresh is in flight."""
         self._look_at = 0.0
         if not self._asked:
             self._look(self._loop.time())
 
     def look_soon(self) -> None:
-        """Something has changed: ask for the map within a few hundredths of a second."""
+        """Refresh the map within a few hundredths of a second."""
         self._look_at = min(self._look_at, self._looked_at + _LOOK_SOON_S)
 
     def tick(self, now: float) -> None:
-        """Let time pass."""
+        """Do whatever is due."""
         self._watch_silence(now)
         if self.is_used or any(one.pending for one in self._routes.open.values()):
             self._look_at = min(self._look_at, self._looked_at + _LOOK_EVERY_S)
@@ -84,7 +84,7 @@ class ClusterMonitor:
         call.future.add_done_callback(partial(self._told, node_id))
 
     def _ping(self, connection: NodeConnection) -> None:
-        """Have the node say anything, if it can."""
+        """Ask the node for any response."""
         node_id = connection.node_id
         self._asked.add(node_id)
         call = self._desk.ask(connection, Ping(), _LOOK_TIMEOUT_S)
@@ -93,7 +93,7 @@ class ClusterMonitor:
     def _heard(self, node_id: str, answer: asyncio.Future[Pong]) -> None:
         self._asked.discard(node_id)
         if not answer.cancelled():
-            answer.exception()  # a node that does not answer is silent by then, and dealt with
+            answer.exception()  # a node that does not respond is already treated as silent
 
     def _told(self, node_id: str, answer: asyncio.Future[ClusterView]) -> None:
         self._asked.discard(node_id)
@@ -113,7 +113,7 @@ class ClusterMonitor:
             self._routes.relink()
         quiet = {node for node, c in self._routes.open.items() if c.quiet_s(now) > QUIET_S}
         for node in fresh - self._asked:
-            self._ask(self._routes.open[node])  # a sign of life is enough
+            self._ask(self._routes.open[node])  # any response will do
         for node in quiet - self._asked:
             self._ping(self._routes.open[node])
         if silent:

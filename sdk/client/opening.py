@@ -1,8 +1,8 @@
-"""How a client opens: it waits for the first node, and knows when waiting has no point.
+"""Opens a client: waits for the first node, and fails early where waiting cannot help.
 
-A node that is down may come up, so the client waits for it until its time is over. A node that answers and
-refuses this client (wrong secret, another cluster) will refuse it later too, and so will what is no node at
-all. Then the caller is told why at once, and not that something timed out.
+A node that is down may come up, so the client waits until its timeout. A node that rejects the client, or a
+server that is not a node, will do the same later. The caller then gets that reason at once instead of a
+timeout.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from allsource.cluster.protocol.frames import ProtocolError
 from allsource.storage.model.errors import AllsourceError, Unavailable
 
 OTHERS_S = 0.5
-"""How long other nodes have to accept the client when one has refused it for good: an operator may be
-changing their secret, node after node."""
+"""After one node has rejected the client, the others have this long to accept it, because an operator may
+be rotating the secret node by node."""
 
 COMPARE_S = 0.25
 """How long the other addresses have to answer after the first one, so that a client that is given nodes of
@@ -30,7 +30,7 @@ two clusters fails before its first call."""
 _LASTING = frozenset(
     ("frame_too_large", "malformed", "tls", "tls_needed", "version", "wrong_cluster", "wrong_secret")
 )
-"""The protocol's codes for refusals that last. Others may pass (too many connections, a timeout)."""
+"""The protocol's codes for permanent rejections. Others, such as too many connections, are temporary."""
 
 
 async def connect_to_one(
@@ -40,9 +40,9 @@ async def connect_to_one(
     news: asyncio.Event,
     timeout_s: float,
 ) -> None:
-    """Dial, and return when a node is connected; raises `ConnectionRefused` or `Unavailable`.
+    """Dial until one node is connected. Raises `ConnectionRefused` or `Unavailable`.
 
-    `news` is set whenever a node was connected or an address could not be reached.
+    `news` is set whenever a node connects or an address fails.
     """
     loop = asyncio.get_running_loop()
     end = loop.time() + timeout_s
@@ -84,8 +84,8 @@ def two_clusters(dialler: Dialler) -> ConnectionRefused | None:
 
 
 def shut_out(dialler: Dialler) -> AllsourceError | None:
-    """Why a client that was connected is let in no more: its token was taken out, for instance. None if any
-    node may yet let it in."""
+    """Why every node now rejects a client that was connected, for example a revoked token. None if some
+    node may still accept it."""
     tried = [address for address, why in dialler.failures.items() if not isinstance(why, AlreadyConnected)]
     if not tried or not all(_lasting(dialler.failures[address]) for address in tried):
         return None

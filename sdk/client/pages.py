@@ -1,4 +1,4 @@
-"""What reads return: events, and where to read on."""
+"""The results of reads: a page of events, and where the next page starts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from allsource.storage.model.events import Event
 
 @dataclass(frozen=True, slots=True)
 class StreamEvents:
-    """A page of a stream, in reading order. `next_from` is 0 when there is nothing further."""
+    """A page of a stream, in reading order. `next_from` is 0 if there is no next page."""
 
     info: StreamInfo
     events: list[Event]
@@ -24,8 +24,8 @@ class StreamEvents:
 
 @dataclass(frozen=True, slots=True)
 class TagEvents:
-    """A page of a tag in reading order, each event with its `tag_number`. `last_number` is the newest
-    event's when it was read: what an append may expect. `next_from` is 0 when there is nothing further."""
+    """A page of a tag, in reading order. `last_number` is the tag's newest number at the time of the read,
+    for `expected_tag`. `next_from` is 0 if there is no next page."""
 
     tag: str
     partition: int
@@ -36,8 +36,8 @@ class TagEvents:
 
 @dataclass(frozen=True, slots=True)
 class PartitionEvents:
-    """A page of a partition, by position. At its end, `next_from` is `last_position` + 1; of a page that
-    was read backward, it is 0 at the beginning."""
+    """A page of a partition, by position. At the end, `next_from` is `last_position` + 1. Reading backward,
+    it is 0 at the beginning."""
 
     partition: int
     events: list[Event]

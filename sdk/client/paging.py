@@ -1,8 +1,8 @@
-"""Reads that go on over many pages.
+"""Pagination for the client's iterators.
 
-The next page is asked for before the events of this one are handed out, and a scan reads several partitions
-at a time. A read ends where the end was when its first page was read, however much is appended meanwhile. A
-page that does not lead on ends it too: it would be asked for again for ever.
+The next page is requested before the current one is yielded, and a scan reads several partitions at once. A
+read stops at the end that its first page reported, whatever is appended meanwhile. A page that does not
+advance also stops it, because it would be requested forever.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ PAGES_AHEAD = 16
 
 
 class Brought(NamedTuple):
-    """A page, and the call that brought it."""
+    """A page, and the call that fetched it."""
 
     call: Call
     page: PartitionPage
 
 
 class _Asked(NamedTuple):
-    """A page that is on its way, the position from which it was asked for, and the partition's end as the
-    first page had it: 0 for that one."""
+    """A page in flight, its starting position, and the partition's end according to the first page (0 for
+    the first page itself)."""
 
     call: Call
     position: int
@@ -66,7 +66,7 @@ async def scan(
     first: ReadPartition,
     start: Callable[[ReadPartition], Awaitable[Call]],
 ) -> AsyncGenerator[Brought, None]:
-    """Every page of these partitions, each with the call that brought it; every read is like `first`."""
+    """Every page of these partitions, with its call. `first` is the template for every read."""
     todo = deque((partition, 1, 0) for partition in partitions())
     ahead: deque[_Asked] = deque()
     try:
@@ -99,20 +99,20 @@ async def events_of(
 async def without_calls(
     pages: AsyncGenerator[Brought, None],
 ) -> AsyncGenerator[PartitionPage, None]:
-    """The pages alone."""
+    """The pages without their calls."""
     async with aclosing(pages):
         async for call, found in pages:
             yield checked(found, call)
 
 
 def check_advance(low: int, high: int) -> None:
-    """A page that leads back would be read for ever."""
+    """Reject a page that does not advance, which would be read forever."""
     if low >= high:
-        raise UnreadableAnswer("a node answered a read with a page that does not lead on")
+        raise UnreadableAnswer("a node answered a read with a page that does not advance")
 
 
 def abandon(calls: Iterable[Call]) -> None:
-    """Nobody will look at these answers any more."""
+    """Cancel these calls and discard their results."""
     for call in calls:
         if not call.future.cancel() and not call.future.cancelled():
             call.future.exception()

@@ -30,10 +30,10 @@ class ClientStatistics(ClientLife):
         consistency: Consistency = "linearizable",
         timeout_s: float | None = None,
     ) -> list[StreamInfo]:
-        """Up to `limit` streams (None: all) whose names begin with `prefix` and lie behind `after`, in the
-        order of their names' UTF-8 bytes; of one partition, or of all.
+        """List up to `limit` streams (None: all) with this `prefix` that sort after `after`, of one
+        partition or of all. They are ordered by the UTF-8 bytes of their names.
 
-        `consistency` as in `read_stream`.
+        `consistency` is as in `read_stream`.
         """
         first = arguments.streams_list(prefix, after, limit, consistency=consistency)
         deadline = _Deadline(arguments.timeout(timeout_s, self._timeout_s))
@@ -52,7 +52,7 @@ class ClientStatistics(ClientLife):
         consistency: Consistency = "linearizable",
         timeout_s: float | None = None,
     ) -> PartitionStats:
-        """Figures of a partition and its streams. The nodes go over all of them, a page at a time."""
+        """Return statistics of a partition and its streams. The node scans them page by page."""
         asked = ReadStats(partition, local=arguments.is_local(consistency))
         deadline = _Deadline(arguments.timeout(timeout_s, self._timeout_s))
         arguments.check_partition(partition, self._open_dispatcher().map.partitions)
@@ -65,7 +65,7 @@ class ClientStatistics(ClientLife):
     async def _answers(
         self, questions: Sequence[ListStreams | ReadStats], deadline: _Deadline
     ) -> list[Any]:
-        """The answers to questions that are asked at the same time."""
+        """Send these requests concurrently and return their pages."""
         calls: list[Call] = []
         try:
             for one in questions:
@@ -79,7 +79,7 @@ class ClientStatistics(ClientLife):
 
 
 class _Deadline:
-    """When a call of several pages must have its answer."""
+    """The shared deadline of a call that reads several pages."""
 
     def __init__(self, wait_s: float) -> None:
         self._at = asyncio.get_running_loop().time() + wait_s
@@ -89,10 +89,10 @@ class _Deadline:
 
 
 def _check_page(asked: ListStreams | ReadStats, page: StreamsPage | StatsPage) -> None:
-    """One that leads back would be asked for again for ever."""
+    """Reject a page that does not advance, which would be requested forever."""
     leads_on = not page.next_after or page.next_after.encode() > asked.after.encode()
     if page.partition != asked.partition or not leads_on:
-        raise UnreadableAnswer("a node answered with a page of streams that does not lead on")
+        raise UnreadableAnswer("a node answered with a page of streams that does not advance")
 
 
 def _put_together(partition: int, pages: Sequence[StatsPage]) -> PartitionStats:

@@ -1,4 +1,4 @@
-"""From files to what a client needs for TLS."""
+"""Builds a client's TLS context from files."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from allsource.storage.model.errors import InvalidRequest
 
 
 def tls_context(ca: str | Path, cert: str | Path = "", key: str | Path = "") -> ssl.SSLContext:
-    """What `Client` takes as `tls`. `ca`: the authorities of the nodes' certificates (`tls.peer_ca` of the
-    cluster's file). `cert` and `key`: the client's own certificate, if it has one. All are files in PEM.
+    """Build the `tls` argument of `Client` from PEM files. `ca` is the CA of the nodes' certificates
+    (`tls.peer_ca` in the config file). `cert` and `key` are the optional client certificate.
 
     Raises `InvalidRequest`.
     """
@@ -19,7 +19,7 @@ def tls_context(ca: str | Path, cert: str | Path = "", key: str | Path = "") -> 
         context = trusting(Path(ca))
         if cert:
             context.load_cert_chain(cert, key or None)
-    except OSError as error:  # ssl's errors too; they do not name the file
+    except OSError as error:  # includes ssl's errors, which do not name the file
         names = ", ".join(str(one) for one in (ca, cert, key) if one)
         raise InvalidRequest(
             f"no certificates can be read from {names}: {error.strerror or error}"

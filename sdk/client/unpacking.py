@@ -1,9 +1,8 @@
-"""From a page as a node sent it to events: what its chunks claim is checked before any of them is unpacked.
+"""Unpacks the pages that nodes send, after checking the sizes that their chunks declare.
 
-A chunk may be compressed, and says how large it will be. A node, or whoever poses as one, may say anything:
-so a page is refused whose runs contradict themselves, or whose chunks claim more than chunks may, or more
-in all than a page. What a page becomes in memory is bounded by that, whatever came. Bytes that are not
-events end the read, and the connection that they came on.
+A response is untrusted input. A page is rejected if its runs are inconsistent, or if its chunks declare
+more than a chunk or a page may hold, which bounds the memory that it can take. Invalid bytes fail the read
+and close the connection.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.events import Event
 
 PAGE_RAW_MAX = 64 << 20
-"""Bytes that the chunks of one page may become. As large as a frame that a client takes; a node counts what
-it shows in the same way."""
+"""The maximum unpacked size of a page. It equals the client's frame limit, and nodes apply the same
+bound."""
 
 
 def stream_events(page: StreamPage, call: Call) -> StreamEvents:
@@ -55,7 +54,7 @@ def wanted_of(page: StreamPage | PartitionPage | TagPage, call: Call) -> list[Ev
 
 
 def info_of(page: StreamPage) -> StreamInfo:
-    """What a page says about its stream."""
+    """The stream metadata in a page."""
     return StreamInfo(page.stream, page.partition, page.current_version, page.created_us, page.updated_us)
 
 
@@ -64,12 +63,12 @@ def events_of(page: StreamPage | PartitionPage | TagPage, call: Call) -> list[Ev
     try:
         _check_runs(page.runs)
         return page.events()
-    except Exception as error:  # the bytes are a node's word: anything may be wrong with them
+    except Exception as error:  # untrusted bytes can be invalid in any way
         raise _unreadable(error, call) from error
 
 
 def checked(page: PartitionPage, call: Call) -> PartitionPage:
-    """The page, if it may be unpacked; raises `UnreadableAnswer`."""
+    """Return the page if it is safe to unpack. Raises `UnreadableAnswer`."""
     try:
         _check_runs(page.runs)
     except Corrupt as error:

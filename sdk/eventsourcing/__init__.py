@@ -1,38 +1,32 @@
-"""eventsourcing: persistence for applications that are written with the library `eventsourcing`.
+"""A persistence module for applications that use the `eventsourcing` library.
 
-One setting, and their events are in allsource::
+Two settings store their events in allsource::
 
     PERSISTENCE_MODULE=allsource.eventsourcing
     ALLSOURCE_URL=rocksdb:///var/lib/shop
 
-What lives here
-    factory       `AllsourceFactory`, which the library finds in this module, and its settings
-    recorders     the library's four recorders · `async_recorders`: the same for asyncio
-    subscription  an application's sequence as it grows, for both
-    context       what they do, in the event loop of the repository
-    sequences     the events of one context: streams, versions, numbers under its tag
-    mapping       stored events of the library as events of ours, and back
-    retrying      appends whose outcome is unknown · `errors`: what ours are called there
-    sharing       one open repository for all recorders of a process, and the thread of its event loop
-    library       what differs between the library's versions
+factory       `AllsourceFactory`, which the library finds in this module, and its settings
+recorders     the library's four recorders; async_recorders has them for asyncio
+subscription  subscriptions to an application's sequence
+context       the recorders' operations, which run in the repository's event loop
+sequences     maps a context's events to streams, versions and tag numbers
+mapping       converts between the library's stored events and ours
+retrying      retries appends whose outcome is unknown
+errors        translates our errors to the library's
+sharing       one open repository, and its thread, for all recorders of a process
+library       the differences between the library's versions
 
-What may not
-    Anything that the base install needs: the library is an extra. This room imports `client` (for the
-    thread) and `storage`, and nobody imports it.
+The library is an optional dependency, so no other package imports this one.
 
-    The folder is not called like the module, `allsource.eventsourcing`: whatever is run from the top of the
-    checkout would find it in the place of the library.
-
-Trade-offs
-    *An application is one tag*, so all its events are in one partition: its sequence has no gaps and one
-    order, and one call saves several aggregates. In return one node takes all its appends. Other
-    applications have other partitions.
-
-    *Tracking is a mark.* It moves in the append that holds the events, so an event of another application
-    is processed once, whatever dies.
+An application is one tag, so all its events are in one partition. Its sequence is gapless and totally
+ordered, and one call can save several aggregates; in return, one node takes all its appends. A tracking
+record is a mark that moves in the same append as the events, so an upstream event is processed exactly
+once.
 """
 
-from allsource.eventsourcing import library as library  # first: it says what to install
+from allsource.eventsourcing import (
+    library as library,
+)  # imported first, because its error says what to install
 from allsource.eventsourcing.async_recorders import (
     AsyncAllsourceAggregateRecorder,
     AsyncAllsourceApplicationRecorder,

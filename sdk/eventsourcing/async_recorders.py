@@ -1,10 +1,10 @@
-"""The recorders for asyncio: the calls of the library's, awaited.
+"""Recorders for asyncio, with the same methods as the library's.
 
-The library has none, and its applications block the thread that calls them. A server that runs an event
-loop records and reads beside them with these: the same events, versions and numbers, the same errors.
+The library's recorders block the calling thread. With these, an asyncio server can record and read the same
+events, with the same versions, notification ids and errors.
 
-They may be used in any event loop, and in several: the repository has its own (`sharing`). A call that is
-cancelled is given up; an append may still happen.
+They work in any event loop, and in several, because the repository has its own (`sharing`). Cancelling a
+call abandons it, but an abandoned append may still commit.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from allsource.eventsourcing.sharing import Lease
 from allsource.eventsourcing.subscription import AsyncAllsourceSubscription
 
 POLL_S = 0.05
-"""Between two looks at a position that one waits for."""
+"""The polling interval of `wait`."""
 
 
 class AsyncAllsourceRecorder:
-    """What all of them have: the repository, and the context whose events and positions they keep."""
+    """The base class, which holds the repository and the context."""
 
     def __init__(self, repository: Lease, context: str, purpose: str = EVENTS) -> None:
         """`purpose`: see `Context`."""
@@ -34,10 +34,10 @@ class AsyncAllsourceRecorder:
 
 
 class AsyncAllsourceAggregateRecorder(AsyncAllsourceRecorder):
-    """Events by their originator."""
+    """Records and selects events by originator."""
 
     async def insert_events(self, stored_events: Sequence[StoredEvent]) -> Sequence[int] | None:
-        """Record them, all or none. Raises `IntegrityError` if a version is taken."""
+        """Record the events atomically. Raises `IntegrityError` if a version exists."""
         await self.repository.answer(self.context.insert_events, stored_events)
         return None
 
@@ -50,17 +50,17 @@ class AsyncAllsourceAggregateRecorder(AsyncAllsourceRecorder):
         desc: bool = False,
         limit: int | None = None,
     ) -> Sequence[StoredEvent]:
-        """The events of an originator, by their versions."""
+        """Select an originator's events by version."""
         wanted = Range(gt, lte, desc, limit)
         return await self.repository.answer(self.context.select_events, originator_id, wanted)
 
 
 class AsyncAllsourceApplicationRecorder(AsyncAllsourceAggregateRecorder):
-    """Events by their originator, and all of them in the order in which they were recorded."""
+    """Also selects all events in the order in which they were recorded."""
 
     async def insert_events(self, stored_events: Sequence[StoredEvent]) -> Sequence[int] | None:
-        """Record them, all or none; their numbers in the application's sequence. Raises `IntegrityError` if
-        a version is taken."""
+        """Record the events atomically and return their notification ids. Raises `IntegrityError` if a
+        version exists."""
         return await self.repository.answer(self.context.insert_events, stored_events)
 
     async def select_notifications(
@@ -81,41 +81,40 @@ class AsyncAllsourceApplicationRecorder(AsyncAllsourceAggregateRecorder):
         return await self.repository.answer(self.context.max_notification_id)
 
     def subscribe(self, gt: int | None = None, topics: Sequence[str] = ()) -> AsyncAllsourceSubscription:
-        """The application's sequence behind the number `gt`, as it grows, for `async with` and `async
-        for`."""
+        """Subscribe to the application's sequence after `gt`. Use it with `async with` and `async for`."""
         return AsyncAllsourceSubscription(self.repository, self.context.sequences, gt=gt, topics=topics)
 
 
 class AsyncAllsourceTrackingRecorder(AsyncAllsourceRecorder):
-    """How far this context has come in the sequences of others: a mark for each of them."""
+    """Records this context's position in other applications' sequences, as one mark for each."""
 
     async def insert_tracking(self, tracking: Tracking) -> None:
-        """Raises `IntegrityError` unless it is further than before."""
+        """Record a position. Raises `IntegrityError` unless it is past the stored one."""
         await self.repository.answer(self.context.insert_tracking, tracking)
 
     async def max_tracking_id(self, application_name: str) -> int | None:
-        """How far it has come in the sequence of this application; None if it never began."""
+        """The position in this application's sequence; None if there is none."""
         return await self.repository.answer(self.context.max_tracking_id, application_name)
 
     async def has_tracking_id(self, application_name: str, notification_id: int | None) -> bool:
-        """Whether it has come as far as this event, or further."""
+        """Whether the position has reached this notification."""
         if notification_id is None:
             return True
         position = await self.max_tracking_id(application_name)
         return position is not None and position >= notification_id
 
     async def wait(self, application_name: str, notification_id: int | None) -> None:
-        """Until it has come so far; for as long as the caller waits (`asyncio.timeout`)."""
+        """Wait until the position has reached this notification. Use `asyncio.timeout` to limit the
+        wait."""
         while not await self.has_tracking_id(application_name, notification_id):  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
 
 
 class AsyncAllsourceProcessRecorder(AsyncAllsourceTrackingRecorder, AsyncAllsourceApplicationRecorder):
-    """An application that follows others: its events and its position are recorded together or not at
-    all."""
+    """Records an application's events and its upstream position atomically."""
 
     async def insert_events(
         self, stored_events: Sequence[StoredEvent], *, tracking: Tracking | None = None
     ) -> Sequence[int] | None:
-        """Record the events, and what they come from, all or nothing."""
+        """Record the events and the tracking record atomically."""
         return await self.repository.answer(self.context.insert_events, stored_events, tracking)

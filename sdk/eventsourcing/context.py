@@ -1,7 +1,6 @@
-"""`Context`: what the recorders of one context do, each call in the event loop of the repository.
+"""`Context`: the operations of one context's recorders, which run in the repository's event loop.
 
-The recorders only bring the calls there: the library's from any thread, ours for asyncio from another event
-loop.
+The recorders only pass calls to that loop, from another thread or another event loop.
 """
 
 from __future__ import annotations
@@ -20,18 +19,17 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.repository import EventStreamRepository
 
 EVENTS = "events"
-"""The purpose of the recorder that has an application's events."""
+"""The purpose of the recorder of an application's events."""
 SNAPSHOTS = "snapshots"
-"""... and of the one that has its snapshots."""
+"""The purpose of the recorder of its snapshots."""
 
 
 class Context:
-    """An application's events, or those of another purpose, and how far it has come in the sequences of
-    others."""
+    """An application's events of one purpose, and its positions in other applications' sequences."""
 
     def __init__(self, name: str, purpose: str = EVENTS) -> None:
-        """Events of a `purpose` other than "events" (snapshots) have a tag of their own, and so leave no
-        holes in the application's sequence."""
+        """Events of a `purpose` other than "events", such as snapshots, have their own tag, so they leave
+        no gaps in the application's sequence."""
         tag = name if purpose == EVENTS else f"{name}/{purpose}"
         self.sequences = Sequences(tag, may_come_late=purpose != EVENTS)
 
@@ -41,7 +39,7 @@ class Context:
         stored_events: Sequence[StoredEvent],
         tracking: Tracking | None = None,
     ) -> list[int]:
-        """Record events, and what they come from, all or nothing; their numbers in the sequence."""
+        """Record events and a tracking record atomically, and return the notification ids."""
         if stored_events:
             marks = () if tracking is None else (self._mark(tracking),)
             return await self.sequences.insert(events, stored_events, marks)
@@ -52,7 +50,7 @@ class Context:
     async def select_events(
         self, events: EventStreamRepository, originator_id: UUID | str, wanted: Range
     ) -> list[StoredEvent]:
-        """The events of an originator, by their versions."""
+        """Select an originator's events by version."""
         found = await self.sequences.select(events, originator_id, wanted)
         return [stored_event(event, self.sequences.prefix) for event in found]
 
@@ -86,12 +84,13 @@ class Context:
         return found[0].tag_number if found else None
 
     async def insert_tracking(self, events: EventStreamRepository, tracking: Tracking) -> None:
-        """Move the mark for a source; raises `IntegrityError` unless it is further than before."""
+        """Move the mark for a source. Raises `IntegrityError` unless the position is past the stored
+        one."""
         partition = self.sequences.partition(events)
         await surely(partial(events.move_marks, partition, [self._mark(tracking)]))
 
     async def max_tracking_id(self, events: EventStreamRepository, source: str) -> int | None:
-        """How far it has come in the sequence of this source; None if it never began."""
+        """The position in this source's sequence; None if there is none."""
         found = await events.get_mark(self.sequences.partition(events), self._name(source))
         return None if found is None else found.position
 

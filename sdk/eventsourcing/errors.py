@@ -1,4 +1,4 @@
-"""What the store's errors are called in the library."""
+"""Translates allsource's errors to the library's."""
 
 from __future__ import annotations
 
@@ -16,9 +16,8 @@ _CONFLICTS = (EventIdConflict, MarkRefused, WrongExpectedTag, WrongExpectedVersi
 
 
 def translated(error: AllsourceError) -> Exception:
-    """The library's error for one of ours: `IntegrityError` where somebody else was first,
-    `ProgrammingError` where the request can never succeed, `OperationalError` for everything that may be
-    better later."""
+    """The library's error for ours: `IntegrityError` for a conflict, `ProgrammingError` for a request that
+    can never succeed, and `OperationalError` for a temporary failure."""
     if isinstance(error, _CONFLICTS):
         return IntegrityError(error.message)
     if isinstance(error, InvalidRequest):

@@ -1,4 +1,4 @@
-"""`AllsourceFactory`: what the library asks for recorders, by the settings of an application."""
+"""`AllsourceFactory`: creates recorders from an application's settings."""
 
 from __future__ import annotations
 
@@ -37,19 +37,20 @@ _AsyncRecorder = TypeVar("_AsyncRecorder", bound=AsyncAllsourceRecorder)
 
 
 class AllsourceFactory(InfrastructureFactory[AllsourceTrackingRecorder]):
-    """Settings, each also with the application's name in front (``BANKACCOUNTS_ALLSOURCE_URL``):
+    """The library's infrastructure factory. Each setting may have the application's name as a prefix
+    (``BANKACCOUNTS_ALLSOURCE_URL``):
 
-    - ``ALLSOURCE_URL``: an address of `open_repository`;
-    - ``ALLSOURCE_SECRET``: the clients' key of a cluster, where the address has none.
+    - ``ALLSOURCE_URL``: an address for `open_repository`;
+    - ``ALLSOURCE_SECRET``: a cluster's client secret, if the address has none.
 
-    Nothing is opened before a recorder is used.
+    Nothing is opened until a recorder is used.
     """
 
     ALLSOURCE_URL = "ALLSOURCE_URL"
     ALLSOURCE_SECRET = "ALLSOURCE_SECRET"
 
     def __init__(self, env: Environment | Any) -> None:
-        """Raises `InfrastructureFactoryError` for settings that cannot be."""
+        """Raises `InfrastructureFactoryError` for invalid settings."""
         super().__init__(env)
         self.context = self.env.name or UNNAMED
         address = self._address()
@@ -102,12 +103,12 @@ class AllsourceFactory(InfrastructureFactory[AllsourceTrackingRecorder]):
         return wanted(self.repository, self.context)
 
     def close(self) -> None:
-        """The recorders of this factory are of no use any more."""
+        """Close the recorders of this factory."""
         self.repository.close()
 
 
 def with_secret(address: str, secret: str | None) -> str:
-    """The address of a cluster with this secret, unless it has one. No other kind of address takes one."""
+    """Add the secret to a cluster address that has none. Other addresses are returned unchanged."""
     place, _, options = address.partition("?")
     has_one = any(option.startswith("secret=") for option in options.split("&"))
     if not secret or has_one or not place.lower().startswith("allsource:"):

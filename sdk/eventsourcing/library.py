@@ -1,8 +1,8 @@
-"""The library `eventsourcing` in the versions that there are: what differs between them is asked here.
+"""The differences between the versions of the `eventsourcing` library.
 
-Version 9 has UUIDs or strings as originator ids, and calls a source `application_name`. From version 10 on
-ids are strings, a source is a `context_name`, and an event has a UUID and metadata of its own. The fields
-tell, not the version's number: 10 is still being made.
+Version 9 has UUIDs or strings as originator ids, and calls a source `application_name`. From version 10 on,
+ids are strings, a source is a `context_name`, and an event has its own UUID and metadata. This module
+detects the fields rather than the version number, because version 10 is a pre-release.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _SOURCE, _POSITION = (field.name for field in fields(Tracking))
 
 
 def tracked(tracking: Any) -> tuple[str, int]:
-    """The name of the source that was followed, and how far."""
+    """The name of the source, and the position in its sequence."""
     return getattr(tracking, _SOURCE), getattr(tracking, _POSITION)
 
 

@@ -1,4 +1,4 @@
-"""Stored events of the library as events of ours, and back.
+"""Converts between the library's stored events and allsource's events.
 
 ::
 
@@ -9,7 +9,7 @@
     originator_version  metadata "originator_version"; a stream there may begin at 0 or at 1
     metadata            metadata (from version 10 on), beside our own keys
 
-So whoever reads the events over HTTP, or in another language, sees JSON with the names that he knows.
+A program that reads the events over HTTP therefore sees JSON with the application's own names.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _read_json = msgspec.json.Decoder(dict[str, Any]).decode
 
 
 class Versions(NamedTuple):
-    """The originator's version of an event, and the highest up to it in its stream."""
+    """An event's originator version, and the highest such version up to it in its stream."""
 
     version: int
     highest: int
@@ -58,29 +58,29 @@ def new_event(stored: StoredEvent) -> NewEvent:
     packed = json_of(metadata, "metadata")
     try:
         return NewEvent(stored.topic, stored.state, packed, JSON, id_)
-    except InvalidRequest:  # not JSON; what else is wrong is wrong here too
+    except InvalidRequest:  # not JSON; any other error is raised again here
         return NewEvent(stored.topic, stored.state, packed, BINARY, id_)
 
 
 def behind(event: NewEvent, highest: int) -> NewEvent:
-    """The event as one that comes late: its stream has `highest` already."""
+    """Mark the event as out of order: its stream already has the version `highest`."""
     return event._replace(metadata=json_of({**_read_json(event.metadata), HIGHEST: highest}, "metadata"))
 
 
 def versions_of(event: Event) -> Versions:
-    """What an event says of itself; one that somebody else appended has its version in our stream."""
+    """An event's versions. For an event that another program appended, they are its stream version."""
     found = _metadata_of(event)
     version = found.get(VERSION, event.version)
     return Versions(version, found.get(HIGHEST, version))
 
 
 def stored_event(event: Event, prefix: str) -> StoredEvent:
-    """As the library had it. `prefix`: the names of the context's streams begin so."""
+    """Convert an event to the library's. `prefix` is the prefix of the context's stream names."""
     return _stored(StoredEvent, event, prefix)
 
 
 def notification(event: Event, prefix: str) -> Notification:
-    """The same with its number in the application's sequence."""
+    """The same, with its notification id."""
     return _stored(Notification, event, prefix, id=event.tag_number)
 
 

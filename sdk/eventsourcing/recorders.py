@@ -1,8 +1,8 @@
-"""The recorders: the library's abstract classes over `Context`, one for each purpose.
+"""The library's recorder classes, implemented over `Context`.
 
-Like the SQL ones of the library they can be extended: a materialised view derives from
-`AllsourceTrackingRecorder` or, to keep its own events together with the position,
-`AllsourceProcessRecorder`.
+They can be extended like the library's SQL recorders. A materialized view derives from
+`AllsourceTrackingRecorder`, or from `AllsourceProcessRecorder` to store its own events together with the
+position.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _log = logging.getLogger("allsource.eventsourcing")
 
 
 class AllsourceRecorder(Recorder):
-    """What all recorders have: the repository, and the context whose events and positions they keep."""
+    """The base class, which holds the repository and the context."""
 
     def __init__(self, repository: Lease, context: str, purpose: str = EVENTS) -> None:
         """`purpose`: see `Context`."""
@@ -43,10 +43,10 @@ class AllsourceRecorder(Recorder):
 
 
 class AllsourceAggregateRecorder(AllsourceRecorder, AggregateRecorder):
-    """Events by their originator."""
+    """Records and selects events by originator."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
-        """Record them, all or none. Raises `IntegrityError` if a version is taken."""
+        """Record the events atomically. Raises `IntegrityError` if a version exists."""
         self.repository.ask(self.context.insert_events, stored_events)
         return None
 
@@ -59,14 +59,14 @@ class AllsourceAggregateRecorder(AllsourceRecorder, AggregateRecorder):
         desc: bool = False,
         limit: int | None = None,
     ) -> Sequence[StoredEvent]:
-        """The events of an originator, by their versions."""
+        """Select an originator's events by version."""
         return self.repository.ask(self.context.select_events, originator_id, Range(gt, lte, desc, limit))
 
 
 class AllsourceSnapshotRecorder(AllsourceAggregateRecorder):
-    """Snapshots, which only spare reading. Their partition may be away when that of the events is there:
-    then none is found and none is kept, and the log says so. The library takes one when an aggregate's
-    events are recorded already: whoever saves it must not hear that it failed."""
+    """Records snapshots, which are only an optimization. Their partition may be unavailable while that of
+    the events is not; a read then finds none, a write stores none, and both log it. The library takes a
+    snapshot after the events are recorded, so its failure must not reach the caller."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
         try:
@@ -84,11 +84,11 @@ class AllsourceSnapshotRecorder(AllsourceAggregateRecorder):
 
 
 class AllsourceApplicationRecorder(AllsourceAggregateRecorder, ApplicationRecorder):
-    """Events by their originator, and all of them in the order in which they were recorded."""
+    """Also selects all events in the order in which they were recorded."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
-        """Record them, all or none; their numbers in the application's sequence. Raises `IntegrityError` if
-        a version is taken."""
+        """Record the events atomically and return their notification ids. Raises `IntegrityError` if a
+        version exists."""
         return self.repository.ask(self.context.insert_events, stored_events)
 
     def select_notifications(
@@ -111,26 +111,25 @@ class AllsourceApplicationRecorder(AllsourceAggregateRecorder, ApplicationRecord
     def subscribe(
         self, gt: int | None = None, topics: Sequence[str] = ()
     ) -> Subscription[ApplicationRecorder]:
-        """The application's sequence behind the number `gt`, as it grows, for as long as one iterates."""
+        """Subscribe to the application's sequence after `gt`."""
         return AllsourceSubscription(self, self.repository, self.context.sequences, gt=gt, topics=topics)
 
 
 class AllsourceTrackingRecorder(AllsourceRecorder, TrackingRecorder):
-    """How far this context has come in the sequences of others: a mark for each of them."""
+    """Records this context's position in other applications' sequences, as one mark for each."""
 
     def insert_tracking(self, tracking: Tracking) -> None:
-        """Raises `IntegrityError` unless it is further than before."""
+        """Record a position. Raises `IntegrityError` unless it is past the stored one."""
         self.repository.ask(self.context.insert_tracking, tracking)
 
     def max_tracking_id(self, application_name: str) -> int | None:
-        """How far it has come in the sequence of this application; None if it never began."""
+        """The position in this application's sequence; None if there is none."""
         return self.repository.ask(self.context.max_tracking_id, application_name)
 
 
 class AllsourceProcessRecorder(AllsourceTrackingRecorder, AllsourceApplicationRecorder, ProcessRecorder):
-    """An application that follows others: its events and its position are recorded together or not at
-    all."""
+    """Records an application's events and its upstream position atomically."""
 
     def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int] | None:
-        """Record the events, and what they come from (`tracking=`), all or nothing."""
+        """Record the events and the tracking record (`tracking=`) atomically."""
         return self.repository.ask(self.context.insert_events, stored_events, kwargs.get("tracking"))

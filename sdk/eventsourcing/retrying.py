@@ -1,5 +1,4 @@
-"""An append that may or may not have happened is asked for again, with the same event ids, until it is
-known."""
+"""Retries an append whose outcome is unknown, with the same event ids."""
 
 from __future__ import annotations
 
@@ -11,14 +10,14 @@ from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.errors import OutcomeUnknown, Unavailable
 
 PAUSES_S = (0.1, 0.2, 0.4, 0.8)
-"""Before each retry. Each of them may take as long as the repository lets a call take."""
+"""The delay before each retry. Each attempt may also take the repository's full timeout."""
 
 
 async def surely(append: Callable[[], Awaitable[AppendResult]]) -> AppendResult:
-    """The answer to an append, which every call makes with the same event ids.
+    """Make an idempotent append and return its result.
 
-    Raises `OutcomeUnknown` if it stays unknown, and `IntegrityError` if an earlier append, not one of these
-    calls, had the same events or moved the same marks.
+    Raises `OutcomeUnknown` if the outcome stays unknown, and `IntegrityError` if an append from before this
+    call had the same events or moved the same marks.
     """
     doubt: OutcomeUnknown | None = None
     for pause_s in (*PAUSES_S, None):

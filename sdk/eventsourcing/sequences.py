@@ -1,17 +1,15 @@
-"""The events of one context, in the names and numbers of the library: what its recorders do, without
-threads.
+"""Maps the events of one context to streams and tag numbers.
 
 A context has a tag, and each originator a stream under it: ``{BankAccounts}/0b6f5c1e-...``. So one append
-holds the events of several aggregates, and `Event.tag_number` is the application's sequence: gapless, in
-the order in which the events were recorded, and visible in that order.
+can hold the events of several aggregates, and `Event.tag_number` is the application's sequence: gapless,
+and both numbered and visible in the order of recording.
 
-*Versions are unique because appends expect a version.* What an originator's version is at the end of its
-stream is remembered, or read. Who loses a race reads again, and then finds his version taken:
-`IntegrityError`.
+Optimistic concurrency keeps versions unique. The originator's version at the end of its stream is cached or
+read. A writer that loses a race reads again, finds its version taken, and raises `IntegrityError`.
 
-*Snapshots may come late.* Of two threads that take one each, the second may have the older one, and that is
-no conflict. An event that comes late says what the highest version before it was; who reads backward knows
-from that how far to look. Where events may not come late, those of an aggregate, a stream is in order.
+Snapshots may arrive out of order without a conflict, for example from two threads. Such an event records
+the highest version before it, which tells a backward read how far to look. An aggregate's own events are
+always in order.
 """
 
 from __future__ import annotations
@@ -36,9 +34,9 @@ from allsource.storage.model.recent import Recent
 from allsource.storage.repository import EventStreamRepository
 
 HEADS_MAX = 4096
-"""Ends of streams that are remembered, in each of two generations."""
+"""The number of cached stream heads, in each of two generations."""
 _PAGE = 100
-"""Events in the first page of a read backward that has no limit."""
+"""The size of the first page of a backward read without a limit."""
 
 
 class Head(NamedTuple):
@@ -58,8 +56,8 @@ class _New(NamedTuple):
 
 
 class Range(NamedTuple):
-    """Which events of an originator are wanted: the versions above `gt` up to `lte`, and `most` of them
-    from the lowest on or, `desc`, from the highest down."""
+    """A selection of an originator's events: versions above `gt` and up to `lte`, at most `most` of them,
+    ascending or (`desc`) descending."""
 
     gt: int | None = None
     lte: int | None = None
@@ -71,7 +69,7 @@ class Range(NamedTuple):
 
 
 class Sequences:
-    """See the module's page. Each call is made in the event loop of the repository that it is given."""
+    """The events of one context. Each call runs in the event loop of the repository that it receives."""
 
     def __init__(self, tag: str, *, may_come_late: bool) -> None:
         """`tag`: without its braces."""
@@ -81,7 +79,7 @@ class Sequences:
         self._heads: Recent[str, Head] = Recent(HEADS_MAX)
 
     def partition(self, events: EventStreamRepository) -> int:
-        """The partition that has all of it."""
+        """The partition of the context's tag."""
         return partition_of_tag(self.tag, events.partition_count)
 
     # -- recording
@@ -89,9 +87,9 @@ class Sequences:
     async def insert(
         self, events: EventStreamRepository, stored: Sequence[StoredEvent], marks: Sequence[Mark] = ()
     ) -> list[int]:
-        """Record events, at least one, and move marks, all or nothing; the events' numbers under the tag.
+        """Record at least one event and move marks, atomically. Returns the events' tag numbers.
 
-        Raises `IntegrityError` for a version that is there already, and what `events.append` raises.
+        Raises `IntegrityError` for a version that exists, and the errors of `events.append`.
         """
         new = [
             _New(f"{self.prefix}{one.originator_id}", one.originator_version, new_event(one))
@@ -116,8 +114,8 @@ class Sequences:
             return list(range(result.tag_number - len(new) + 1, result.tag_number + 1))
 
     async def _head(self, events: EventStreamRepository, first: _New, *, read: bool) -> Head:
-        """Where the stream ends that these events go to, as it is `read`; or else as it is remembered, or
-        guessed: an event of version 0 or 1 is the first one. If that is wrong, the append is refused."""
+        """The head of these events' stream: read if `read` is set, otherwise cached or guessed (an event of
+        version 0 or 1 is the first). A wrong guess makes the append fail its version check."""
         if not read:
             known = self._heads[first.stream]
             if known is not None:
@@ -130,7 +128,7 @@ class Sequences:
     async def _arranged(
         self, events: EventStreamRepository, new: Sequence[_New], heads: dict[str, Head]
     ) -> list[StreamAppend]:
-        """The appends of these events behind the `heads`, which are moved."""
+        """Build the appends of these events, and advance `heads`."""
         placed: list[tuple[str, int, NewEvent]] = []
         for number, (stream, version, event) in enumerate(new):
             before = heads[stream]
@@ -155,7 +153,7 @@ class Sequences:
     async def select(
         self, events: EventStreamRepository, originator_id: object, wanted: Range
     ) -> list[Event]:
-        """The events of an originator, none if nothing was ever recorded for it."""
+        """Select an originator's events; none if it has no stream."""
         stream = f"{self.prefix}{originator_id}"
         if wanted.most is not None and wanted.most < 1:
             return []
@@ -164,12 +162,12 @@ class Sequences:
         return await self._forward(events, stream, wanted)
 
     async def _forward(self, events: EventStreamRepository, stream: str, wanted: Range) -> list[Event]:
-        """A stream that is in order. Its versions there begin at 0 or 1 and have no gaps, as a rule; so it
-        is read from version `gt` on, and what comes first tells whether anything was passed over."""
+        """Read an ordered stream. Its originator versions normally start at 0 or 1 without gaps, so the
+        read starts at version `gt`, and the first event shows whether any was skipped."""
         start = max(1, wanted.gt or 1)
         limit = None if wanted.most is None else wanted.most + 2  # with version `gt`, and the one before
         if wanted.lte is not None:
-            up_to = wanted.lte + 2 - start  # in order, and from 0 at least: no further events can be wanted
+            up_to = wanted.lte + 2 - start  # versions ascend from at least 0, so no later event can match
             if up_to < 1:
                 return []
             limit = up_to if limit is None else min(limit, up_to)
@@ -181,7 +179,7 @@ class Sequences:
         return [event for event in found if wanted.holds(versions_of(event).version)][: wanted.most]
 
     async def _backward(self, events: EventStreamRepository, stream: str, wanted: Range) -> list[Event]:
-        """From the end of the stream, until nothing further can be wanted."""
+        """Read backward from the end until no earlier event can match."""
         found: list[tuple[int, int, Event]] = []
         start = None if wanted.lte is None or self._may_come_late else max(1, wanted.lte + 1)
         limit = _PAGE if wanted.most is None or not wanted.desc else wanted.most + (wanted.lte is not None)
@@ -201,7 +199,7 @@ class Sequences:
 
 
 def _is_enough(found: Sequence[tuple[int, int, Event]], wanted: Range, highest_before: int) -> bool:
-    """Whether nothing further is wanted when all other versions are `highest_before` at most."""
+    """Whether the selection is complete, given that all remaining versions are at most `highest_before`."""
     if wanted.gt is not None and highest_before <= wanted.gt:
         return True
     if not wanted.desc or wanted.most is None or len(found) < wanted.most:
@@ -225,7 +223,7 @@ async def _read(
     limit: int | None,
     backward: bool = False,
 ) -> list[Event]:
-    """A page of a stream; nothing if there is none."""
+    """A page of a stream; empty if the stream does not exist."""
     try:
         return await events.read_stream(stream, from_version=from_version, limit=limit, backward=backward)
     except NotFound:

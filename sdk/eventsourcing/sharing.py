@@ -1,21 +1,17 @@
-"""Open repositories, which all recorders of this process share.
+"""Shares open repositories between all recorders of a process.
 
-A directory is open once on a machine, and events in memory are where they are. So whoever names an address
-gets the same repository (`Lease`), which opens with the first call, and closes when the last lease is given
-back.
+A directory can be opened only once, and events in memory exist only in their repository. So all users of an
+address get a `Lease` on the same repository, which opens at the first call and closes with the last lease.
+Recorders are called from any thread, so each repository has its own thread and event loop.
 
-Recorders are called from any thread; a repository belongs to one event loop. Each has a thread that runs
-it.
+A forked child, as in a web server, has none of the parent's threads. It detects the fork by its process id
+and reopens the repository at the first call.
 
-*A process that forks* (web servers do) has no threads in the child: there a repository opens anew with the
-first call. The child notices by its process number.
+The library closes an application when it is garbage collected, so a lease can be released in any thread, at
+any point of any call. The locks are therefore reentrant, and our own threads, which a closing repository
+waits for, delegate the close to another thread.
 
-*Leases are given back by the garbage collector, too*, since the library closes an application when it is
-collected: in any thread, at any point of any call. So the locks may be taken twice by one thread, and our
-own threads, for which a repository waits when it closes, leave closing to another one.
-
-*When the interpreter ends*, the repositories close first: later, a thread that runs a loop would never
-answer.
+At interpreter exit the repositories close first, while their threads can still respond.
 """
 
 from __future__ import annotations
@@ -42,7 +38,7 @@ Question = Callable[Concatenate[EventStreamRepository, _P], Coroutine[Any, Any, 
 """A call that is made in the repository's event loop."""
 
 _OWN_THREADS = "allsource-"
-"""What the names of our threads begin with."""
+"""The prefix of our threads' names."""
 
 
 class _Opened(NamedTuple):
@@ -52,30 +48,30 @@ class _Opened(NamedTuple):
 
 @dataclass(eq=False, slots=True)
 class _Life:
-    """A shared repository in one process."""
+    """The state of a shared repository in one process."""
 
     lock: threading.RLock = field(default_factory=threading.RLock)
-    """Held to open and to close it, and to take and give back leases."""
+    """Held while opening and closing, and while leases are taken and released."""
     opened: _Opened | None = None
 
 
 class _Shared:
-    """The repository at one address: open, or not."""
+    """The repository at one address, whether it is open or not."""
 
     def __init__(self, address: str) -> None:
         self._address = address
         self._leases: set[int] = set()
         self._lives: dict[int, _Life] = {}
-        """By process. That of a parent is never let go of: closing it would disturb the parent, and its
-        lock may be held for ever by a thread that there is not."""
+        """By process id. A parent's entry is never dropped: closing it would disturb the parent, and its
+        lock may be held by a thread that does not exist in the child."""
 
     @property
     def _life(self) -> _Life:
         process = os.getpid()
-        return self._lives.get(process) or self._lives.setdefault(process, _Life())  # in one step
+        return self._lives.get(process) or self._lives.setdefault(process, _Life())  # atomically
 
     def open(self) -> _Opened:
-        """It may take a while the first time."""
+        """Open the repository if necessary, which may take a while."""
         life = self._life
         with life.lock:
             if life.opened is None:
@@ -84,7 +80,7 @@ class _Shared:
                 try:
                     thread.wait(repository.__aenter__())
                 except BaseException:
-                    thread.stop(lambda: _leave(repository))  # Ctrl-C may come when it has just opened
+                    thread.stop(lambda: _leave(repository))  # Ctrl-C may arrive just after it has opened
                     raise
                 life.opened = _Opened(thread, repository)
             return life.opened
@@ -118,7 +114,7 @@ class _Shared:
 
 
 async def _leave(repository: EventStreamRepository) -> None:
-    # An interpreter that is ending begins no thread for it. Every append was durable when it returned.
+    # An exiting interpreter starts no thread. Every append that returned is already durable.
     with suppress(RuntimeError):
         await repository.__aexit__(None, None, None)
 
@@ -129,18 +125,18 @@ class Lease:
     def __init__(self, address: str) -> None:
         """Opens nothing yet."""
         self._shared: _Shared | None = None
-        shared = _by_address.setdefault(address, _Shared(address))  # in one step
+        shared = _by_address.setdefault(address, _Shared(address))  # atomically
         shared.take(id(self))
         self._shared = shared
 
     def ask(self, question: Question[_P, _T], *given: _P.args, **named: _P.kwargs) -> _T:
-        """What the repository answers. Raises the library's errors (`errors.translated`)."""
+        """Run a call in the repository's loop and return its result. Raises the library's errors."""
         with self._asked() as shared:
             thread, repository = shared.opened or shared.open()
             return thread.wait(question(repository, *given, **named))
 
     async def answer(self, question: Question[_P, _T], *given: _P.args, **named: _P.kwargs) -> _T:
-        """The same for a coroutine, of any event loop."""
+        """The same, for a coroutine of any event loop."""
         with self._asked() as shared:
             opened = shared.opened
             if opened is None:
@@ -157,7 +153,7 @@ class Lease:
             raise translated(error) from error
 
     def close(self) -> None:
-        """Give it back. May be called again."""
+        """Release the lease. It is safe to call twice."""
         shared, self._shared = self._shared, None
         if shared is not None:
             shared.give_back(id(self))

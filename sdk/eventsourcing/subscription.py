@@ -1,4 +1,4 @@
-"""An application's sequence as it grows: for a thread that iterates over it, and for a coroutine."""
+"""Subscriptions to an application's sequence, for threads and for asyncio."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from allsource.storage.subscriptions.subscription import Subscription as Followi
 
 
 class Tail:
-    """What comes behind a number, by the handful. What is fetched ahead is bounded (`storage.subscriptions`).
+    """Fetches the notifications after an id in batches, with bounded prefetching.
 
-    One caller takes from `ready`; any thread may `stop` it. A call of `fetch` that is given up loses
-    nothing: what it waited for is there for the next one.
+    One caller takes from `ready`, and any thread may `stop` it. A cancelled `fetch` loses nothing: its
+    result is kept for the next one.
     """
 
     def __init__(self, sequences: Sequences, after: int | None, topics: Sequence[str]) -> None:
         self.ready: list[Notification] = []
-        """In reverse: the next one is the last."""
+        """Reversed: the next notification is the last item."""
         self.is_stopped = False
         self._sequences = sequences
         self._after = after or 0
@@ -38,7 +38,7 @@ class Tail:
         self._ending: asyncio.Task[None] | None = None
 
     def stop(self) -> None:
-        """End it, also for one who waits. Never waits itself."""
+        """Stop it and wake a waiting caller. Does not block."""
         self.is_stopped = True
         if self._loop is not None:
             with suppress(RuntimeError):  # the loop is closed, and nobody waits
@@ -48,7 +48,9 @@ class Tail:
 
     async def fetch(self, events: EventStreamRepository) -> None:
         """Return as soon as something is `ready`, or it is stopped."""
-        self._loop = asyncio.get_running_loop()  # from here on `stop` is heard here; before, it is seen
+        self._loop = (
+            asyncio.get_running_loop()
+        )  # from here on `stop` schedules a callback; before, its flag is checked
         while not self.ready and not self.is_stopped:
             if self._coming is None:
                 self._coming = asyncio.create_task(self._next(events))
@@ -81,7 +83,7 @@ class Tail:
 
 
 class AllsourceSubscription(Subscription[ApplicationRecorder]):
-    """The library's: one thread iterates; any may `stop` it."""
+    """The library's subscription. One thread iterates, and any thread may `stop` it."""
 
     def __init__(
         self,
@@ -97,7 +99,7 @@ class AllsourceSubscription(Subscription[ApplicationRecorder]):
         self._tail = Tail(sequences, gt, topics)
 
     def stop(self) -> None:
-        """End the iteration, also one that waits. Never waits itself."""
+        """End the iteration, even if it is waiting. Does not block."""
         super().stop()
         self._tail.stop()
 
@@ -110,7 +112,7 @@ class AllsourceSubscription(Subscription[ApplicationRecorder]):
 
 
 class AsyncAllsourceSubscription:
-    """The same for asyncio: one coroutine iterates. If its wait is cancelled, nothing is passed over."""
+    """The subscription for asyncio. One coroutine iterates, and cancelling its wait skips nothing."""
 
     def __init__(
         self, repository: Lease, sequences: Sequences, *, gt: int | None, topics: Sequence[str]
@@ -127,7 +129,7 @@ class AsyncAllsourceSubscription:
         self.stop()
 
     def stop(self) -> None:
-        """End the iteration, also one that waits. Never waits itself."""
+        """End the iteration, even if it is waiting. Does not block."""
         self._tail.stop()
 
     def __aiter__(self) -> Self:

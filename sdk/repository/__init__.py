@@ -1,4 +1,4 @@
-"""repository: one API, wherever the events are.
+"""One API for embedded stores and clusters.
 
 ::
 
@@ -7,23 +7,17 @@
     async with open_repository(os.environ["EVENTS"]) as events:
         await events.append_to_stream("order-1", NewEvent.json("OrderPlaced", {"total": 5}))
 
-A program that begins with a store of its own (`memory://`, `rocksdb:`, `postgresql:`) and grows to a
-cluster (`allsource:`) changes this address, and nothing else.
+A program that uses only this API can move from an embedded store (`memory://`, `rocksdb:`, `postgresql:`)
+to a cluster (`allsource:`) by changing the address. Its reads are linearizable and return lists.
+Consistency tokens, local reads and consumer groups need a `Client`.
 
-What lives here
-    cluster   `ClusterRepository`: an `EventStreamRepository` over a cluster's nodes
-    blocking  `BlockingRepository`: any of them without `await`
-    address   `allsource://host:port,...?secret=...`, read with care for the secret (pure)
-    link      the client that stands behind it, asked in a repository's questions
+cluster   `ClusterRepository`, an `EventStreamRepository` over a cluster
+blocking  `BlockingRepository`, the synchronous form of any repository
+address   parses `allsource://` addresses without revealing the secret (pure)
+link      the client behind a `ClusterRepository`
 
-What may not
-    Anything of a node. The repositories themselves are `allsource.storage`'s, the way to a cluster is
-    `allsource.client`'s; neither may import the other, so both meet here. `allsource.storage.repository`
-    knows the module that opens `allsource:` by its name, and loads it when such an address comes.
-
-Trade-offs
-    *The everyday part of a client.* A repository's reads are linearizable, and answer with whole lists. Who
-    wants tokens, local reads or consumer groups takes a `Client`.
+`allsource.storage` and `allsource.client` must not import each other, so they meet in this package.
+`allsource.storage.repository` loads it by name for an `allsource:` address.
 """
 
 from allsource.repository.blocking import BlockingRepository

@@ -1,7 +1,7 @@
-"""The address of a cluster: `allsource://host:port,host:port?secret=...`.
+"""Parses the address of a cluster: `allsource://host:port,host:port?secret=...`.
 
-It holds a secret, and people make mistakes in it: a forgotten `?`, a `#` that is not escaped. So no error
-here shows a part of the address in which the secret might stand.
+A typo, such as a missing `?` or an unescaped `#`, can put the secret anywhere in the address. So no error
+here quotes a part that could contain it.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from allsource.storage.model.errors import InvalidRequest
 
 SCHEME = "allsource"
 SECRET_VARIABLE = "ALLSOURCE_SECRET"
-"""The environment variable that has the secret where the address has none."""
+"""The environment variable that supplies the secret if the address has none."""
 _OPTIONS = ("secret", "cluster_id", "name", "timeout_s", "ca", "cert", "key", "founding_id")
 _FORM = f"write {SCHEME}://host:port,host:port?secret=..."
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterAddress:
-    """What a `ClusterRepository` is made with."""
+    """The arguments of a `ClusterRepository`."""
 
     hosts: tuple[str, ...]
     """Each as `host:port`."""
@@ -32,16 +32,16 @@ class ClusterAddress:
     name: str
     timeout_s: float
     ca: str = ""
-    """The authorities of the nodes' certificates, a file; without it, nothing is encrypted."""
+    """The file of the nodes' CA. Without it, the connection is not encrypted."""
     cert: str = ""
-    """The client's own certificate, a file, and its private key in another; or none."""
+    """The file of the optional client certificate. `key` is the file of its private key."""
     key: str = ""
     founding_id: str = ""
 
 
 def read_cluster_address(text: str, environment: Mapping[str, str]) -> ClusterAddress:
-    """Read an address; raises `InvalidRequest`. In hosts and values, `%` and two digits stand for a byte; a
-    `+` is a plus."""
+    """Parse an address. Hosts and values are percent-decoded, and `+` stays a plus. Raises
+    `InvalidRequest`."""
     scheme, separator, rest = text.partition("://")
     if scheme.lower() != SCHEME or not separator:
         raise InvalidRequest(f"the address of a cluster has another form: {_FORM}")
@@ -52,16 +52,16 @@ def read_cluster_address(text: str, environment: Mapping[str, str]) -> ClusterAd
     options = dict(_options(query))
     if not options.get("ca") and (options.get("cert") or options.get("key")):
         raise InvalidRequest(
-            "the address has a certificate and no ca=FILE, the authorities of the nodes' certificates: "
+            "the address has a certificate and no ca=FILE, the CA of the nodes' certificates: "
             "nothing would be encrypted"
         )
     if options.get("key") and not options.get("cert"):
         raise InvalidRequest("the address has a key and no cert=FILE, the certificate that it belongs to")
     secret = options.get("secret") or environment.get(SECRET_VARIABLE, "")
-    if not secret and not options.get("cert"):  # a certificate speaks for its user
+    if not secret and not options.get("cert"):  # a certificate can authenticate a user
         raise InvalidRequest(
             f"the address has no secret: {_FORM}, or set the environment variable {SECRET_VARIABLE}. It is "
-            "what the cluster's file calls its client secret"
+            "the client secret in the cluster's configuration file"
         )
     return ClusterAddress(
         hosts,

@@ -1,7 +1,7 @@
-"""A repository for scripts and threads: the same calls, each waiting for its answer.
+"""The synchronous repository, for scripts and threads.
 
-As `BlockingClient`, whose kind of thread it has, it repeats each signature, so that an editor shows it; a
-test compares the pairs.
+Like `BlockingClient`, it runs an event loop in a thread, and repeats each signature so that editors show
+it. A test compares the signatures.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ class BlockingRepository:
     """
 
     def __init__(self, events: str | EventStreamRepository) -> None:
-        """`events`: an address, as `open_repository` takes it, or a repository that is not open. Raises
-        `InvalidRequest`. It is opened once."""
+        """`events` is an address for `open_repository`, or a repository that is not open yet. It can be
+        opened once. Raises `InvalidRequest`."""
         self._events = open_repository(events) if isinstance(events, str) else events
         self._thread = LoopThread("repository")
 
@@ -66,9 +66,9 @@ class BlockingRepository:
 
     @property
     def partition_count(self) -> int:
-        """How many partitions the streams are dealt to."""
+        """The number of partitions."""
 
-        async def count() -> int:  # a cluster's is known to its own loop
+        async def count() -> int:  # a cluster's count is known only inside its loop
             return self._events.partition_count
 
         return self._wait(count())

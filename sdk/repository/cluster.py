@@ -33,14 +33,13 @@ from allsource.storage.subscriptions.subscription import Start, Subscription
 
 
 class ClusterRepository(EventStreamRepository):
-    """The events of a cluster, for one event loop. Use it in `async with`, which may be entered again.
+    """A cluster as a repository, for one event loop. Use it with `async with`, which can be repeated.
 
-    Its promises are those of every repository, and the cluster's. An append returns when a majority of the
-    partition's replicas has it on disk; a read sees every append that was acknowledged before. An append
-    that gets no answer is sent again with the same ids, to whichever node leads, until `timeout_s` has
-    passed; then it is `OutcomeUnknown`, or `Unavailable` if it surely did not happen.
+    An append returns when a quorum of the partition's replicas has it on disk, and a read sees every append
+    that was acknowledged before. An append without a response is retried with the same ids until
+    `timeout_s`. It then raises `OutcomeUnknown`, or `Unavailable` if it certainly had no effect.
 
-    Limits and times are the nodes'. A read names at most 256 `types`.
+    The nodes' limits and clocks apply. A read can name at most 256 `types`.
     """
 
     def __init__(
@@ -75,7 +74,7 @@ class ClusterRepository(EventStreamRepository):
         self._connect: Callable[[], Link] = connect
         self._is_entered = False
         self._opened: Link | None = None
-        connect()  # says what is wrong with the arguments now, and connects to nothing yet
+        connect()  # validates the arguments now, without connecting
 
     def __repr__(self) -> str:
         return f"<ClusterRepository {','.join(self._addresses)}>"
@@ -120,7 +119,7 @@ class ClusterRepository(EventStreamRepository):
         self, request: AppendRequest, events: Sequence[Sequence[NewEvent]]
     ) -> AppendResult:
         partition = partition_of_append(request, self.partition_count)
-        # The owner checks everything, but numbers that no message can carry never get there.
+        # The leader validates everything, but numbers that a message cannot hold never reach it.
         check_marks(request.marks)
         if request.expected_tag != ANY:
             check_expected_tag(request)
@@ -175,8 +174,8 @@ class ClusterRepository(EventStreamRepository):
         after: str = "",
         start: Start = "beginning",
     ) -> Subscription:
-        """See `EventStreamRepository.subscribe`. Any replica serves it; when a node dies, it goes on at
-        another one."""
+        """See `EventStreamRepository.subscribe`. Any replica can serve it, so it survives a node
+        failure."""
         return self._link.subscribe(
             stream=stream,
             tag=tag,
@@ -193,8 +192,8 @@ class ClusterRepository(EventStreamRepository):
     async def checkpoint(self, path: Path | str) -> None:
         """Raises `CheckpointsUnsupported`, which says what to do instead."""
         raise CheckpointsUnsupported(
-            "a program makes no checkpoint of a cluster: its nodes do (`allsource checkpoint NAME`), and "
-            "`allsource restore` makes a new cluster of them"
+            "a repository cannot checkpoint a cluster: the nodes make checkpoints "
+            "(`allsource checkpoint NAME`), and `allsource restore` creates a new cluster from them"
         )
 
     # -- facts

@@ -1,7 +1,7 @@
-"""`Link`: the client behind a cluster's repository, asked in a repository's questions.
+"""`Link`: the client behind a `ClusterRepository`.
 
-A repository answers with whole lists; so a question may take several pages here. A read ends where the end
-was when it began, however much is appended meanwhile.
+A repository's reads return lists, so one read may fetch several pages. It stops at the end that its first
+page reported, whatever is appended meanwhile.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from allsource.storage.model.events import Event
 
 
 class Link(Client):
-    """See the module's page."""
+    """A client that takes the requests that a repository has already built."""
 
     @property
     def partition_count(self) -> int:
@@ -30,11 +30,12 @@ class Link(Client):
         return self._cluster.founding_id
 
     async def send(self, request: AppendRequest, partition: int) -> AppendResult:
-        """An append that is checked already."""
+        """Send an append that is already validated."""
         return await self._append(self._open_dispatcher(), request, partition, self._timeout_s)
 
     async def collect(self, read: PageRead, partition: int, most: int) -> list[Event]:
-        """Up to `most` events of all pages from this read on; its limit has no meaning."""
+        """Collect up to `most` events from this read and its following pages. The read's own limit is
+        ignored."""
         found: list[Event] = []
         newest = 0
         while True:

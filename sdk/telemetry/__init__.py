@@ -1,4 +1,4 @@
-"""telemetry: traces of appends, reads and handlers, for OpenTelemetry (`pip install 'allsource[otel]'`).
+"""OpenTelemetry traces of appends, reads and handlers. Requires the `otel` extra.
 
 ::
 
@@ -9,19 +9,12 @@
         with handling(event):  # a span in that trace
             ...
 
-What lives here
-    spans   the spans
-    events  which trace an event belongs to: `traceparent` in its metadata
+spans   creates the spans
+events  stores an event's trace in its metadata, as `traceparent`
 
-What may not
-    Anything that a program loads which has no traces: no other room imports this one.
-
-Trade-offs
-    *An event gets its trace when it is made, not when it is appended.* An append is safe to repeat because
-    the same ids come with the same content; a repetition belongs to another span, and would be refused.
-
-    *Calls are wrapped on the object that is instrumented*, so that others pay nothing, and every part of a
-    program that has this client makes spans without knowing it.
+No other package imports this one. Calls are wrapped on the instrumented object, so other clients pay
+nothing. An event gets its trace when it is created, not when it is appended: a retry runs in another span,
+and must still have the same content.
 """
 
 from allsource.telemetry.events import trace_context

@@ -1,6 +1,6 @@
-"""Which trace an event belongs to: `traceparent` and `tracestate` (W3C Trace Context) in its metadata.
+"""Stores an event's trace in its metadata, as `traceparent` and `tracestate` (W3C Trace Context).
 
-Baggage is not stored: an event is kept for ever, and what services tell each other is not meant for that.
+Baggage is left out, because it is not meant to be stored permanently.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _propagator = TraceContextTextMapPropagator()
 
 
 class _Traced(msgspec.Struct, omit_defaults=True):
-    """All that is read of the metadata."""
+    """The metadata fields that are read."""
 
     traceparent: str = ""
     tracestate: str = ""
@@ -29,14 +29,14 @@ _traced_in = msgspec.json.Decoder(_Traced).decode
 
 
 def trace_context() -> dict[str, str]:
-    """The present trace, for the metadata of a new event; empty without one."""
+    """The current trace as metadata for a new event; empty if there is none."""
     carrier: dict[str, str] = {}
     _propagator.inject(carrier)
     return carrier
 
 
 def context_of(event: Event) -> Context | None:
-    """The context in which the event was made; None if its metadata does not say."""
+    """The trace context in which the event was created; None if its metadata has none."""
     if b"traceparent" not in event.metadata:
         return None
     try:

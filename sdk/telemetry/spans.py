@@ -1,4 +1,4 @@
-"""Spans of appends, reads and handlers, named as OpenTelemetry's conventions for messaging have it."""
+"""Spans for appends, reads and handlers, named by OpenTelemetry's messaging conventions."""
 
 from __future__ import annotations
 
@@ -30,15 +30,16 @@ READS = (
 )
 APPENDS_BY_OTHERS = ("append_to_stream", "save_stream")
 READS_BY_OTHERS = ("load_stream", "get_or_create_stream")
-"""A repository does these by the calls above, and has their spans; a blocking one has others do it."""
+"""A repository implements these with the calls above and gets their spans. A blocking one needs them
+wrapped."""
 _SYSTEM = {"messaging.system": "allsource"}
 
 
 def instrument(events: E, *, tracer_provider: TracerProvider | None = None) -> E:
-    """Have every append and read of this client or repository make a span from now on, and return it.
+    """Create a span for every append and read of this client or repository, and return it.
 
-    Iterators and subscriptions make none: what is done with an event belongs into `handling`. Without a
-    `tracer_provider` the program's own is used. Raises `InvalidRequest` for what is neither.
+    Iterators and subscriptions create none; use `handling` for their events. `tracer_provider` defaults to
+    the global one. Raises `InvalidRequest` for any other kind of object.
     """
     if not hasattr(events, "read_stream"):
         raise InvalidRequest(f"a client or a repository can be instrumented, not a {type(events).__name__}")
@@ -57,8 +58,8 @@ def instrument(events: E, *, tracer_provider: TracerProvider | None = None) -> E
 
 @contextmanager
 def handling(event: Event, *, tracer_provider: TracerProvider | None = None) -> Iterator[Span]:
-    """A span for what a consumer does with an event, in the trace in which the event was made, if it says
-    so (`trace_context`). It is linked to the span that is current outside."""
+    """A span for handling an event, in the trace that the event recorded (`trace_context`), if any. It is
+    linked to the current span."""
     outside = trace.get_current_span().get_span_context()
     context = context_of(event)
     with trace.get_tracer("allsource", tracer_provider=tracer_provider).start_as_current_span(

@@ -1,6 +1,6 @@
-"""testing: a real node for the tests of applications. A plugin of pytest.
+"""A pytest plugin that gives an application's tests a real node.
 
-In the `conftest.py` at the top of a project::
+In the project's top-level `conftest.py`::
 
     pytest_plugins = ["allsource.testing"]
 
@@ -10,23 +10,14 @@ and in a test::
         allsource_node.leave_next_append_unknown(stored=True)
         ...
 
-What lives here
-    fixtures  `allsource_node` and `allsource_client`
-    node      `MemoryNode`, of which a project can make fixtures of another scope
-    faults    what a request may meet instead of its answer
+fixtures  `allsource_node` and `allsource_client`
+node      `MemoryNode`, for fixtures of another scope
+faults    the faults that can be injected
 
-What may not
-    Anything that a running cluster needs. This room may import all others, and none imports it.
-
-Trade-offs
-    *A plugin by name, not by installation.* An entry point would load it into every test run of every
-    project that has allsource installed; in return a project writes one line.
-
-    *One node, with everything in memory.* It is ready in some tens of milliseconds, so that each test has
-    its own. What only several nodes show (a failover) is for `allsource launch` and `allsource drill`.
-
-    *Faults go by the real protocol.* An outcome is unknown when the deadline of the call has passed, so
-    such a test takes as long as the `timeout_s` that it gives.
+The plugin is enabled by name, because an entry point would load it into every project that installs
+allsource. Each test gets its own in-memory node; to test a failover, use `allsource launch` or `allsource
+drill`. Faults follow the real protocol: an outcome becomes unknown at the call's deadline, so such a test
+takes as long as its `timeout_s`. No other package imports this one.
 """
 
 from allsource.testing.fixtures import allsource_client, allsource_node

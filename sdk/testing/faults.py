@@ -1,7 +1,7 @@
-"""Faults to order, between a node's doors and its service: what a request meets instead of its answer.
+"""Injects faults between a node's listeners and its service.
 
-Everything here runs in the node's loop. A request that is let through has its true effect, and every answer
-that is given is one that a real node gives.
+Everything here runs in the node's loop. A request that passes has its real effect, and every response is
+one that a real node could give.
 """
 
 from __future__ import annotations
@@ -29,21 +29,21 @@ from allsource.storage.model.errors import AllsourceError, OutcomeUnknown, Unava
 
 
 class Unknown:
-    """An append whose answer never comes: the call that brought it, and all that its client sends again for
-    that call, until its deadline."""
+    """An append that gets no response: the call that sent it, and the client's retries until its
+    deadline."""
 
     def __init__(self, stored: bool) -> None:
         self.stored = stored
         self._event_id = b""
-        """Of its first event; empty until it has come."""
+        """The id of its first event; empty until the append has arrived."""
         self._source: Source | None = None
         self._until_s = 0.0
 
     def takes(self, event_id: bytes, source: Source | None, now_s: float, timeout_ms: int) -> bool:
-        """Whether this append is meant, which may be the first one that comes.
+        """Whether this append is the one to leave unanswered. The first to arrive is.
 
-        A client that waits for an answer sends the same events again only where it was not sent before, on
-        another connection. On the same one (or over HTTP) they belong to a new call.
+        A client retries only on another connection. The same events on the same connection, or over HTTP,
+        belong to a new call.
         """
         if not self._event_id:
             self._event_id, self._until_s = event_id, now_s + timeout_ms / 1000
@@ -54,34 +54,34 @@ class Unknown:
 
 
 class Faults:
-    """`stand_before` a member, once; then set what is to happen."""
+    """The faults of one node. Call `stand_before` once, then set the faults."""
 
     def __init__(self) -> None:
         self.delay_s = 0.0
-        """How much later every answer is given."""
+        """The delay of every response."""
         self._unknown: list[Unknown] = []
         self._lags = 0
-        """Calls of `lag` that `catch_up` has not ended."""
+        """The calls of `lag` that `catch_up` has not ended."""
         self._seen: Sequence[int] | None = None
-        """By partition, up to which log index local reads see; None: everything."""
+        """By partition, the last log index that local reads see; None for no limit."""
         self._held: list[Callable[[], None]] = []
-        """Reads of subscriptions that came meanwhile."""
+        """The subscription reads that arrived during the lag."""
         self._member: ServingNode
         self._submit: Submit
         self._loop: asyncio.AbstractEventLoop
 
     def stand_before(self, member: ServingNode) -> None:
-        """Take the member's requests from now on."""
+        """Intercept the node's requests from now on."""
         self._loop = asyncio.get_running_loop()
         self._member, self._submit = member, member.submit
         member.submit = self.submit
 
     def leave_unknown(self, *, stored: bool) -> None:
-        """The outcome of the next append that nothing else was ordered for."""
+        """Leave the outcome of the next append unknown. Calls accumulate."""
         self._unknown.append(Unknown(stored))
 
     def lag(self, partitions: int) -> None:
-        """Let local reads see what is committed now, and nothing later. Subscriptions hear nothing."""
+        """Freeze local reads and subscriptions at the current commit indexes."""
         self._lags += 1
         if self._lags > 1:
             return
@@ -90,7 +90,7 @@ class Faults:
         member.service.watchers.committed = _no_news  # type: ignore[method-assign]  # until `catch_up`
 
     def catch_up(self) -> None:
-        """The end of `lag`; of several, the last one counts."""
+        """End a `lag`. Nested lags end with the last one."""
         self._lags -= 1
         if self._lags:
             return
@@ -112,7 +112,7 @@ class Faults:
         source: Source | None = None,
         **options: Any,
     ) -> None:
-        """What `Service.submit` is, with faults."""
+        """`Service.submit`, with the faults applied."""
         if self.delay_s:
             reply = self._later(reply, self.delay_s)
         if isinstance(request, AppendRequest) and request.parts and self._unknown:
@@ -150,8 +150,8 @@ class Faults:
         return next((one for one in faults if one.takes(event_id, source, now_s, timeout_ms)), None)
 
     def _swallowed(self, reply: Reply, timeout_ms: int, source: Source | None) -> Reply:
-        """A client of the native protocol is never answered, and knows by itself when its time is up. Over
-        HTTP the node says so."""
+        """Drop the response. A native client times out by itself; an HTTP client gets the node's
+        timeout."""
         if source is None:
             error = OutcomeUnknown("the deadline passed before the append was confirmed")
             self._loop.call_later(timeout_ms / 1000, reply, error)
@@ -171,4 +171,4 @@ class Faults:
 
 
 def _no_news(partition: int, commit: int) -> None:
-    """In place of `Watchers.committed`."""
+    """Replaces `LongPolls.committed` during a lag."""

@@ -1,4 +1,4 @@
-"""The fixtures of the pytest plugin. A test run that uses none of them loads nothing of a node."""
+"""The fixtures of the pytest plugin. The server is imported only when a test uses them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 @pytest.fixture
 def allsource_node() -> Iterator[MemoryNode]:
-    """A node of its own for each test, ready and empty."""
+    """A new, empty node for each test."""
     from allsource.testing.node import MemoryNode
 
     with MemoryNode() as node:
@@ -22,8 +22,8 @@ def allsource_node() -> Iterator[MemoryNode]:
 
 
 def _async_fixture() -> Callable[..., Any]:
-    """pytest-asyncio's own, where it is installed: its strict mode knows no other. Else pytest's, which
-    other plugins (anyio) make work."""
+    """pytest-asyncio's fixture decorator if it is installed, because its strict mode accepts no other.
+    Otherwise pytest's, which works with plugins such as anyio."""
     try:
         from pytest_asyncio import fixture
     except ImportError:

@@ -1,7 +1,7 @@
-"""`MemoryNode`: a whole node inside the test's process, in a thread of its own, with its events in memory.
+"""`MemoryNode`: a complete in-memory node inside the test's process.
 
-In a thread, because then it serves whatever the test is: one that awaits, one that blocks, one with several
-event loops. And the test may hold up its own loop without holding up the node.
+It runs in its own thread, so it serves asynchronous and blocking tests alike, and keeps running while a
+test blocks its own loop.
 """
 
 from __future__ import annotations
@@ -31,27 +31,27 @@ from allsource.testing.faults import Faults
 _ID = "test"
 _DELAY_S_MAX = 60.0
 _ATTEMPTS = 10
-"""A port that was free may be taken by somebody else before it is listened on."""
+"""Another process may take a free port before the node binds it."""
 
 
 class MemoryNode:
-    """Use it in `with`; it runs and is ready inside. Everything here may be called from any thread.
+    """A node for tests, which runs inside a `with` block. Its methods are thread-safe.
 
-    `address` (`"host:port"`) and `secret` are what a `Client` takes, `http` is the beginning of the URLs.
-    `users_file`: who may do what, as `auth.users_file` of a cluster's file.
+    `address` (`"host:port"`) and `secret` are the arguments for a `Client`, and `http` is the base URL.
+    `users_file` turns on authentication, like `auth.users_file` in a config file.
     """
 
     def __init__(self, *, partitions: int = 32, users_file: str | Path = "") -> None:
         self.address = ""
         self.http = ""
-        self.secret = secrets.token_hex(16)  # a client of the node before finds nobody that it knows
+        self.secret = secrets.token_hex(16)  # so that a client of an earlier node cannot connect
         self._partitions = partitions
         self._users_file = str(users_file)
         self._thread = LoopThread()
         self._node: Node | None = None
         self._faults = Faults()
         self._away = 0
-        """Blocks of `away` that have not ended."""
+        """The number of open `away` blocks."""
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -78,16 +78,15 @@ class MemoryNode:
     # -- faults: each `with` may stand in another one, also of its own kind
 
     def leave_next_append_unknown(self, *, stored: bool) -> None:
-        """The next append gets no answer, and its caller `OutcomeUnknown` at its deadline; so give that
-        call a short `timeout_s`. `stored`: whether it has happened. The same events appended again by a
-        later call are taken as always. Ordered twice, it is meant for the next two.
-        """
+        """Give the next append no response, so that it raises `OutcomeUnknown` at its deadline; use a short
+        `timeout_s`. `stored`: whether the append commits. A later call with the same events is handled
+        normally. Calling this twice affects the next two appends."""
         self._call(lambda: self._faults.leave_unknown(stored=stored))
 
     @contextmanager
     def away(self) -> Iterator[None]:
-        """Inside, the node cannot be reached: connections break, new ones are refused. It is back behind
-        the block, with all that it had. What was on its way when it left has an unknown outcome."""
+        """Make the node unreachable inside the block: connections close, and new ones are refused. It keeps
+        its data. Calls in flight have an unknown outcome."""
         self._thread.wait(self._close_doors())
         try:
             yield
@@ -96,7 +95,7 @@ class MemoryNode:
 
     @contextmanager
     def slow(self, delay_s: float) -> Iterator[None]:
-        """Every answer to what is asked inside comes so many seconds later."""
+        """Delay the response to every request inside the block by this many seconds."""
         before_s = self._faults.delay_s
         self._call(lambda: setattr(self._faults, "delay_s", seconds("delay_s", delay_s, _DELAY_S_MAX)))
         try:
@@ -106,9 +105,8 @@ class MemoryNode:
 
     @contextmanager
     def lagging(self) -> Iterator[None]:
-        """Inside, reads with `consistency="local"` see nothing that is appended inside, as those of a
-        replica that is behind; with the `token` of such an append they find the node `Unavailable`.
-        Subscriptions stand still. All other reads see everything, always."""
+        """Simulate a lagging replica inside the block. Local reads do not see new appends, and raise
+        `Unavailable` with the `token` of one. Subscriptions pause. Linearizable reads are not affected."""
         self._call(lambda: self._faults.lag(self._partitions))
         try:
             yield
@@ -176,7 +174,7 @@ class MemoryNode:
 
 
 def _log() -> FilteringBoundLogger:
-    """Errors of the node go to Python's own logging, where pytest shows them beside a test that failed."""
+    """Send the node's errors to Python's logging, where pytest shows them for a failed test."""
     log: FilteringBoundLogger = structlog.wrap_logger(
         logging.getLogger("allsource.testing"),
         processors=[structlog.processors.KeyValueRenderer(key_order=["event"])],

@@ -1,4 +1,4 @@
-"""What `Typed` stands on: a client or a repository, asked in the same words."""
+"""One interface for `Typed` to a client or a repository."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 
-if TYPE_CHECKING:  # a program has loaded the one that it uses, and needs no other
+if TYPE_CHECKING:  # a program imports only the one that it uses
     from allsource.client import Client
     from allsource.storage.embedded.stream_repository import EventStreamRepository
 
 Base: TypeAlias = "Client | EventStreamRepository"
 
 PAGE = 1000
-"""Events that are fetched at a time."""
+"""The page size of reads."""
 
 
 def checked_base(events: Base) -> Base:
-    """The store, if it is one."""
+    """Return the store. Raises `InvalidRequest` unless it is a client or a repository."""
     if is_async(getattr(events, "read_stream", None)):  # a blocking one would append, and then fail
         return events
     raise InvalidRequest(f"events must be a Client or an EventStreamRepository, not {shown(events)}")
@@ -31,10 +31,10 @@ def checked_base(events: Base) -> Base:
 async def append(
     base: Base, parts: Sequence[StreamAppend], expected_tag: int | None, marks: Iterable[Mark]
 ) -> AppendResult:
-    """Append to one or several streams, all or nothing."""
+    """Append to one or more streams atomically."""
     if hasattr(base, "append_many"):
         client = cast("Client", base)
-        if len(parts) == 1:  # whoever watches the calls (`telemetry`) sees which stream it is about
+        if len(parts) == 1:  # so that `telemetry` sees the stream
             return await client.append(*parts[0], expected_tag=expected_tag, marks=marks)
         return await client.append_many(parts, expected_tag=expected_tag, marks=marks)
     return await base.append(*parts, expected_tag=expected_tag, marks=marks)
@@ -43,8 +43,8 @@ async def append(
 async def pages(
     base: Base, stream: str, start: int | None, backward: bool, limit: int | None
 ) -> AsyncGenerator[list[Event], None]:
-    """Up to `limit` events (None: all) of a stream from a version on (None: its natural end), page after
-    page; raises `NotFound`. The last one has what was newest at the first, whatever is appended since."""
+    """Yield pages with up to `limit` events in total (None: all), from a version on (None: the default
+    start). It stops at the end that the first page reported. Raises `NotFound`."""
     left, newest = limit, 0
     while left is None or left > 0:
         size = PAGE if left is None else min(left, PAGE)
@@ -54,7 +54,9 @@ async def pages(
         else:
             events, following = page.events, page.next_from
             newest = newest or page.current_version
-        if not (newest or backward) and hasattr(base, "get_watermark"):  # a repository's page does not say
+        if not (newest or backward) and hasattr(
+            base, "get_watermark"
+        ):  # a repository's page does not report the end
             newest = await base.get_watermark(stream)
         yield events
         if not following or (following > newest and not backward):
@@ -64,7 +66,7 @@ async def pages(
 
 
 def _behind(events: Sequence[Event], backward: bool) -> int:
-    """The version to read on from; 0: there is nothing further."""
+    """The version at which the next page starts; 0 if there is none."""
     if not events:
         return 0
     return events[-1].version + (-1 if backward else 1)

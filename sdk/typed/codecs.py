@@ -1,8 +1,7 @@
-"""Codecs: how values of a class become an event's data, and come back.
+"""Codecs convert between the values of a class and an event's data.
 
-One is found for pydantic's models and dataclasses (pydantic itself does the work, and is only loaded if the
-class comes from it), and for msgspec's Structs, attrs classes, dataclasses and NamedTuples (msgspec does).
-Any other class brings a codec of its own.
+pydantic models and dataclasses use pydantic, which is imported only for them. msgspec Structs, attrs
+classes, dataclasses and NamedTuples use msgspec. Any other class needs its own codec.
 """
 
 from __future__ import annotations
@@ -27,20 +26,20 @@ class Codec(Protocol[T]):
 
     @property
     def encoding(self) -> int:
-        """`JSON` or `BINARY` (of `allsource.storage.model.events`): what `encode` makes."""
+        """The encoding of the data that `encode` returns: `allsource.JSON` or `allsource.BINARY`."""
         ...
 
     def encode(self, value: T) -> bytes:
-        """The value as data; raises `ValueError` or `TypeError` if it has none."""
+        """Encode a value. Raises `ValueError` or `TypeError` if that is impossible."""
         ...
 
     def decode(self, data: bytes) -> T:
-        """The value of this data; raises `ValueError` or `TypeError` if it has none."""
+        """Decode data. Raises `ValueError` or `TypeError` if it is invalid."""
         ...
 
 
 class _Msgspec(Generic[T]):
-    """JSON of msgspec."""
+    """A JSON codec that uses msgspec."""
 
     encoding = JSON
 
@@ -62,7 +61,7 @@ _SECRET = b"**********"
 
 
 class _Pydantic(Generic[T]):
-    """JSON of pydantic, by the names that the model reads (its aliases)."""
+    """A JSON codec that uses pydantic, with the model's aliases."""
 
     encoding = JSON
 
@@ -84,14 +83,14 @@ class _Pydantic(Generic[T]):
     def decode(self, data: bytes) -> T:
         try:
             return self._adapter.validate_json(data)
-        except self._error as error:  # its own text has several lines, and an address on the web
+        except self._error as error:  # pydantic's own message has several lines and a URL
             faults = [f"{_place(one['loc'])}{one['msg']}" for one in error.errors()]
             raise ValueError("; ".join(faults)) from None
 
 
 def _check_numbers(codec: Codec[T], value: T, data: bytes, plain: Callable[[T], object]) -> None:
-    """Raise `ValueError` if NaN or an infinity was written as null, which an optional field reads as None.
-    `plain` makes dicts and lists of a value."""
+    """Raise `ValueError` if NaN or an infinity was encoded as null, which an optional field would decode as
+    None. `plain` converts a value to dicts and lists."""
     if b"null" not in data:
         return
     try:
@@ -99,7 +98,7 @@ def _check_numbers(codec: Codec[T], value: T, data: bytes, plain: Callable[[T], 
     except TypeError:  # pydantic makes no dicts of models in a set
         return
     if count and count > _count_not_finite(plain(codec.decode(data))):
-        raise ValueError("NaN and Infinity are no JSON numbers, and would come back as None")
+        raise ValueError("NaN and Infinity are not JSON numbers, and would come back as None")
 
 
 def _count_not_finite(value: object) -> int:
@@ -122,12 +121,12 @@ def codec_for(cls: type[T]) -> Codec[T]:
             return _Pydantic(cls)
         if _is_known_to_msgspec(kind):
             return _Msgspec(cls)
-    except Exception as error:  # a type that they do not know, a name that is not defined
+    except Exception as error:  # an unsupported type, or an undefined name
         raise InvalidRequest(
             f"{cls.__name__} cannot be stored as it is: {fault(error)}; change it, or give a codec with it"
         ) from error
     raise InvalidRequest(
-        f"{cls.__name__} is no pydantic model, msgspec Struct, attrs class, dataclass or NamedTuple: "
+        f"{cls.__name__} is not a pydantic model, msgspec Struct, attrs class, dataclass or NamedTuple: "
         "make it one, or give a codec with it"
     )
 
@@ -142,13 +141,13 @@ def _is_known_to_msgspec(cls: Any) -> bool:
 
 
 def encoded(codec: Codec[T], value: T) -> bytes:
-    """The value as data that can be read again, for what is stored is stored for ever. A dataclass, for
-    one, does not look at its fields by itself. Raises `InvalidRequest`."""
+    """Encode a value and check that it can be decoded, because stored data is permanent and a dataclass
+    does not validate its fields. Raises `InvalidRequest`."""
     try:
         data = codec.encode(value)
         back = codec.decode(data)
         is_whole = codec.encode(back) == data or is_same(codec, value, data)
-    except Exception as error:  # a class may check its values itself, and raise what it likes
+    except Exception as error:  # a class's own validation may raise anything
         raise InvalidRequest(f"this {type(value).__name__} cannot be stored: {fault(error)}") from error
     if not is_whole:
         raise InvalidRequest(
@@ -159,15 +158,14 @@ def encoded(codec: Codec[T], value: T) -> bytes:
 
 
 def is_same(codec: Codec[T], value: T, data: bytes) -> bool:
-    """Whether the value comes back from its data as it was. Where values cannot be compared by what they
-    hold, it is taken to be so."""
+    """Whether the value survives a round trip. Values that cannot be compared count as equal."""
     back, again = codec.decode(data), codec.decode(data)
     try:
         return bool(back == value or back != again)
-    except Exception:  # arrays of numpy, for one
+    except Exception:  # for example numpy arrays
         return True
 
 
 def fault(error: Exception) -> str:
-    """What a codec, or a class's own check, has against a value. Only some errors say it in words."""
+    """The message for an error of a codec or of a class's own validation."""
     return str(error) if isinstance(error, ValueError | TypeError) else repr(error)

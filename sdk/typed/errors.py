@@ -1,4 +1,4 @@
-"""What only reading by type can meet. `storage.model.errors` draws the family."""
+"""The error of typed reads. `storage.model.errors` has the rest of the hierarchy."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from allsource.storage.model.events import Event, NewEvent
 
 
 class UnreadableEvent(Rejected):
-    """An event that this program cannot read: of an unknown type, of a version to come, or with data that
-    is not what its class wants. `event` is the event as it was read."""
+    """This program cannot decode an event: its type is unknown, its version is newer, or its data does not
+    fit the class. `event` is the stored event."""
 
     code = "unreadable_event"
 

@@ -1,4 +1,4 @@
-"""A subscription that brings values."""
+"""A subscription that yields decoded values."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ class TypedBatch(NamedTuple, Generic[V]):
 
     events: list[Recorded[V]]
     cursor: str
-    """Go on behind these events with `after=cursor`."""
+    """Pass it as `after` to resume after these events."""
     caught_up: bool
 
 
 class TypedSubscription(Generic[V]):
-    """What `Typed.subscribe` returns; used as the `Subscription` that `base` is.
+    """The result of `Typed.subscribe`. It is used like `base`, the underlying `Subscription`.
 
-    An event that cannot be read ends the iteration with `UnreadableEvent`. The cursor is behind it then, so
-    whoever begins again with it goes on with the next one.
+    An event that cannot be decoded ends the iteration with `UnreadableEvent`. The cursor is then after that
+    event, so resuming from it skips the event.
     """
 
     def __init__(self, base: Subscription, types: EventTypes[V]) -> None:
@@ -45,7 +45,7 @@ class TypedSubscription(Generic[V]):
 
     @property
     def cursor(self) -> str:
-        """Where it stands: behind the event, or the batch, that was given out last."""
+        """The resume point after the last event or batch that was yielded."""
         return self.base.cursor
 
     async def __aiter__(self) -> AsyncGenerator[Recorded[V], None]:
@@ -54,7 +54,7 @@ class TypedSubscription(Generic[V]):
                 yield self._types.recorded(event)
 
     async def batches(self) -> AsyncGenerator[TypedBatch[V], None]:
-        """Events by the handful, with the cursor behind them."""
+        """Yield batches of events, each with the cursor after it."""
         base = self.base
         while True:
             track, span = await base.next_unpassed()
@@ -68,6 +68,6 @@ class TypedSubscription(Generic[V]):
                     if not values:
                         base.passed(track, following + 1)
                         raise
-                    break  # first what came before it
+                    break  # yield the events before it first
             base.passed(track, following)
             yield TypedBatch(values, base.cursor, following == span.next and base.is_caught_up)

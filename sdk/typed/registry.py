@@ -1,8 +1,8 @@
-"""`EventTypes`: which class is which event type, and how events become its values.
+"""`EventTypes`: maps classes to event types, and converts between values and events.
 
-The version of the data's schema stands in the metadata (`"schema_version"`; version 1 is not written), not
-in the type's name: a filter by type then finds the old events too, and events that other programs wrote,
-over HTTP for instance, are of version 1 without knowing it.
+The schema version is stored in the metadata as `"schema_version"`, and omitted for version 1. It is not
+part of the type's name, so a filter by type finds old events too, and events from other programs count as
+version 1.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ class _Registered(NamedTuple):
     cls: type[Any]
     schema: Schema
     codec: Codec[Any] | None
-    """As given; None: to be found."""
+    """The codec that was given; None to choose one automatically."""
 
 
 class _Versioned(msgspec.Struct):
-    """All that reading an event wants of its metadata."""
+    """The metadata field that is needed to decode an event."""
 
     schema_version: Annotated[int, msgspec.Meta(ge=1)] = 1
 
@@ -90,10 +90,10 @@ class EventTypes(Generic[V]):
     def register(
         self, event_type: str, *, version: int = 1, codec: Codec[Any] | None = None
     ) -> Callable[[type[C]], type[C]]:
-        """A decorator: values of this class are events of this type, whose data has this version now.
+        """A decorator that registers a class as this event type, with its current schema version.
 
-        `codec`: for a class that is none of those that `codecs` knows.
-        Raises `InvalidRequest` if the type or the class is registered already.
+        `codec` is needed for a class that `codecs` does not support. Raises `InvalidRequest` if the type or
+        the class is already registered.
         """
         self._check_open()
         check_event_type(event_type)
@@ -115,10 +115,10 @@ class EventTypes(Generic[V]):
     def upcast(
         self, event_type: str, version: int, *, to: tuple[str, int] | None = None
     ) -> Callable[[F], F]:
-        """A decorator: this function makes the data of this old version into that of the next one.
+        """A decorator that registers a function to convert data of this version to the next one.
 
-        It takes the data as a JSON value, which it may change, and returns one. `to`: the type and version
-        that it makes, if not the next one of this type: for a type that has another name now.
+        The function takes a JSON value, which it may modify, and returns one. `to` is the resulting type
+        and version if that is not the next version of this type, as for a renamed type.
         """
         self._check_open()
         check_event_type(event_type)
@@ -135,7 +135,7 @@ class EventTypes(Generic[V]):
         return registered
 
     def close(self) -> None:
-        """Check that everything fits together, and take nothing more. Raises `InvalidRequest`."""
+        """Check that the registrations are consistent, and accept no more. Raises `InvalidRequest`."""
         if self._closed:
             return
         for one in self._registered.values():
@@ -144,7 +144,7 @@ class EventTypes(Generic[V]):
         codecs = {type_: one.codec or codec_for(one.cls) for type_, one in self._registered.items()}
         for way in ways.values():
             if codecs[way.to.type].encoding != JSON:
-                raise InvalidRequest(f"upcasters lift JSON, and the data of {way.to.type} is binary")
+                raise InvalidRequest(f"upcasters convert JSON, and the data of {way.to.type} is binary")
         self._ways, self._codecs, self._closed = ways, codecs, True
 
     def _check_open(self) -> None:
@@ -156,8 +156,7 @@ class EventTypes(Generic[V]):
     # -- using it
 
     def event_types(self, *classes: type[V]) -> tuple[str, ...]:
-        """The types under which events of these classes (of all, without any) are stored, former names
-        included: for reads and subscriptions by type."""
+        """The stored event types of these classes (by default all), including former names, for filters."""
         self.close()
         wanted = {self._type_of(cls) for cls in classes} or self._registered.keys()
         former = [old.type for old, way in self._ways.items() if way.to.type in wanted]
@@ -170,9 +169,9 @@ class EventTypes(Generic[V]):
     def to_event(
         self, value: V, metadata: Mapping[str, Any] | None = None, *, id: UUID | bytes | None = None
     ) -> NewEvent:
-        """The value as an event to append. Who keeps it can retry the append safely.
+        """Encode a value as a new event. Keep the event to retry its append safely.
 
-        Raises `InvalidRequest` if the class is not registered, or if the value could not be read again.
+        Raises `InvalidRequest` if the class is not registered, or if the value could not be decoded again.
         """
         self.close()
         type_ = self._type_of(type(value))
@@ -182,7 +181,7 @@ class EventTypes(Generic[V]):
         return NewEvent(type_, encoded(codec, value), packed, codec.encoding, raw_id)
 
     def to_value(self, event: Event | NewEvent) -> V:
-        """The event as a value of its class, lifted to the current version; raises `UnreadableEvent`."""
+        """Decode an event, upcasting it to the current version. Raises `UnreadableEvent`."""
         self.close()
         schema = Schema(event.type, schema_version(event))
         known = self._registered.get(event.type)
@@ -195,26 +194,28 @@ class EventTypes(Generic[V]):
             raise UnreadableEvent(event, "its data is binary, and should be JSON, or the other way round")
         try:
             value: V = codec.decode(data)
-        except Exception as error:  # the class may check it, and raise what it likes
+        except Exception as error:  # the class's own validation may raise anything
             cls = self._registered[schema.type].cls
-            raise UnreadableEvent(event, f"its data is no {cls.__name__}: {fault(error)}") from error
+            raise UnreadableEvent(
+                event, f"its data is not a valid {cls.__name__}: {fault(error)}"
+            ) from error
         return value
 
     def recorded(self, event: Event) -> Recorded[V]:
-        """The event beside its value; raises `UnreadableEvent`."""
+        """Return the event together with its value. Raises `UnreadableEvent`."""
         return Recorded(self.to_value(event), event)
 
     def handler(
         self, handle: Callable[[Recorded[Any], X], Any] | Callable[[list[Recorded[Any]], X], Any]
     ) -> Callable[[Any, X], Any]:
-        """A decorator: have the handler of a consumer group take `Recorded` in place of events::
+        """A decorator that makes a consumer group's handler take `Recorded` instead of events::
 
             @client.consumer("billing", types=types.event_types(OrderPaid))
             @types.handler
             async def bill(order: Recorded[OrderPaid], context: Context) -> None: ...
 
         With `batch` it takes a list of them. For a blocking client it is a plain function. An event that
-        cannot be read is one at which the handler failed.
+        cannot be decoded counts as a failure of the handler.
         """
 
         def values_of(given: Event | list[Event]) -> Any:
@@ -237,12 +238,12 @@ class EventTypes(Generic[V]):
         return recorded_blocking
 
     def _lifted(self, event: Event | NewEvent, schema: Schema) -> tuple[Schema, bytes]:
-        """The data of an old event as that of the current version, and which that is."""
+        """Upcast an old event's data. Returns the data and its current schema."""
         way = self._ways.get(schema)
         if way is None:
             raise UnreadableEvent(event, self._why_unknown(schema))
         if event.encoding != JSON:
-            raise UnreadableEvent(event, "upcasters lift JSON, and its data is binary")
+            raise UnreadableEvent(event, "upcasters convert JSON, and its data is binary")
         upcaster: Upcaster = json.loads
         try:
             value = json.loads(event.data)
@@ -251,7 +252,7 @@ class EventTypes(Generic[V]):
             return way.to, json_of(value, "what the upcasters made")
         except InvalidRequest as error:
             raise UnreadableEvent(event, error.message) from error
-        except Exception as error:  # the user's own code, met by data that it did not expect
+        except Exception as error:  # the user's upcaster may raise anything
             name = getattr(upcaster, "__name__", "an upcaster")
             raise UnreadableEvent(event, f"{name} failed with {error!r}") from error
 
@@ -286,8 +287,8 @@ class EventTypes(Generic[V]):
 
 
 def _check_is_in_use(cls: type[Any]) -> None:
-    """Raise `InvalidRequest` if a decorator above `register` has made another class of this one, as those
-    for slots do. What is read would be of a class that the program does not know."""
+    """Raise `InvalidRequest` if a decorator above `register` has replaced this class, as those that add
+    slots do. Reads would return instances of a class that the program does not use."""
     present = getattr(sys.modules.get(cls.__module__), cls.__name__, None)
     if present is cls or not isinstance(present, type):
         return
@@ -300,12 +301,12 @@ def _check_is_in_use(cls: type[Any]) -> None:
 
 
 def schema_version(event: Event | NewEvent) -> int:
-    """The version of an event's data, as its metadata says; 1 if that says none."""
+    """The schema version in an event's metadata; 1 if there is none."""
     if SCHEMA_VERSION.encode() not in event.metadata:  # most often
         return 1
     try:
         return _version_in(event.metadata).schema_version
     except ValueError as error:
         if event.metadata.lstrip().startswith(b"{") and isinstance(error, msgspec.ValidationError):
-            raise UnreadableEvent(event, f"its {SCHEMA_VERSION} makes no sense: {error}") from error
+            raise UnreadableEvent(event, f"its {SCHEMA_VERSION} is invalid: {error}") from error
         return 1  # metadata may be any bytes

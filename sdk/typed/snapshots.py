@@ -1,11 +1,10 @@
-"""`Snapshots`: the state that a stream's events lead to, without reading all of them each time.
+"""`Snapshots`: loads a stream's state without reading all its events each time.
 
-A snapshot is an event (`Snapshot`) in a stream of its own beside the one that it is of: the state at a
-version, as JSON. That stream has another partition, and no `{tag}`, whose numbers it would use up. A
-snapshot is a shortcut and never the truth: one that cannot be read (its partition may be away when the
-stream's is there), or whose last event is not in the stream (a store that was restored from an older copy),
-is passed over. Each schema version has a stream of its own, so that an old and a new program side by side
-do not take each other's place again and again.
+A snapshot is a `Snapshot` event in a separate stream, and holds the state at one version as JSON. That
+stream has no `{tag}`, whose numbers it would use up, so it is in another partition. A snapshot is only an
+optimization. It is ignored if it cannot be read, or if its last event is not in the stream, as after a
+restore. Each schema version has its own stream, so an old and a new program do not keep replacing each
+other's snapshots.
 """
 
 from __future__ import annotations
@@ -30,41 +29,41 @@ from allsource.typed.codecs import Codec, codec_for, encoded, fault, is_same
 from allsource.typed.store import Typed
 
 SNAPSHOT = "Snapshot"
-"""The event type of all snapshots: who follows everything may leave them out (`not_types`)."""
+"""The event type of all snapshots. A subscription can exclude them with `not_types`."""
 
 V = TypeVar("V")
 S = TypeVar("S")
 
 
 class Loaded(NamedTuple, Generic[S]):
-    """A state, and the version of its stream (0: no such stream): what the next append should expect."""
+    """A state, and the version of its stream for the next append to expect (0 if it does not exist)."""
 
     state: S
     version: int
 
 
 class _Of(msgspec.Struct):
-    """What a snapshot's metadata says."""
+    """The metadata of a snapshot."""
 
     version: int
-    """Of the stream."""
+    """The stream's version."""
     event_id: str
-    """Of the event of that version."""
+    """The id of the event with that version."""
 
 
 class _Found(NamedTuple):
-    """A place to begin: a snapshot, or the very beginning."""
+    """The starting point of a load: a snapshot, or the initial state."""
 
     state: Any
     version: int
     event_id: str
     number: Expectation
-    """Of the newest snapshot, as its own stream has it: the next one is taken only by who knows it. "any":
-    it could not be asked for."""
+    """The version of the snapshot stream, which the next snapshot must expect; "any" if it could not be
+    read."""
 
 
 class _Current(NamedTuple, Generic[S]):
-    """What a stream has led to."""
+    """The current state of a stream."""
 
     loaded: Loaded[S]
     last: Event | None
@@ -94,14 +93,13 @@ class Snapshots(Generic[S, V]):
         every: int = 100,
         codec: Codec[S] | None = None,
     ) -> None:
-        """`evolve`: the state after one more event. There is one for each class: two would find each
-        other's snapshots. `initial` makes the state without events; by default the class does.
-        `schema_version`: raise it when the class or `evolve` changes its meaning, and older snapshots are
-        passed over. `every`: take a new one when so many events are behind the newest; 0: only `take`
-        does. `codec`: as for an event's class.
-        """
+        """`evolve` returns the state after one more event. Use one `evolve` for each class, because two
+        would share their snapshots. `initial` creates the empty state; the default is the class itself.
+        Raise `schema_version` when the class or `evolve` changes its meaning, so that older snapshots are
+        ignored. `every`: take a snapshot when this many events follow the newest one; 0 leaves it to
+        `take`. `codec`: as for an event class."""
         self._events = events
-        self._name = f"{state.__module__}.{state.__qualname__}"  # another module has another `Order`
+        self._name = f"{state.__module__}.{state.__qualname__}"  # another module may have its own `Order`
         if parameters := get_args(state):  # ... and `Cart[int]` is not `Cart[str]`
             self._name += str(list(parameters))
         self._evolve = evolve
@@ -111,11 +109,11 @@ class Snapshots(Generic[S, V]):
         self._codec = codec or codec_for(state)
 
     async def load(self, stream: str) -> Loaded[S]:
-        """The state now: that of the newest snapshot, and the events behind it. Without such a stream it is
-        the initial one, at version 0.
+        """Return the current state: the newest snapshot with the later events applied. A stream that does
+        not exist has the initial state, at version 0.
 
-        If it is due, a snapshot is taken before this returns. One that cannot be read or taken is logged,
-        and costs time alone. Raises `UnreadableEvent`, and whatever a read of the stream does.
+        A snapshot that is due is taken before this returns. A failure to read or store one is only logged.
+        Raises `UnreadableEvent`, and the errors of reading the stream.
         """
         now = await self._current(stream)
         is_due = 0 < self._every <= now.loaded.version - now.found.version
@@ -123,14 +121,14 @@ class Snapshots(Generic[S, V]):
             try:
                 await self._save(stream, now.loaded, now.last, now.found.number)
             except WrongExpectedVersion:
-                pass  # somebody else has just taken one
+                pass  # another writer has just taken one
             except AllsourceError as error:
                 _log.warning("no snapshot of %s was taken: %s", stream, error.message)
         return now.loaded
 
     async def take(self, stream: str) -> Loaded[S]:
-        """The same, but take a snapshot if it is due or not, unless the newest one is of this very
-        version. Raises `NotFound` if there is no such stream, and whatever an append does."""
+        """Like `load`, but always take a snapshot, unless the newest one has this version. Raises
+        `NotFound` if the stream does not exist, and the errors of an append."""
         now = await self._current(stream)
         if now.last is None:
             raise NotFound(f"there is no stream {stream!r} to take a snapshot of", stream=stream)
@@ -143,7 +141,7 @@ class Snapshots(Generic[S, V]):
     async def _current(self, stream: str) -> _Current[S]:
         found = await self._newest(stream)
         loaded, last = await self._replay(stream, found)
-        if last is None and found.version:  # the stream does not have the event that the snapshot is of
+        if last is None and found.version:  # the snapshot's last event is not in the stream
             found = self._beginning(found.number)
             loaded, last = await self._replay(stream, found)
         return _Current(loaded, last, found)
@@ -157,19 +155,19 @@ class Snapshots(Generic[S, V]):
                 event = (await anext(found))[0]
         except NotFound:
             return self._beginning(0)
-        except AllsourceError as error:  # if the stream cannot be read either, that says so
+        except AllsourceError as error:  # if the stream is unreadable too, its read raises
             _log.warning("the newest snapshot of %s cannot be read: %s", stream, error.message)
             return self._beginning("any")
         try:
             of = _decode(event.metadata)
             return _Found(self._codec.decode(event.data), of.version, of.event_id, event.version)
-        except Exception as error:  # the state's class may check it, and raise what it likes
+        except Exception as error:  # the class's own validation may raise anything
             _log.warning("the newest snapshot of %s cannot be read: %s", stream, fault(error))
         return self._beginning(event.version)
 
     async def _replay(self, stream: str, found: _Found) -> tuple[Loaded[S], Event | None]:
-        """The state after all events, and the last of them. That is None if there are none, or if the first
-        is not the one that the snapshot is of."""
+        """The state after all events, and the last event. That is None if there are no events, or if the
+        first one is not the snapshot's last event."""
         state, last = found.state, None
         try:
             async with aclosing(
@@ -189,7 +187,9 @@ class Snapshots(Generic[S, V]):
     async def _save(self, stream: str, loaded: Loaded[S], last: Event, number: Expectation) -> None:
         of = _Of(loaded.version, last.uuid.hex)
         data = encoded(self._codec, loaded.state)
-        if not is_same(self._codec, loaded.state, data):  # what is decided would depend on snapshots
+        if not is_same(
+            self._codec, loaded.state, data
+        ):  # otherwise decisions would depend on whether a snapshot was used
             raise InvalidRequest(
                 f"this {type(loaded.state).__name__} cannot be kept: it would come back as another one, as "
                 "a tuple does where a field's type says Sequence"

@@ -1,4 +1,4 @@
-"""`Typed`: a client or a repository, with values of event classes where the other has events."""
+"""`Typed`: a client or a repository that takes and returns values of event classes."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ V = TypeVar("V")
 C = TypeVar("C")
 
 Values: TypeAlias = V | NewEvent | Sequence[V | NewEvent]
-"""One value or several; a `NewEvent` (of `EventTypes.to_event`) goes as it is."""
+"""One value or several. A `NewEvent` from `EventTypes.to_event` is appended unchanged."""
 
 
 class Typed(Generic[V]):
-    """The everyday calls of a store, in values. For all others `base` is there, and `types` converts::
+    """Appends and reads values. For other calls, use `base` and convert with `types`::
 
         orders = Typed(client, types)  # or a repository
         await orders.append("order-1", OrderPlaced(42, "EUR"), "no_stream")
         for order in await orders.read_stream("order-1"):
             print(order.event.version, order.value)
 
-    It opens and closes nothing, and closes `types`. Errors are those of the store, `InvalidRequest` for a
-    value that is no event, and `UnreadableEvent`.
+    It does not open or close the store, but it closes `types` for registration. It raises the store's
+    errors, `InvalidRequest` for a value of an unregistered class, and `UnreadableEvent`.
     """
 
     def __init__(
@@ -43,9 +43,9 @@ class Typed(Generic[V]):
         *,
         metadata: Callable[[], Mapping[str, Any]] | None = None,
     ) -> None:
-        """`events`: a `Client` or an `EventStreamRepository`. `metadata`: makes what goes with every new
-        event, as the user at work or the trace (`allsource.telemetry.trace_context`). Raises
-        `InvalidRequest` if the types do not fit together."""
+        """`events` is a `Client` or an `EventStreamRepository`. `metadata` returns the metadata for every
+        new event, such as the current user or trace (`allsource.telemetry.trace_context`). Raises
+        `InvalidRequest` if the types are inconsistent."""
         types.close()
         self.base = checked_base(events)
         self.types = types
@@ -61,12 +61,12 @@ class Typed(Generic[V]):
         expected_tag: int | None = None,
         marks: Iterable[Mark] = (),
     ) -> AppendResult:
-        """Append one value or several to a stream, all or nothing. `metadata` goes with each of them.
+        """Append one or more values to a stream atomically, each with `metadata`.
 
-        After `OutcomeUnknown` the same *events* can be appended again safely, and the same values cannot:
-        each call makes new events of them. Where that matters, make them once, with `types.to_event`, and
-        append those. An exact `expected_version` refuses new ones if the first were stored; but whoever
-        decides again then does the same thing twice.
+        After `OutcomeUnknown` it is safe to append the same *events* again, but not the same values,
+        because each call gives them new ids. To retry, create the events once with `types.to_event` and
+        append those. An exact `expected_version` rejects the new events if the first ones were stored, but
+        a caller that then decides again acts twice.
         """
         part = (stream, values, expected_version)
         return await self.append_many([part], metadata=metadata, expected_tag=expected_tag, marks=marks)
@@ -79,8 +79,8 @@ class Typed(Generic[V]):
         expected_tag: int | None = None,
         marks: Iterable[Mark] = (),
     ) -> AppendResult:
-        """Append `(stream, values, expected_version)` for each of several streams of one `{tag}`, all or
-        nothing; the rest as in `append`."""
+        """Append `(stream, values, expected_version)` for several streams of one `{tag}` atomically. The
+        other arguments are as in `append`."""
         packed = [
             StreamAppend(stream, self._events(values, metadata), expected)
             for stream, values, expected in parts
@@ -89,7 +89,7 @@ class Typed(Generic[V]):
 
     def _events(self, values: Values[V], metadata: Mapping[str, Any] | None) -> list[NewEvent]:
         several: Sequence[Any]
-        if isinstance(values, NewEvent) or self.types.knows(values):  # first: some values are tuples
+        if isinstance(values, NewEvent) or self.types.knows(values):  # first: a value may be a tuple
             several = [values]
         elif isinstance(values, list | tuple):
             several = values
@@ -111,8 +111,7 @@ class Typed(Generic[V]):
         limit: int | None = 1000,
         backward: bool = False,
     ) -> list[Recorded[V]]:
-        """Up to `limit` events (None: all) of a stream, from a version or its natural end on; raises
-        `NotFound`."""
+        """Read up to `limit` events (None: all) of a stream. Raises `NotFound`."""
         if limit is not None:
             whole_number("limit", limit)
         return [
@@ -124,7 +123,7 @@ class Typed(Generic[V]):
     async def stream(
         self, stream: str, *, from_version: int | None = None, backward: bool = False
     ) -> AsyncGenerator[Recorded[V], None]:
-        """Every event of a stream: `async for`; fetched while you iterate."""
+        """Iterate over every event of a stream with `async for`."""
         async with aclosing(pages(self.base, stream, from_version, backward, None)) as found:
             async for page in found:
                 for event in page:
@@ -166,8 +165,8 @@ class Typed(Generic[V]):
         after: str = "",
         start: Start = "beginning",
     ) -> TypedSubscription[Any]:
-        """The events of these classes (of all that are registered, without any) from some point on, as they
-        are appended; the rest as for the store's own `subscribe`."""
+        """Subscribe to the events of these classes (by default all registered ones). The other arguments
+        are as in the store's `subscribe`."""
         base = self.base.subscribe(
             stream=stream,
             tag=tag,

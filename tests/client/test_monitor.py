@@ -160,7 +160,7 @@ async def test_a_silent_node_is_asked_itself_and_the_others_about_it(scene: Scen
     assert [node for node, _ in scene.desk.asked][-2] == "n1"
     assert scene.desk.asked[-1][0] != "n1"
     assert scene.routes.silent == {"n1"}
-    assert scene.nodes["n1"] not in scene.routes.keepers[0]
+    assert scene.nodes["n1"] not in scene.routes.replicas[0]
     await scene.answer()
     assert scene.asks(100.4) == 1, "the others are asked again, as long as it is silent"
     assert scene.desk.asked[-1][0] != "n1"
@@ -185,7 +185,7 @@ async def test_a_node_that_speaks_again_is_used_again(scene: Scene) -> None:
     scene.nodes["n1"].silence = 0.0
     scene.watch.tick(100.1)
     assert scene.routes.silent == set()
-    assert scene.nodes["n1"] in scene.routes.keepers[0]
+    assert scene.nodes["n1"] in scene.routes.replicas[0]
 
 
 async def test_a_node_that_stays_silent_is_given_up(scene: Scene) -> None:

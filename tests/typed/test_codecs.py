@@ -102,7 +102,9 @@ def test_what_could_not_be_read_again_is_not_stored(value: Any) -> None:
 @pytest.mark.parametrize(("cls", "field"), [(Data, "total"), (Model, "sum")])
 def test_data_that_its_class_does_not_want_says_what_is_wrong(cls: type[Any], field: str) -> None:
     event = NewEvent.json(cls.__name__, {field: "five"})
-    with pytest.raises(UnreadableEvent, match=f"its data is no {cls.__name__}: .*{field}") as caught:
+    with pytest.raises(
+        UnreadableEvent, match=f"its data is not a valid {cls.__name__}: .*{field}"
+    ) as caught:
         types_of(cls).to_value(event)
     assert caught.value.event is event
     assert "\n" not in caught.value.message
@@ -118,7 +120,9 @@ class Checked:
 
 def test_a_class_that_refuses_a_value_may_raise_what_it_likes() -> None:
     types = types_of(Checked)
-    with pytest.raises(UnreadableEvent, match=r"its data is no Checked: AssertionError.*less than nothing"):
+    with pytest.raises(
+        UnreadableEvent, match=r"its data is not a valid Checked: AssertionError.*less than nothing"
+    ):
         types.to_value(NewEvent.json("Checked", {"total": -1}))
     value = Checked(1)
     value.total = -1
@@ -144,7 +148,7 @@ class PlainCodec:
 
 
 def test_any_other_class_brings_its_codec() -> None:
-    with pytest.raises(InvalidRequest, match=r"Plain is no pydantic model, .*give a codec"):
+    with pytest.raises(InvalidRequest, match=r"Plain is not a pydantic model, .*give a codec"):
         types_of(Plain).close()
     types: EventTypes[Plain] = EventTypes()
     types.register("Plain", codec=PlainCodec())(Plain)

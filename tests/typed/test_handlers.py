@@ -78,4 +78,4 @@ async def test_a_handler_of_batches_takes_lists_of_values(allsource_node: Memory
         await running
         (parked,) = await client.group("billing").parked()
     assert handled == [OrderPaid(0), OrderPaid(1), OrderPaid(2)]
-    assert (parked.stream, "is no OrderPaid" in parked.error) == ("{t}b", True)
+    assert (parked.stream, "not a valid OrderPaid" in parked.error) == ("{t}b", True)

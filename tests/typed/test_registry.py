@@ -50,10 +50,10 @@ def test_old_events_are_lifted(event: NewEvent) -> None:
     [
         (old("Shipped", 1), "no class is registered"),
         (old("OrderPlaced", {}, {"schema_version": 3}), "has version 3, and this program knows 2"),
-        (old("OrderPlaced", {}, {"schema_version": "2"}), "schema_version makes no sense"),
-        (old("OrderPlaced", {}, {"schema_version": 0}), "schema_version makes no sense"),
+        (old("OrderPlaced", {}, {"schema_version": "2"}), "schema_version is invalid"),
+        (old("OrderPlaced", {}, {"schema_version": 0}), "schema_version is invalid"),
         (old("OrderCreated", {}), r"without_its_old_name failed with KeyError\('sum'\)"),
-        (old("OrderPlaced", {"total": "x"}), "its data is no OrderPlaced"),
+        (old("OrderPlaced", {"total": "x"}), "its data is not a valid OrderPlaced"),
     ],
 )
 def test_an_event_that_cannot_be_read_says_why(event: NewEvent, why: str) -> None:
@@ -153,14 +153,14 @@ def lift(*steps: tuple[str, int, tuple[str, int] | None]) -> Build:
 @pytest.mark.parametrize(
     ("build", "fault"),
     [
-        (lift(), "no upcaster leads on from A version 1; no upcaster leads on from A version 2"),
-        (lift(("A", 2, None)), "no upcaster leads on from A version 1"),
-        (lift(("A", 1, None), ("A", 2, None), ("A", 3, None)), "nothing is lifted from A version 3"),
-        (lift(("A", 1, None), ("A", 2, ("A", 1))), "from A version 1 lead in a circle"),
-        (lift(("A", 1, None), ("A", 2, None), ("C", 1, ("D", 1)), ("D", 1, ("C", 1))), "lead in a circle"),
+        (lift(), "there is no upcaster from A version 1; there is no upcaster from A version 2"),
+        (lift(("A", 2, None)), "there is no upcaster from A version 1"),
+        (lift(("A", 1, None), ("A", 2, None), ("A", 3, None)), "from A version 3 is never used"),
+        (lift(("A", 1, None), ("A", 2, ("A", 1))), "from A version 1 form a cycle"),
+        (lift(("A", 1, None), ("A", 2, None), ("C", 1, ("D", 1)), ("D", 1, ("C", 1))), "form a cycle"),
         (lift(("A", 1, None), ("A", 2, None), ("C", 1, None)), "C version 1 end at C version 2, which"),
         (lift(("A", 1, None), ("A", 2, ("B", 2))), "end at B version 2, which has no class"),
-        (lift(("A", 1, None), ("A", 2, None), ("C", 2, ("B", 1))), "leads on from C version 1"),
+        (lift(("A", 1, None), ("A", 2, None), ("C", 2, ("B", 1))), "no upcaster from C version 1"),
     ],
 )
 def test_upcasters_that_lead_nowhere_are_found_when_the_types_are_closed(build: Build, fault: str) -> None:

@@ -1,4 +1,4 @@
-"""Consumer groups: workers that share the events among them, each event handled, each stream in order.
+"""Consumer groups: workers that share events, with each stream handled in order.
 
 ::
 
@@ -7,12 +7,15 @@
 
     await bill.run()
 
-`consumer` keeps this process a member of the group and takes up and gives up partitions as the coordinator
-says. `holding` is one partition from its claim to its release; `claim` takes it, `progress` knows up to
-where everything is handled, `parking` sets aside what cannot be. `group` looks at a group and changes it
-from outside. `tables` keep a group's marks in a database of the user, in the same transactions as its
-effects.
+consumer          keeps this process in the group, and takes the partitions that the coordinator assigns
+partition_worker  handles one partition, from its `claim` to its release
+attempts          retries the handler; progress tracks what is done, and parking keeps dead letters
+outputs           makes a batch handler's appends idempotent per event
+tables            store the group's position in the user's database
+group             inspects and changes a group from outside
+options, errors, store, retry
+                  settings, errors, the client interface, and retries of cluster calls
 
-What a group has handled is a mark in each partition (`storage.model.groups`). A mark takes word only from
-the member that claimed the partition last, so two that believe to hold it cannot both move on.
+A group's position is a mark in each partition (`storage.model.groups`). Only the member that claimed the
+partition last can move that mark, so two members that both believe they hold it cannot both advance.
 """

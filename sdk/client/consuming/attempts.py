@@ -1,4 +1,4 @@
-"""Calling a handler until it succeeds, or is not to be called any more."""
+"""Calls a handler until it succeeds or has used up its attempts."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from allsource.client.consuming.retry import GivenUp, pause
 from allsource.storage.model.events import Event
 
 CAREFUL_EVENTS = 100
-"""After an attempt that ended its process: so many events are handled one at a time."""
+"""After an attempt that crashed its process, this many events are handled one at a time."""
 
 _log = logging.getLogger("allsource.consumer")
 
 
 class Attempts:
-    """The attempts at the events of one partition. `given_up`: set when no further one is to begin."""
+    """Runs the handler for one partition. Once `given_up` is set, no further attempt starts."""
 
     def __init__(
         self,
@@ -36,37 +36,37 @@ class Attempts:
         self._given_up = given_up
         self._places = asyncio.Semaphore(options.concurrency)
         self._ended_before = claim.attempts
-        """How often the next event may have ended the process of a member."""
+        """How many times the next event may have crashed a member."""
         self._careful = CAREFUL_EVENTS if claim.attempts else 0
         self._has_begun = False
         self.failure: HandlerFailed | None = None
-        """Why the partition was given up from here."""
+        """The handler failure that ended work on the partition."""
 
     @property
     def is_careful(self) -> bool:
-        """Whether one of the next events may end this process, so that each is handled for itself."""
+        """Whether one of the next events may crash this process, so that each is handled alone."""
         return self._careful > 0
 
     def to_be_written(self) -> int:
-        """The number of the attempt that begins now, if it must be written down first; else 0."""
+        """The number of the next attempt if it must be recorded first; otherwise 0."""
         if self._has_begun and not self.is_careful:
             return 0
         self._has_begun = True
         return self._ended_before + 1
 
     async def handle(self, events: list[Event]) -> bool:
-        """Have events handled, or set aside; False if that is for the next member to do, perhaps because of
-        a `failure`. Raises `PartitionLost` and `GivenUp`."""
+        """Handle or park events. Returns False if they are left to the next member, possibly after a
+        `failure`. Raises `PartitionLost` and `GivenUp`."""
         if self._careful:
             self._careful -= 1
         ended, self._ended_before = self._ended_before, 0
         if ended >= self._options.retry.attempts:
-            why = f"{ended} members that handled it ended without a word"
+            why = f"{ended} members crashed while they handled it"
             return await self._give_in(events[0], HandlerFailed(why), ended)
         free = []
         for event in events:
             if self._parking.holds_up(event):
-                await self._parking.park(event, "an earlier event of its stream was set aside", 0)
+                await self._parking.park(event, "an earlier event of its stream is parked", 0)
             else:
                 free.append(event)
         error = await self._attempt(free) if free else None
@@ -76,18 +76,18 @@ class Attempts:
             return False
         if len(free) == 1:
             return await self._give_in(free[0], error, self._options.retry.attempts)
-        for event in free:  # one of them is the culprit
+        for event in free:  # find the one that fails
             if not await self.handle([event]):
                 return False
         return True
 
     async def replay(self, event: Event) -> bool:
-        """Have an event handled that was set aside; False if it failed again. Raises as `handle` does."""
+        """Handle a parked event. Returns False if it failed again. Raises as `handle` does."""
         return await self._attempt([event], is_replay=True) is None
 
     async def _attempt(self, events: list[Event], *, is_replay: bool = False) -> BaseException | None:
-        """Call the handler as often as it may fail; its last error, None if it succeeded. Raises `GivenUp`
-        rather than call it once the partition is given up."""
+        """Call the handler up to the allowed number of times. Returns its last error, or None on success.
+        Raises `GivenUp` instead of calling it once the partition is being released."""
         retry, claim = self._options.retry, self._claim
         position = events[-1].position
         attempt = 1
@@ -133,12 +133,12 @@ class Attempts:
             position=event.position,
         )
         self.failure.__cause__ = error
-        self._given_up.set()  # what was begun beside it is finished
+        self._given_up.set()  # other events in progress still finish
         return False
 
 
 def _is_cancelled() -> bool:
-    """Whether somebody ends this work. Else a `CancelledError` is a failure of the handler: something that
-    it waited for was cancelled."""
+    """Whether this task is being cancelled. If not, a `CancelledError` came from something that the handler
+    awaited, and counts as its failure."""
     task = asyncio.current_task()
     return task is not None and task.cancelling() > 0

@@ -1,11 +1,9 @@
-"""Taking a partition: from now on its mark takes word from this member alone.
+"""Claims a partition, so that only this member can move the group's mark there.
 
-Each claim raises the generation of the partition's mark, in one atomic step against all who try the same.
-Beside it a second mark counts how often events were begun behind the same position without an end. A
-handler that fails raises; one that ends its process cannot, and would end the next one's too. So the
-attempt is written down before the first event is handed over, and a successor that finds it goes on
-carefully: one event at a time, each attempt written down. What has used up its attempts in that way is
-poison.
+A claim atomically raises the mark's generation. A second mark counts the unfinished attempts after a
+position: a handler that crashes its process cannot raise, and would crash each successor too. So an attempt
+is recorded before the first event is handled. A successor that finds an unfinished attempt handles one
+event at a time and records each attempt. An event that uses up its attempts this way is poison.
 """
 
 from __future__ import annotations
@@ -26,9 +24,9 @@ from allsource.storage.model.groups import (
 )
 
 _ATTEMPTS_BASE = 1024
-"""The mark that counts attempts says both: behind which position (times this), and how many there were."""
+"""The attempts mark holds the position times this number, plus the number of attempts."""
 _ENDED = _ATTEMPTS_BASE - 1
-"""In place of a number of attempts: the last one had an end."""
+"""In place of the number of attempts: the last attempt finished."""
 
 
 class Marks(Protocol):
@@ -40,29 +38,29 @@ class Marks(Protocol):
 
 
 class Claim(NamedTuple):
-    """A partition that is this member's."""
+    """A partition that this member has claimed."""
 
     partition: int
     generation: int
     position: int
-    """Up to where everything is handled."""
+    """Every event up to here is handled."""
     attempts: int
-    """How often the events behind it were begun in vain."""
+    """The unfinished attempts at the events after `position`."""
     parking: Mark
-    """Where the mark begins that counts what this claim sets aside."""
+    """The initial value of the mark that counts what this claim parks."""
 
 
 async def claim(
     marks: Marks, group: str, partition: int, table: Table | None, begin: Callable[[], Awaitable[int]]
 ) -> Claim:
-    """Take the partition. `begin`: finds the position behind which a new group begins. Raises `MarkRefused`
-    if another member was quicker, and what calls raise.
+    """Claim the partition. `begin` finds the position after which a new group starts. Raises `MarkRefused`
+    if another member was first, and the errors of the client's calls.
 
-    Where a group begins is found once, and written down before anything is handled: a successor that looked
-    for the end again would pass over what came meanwhile. Until then, a second mark has the generation of
-    the claim, so that whoever finds it so knows that the group has not begun; the generation that writes
-    the beginning down is the next one. With a table the group has begun when the table has: whoever finds
-    a table that knows of nothing behind a group that has begun, knows that it was emptied since.
+    The start of a group is determined once and stored before any event is handled, because a successor that
+    looked for the end again would skip newer events. Until it is stored, a second mark holds the claim's
+    generation, which tells other members that the group has not started. The next generation stores the
+    start. With a table, the group has started when the table has, so an empty table of a started group was
+    emptied on purpose.
     """
     main = await marks.read_mark(partition, mark_of_group(group))
     deleted = await marks.read_mark(partition, deleted_mark(group))
@@ -85,7 +83,7 @@ async def claim(
             position = await _place_in(table, group, partition, generation, begin)
         generation += 1
     parking = await take()
-    if table is not None:  # what is true is there; the mark only tells others how far it is
+    if table is not None:  # the table has the real position; the mark only reports it
         position = await _place_in(table, group, partition, generation, begin)
     behind, attempts = divmod(tried.position, _ATTEMPTS_BASE)
     is_open = behind == position + 1 and attempts != _ENDED
@@ -95,7 +93,7 @@ async def claim(
 async def _place_in(
     table: Table, group: str, partition: int, generation: int, begin: Callable[[], Awaitable[int]]
 ) -> int:
-    """Claim the partition in the table too: how far that is. If it has not begun, it does so now."""
+    """Claim the partition in the table too, and return its position. Stores the start if it has none."""
     known = await table.claim(group, partition, generation)
     if known is None:
         known = await begin()
@@ -104,11 +102,11 @@ async def _place_in(
 
 
 def attempt_at(claimed: Claim, group: str, position: int, attempts: int) -> Mark:
-    """What says that the events behind `position` are begun for the so-many-th time."""
+    """The mark that records this attempt at the events after `position`."""
     number = (position + 1) * _ATTEMPTS_BASE + min(attempts, _ENDED - 1)
     return Mark(attempts_mark(group), number, claimed.generation)
 
 
 def attempt_ended(attempt: Mark) -> Mark:
-    """What says that it had an end, whichever: the process lives."""
+    """The mark that records that the attempt finished without a crash."""
     return attempt._replace(position=attempt.position // _ATTEMPTS_BASE * _ATTEMPTS_BASE + _ENDED)

@@ -1,4 +1,4 @@
-"""How the work of a consumer can end."""
+"""The errors of consumers."""
 
 from __future__ import annotations
 
@@ -6,18 +6,18 @@ from allsource.storage.model.errors import AllsourceError
 
 
 class HandlerFailed(AllsourceError):
-    """A handler failed as often as it may, and its group does not set events aside (`poison="stop"`). Or
-    the database of a `table` did, when a partition was claimed; or the table is ahead of the store.
+    """A handler used up its attempts, and the group does not park events (`poison="stop"`). Also raised if
+    the database of a `table` kept failing during a claim, or if the table is ahead of the store.
 
-    `details` say at which event; the handler's own error is the cause. The event is handled again when the
-    consumer runs again, or is passed over by `allsource groups skip`; with a `table`, by a handler that
-    does nothing but `advance`.
+    `details` identify the event, and the handler's error is the cause. The event is handled again at the
+    next run, unless `allsource groups skip` skips it. With a `table`, skip it with a handler that only
+    calls `advance`.
     """
 
     code = "handler_failed"
 
 
 class PartitionLost(AllsourceError):
-    """Another member of the group has the partition by now: what was begun there is its to finish."""
+    """Another member of the group has claimed the partition, and will handle its events in progress."""
 
     code = "partition_lost"

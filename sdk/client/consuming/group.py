@@ -1,7 +1,7 @@
-"""`ConsumerGroup`: a group seen from outside, and what can be done to it while its members work.
+"""`ConsumerGroup`: inspects and changes a group while its members run.
 
-What is done to a partition's mark takes a higher generation. So the member that holds the partition is
-refused at its next step, claims it again, and goes on from where the mark is now.
+A change of a partition's mark uses a higher generation. That fences the member that holds the partition,
+which claims it again and continues from the new position.
 """
 
 from __future__ import annotations
@@ -37,29 +37,30 @@ from allsource.storage.model.subscriptions import Track
 from allsource.storage.subscriptions.subscription import Start, check_start, first_of
 
 ABOVE_CLAIMS = 1000
-"""What is done to a mark takes a generation so much higher. A member that read the mark before and claims
-it now takes the next one: with the same, it would put its old position there, or not hear of the change."""
+"""A change raises the generation by this much. A member that read the mark earlier claims the next
+generation; if the change used that one too, the member would restore its old position or miss the
+change."""
 
 
 class GroupPartition(NamedTuple):
-    """How far a group is in one partition."""
+    """A group's progress in one partition."""
 
     partition: int
     member: str
-    """Who has it; empty for nobody."""
+    """The member that holds it; empty if none does."""
     position: int
-    """Up to where everything is handled."""
+    """Every event up to here is handled."""
     newest: int
     """The position of the partition's newest event."""
 
     @property
     def lag(self) -> int:
-        """Positions that are not handled yet. The group may not want all of them."""
+        """The number of unhandled positions, including events that the group's filter excludes."""
         return max(0, self.newest - self.position)
 
 
 class GroupState(NamedTuple):
-    """A consumer group as it is now."""
+    """The current state of a consumer group."""
 
     name: str
     paused: bool
@@ -67,17 +68,17 @@ class GroupState(NamedTuple):
 
     @property
     def members(self) -> tuple[str, ...]:
-        """Those that have partitions."""
+        """The members that hold partitions."""
         return tuple(sorted({one.member for one in self.partitions} - {""}))
 
     @property
     def lag(self) -> int:
-        """Positions of all partitions that are not handled yet."""
+        """The total lag of all partitions."""
         return sum(one.lag for one in self.partitions)
 
 
 class ParkedEvent(NamedTuple):
-    """An event that a group has set aside."""
+    """An event that a group has parked: a dead letter."""
 
     partition: int
     position: int
@@ -85,12 +86,12 @@ class ParkedEvent(NamedTuple):
     version: int
     type: str
     attempts: int
-    """How often the handler failed at it; 0: it only came behind such a one."""
+    """How often the handler failed; 0 if it was parked because an earlier event of its stream was."""
     error: str
 
 
 class ConsumerGroup:
-    """See the module's page. Every call raises what other calls of the client raise."""
+    """A handle to inspect and change a consumer group. Its calls raise the client's usual errors."""
 
     def __init__(self, access: Access, name: str) -> None:
         check_group(name)
@@ -102,7 +103,7 @@ class ConsumerGroup:
         return range(self._feed.partition_count)
 
     async def state(self) -> GroupState:
-        """Who has which partition, and how far they are."""
+        """Return the member and the position of each partition."""
         share = await self._beat(self.name)
         holders = dict(share.holders)
 
@@ -117,11 +118,11 @@ class ConsumerGroup:
         return GroupState(self.name, share.paused, tuple(found))
 
     async def pause(self) -> None:
-        """Have all members finish what they have begun and begin nothing more, until `resume`."""
+        """Make all members finish their events in progress and then wait until `resume`."""
         await self._say(PAUSED)
 
     async def resume(self) -> None:
-        """Let the members go on."""
+        """Let the members continue."""
         await self._say(RESUMED)
 
     async def _say(self, kind: str, expected: Expectation = "any") -> None:
@@ -129,7 +130,7 @@ class ConsumerGroup:
         await persist(lambda: self._store.append(stream_of_group(self.name), event, expected))
 
     async def reset(self, start: Start = "beginning", partition: int | None = None) -> None:
-        """Have events handled again, or passed over: go on at the `start`, in one partition or in all."""
+        """Move the group to `start`, in one partition or in all, to repeat or skip events."""
         check_start(start)
         chosen = self._partitions if partition is None else [partition]
         await asyncio.gather(*[self._reset(one, start) for one in chosen])
@@ -140,30 +141,30 @@ class ConsumerGroup:
         await self._move(partition, first - 1)
 
     async def skip(self, partition: int, position: int) -> None:
-        """Pass over everything up to a position: for an event at which the handler fails. A group that is
-        further already stays there. Raises `InvalidRequest` for a position that no event has yet."""
+        """Skip every event up to a position, such as one on which the handler fails. A group that is
+        already past it does not move. Raises `InvalidRequest` if the partition has no such position yet."""
         newest = await self._feed.newest(Track("partition", partition))
         if whole_number("position", position) > newest:
             raise InvalidRequest(
-                f"partition {partition} has events up to position {newest}: those to come cannot be skipped"
+                f"partition {partition} ends at position {newest}: later positions cannot be skipped"
             )
         await self._move(partition, position, only_forward=True)
         await self._tell()
 
     async def _tell(self) -> None:
-        """Have the members look at their claims, as any event in the group's stream does."""
+        """Make the members check their claims, as any event in the group's stream does."""
         share = await self._beat(self.name)
-        with suppress(WrongExpectedVersion):  # who has paused or resumed it meanwhile has told them too
+        with suppress(WrongExpectedVersion):  # a concurrent pause or resume has notified them too
             await self._say(PAUSED if share.paused else RESUMED, share.version)
 
     async def _move(self, partition: int, position: int, *, only_forward: bool = False) -> None:
-        """Set a partition's mark, whoever moves it meanwhile."""
+        """Set a partition's mark, retrying if a member moves it concurrently."""
         name = mark_of_group(self.name)
         while True:
             found = await self._store.read_mark(partition, name)
             if only_forward and found.position >= position:
                 return
-            generation = found.generation + ABOVE_CLAIMS  # and no member has died at what comes next
+            generation = found.generation + ABOVE_CLAIMS  # and reset the count of crashes
             marks = [Mark(name, position, generation), Mark(attempts_mark(self.name), 0, generation)]
             try:
                 await persist(lambda: self._store.move_marks(partition, marks))  # noqa: B023 (awaited here)
@@ -172,7 +173,7 @@ class ConsumerGroup:
             return
 
     async def parked(self) -> list[ParkedEvent]:
-        """What the group has set aside and not handled since, partition by partition."""
+        """Return the parked events that were not replayed, ordered by partition."""
         found = await asyncio.gather(*[self._parked_in(partition) for partition in self._partitions])
         return [event for events in found for event in events]
 
@@ -192,8 +193,8 @@ class ConsumerGroup:
         return parked_stream(self.name, partition, len(self._partitions))
 
     async def replay(self, stream: str = "") -> int:
-        """Have what was set aside handled now, of one stream or of all; how many events that are. Those
-        that fail again stay aside. Where nobody has the partition now, the next member does it."""
+        """Replay the parked events of one stream or of all, and return their number. Events that fail again
+        stay parked. A partition without a member is replayed by its next member."""
         wanted = [event for event in await self.parked() if stream in ("", event.stream)]
         for partition in sorted({event.partition for event in wanted}):
             asked = NewEvent.json(REPLAY_ASKED, {"stream": stream})
@@ -201,8 +202,8 @@ class ConsumerGroup:
         return len(wanted)
 
     async def delete(self) -> None:
-        """Forget how far the group is, and what it has set aside. A member that comes, or is still there,
-        begins as in a new group."""
+        """Delete the group's positions and parked events. Present and future members start as in a new
+        group."""
         await asyncio.gather(*[self._forget(partition) for partition in self._partitions])
         await self._say(DELETED)
 

@@ -1,4 +1,4 @@
-"""How a consumer works: what its user chose, and what its handler is told."""
+"""A consumer's options, and the context that its handler receives."""
 
 from __future__ import annotations
 
@@ -18,15 +18,14 @@ BATCH_MAX = 10_000
 
 
 class Backoff(NamedTuple):
-    """How often a handler that fails is tried again, and how long to wait before: `first_s`, then twice as
-    long each time, `most_s` at most."""
+    """How often a failing handler is called, and the delays between: `first_s`, doubling up to `most_s`."""
 
     attempts: int = 5
     first_s: float = 0.1
     most_s: float = 30.0
 
     def wait_s(self, attempt: int) -> float:
-        """After this attempt (from 1)."""
+        """The delay after this attempt, counted from 1."""
         return float(min(self.first_s * 2 ** min(attempt - 1, 60), self.most_s))
 
 
@@ -34,45 +33,45 @@ Poison: TypeAlias = Literal["stop", "park"]
 
 
 class Context(NamedTuple):
-    """What a handler may want to know beside its event."""
+    """What a handler receives in addition to its event."""
 
     group: str
     partition: int
     position: int
-    """Of the event; of a batch, the last one's."""
+    """The event's position; for a batch, that of its last event."""
     generation: int
-    """Of the partition's claim: higher than that of every former holder."""
+    """The fencing token of the partition's claim, which is higher than that of every earlier holder."""
     attempt: int
-    """From 1."""
+    """Counted from 1."""
 
 
 class Handler(Protocol):
-    """What a user writes: it takes an event, or a list of them with `batch`."""
+    """A handler of single events."""
 
     def __call__(self, event: Event, context: Context, /) -> Awaitable[None]: ...
 
 
 class BatchHandler(Protocol):
-    """With `batch`."""
+    """A handler of lists of events, for a consumer with `batch`."""
 
     def __call__(self, events: list[Event], context: Context, /) -> Awaitable[None]: ...
 
 
 class Options(NamedTuple):
-    """What a consumer was made with, checked."""
+    """The validated options of a consumer."""
 
     group: str
     selection: Selection
     start: Start
     concurrency: int
     batch: int
-    """Events that the handler takes at a time; 0: one, and no list."""
+    """The maximum size of a batch; 0 for single events."""
     retry: Backoff
     poison: Poison
     table: Table | None
 
     def check(self) -> Options:
-        """Raise `InvalidRequest` unless they make sense together."""
+        """Raise `InvalidRequest` unless the options are valid together."""
         check_group(self.group)
         check_start(self.start)
         whole_number("concurrency", self.concurrency, 1, CONCURRENCY_MAX)
@@ -86,15 +85,13 @@ class Options(NamedTuple):
         seconds("retry.most_s", self.retry.most_s, 86_400)
         if self.concurrency > 1 and (self.batch or self.table is not None):
             raise InvalidRequest(
-                "with a batch or a table a partition's events are handled one after another: leave "
-                "concurrency at 1 (partitions are handled side by side all the same)"
+                "with a batch or a table a partition's events are handled one at a time: leave "
+                "concurrency at 1 (partitions are still handled concurrently)"
             )
         if self.table is not None and self.poison == "park":
-            raise InvalidRequest(
-                'a table says up to where everything is handled: with one, poison must be "stop"'
-            )
+            raise InvalidRequest('a table cannot record parked events: with one, poison must be "stop"')
         return self
 
 
 Handle: TypeAlias = Callable[[list[Event], Context], Awaitable[None]]
-"""A handler of either kind, as the rest of the room calls it."""
+"""Either kind of handler, adapted to take a list."""

@@ -1,15 +1,14 @@
-"""Events that a group has set aside: those that its handler cannot take, and what came behind them.
+"""A group's dead letters: the events on which its handler failed, and the later events of their streams.
 
-Each stream keeps its order: while one of its events is set aside, the later ones are too. They stand as
-links in a stream of the group in the same partition, and stay there for people to look at. Replayed are
-they in order; when the last one of a stream is handled, its new events are handled as they come again.
+While one event of a stream is parked, its later events are parked too, which keeps the stream in order.
+Parked events are stored as links in a stream of the group in the same partition. They are replayed in
+order, and after the last one, new events of that stream are handled normally again.
 
-Links count from the newest `DELETED` on. Who claims a partition and finds many that say nothing any more,
-as their events are handled, writes down another one, and behind it the few that are left. So a claim costs
-what is set aside, and not what ever was.
+Only links after the newest `DELETED` count. A claim that finds many stale links appends another `DELETED`,
+followed by the live links. So the cost of a claim depends on what is parked now, not on what ever was.
 
-What is set aside is counted here at once, and written down then. So nothing can slip past in between, and a
-holder that dies before it is written has not moved the group's mark past it either.
+An event is counted as parked in memory first and stored afterwards. No later event can overtake it in
+between, and a member that dies before the write has not moved the group's mark past it.
 """
 
 from __future__ import annotations
@@ -30,13 +29,13 @@ from allsource.storage.model.groups import DELETED, PARKED, REPLAY_ASKED, REPLAY
 
 ERROR_CHARACTERS_MAX = 1000
 STALE_LINKS_MAX = 1000
-"""With more links than this that say nothing any more, those that are left are written down anew."""
+"""With more stale links than this, the live links are rewritten."""
 ANEW_MAX = 1000
-"""Unless they are more than this: it is one append."""
+"""The rewrite is one append, so it is skipped if there are more live links than this."""
 
 
 async def links_that_count(store: Store, links: str) -> AsyncGenerator[Event, None]:
-    """What a group's links say from the newest `DELETED` on. Another one may come meanwhile."""
+    """A group's links from the newest `DELETED` on. Another `DELETED` may arrive meanwhile."""
     first = 1
     with suppress(NotFound):
         async with aclosing(store.stream(links, backward=True, types=[DELETED], page=1)) as found:
@@ -49,9 +48,9 @@ async def links_that_count(store: Store, links: str) -> AsyncGenerator[Event, No
 
 
 class Parking:
-    """What is set aside in one partition. `links`: the group's stream for it. `mark`: the claim's
-    `parking`. What it writes raises `PartitionLost` if another member has claimed the partition since, and
-    `GivenUp` (`persist`)."""
+    """The parked events of one partition. `links` is the group's stream for them, and `mark` the claim's
+    `parking`. Writes raise `PartitionLost` if another member has claimed the partition since, and `GivenUp`
+    (see `persist`)."""
 
     def __init__(
         self,
@@ -68,10 +67,10 @@ class Parking:
         self.by_stream: dict[str, dict[int, None]] = {}
         """Positions of events that wait for a replay, by their stream, in order."""
         self.asked: list[str] = []
-        """Streams whose replay was asked for before the claim, and is not begun or has more to do."""
+        """Streams whose replay was requested before the claim and is not finished."""
 
     async def load(self) -> int:
-        """Read what was set aside before; the version of `links` that was read to."""
+        """Read the stored links, and return the last version of `links` that was read."""
         version = count = 0
         parked: dict[str, set[int]] = {}
         asked: set[str] = set()
@@ -90,7 +89,7 @@ class Parking:
                 asked.discard(stream)
             elif link.type == REPLAYED and stream in parked:
                 parked[stream].discard(said["position"])
-                asked.add(stream)  # it goes on with the next one
+                asked.add(stream)  # the replay continues with the next event
                 if not parked[stream]:
                     del parked[stream]
                     asked.discard(stream)
@@ -102,8 +101,8 @@ class Parking:
         return version
 
     async def _begin_anew(self, version: int) -> int:
-        """Have the links up to this version count no more, and write those down again that are left. The
-        version of the last one then."""
+        """Invalidate the links up to this version and rewrite the live ones. Returns the new last
+        version."""
         left: dict[int, NewEvent] = {}
         async for link in links_that_count(self._store, self.links):
             if link.type == PARKED:
@@ -118,16 +117,16 @@ class Parking:
         return version
 
     def holds_up(self, event: Event) -> bool:
-        """Whether it, or an earlier event of its stream, is set aside."""
+        """Whether this event, or an earlier event of its stream, is parked."""
         waiting = self.by_stream.get(event.stream)
         return waiting is not None and next(iter(waiting)) <= event.position
 
     async def park(self, event: Event, reason: str, attempts: int) -> None:
-        """Set an event aside."""
+        """Park an event."""
         waiting = self.by_stream.setdefault(event.stream, {})
         is_earlier = event.position not in waiting and event.position < next(reversed(waiting), 0)
         waiting[event.position] = None
-        if is_earlier:  # than what was set aside before a reset
+        if is_earlier:  # than the events parked before a reset
             self.by_stream[event.stream] = dict.fromkeys(sorted(waiting))
         await self._write(
             PARKED,
@@ -142,16 +141,16 @@ class Parking:
         )
 
     async def next_of(self, stream: str) -> int:
-        """The position of the event that is to be replayed first; 0 if none of the stream is left."""
-        async with self._writing:  # what is being set aside just now is written down first
+        """The position of the stream's next event to replay; 0 if there is none."""
+        async with self._writing:  # wait until a concurrent park is stored
             return next(iter(self.by_stream.get(stream, ())), 0)
 
     async def replay_begins(self, event: Event) -> None:
-        """An event that was set aside goes to the handler, which may end this process."""
+        """Record that a parked event goes to the handler, which may crash this process."""
         await self._write(REPLAY_BEGUN, event.position, {"stream": event.stream})
 
     async def replayed(self, stream: str, position: int) -> None:
-        """An event that was set aside is handled."""
+        """Record that a parked event was handled."""
         await self._write(REPLAYED, position, {"stream": stream})
         waiting = self.by_stream[stream]
         del waiting[position]
@@ -159,7 +158,7 @@ class Parking:
             del self.by_stream[stream]
 
     async def _write(self, kind: str, position: int, facts: dict[str, Any]) -> None:
-        """Append a link: one, however often it is tried."""
+        """Append a link idempotently."""
         link = NewEvent.json(kind, {"position": position, **facts})
         async with self._writing:
             await self._append(link)
@@ -172,4 +171,4 @@ class Parking:
                 self._given_up,
             )
         except MarkRefused as refused:
-            raise PartitionLost("another member has the partition by now") from refused
+            raise PartitionLost("another member has claimed the partition") from refused

@@ -1,17 +1,17 @@
-"""`PartitionWorker`: one partition that this member has, from its claim to its release.
+"""`PartitionWorker`: handles one partition for this member, from its claim to its release.
 
-Events go to the handler in order: one after another, or with `concurrency` in lanes, one for each stream.
-The partition's mark follows behind whatever is handled without a gap, a few times a second and at the end.
+Events go to the handler in order: one at a time, or with `concurrency` in one queue for each stream. A few
+times a second, and at the end, the group's mark moves to the end of the gapless handled prefix.
 
-It ends in one of three ways. *Given up*: nothing more is begun, what was begun is finished, the mark is
-moved, then the next member may have it. *Lost*: the mark refuses, for another member has claimed it; what
-is under way is cancelled. *Failed*: the handler gave up on an event, and the group does not set events
-aside: given up too, and then the failure is raised.
+The work ends in one of three ways. *Released*: the events in progress finish, the mark moves, and the next
+member may claim the partition. *Lost*: the mark rejects a move because another member has claimed it, and
+the events in progress are cancelled. *Failed*: the handler used up its attempts and the group does not park
+events, so the partition is released and the failure is raised.
 
 A forced recovery of the partition also ends the claim as lost: what this member has handled may no longer
 exist, so it must not move the mark there. The next claim starts from the mark that the recovery has kept.
 
-If the cluster is away when it is given up, what could not be written down is the next member's to do again.
+If the cluster is unreachable during a release, the next member repeats whatever could not be recorded.
 """
 
 from __future__ import annotations
@@ -43,15 +43,15 @@ from allsource.storage.subscriptions.subscription import Subscription, first_of
 
 MARK_EVERY_S = 0.25
 LAST_MARK_S = 2.0
-"""How long the last word on what is handled may take."""
+"""The timeout of the final move of the mark."""
 AHEAD = 8
-"""So many events for each place of `concurrency` are taken up at a time, behind one that takes long too."""
+"""For each unit of `concurrency`, this many events may be queued, also after one that is slow."""
 
 _log = logging.getLogger("allsource.consumer")
 
 
 class PartitionWorker:
-    """See the module's page."""
+    """Claims one partition and passes its events to the handler."""
 
     def __init__(
         self,
@@ -69,9 +69,9 @@ class PartitionWorker:
         self._progress = Progress(0)
         self._newest = 0
         self._lineage: Lineage = ()
-        """Of the partition, from before the claim."""
+        """The partition's lineage, read before the claim."""
         self._attempt: Mark | None = None
-        """What was written down last of an attempt."""
+        """The last attempt that was recorded."""
         self._room = asyncio.Semaphore(options.concurrency * AHEAD)
         self._lanes: dict[str, deque[Event]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -79,19 +79,19 @@ class PartitionWorker:
 
     @property
     def behind(self) -> int:
-        """How many positions are in front of it."""
+        """The lag, in positions."""
         return max(0, self._newest - self._progress.position)
 
     def give_up(self) -> None:
-        """Finish what was begun, and let the next member have the partition."""
+        """Finish the events in progress and release the partition."""
         self._given_up.set()
 
     def look_at_claim(self) -> None:
-        """Somebody may have set the group's mark: see whether it is still this member's."""
+        """Check that the claim is still valid, because the group's mark may have been reset."""
         self._is_doubtful = True
 
     async def run(self) -> None:
-        """Hold it until it is given up or lost. Raises `HandlerFailed`, and what calls raise for good."""
+        """Run until the partition is released or lost. Raises `HandlerFailed` and permanent rejections."""
         try:
             await self._hold()
         except PartitionLost as lost:
@@ -117,7 +117,7 @@ class PartitionWorker:
                     work.create_task(self._keep_marking()),
                     work.create_task(self._replay_when_asked(links_read, work)),
                 ]
-                with suppress(GivenUp):  # what was begun is finished all the same
+                with suppress(GivenUp):  # the events in progress still finish
                     await self._follow(work)
                 while self._tasks:
                     await asyncio.wait(self._tasks)
@@ -125,7 +125,7 @@ class PartitionWorker:
                     task.cancel()
             if self._attempts.failure is not None:
                 raise self._attempts.failure
-        finally:  # also when it fails, or is cancelled
+        finally:  # also after a failure or cancellation
             with suppress(TimeoutError):
                 async with asyncio.timeout(LAST_MARK_S):
                     await self._say_last()
@@ -145,7 +145,7 @@ class PartitionWorker:
                 lambda: claim(self._store, options.group, partition, table, begin), self._given_up
             )
         except MarkRefused as refused:
-            raise PartitionLost(f"another member was quicker to claim partition {partition}") from refused
+            raise PartitionLost(f"another member claimed partition {partition} first") from refused
         if table is not None:
             newest = await persist(lambda: self._feed.newest(self._track), self._given_up)
             if claimed.position > newest:
@@ -163,7 +163,7 @@ class PartitionWorker:
             not_types=selection.not_types,
             after=write_cursor({track: self._progress.position + 1}, {track: self._lineage}),
         )
-        events.held_bytes_max //= self._feed.partition_count  # this member may have them all
+        events.held_bytes_max //= self._feed.partition_count  # this member may hold every partition
         async with events:
             while (span := await self._next(events)) is not None:
                 self._check_history(events.history_of(track))
@@ -180,7 +180,7 @@ class PartitionWorker:
             raise PartitionLost(f"{self._track} was recovered by force since it was claimed")
 
     async def _next(self, events: Subscription) -> Span | None:
-        """The next span; None when the partition is given up."""
+        """The next span, or None once the partition is being released."""
         coming = asyncio.ensure_future(events.next_span())
         enough = asyncio.ensure_future(self._given_up.wait())
         try:
@@ -191,7 +191,7 @@ class PartitionWorker:
             enough.cancel()
 
     async def _one_after_another(self, events: list[Event], work: asyncio.TaskGroup) -> bool:
-        """Have events handled in order; False if the rest is for the next member."""
+        """Handle events one at a time. Returns False if the rest is left to the next member."""
         at = 0
         while at < len(events):
             size = 1 if self._attempts.is_careful else max(self._options.batch, 1)
@@ -207,7 +207,8 @@ class PartitionWorker:
         return True
 
     async def _side_by_side(self, events: list[Event], work: asyncio.TaskGroup) -> bool:
-        """Have events handled, those of one stream in order; False if the rest is for the next member."""
+        """Handle streams concurrently, each in order. Returns False if the rest is left to the next
+        member."""
         for event in events:
             if self._attempts.is_careful:
                 if not await self._one_after_another([event], work):
@@ -227,14 +228,14 @@ class PartitionWorker:
         return True
 
     def _begin(self, handling: Coroutine[Any, Any, None], work: asyncio.TaskGroup) -> asyncio.Task[None]:
-        """Have something handled beside the rest. It is finished though the partition is given up."""
+        """Start a task that is finished even if the partition is released."""
         task = work.create_task(handling)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
     async def _drain(self, stream: str) -> None:
-        """Have the events of one stream handled, as long as there are any."""
+        """Handle the queued events of one stream."""
         lane = self._lanes[stream]
         while lane:
             event = lane.popleft()
@@ -243,8 +244,8 @@ class PartitionWorker:
             except GivenUp:
                 is_done = False
             if not is_done:
-                self._room.release()  # for `_side_by_side`, which may wait for room, to see that it is over
-                return  # the lane stays: what comes behind this event is not begun either
+                self._room.release()  # wakes `_side_by_side`, so that it sees the release
+                return  # keep the queue, so that later events of this stream do not start
             self._progress.done(event.position)
             self._room.release()
         del self._lanes[stream]
@@ -260,12 +261,12 @@ class PartitionWorker:
             await self._move_mark()
 
     async def _say_last(self) -> None:
-        """What is handled need not be handled again; and what was begun has not ended this process."""
+        """Record the final position, and that the last attempt did not crash this process."""
         attempt = self._attempt
         await self._move_mark(*([attempt_ended(attempt)] if attempt is not None else []))
 
     async def _move_mark(self, *others: Mark, given_up: asyncio.Event | None = None) -> None:
-        """Move the group's mark up to where everything is handled; raises `PartitionLost`, and as `persist`
+        """Move the group's mark to the end of the handled prefix. Raises `PartitionLost`, and as `persist`
         does."""
         position = self._progress.position
         marks = list(others)
@@ -282,8 +283,8 @@ class PartitionWorker:
             await persist(move, given_up)
         except MarkRefused as refused:
             if refused.details.get("generation") != self._claim.generation:
-                raise PartitionLost(f"another member has {self._track} by now") from refused
-            if others and len(marks) > len(others):  # the group's is there already: move these alone
+                raise PartitionLost(f"another member has claimed {self._track}") from refused
+            if others and len(marks) > len(others):  # the group's mark is already there
                 await persist(lambda: self._store.move_marks(self._track.partition, others), given_up)
         self._marked = max(self._marked, position)
 
@@ -291,11 +292,10 @@ class PartitionWorker:
         name = mark_of_group(self._options.group)
         found = await persist(lambda: self._store.read_mark(self._track.partition, name))
         if found.generation != self._claim.generation:
-            raise PartitionLost(f"somebody has set the mark of {self._track}")
+            raise PartitionLost(f"the group's position in {self._track} was changed")
 
     async def _write_attempt(self) -> None:
-        """Before the first event, and before each one that may end this process: write down that it is
-        begun."""
+        """Record an attempt before the first event, and before each one that may crash this process."""
         number = self._attempts.to_be_written()
         if number:
             position = self._progress.position
@@ -305,8 +305,8 @@ class PartitionWorker:
     # -- what was set aside
 
     async def _replay_when_asked(self, links_read: int, work: asyncio.TaskGroup) -> None:
-        """Handle what was set aside, whenever somebody asks for it in the stream of links, or did while
-        nobody had the partition."""
+        """Replay parked events whenever the stream of links requests it, including requests from before the
+        claim."""
         track = Track("stream", partition_of(self._links), self._links)
         links = self._store.subscribe(stream=self._links, after=write_cursor({track: links_read + 1}))
         links.trusts_cursor = True  # read under this claim
@@ -320,7 +320,7 @@ class PartitionWorker:
                         await self._begin(self._replay(stream), work)
 
     async def _replay(self, stream: str) -> None:
-        """Handle what was set aside of a stream, in order, until one fails again."""
+        """Replay a stream's parked events in order, until one fails again."""
         with suppress(GivenUp):
             while position := await self._parking.next_of(stream):
                 page = await persist(
@@ -341,7 +341,7 @@ class PartitionWorker:
 
 
 def _first_of(group: BaseExceptionGroup[BaseException]) -> BaseException:
-    """What ended the work; that the partition is lost counts more than what came of it."""
+    """The error that ended the work. A lost partition takes precedence over the errors that it caused."""
     found: list[BaseException] = []
     for error in group.exceptions:
         found.append(_first_of(error) if isinstance(error, BaseExceptionGroup) else error)

@@ -1,4 +1,4 @@
-"""Calls that are tried until they have an end that waiting does not change."""
+"""Retries cluster calls until they succeed or fail permanently."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ FIRST_S, MOST_S = 0.05, 2.0
 
 
 class GivenUp(Exception):
-    """The cluster, or a table's database, is away, and nobody waits for it any more: what was to be done is
-    the next member's."""
+    """The cluster or a table's database is unreachable while the partition is being released. The remaining
+    work is left to the next member."""
 
 
 async def persist(call: Callable[[], Awaitable[_T]], given_up: asyncio.Event | None = None) -> _T:
-    """What the call returns at last, or raises but for `Unavailable` and `OutcomeUnknown`: then it is made
-    again, unless the client is closed. So it must be one that can be repeated.
+    """Make an idempotent call, and retry it after `Unavailable` and `OutcomeUnknown` unless the client is
+    closed.
 
-    Once `given_up` is set nobody waits for better times: then these two are `GivenUp`.
+    Once `given_up` is set, these two errors raise `GivenUp` instead.
     """
     wait_s = FIRST_S
     while True:
@@ -43,7 +43,7 @@ async def persist(call: Callable[[], Awaitable[_T]], given_up: asyncio.Event | N
 
 
 async def pause(wait_s: float, given_up: asyncio.Event) -> None:
-    """Wait so long, or until it is given up."""
+    """Wait for `wait_s`, or until `given_up` is set."""
     with suppress(TimeoutError):
         async with asyncio.timeout(wait_s):
             await given_up.wait()

@@ -1,4 +1,4 @@
-"""What a consumer needs of its client."""
+"""The interface that a consumer needs from its client."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from allsource.storage.subscriptions.subscription import Feed, Subscription
 
 
 class Store(Protocol):
-    """The part of a `Client` that it uses."""
+    """The methods of `Client` that a consumer uses."""
 
     async def read_mark(self, partition: int, name: str) -> MarkState: ...
 
@@ -59,7 +59,8 @@ class Store(Protocol):
 
 
 class Beat(Protocol):
-    """Tells a group's coordinator that a member lives, and what it holds; without a name, only asks."""
+    """Sends a member's heartbeat to the group's coordinator. Without a member name, it only reads the
+    state."""
 
     async def __call__(
         self,
@@ -73,7 +74,7 @@ class Beat(Protocol):
 
 
 class Access(NamedTuple):
-    """The ways of a consumer to its cluster."""
+    """A consumer's access to its cluster."""
 
     store: Store
     feed: Feed

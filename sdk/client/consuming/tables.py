@@ -1,8 +1,8 @@
-"""Exactly once into a database of one's own: how far a group is stands beside the effects of its events.
+"""Exactly-once effects in the user's database, by storing the group's position beside them.
 
-A handler changes its tables and calls `advance` in one transaction. Either both are there or none, and a
-member that has lost the partition meanwhile, or meets an event for the second time, gets `PartitionLost`
-and its transaction is rolled back. So each event has its effect exactly once, whoever dies when.
+A handler changes its tables and calls `advance` in one transaction. A member that has lost the partition,
+or that sees an event for the second time, gets `PartitionLost`, which rolls the transaction back. So each
+event takes effect exactly once, whichever process fails.
 
 A row also stores the lineage of its partition (`model.history`), so a position among events that a restore
 has lost is refused instead of skipping their successors.
@@ -50,20 +50,20 @@ CREATE TABLE IF NOT EXISTS {TABLE} (
     {_LINEAGE_COLUMN}, PRIMARY KEY (name, partition)
 )"""
 _UNKNOWN = -1
-"""The position of a partition that was claimed, before it is known where to begin."""
+"""The position of a claimed partition whose start is not known yet."""
 
 
 class Table(Protocol):
-    """What a consumer asks of the table."""
+    """The interface that a consumer needs from a table."""
 
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
-        """Let nobody with a lower generation advance any more. The position up to which the effects are
-        there; None if it has not begun. Raises `PartitionLost` if somebody has a higher generation."""
+        """Fence all lower generations. Returns the stored position, or None if the group has not started.
+        Raises `PartitionLost` if a higher generation has claimed the partition."""
         ...
 
     async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
-        """Write down behind which position it begins, after `claim` has said that it has not. Raises
-        `PartitionLost` if somebody has a higher generation."""
+        """Store the position after which the group starts, after `claim` has returned None. Raises
+        `PartitionLost` if a higher generation has claimed the partition."""
         ...
 
 
@@ -81,8 +81,8 @@ class LineageTable(Protocol):
 
 
 class RetryingTable:
-    """A table whose database may fail as often as a handler, with the same waits between. Raises
-    `HandlerFailed` then, and `GivenUp` if nobody waits for the partition any more."""
+    """Retries a table's calls with the handler's backoff. Raises `HandlerFailed` after the last attempt,
+    and `GivenUp` if the partition is being released."""
 
     def __init__(self, table: Table, retry: Backoff, given_up: asyncio.Event, lineage: Lineage) -> None:
         """`lineage`: of the partition that will be claimed."""
@@ -137,15 +137,15 @@ class RetryingTable:
 
 
 class _Advances:
-    """With which context each partition was advanced last. The database would refuse the second call for an
-    event as it refuses an event that comes again, and that one would come again for ever."""
+    """Remembers each partition's last context, to detect a handler that calls `advance` twice. The database
+    would treat the second call as a redelivery, and the event would be retried forever."""
 
     def __init__(self) -> None:
         self._last: dict[tuple[str, int], Context] = {}
 
     def check(self, context: Context, *, is_done: bool) -> None:
-        """`is_done`: whether the database has taken it. Raises `PartitionLost` if not, and
-        `InvalidRequest` if that is the handler's own doing."""
+        """`is_done`: whether the database accepted the update. If not, raises `PartitionLost`, or
+        `InvalidRequest` if the handler called `advance` twice."""
         place = context.group, context.partition
         if is_done:
             self._last[place] = context
@@ -157,12 +157,12 @@ class _Advances:
         else:
             raise PartitionLost(
                 f"position {context.position} of partition {context.partition} is handled already, or "
-                f"another member of {context.group!r} has it by now: nothing of this transaction may stay"
+                f"another member of {context.group!r} has claimed it: roll this transaction back"
             )
 
 
 class SqliteTable:
-    """In SQLite, over the connection that the handlers use: their transactions have no `await` in them."""
+    """A table in SQLite, on the handlers' connection. Their transactions must not contain an `await`."""
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -205,8 +205,8 @@ class SqliteTable:
         return {name: rows[0][at] if rows else None for at, (name, *_) in enumerate(found.description)}
 
     def advance(self, context: Context) -> None:
-        """Once within the transaction of an event's effects: they count, and count once. Raises
-        `PartitionLost` if they were there already, or if another member has the partition by now."""
+        """Record the event as handled. Call it once, in the transaction of the event's effects. Raises
+        `PartitionLost` if the event was already handled, or if another member has claimed the partition."""
         connection = self._connection
         commits_each = connection.isolation_level is None or getattr(connection, "autocommit", None) is True
         if commits_each and not connection.in_transaction:
@@ -219,14 +219,14 @@ class SqliteTable:
 
 
 class PostgresTable:
-    """In PostgreSQL, over an `asyncpg` pool. `await table.open()` makes the table if it is not there."""
+    """A table in PostgreSQL, on an `asyncpg` pool. `await table.open()` creates it if necessary."""
 
     def __init__(self, pool: Any) -> None:
         self._pool = pool
         self._advances = _Advances()
 
     async def open(self) -> PostgresTable:
-        """Make the table, unless it is there."""
+        """Create the table if it does not exist."""
         await self._pool.execute(_CREATE)
         return self
 
@@ -323,10 +323,10 @@ def _history_changed(group: str, partition: int, position: int, end: int | None)
 
 
 def ahead_of_store(group: str, partition: int, position: int, newest: int) -> HandlerFailed:
-    """The end of a consumer that would pass over what is appended next."""
+    """The error for a table whose position is past the partition's end, and would skip new events."""
     return HandlerFailed(
         f"group {group!r}: its table says that partition {partition} is handled up to position {position}, "
         f"and its events end at {newest}. The table was kept for another store, or this one is an older "
-        f"copy. To begin anew, delete the group's rows in {TABLE}, and the effects that they count",
+        f"copy. To start again, delete the group's rows in {TABLE}, and the effects that they count",
         partition=partition,
     )

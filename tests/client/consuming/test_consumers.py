@@ -432,7 +432,7 @@ async def test_an_event_that_ends_its_process_is_found_and_set_aside(
         await client.append("other", NewEvent.json("T", 3))
         await until(lambda: 3 in handled)
     assert (parked.attempts, died.is_set()) == (SOON.attempts, False)
-    assert "ended without a word" in parked.error
+    assert "members crashed" in parked.error
     assert handled == [0, 1, 0, 1, 3], "what the first one had not marked comes again, and no more"
 
 
