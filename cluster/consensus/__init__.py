@@ -1,19 +1,32 @@
-"""Consensus: one Raft group for each partition, all groups of a node in one pure machine.
+"""Consensus: one Raft group per partition, and all groups of a node in one pure state machine.
 
-Here lives what decides who leads, what is committed, and what must be durable before it is said; the
-rules are quoted by number from RULES.md where they are kept. Nothing here does I/O, reads a clock
-or draws a random number that was not seeded: a failover is tested without a socket, and a whole
-cluster with its crashes runs in one process (`tests/simulation`).
+This package decides which replica leads, what is committed, and what must be durable before a message is
+sent. RULES.md lists the invariants, which the code cites by number, and maps the terms of Raft to these
+modules. Nothing here does I/O, reads a clock or draws an unseeded random number, so a whole cluster with
+its crashes can run in one process (`tests/simulation`).
 
-Read in this order: `messages` (what is said, and `Ready`, the orders to the shell), `log`, `voter`
-(who leads a partition's group, with `candidacy`, when to stand, and `ballot`), `group` (what
-happens to its log), `leadership` and `progress` (what only a leader has), `quorum`, `reads`
-(linearizable reads), `lanes` (what arrives, or would), `flow` (how much is sent), `sense` (what a
-peer may say), `balance` (who should lead), `reconfiguration` and `moves` (who should vote, by the cluster
-map), `syncs` (what waits for which sync), `multiraft` (where the groups meet the failure detector and the
-registry), `hosting` (how they come and go) and `questions` (what others may ask it).
+In reading order:
 
-Trade-offs: Python runs some ten microseconds per entry and group turn, so everything is batched per
-turn of the event loop; there are no snapshots, because the log is the event log and is never compacted:
-a new replica is sent all of it.
+  messages         the messages between nodes, and `Ready`, the core's output
+  log              a partition's Raft log
+  group            one Raft group: elections and log replication
+  environment      what a group needs from its node, and the settings
+  candidacy        election timeouts
+  ballot           vote counting
+  quorum           majorities and joint quorums
+  leadership       leader state: the commit rule, CheckQuorum, leadership transfer
+  progress         the leader's view of one follower, with its window of messages in flight
+  multiraft        all groups of a node, with the failure detector and the registry
+  syncs            holds back messages until the writes that they depend on are synced
+  reads            linearizable reads (ReadIndex)
+  flow             the node's send budget
+  link_health      whether messages reach each peer
+  validation       checks on messages from peers
+  balance          moves leaderships to the preferred leaders
+  reconfiguration  the next step of a membership change
+  reassignment     changes each group's voters to match the cluster map
+
+Trade-offs: Python needs about ten microseconds per entry and group step, so all work is batched per event
+loop iteration. There are no snapshots, because the Raft log is the event log and is never compacted; a new
+replica receives all of it.
 """

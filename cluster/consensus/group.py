@@ -1,13 +1,16 @@
-"""One partition's Raft group at one node: a state machine without I/O, clock or chance of its own.
+"""One partition's Raft group on one node: a state machine with no I/O, clock or randomness of its own.
 
-Raft as in Ongaro and Ousterhout's paper (figure 2). `voter`, on which this builds, decides who leads
-(§5.2); here is what happens to the log (§5.3): a follower's part, a leader's, and what the node takes from
-both. The rules quoted in comments are those of RULES.md.
+It implements leader election (Raft §5.2) and log replication (§5.3) as in figure 2 of Ongaro and
+Ousterhout's paper, with pre-vote (thesis §9.6), leadership transfer (thesis §3.10) and CheckQuorum (thesis
+§6.2). A group sends no heartbeats itself: the node's heartbeat carries one item per group, and the node's
+failure detector reports when a leader is gone (`leader_down`). Rule numbers refer to RULES.md.
 
-The invariant that everything else rests on: *what a message says is durable before it is sent*
-(rule 1). The one exception is a leader's own `Append`, which claims nothing about the leader's disk.
-So the outbox has two sides: `now_out`, and `durable_out`, which the node holds back until the write that
-the message rests on is synced.
+The central invariant: *the state that a message reports is durable before the message is sent* (rule 1).
+The only exception is a leader's `Append`, which claims nothing about the leader's disk. There are thus two
+outboxes: `now_out`, and `durable_out`, which the node holds back until the write is synced.
+
+Votes name replicas (`membership.replica_names`), because a re-created replica has lost the votes of the old
+one. Leaders are identified by node id.
 """
 
 from __future__ import annotations
@@ -60,12 +63,13 @@ NEVER = 1 << 62
 
 
 class Group:
-    """See the module's page. Every input may `touch` the node, which then collects the outputs."""
+    """One replica's Raft state. An input that produces output calls `Environment.touch`, and the node then
+    collects it with the `take_` methods."""
 
     def __init__(
         self, state: PartitionState, reader: LogReader, environment: Environment, now: int, copy: int = 0
     ) -> None:
-        """`copy`: which copy of the partition this node keeps."""
+        """`copy` is the number of this node's replica."""
         self.partition = state.partition
         self.node_id = environment.node_id
         self.copy = copy
@@ -76,21 +80,21 @@ class Group:
         self.log = RaftLog(state, reader)
         self.leadership: Leadership | None = None
         self.deadline = now
-        """When time has something to do here."""
+        """When `tick` next has work to do."""
         self.durable_out: list[tuple[str, Message]] = []
-        """What is held back until the write that it rests on is synced."""
+        """Messages to hold back until the write that they depend on is synced."""
         self._environment = environment
         self._candidacy = Candidacy(self.partition, environment)
         self._ballot = Ballot(self.replica)
         self._transferred = False
         self._led_by: str | None = None
-        """Who led, or leads, the present term, as far as this process knows. Nobody else does in it."""
+        """The leader of the current term, even if it has stepped down. No other node can lead this term."""
         self._leader_contact_us = 0
         self._verified = 0
-        """Up to where the log is known to equal that of the present term's leader (rule 5)."""
+        """The index up to which the log is known to match that of the current term's leader (rule 5)."""
         self.durable_index = state.last_index
         self.leader_commit = self.commit
-        """The highest commit index that a leader told, which this log may not reach yet."""
+        """The highest commit index that a leader has reported. It may be past the end of this log."""
         self.now_out: list[tuple[str, Message]] = []
         self._saved = state.hard
         self._told = RoleChange(self.partition, self.term, self.role, self.leader)
@@ -99,7 +103,7 @@ class Group:
         self._stand_soon(now)
 
     def bootstrap(self, entry: Entry) -> None:
-        """Begin a new log with the entry that every replica writes alike; it counts as committed."""
+        """Start a new log with the entry that all replicas write identically. It counts as committed."""
         assert not self.log.last_index
         self.log.append(entry)
         self._advance_commit(entry.index)
@@ -107,7 +111,7 @@ class Group:
     # ------------------------------------------------------------------ messages
 
     def step(self, sender: str, message: GroupMessage, now: int) -> None:
-        """Take one message of this partition from a peer. Raises `ProtocolViolation`."""
+        """Handle one message for this partition from a peer. Raises `ProtocolViolation`."""
         if message.term > self.term:
             check_term(message.term, self.term, self.partition)
         if isinstance(message, Append):
@@ -124,10 +128,11 @@ class Group:
             self._on_timeout_now(sender, message, now)
 
     def beat(self, sender: str, line: GroupBeat, now: int) -> None:
-        """The group's line in a peer's beat: the heartbeat of Raft, carried by the node's own.
+        """Handle the group's item in a peer's heartbeat, which serves as the Raft heartbeat.
 
-        It vouches for the leader only in the very same term (rule 25), and for a follower only if that
-        says that it follows (rule 35): who hears nothing of us may still be heard by us.
+        It counts as contact with the leader only in the same term (rule 25). It counts as contact with a
+        follower only if the follower names us as its leader (rule 35), because we may hear a node that
+        cannot hear us.
         """
         check_commit(line)
         if self.leadership is not None:
@@ -137,7 +142,7 @@ class Group:
             if line.leader == sender:
                 self._follow(line.term, sender, now)
             elif self.role is Role.LEADER:
-                self._follow(line.term, None, now)  # it will refuse us; find out who leads
+                self._follow(line.term, None, now)  # it would reject our appends
         elif line.term == self.term:
             if line.leader == sender:
                 self._hear_leader(sender, now)
@@ -145,7 +150,7 @@ class Group:
             elif self.leadership is not None:
                 self._hear_follower(self.leadership, sender, line, now)
             elif self.leader == sender:
-                self._forget_leader(now)  # it stepped down, or is another process: it leads no more
+                self._forget_leader(now)  # it stepped down or restarted
 
     def _hear_follower(self, leadership: Leadership, sender: str, line: GroupBeat, now: int) -> None:
         replica = replica_name(sender, line.copy)
@@ -157,7 +162,7 @@ class Group:
     # ------------------------------------------------------------------ time
 
     def tick(self, now: int) -> None:
-        """Do what is due."""
+        """Handle the election timeout, or the leader's periodic checks, if the deadline has passed."""
         if now < self.deadline:
             return
         if self.leadership is not None:
@@ -180,14 +185,14 @@ class Group:
         else:
             self._wake(min(now + config.suspicion_us // 4, lasts_until))
 
-    # ------------------------------------------------------------------ time and the registry's word
+    # ------------------------------------------------------------------ election timer and peer events
 
     def lets_others_lead(self, now: int) -> bool:
-        """Whether this node led lately and could not replicate: it does not want to be given the group."""
+        """Whether this node declines the leadership because it recently failed to replicate as leader."""
         return self.lets_others_lead_for(now) > 0
 
     def lets_others_lead_for(self, now: int) -> int:
-        """For how many microseconds more; 0 if it does not."""
+        """For how many more microseconds `lets_others_lead` is true; 0 if it is false."""
         return self._candidacy.lets_others_lead_for(now)
 
     def _tick_follower(self, now: int) -> None:
@@ -201,13 +206,14 @@ class Group:
             self._stand_soon(now)
 
     def stand_if_alone(self, now: int) -> None:
-        """At the start: the only voter has nobody to wait for, and nobody to split votes with."""
+        """At startup, let a sole voter campaign immediately: there is no leader to wait for and no vote to
+        split."""
         if self.votes and not self.other_voters():
             self._wake(now)
 
     def leader_down(self, node: str, now: int) -> None:
-        """Our own registry says that the node is down: if it led, forget it (rule 12), and stand
-        when our rank says so (rule 13)."""
+        """Our own registry says that the node is down. If it was the leader, forget it (rule 12) and
+        campaign in the order of our rank (rule 13)."""
         if self.leader == node and self.leadership is None:
             self._forget_leader(now)
 
@@ -217,7 +223,7 @@ class Group:
         self._stand_by_rank(now)
 
     def peer_reachable(self, peer: str, now: int) -> None:
-        """The peer is back: what was under way to it is lost, and a vote may be won now."""
+        """The peer is back: messages in flight to it were lost, and an election may now succeed."""
         self._candidacy.peer_reachable(now)
         if self.leadership is not None:
             self.leadership.reconnected(peer)
@@ -226,17 +232,18 @@ class Group:
             self._stand_by_rank(now)
 
     def peer_keeps_none(self, peer: str, now: int) -> None:
-        """The peer does not keep this partition, or no longer."""
+        """The peer does not host this partition."""
         if self.leadership is not None:
             self.leadership.keeps(peer, None, now)
 
     def peer_left(self, peer: str, now: int) -> None:
-        """The peer is no member of the cluster any more."""
+        """The peer is no longer a member of the cluster."""
         self.peer_keeps_none(peer, now)
         self.leader_down(peer, now)
 
     def forgive(self, gap: int, now: int) -> None:
-        """This process slept for `gap` microseconds: nobody else is to blame for that (rule 26)."""
+        """This process was paused for `gap` microseconds: do not count that time against peers (rule
+        26)."""
         self._leader_contact_us = min(now, self._leader_contact_us + gap)
         if self.leadership is not None:
             self.leadership.forgive(gap, now)
@@ -258,10 +265,11 @@ class Group:
     def _stand_by_rank(self, now: int) -> None:
         self._wake(self._candidacy.by_rank(self.deadline, now))
 
-    # ------------------------------------------------------------------ standing for election
+    # ------------------------------------------------------------------ campaigning
 
     def _stand(self, now: int, *, transferred: bool = False) -> None:
-        """Campaign: ask first whether we would win (pre-vote), unless the old leader chose us."""
+        """Start an election. It begins with a pre-vote, unless the old leader transferred the leadership to
+        us."""
         self.leader = None
         self.leadership = None
         self._transferred = transferred
@@ -285,8 +293,9 @@ class Group:
             if pre:
                 self._won(now)
             else:
-                # Alone, our own vote decides, so it has to be durable first (rule 1): a crash would
-                # let us forget the term, and lead it twice. It comes back to us like a peer's.
+                # A sole voter's own vote decides, so it must be durable first (rule 1): after a crash, we
+                # could otherwise forget the term and lead it twice. The vote comes back to us like a
+                # peer's.
                 own = VoteReply(self.partition, term, True, pre, self.copy)
                 self.durable_out.append((self.node_id, own))
                 self.deadline = NEVER
@@ -298,16 +307,18 @@ class Group:
 
     @property
     def votes(self) -> bool:
-        """Whether this replica votes by its own log, or did until an entry that may not be committed. One
-        that does not never stands. But one that was let go may be the only one whose log is new enough to
-        have that committed (thesis §4.2.2): it leads until then, and hands over."""
+        """Whether this replica is a voter in its own log, or was one before an uncommitted configuration.
+
+        Any other replica never campaigns. A removed voter may be the only one whose log is new enough to
+        commit its own removal (thesis §4.2.2); it leads until then, and then transfers the leadership.
+        """
         log, replica = self.log, self.replica
-        if replica in log.configuration.voters:  # nearly always
+        if replica in log.configuration.voters:  # the common case
             return True
         return any(replica in one.members() for one in log.configurations_from(self.commit))
 
     def other_voters(self) -> list[str]:
-        """The nodes whose votes count in the configuration in force, this one aside."""
+        """The other nodes that vote in the current configuration."""
         configuration = self.log.configuration
         nodes = {node_of(replica) for replica in (*configuration.voters, *configuration.outgoing)}
         return sorted(nodes - {self.node_id})
@@ -338,15 +349,15 @@ class Group:
     # ------------------------------------------------------------------ voting
 
     def _on_request_vote(self, sender: str, ask: RequestVote, now: int) -> None:
-        """Whose vote counts is said by the candidate's log, not by ours (rule 39): we may not have heard
-        yet that we vote, and a group that has just lost another voter would wait for us for ever."""
+        """The candidate's log decides whose vote counts, not ours (rule 39). We may not know yet that we
+        are a voter, and a group that has just lost another voter would wait for us forever."""
         check_vote(ask)
         if ask.term < self.term or (ask.pre and ask.term == self.term):
             self._answer_vote(sender, ask, granted=False)
             return
         if not ask.transfer and self._sticks_to_leader(now):
-            # Rule 12: a live leader is not deposed by somebody who merely cannot hear it. A pre-vote
-            # is answered so that the asker stops hoping; a real one must not move our term.
+            # Rule 12: a node that merely cannot hear a live leader must not depose it. A pre-vote gets a
+            # rejection, so that the sender stops waiting; a real vote request must not change our term.
             if ask.pre:
                 self._answer_vote(sender, ask, granted=False)
             return
@@ -357,7 +368,7 @@ class Group:
         free = ask.pre or self.vote in ("", candidate)
         if current and free:
             if not ask.pre:
-                # Who only asked whether it would win gives that up: the candidate is a step ahead.
+                # A pre-candidate yields to a real candidate.
                 self.role = Role.FOLLOWER
                 self.vote = candidate
                 self._environment.touch(self.partition)
@@ -366,7 +377,7 @@ class Group:
             return
         self._answer_vote(sender, ask, granted=False)
         if not current and self.leader is None:
-            # Rule 13: its log is behind ours, so it cannot win; do not wait for our turn.
+            # Rule 13: the candidate's log is older than ours, so campaign without waiting for our rank.
             self._wake(min(self.deadline, now + self._environment.jitter(2_000)))
 
     def _sticks_to_leader(self, now: int) -> bool:
@@ -383,20 +394,20 @@ class Group:
         self._environment.touch(self.partition)
 
     def _enter_term(self, term: int, vote: str) -> None:
-        """What was verified against an older leader says nothing about a new one (rule 5)."""
+        """Start a new term. The log must be verified again against its leader (rule 5)."""
         self.term = term
         self.vote = vote
         self._led_by = None
         self._verified = 0
-        # An entry that an older leader's append brought in this very turn may be truncated before it is
-        # ever written: then its acknowledgement would rest on nothing (rule 1).
+        # An entry that the old leader sent in this same loop iteration may be truncated before it is
+        # written, so its acknowledgement must not be sent (rule 1).
         self.durable_out = [(peer, m) for peer, m in self.durable_out if not _is_accepted(m)]
         self._candidacy.term_began()
 
     # ------------------------------------------------------------------ becoming a follower
 
     def _follow(self, term: int, leader: str | None, now: int) -> None:
-        """Become a follower in `term`; a new term comes with a vote to give."""
+        """Become a follower in `term`. A higher term resets the vote."""
         assert term >= self.term
         if term > self.term:
             self._enter_term(term, "")
@@ -413,7 +424,8 @@ class Group:
             self._await_leader(now)
 
     def _hear_leader(self, sender: str, now: int) -> None:
-        """A message or beat of the leader of the current term. A second one is not believed."""
+        """Record a message or heartbeat from the current term's leader. A second leader is a protocol
+        violation."""
         if self._led_by not in (None, sender):
             raise ProtocolViolation(
                 f"partition {self.partition}: it leads term {self.term}, which {self._led_by} led"
@@ -426,7 +438,7 @@ class Group:
             self._await_leader(now)
 
     def _on_timeout_now(self, sender: str, message: TimeoutNow, now: int) -> None:
-        """Only who leads the term gives it away, and only to a voter."""
+        """Campaign immediately, if the sender can be this term's leader and we are a voter."""
         if message.term == self.term and self._led_by in (None, sender) and self.votes:
             self._stand(now, transferred=True)
 
@@ -435,8 +447,8 @@ class Group:
     def _on_append(self, sender: str, message: Append, now: int) -> None:
         check_append(message)
         if message.term < self.term:
-            # Rule 11: an old leader is told, so that it frees itself. It may lead this very term by now,
-            # with another log: its term is refused, and not an append of that log (rule 34).
+            # Rule 11: tell an old leader the new term, so that it steps down. It may lead this term by now,
+            # with a different log, so the reply rejects its old term and names no append (rule 34).
             self._refuse_append(sender, 0, 0, 0)
             return
         if message.term > self.term:
@@ -460,7 +472,8 @@ class Group:
         self._accept_append(sender, last)
 
     def _take(self, entries: list[Entry], prev: int) -> None:
-        """Keep what agrees, truncate at the first real conflict only, append the rest (rule 4)."""
+        """Keep the entries that match, truncate at the first real conflict, and append the rest (rule
+        4)."""
         for entry in entries:
             if entry.index > self.log.last_index:
                 break
@@ -496,7 +509,7 @@ class Group:
         if out and out[-1][0] == sender:
             last = out[-1][1]
             if isinstance(last, AppendReply) and last.accepted and last.term == self.term:
-                last.index = max(last.index, index)  # one answer to many messages of one turn
+                last.index = max(last.index, index)  # one reply to all appends of an iteration
                 return
         out.append((sender, AppendReply(self.partition, self.term, True, index, 0, 0, self.copy)))
         self._environment.touch(self.partition)
@@ -513,22 +526,23 @@ class Group:
             self._follow_commit(notice.commit)
 
     def _follow_commit(self, commit: int) -> None:
-        """The leader's commit index counts as far as our log was verified against its (rule 5)."""
+        """Adopt the leader's commit index, up to the last index verified against its log (rule 5)."""
         if commit > self.leader_commit:
             self.leader_commit = commit
         if commit > self.commit:
             self._advance_commit(commit if commit < self._verified else self._verified)
 
     def _advance_commit(self, commit: int) -> None:
-        if commit > self.commit:  # rule 5: never back
+        if commit > self.commit:  # rule 5: it never decreases
             assert commit <= self.log.last_index
             self.commit = commit
             self._environment.touch(self.partition)
 
-    # ------------------------------------------------------------------ leading
+    # ------------------------------------------------------------------ log replication: leader
 
     def _lead(self, now: int) -> None:
-        """Take office: an entry of the own term is what makes older ones committable (rule 3)."""
+        """Become the leader, and append a no-op: only an entry of this term can commit older ones (rule
+        3)."""
         self.role = Role.LEADER
         self.leader = self._led_by = self.node_id
         self._candidacy.leader_found()
@@ -537,7 +551,8 @@ class Group:
         self._wake(now + self._environment.config.suspicion_us // 4)
 
     def can_propose(self) -> bool:
-        """Leading, not handing over, and not too much uncommitted (rule 21)."""
+        """Whether this replica leads, is not transferring the leadership, and is below the limit on
+        uncommitted bytes (rule 21)."""
         leadership = self.leadership
         return (
             leadership is not None
@@ -546,12 +561,14 @@ class Group:
         )
 
     def propose(self, appends: Sequence[NewAppend], timestamp_us: int) -> Entry:
-        """Append an entry of these appends; the time is raised to the partition's last if need be."""
+        """Add one entry with these appends. The timestamp is raised to that of the last entry if
+        necessary."""
         assert self.can_propose()
         return self._append_own(EVENTS, appends, max(timestamp_us, self.log.last_timestamp_us))
 
     def may_reconfigure(self) -> bool:
-        """Rule 7: leading, an entry of this term is committed, and so is the configuration in force."""
+        """Whether this leader has committed an entry of its term and the current configuration, and is not
+        transferring the leadership (rule 7)."""
         return (
             self.committed_in_term
             and self.commit >= self.log.configuration_index
@@ -560,7 +577,7 @@ class Group:
         )
 
     def reconfigure(self, configuration: Configuration, now: int) -> None:
-        """Append a configuration; it is in force from now on (rule 8)."""
+        """Append a configuration, which takes effect immediately (rule 8)."""
         assert self.leadership is not None
         assert self.may_reconfigure()
         self._append_own(CONFIG, (), self.log.last_timestamp_us, configuration.encode())
@@ -622,15 +639,15 @@ class Group:
             self._advance_commit(commit)
 
     def persisted(self, term: int, index: int, now: int) -> None:
-        """Our own log is durable up to `index`, an entry of `term`: nothing is said of an entry that
-        took its place since (rule 2)."""
+        """Our log is durable up to `index`, an entry of `term`. This is ignored if another entry has
+        replaced that one (rule 2)."""
         if index > self.durable_index and self.log.term_at(index) == term:
             self.durable_index = index
             if self.leadership is not None and index > self.commit:
                 self._try_commit(self.leadership, now)
 
     def transfer(self, successor: str, now: int) -> None:
-        """Hand leadership to `successor` (rule 20)."""
+        """Start a leadership transfer to `successor` (rule 20)."""
         leadership = self.leadership
         if leadership is not None and leadership.successor is None:
             leadership.start_transfer(successor, now)
@@ -647,15 +664,16 @@ class Group:
 
     @property
     def committed_in_term(self) -> bool:
-        """Leading, and the no-op of this term is committed: `commit` is the truth (rule 14)."""
+        """Whether this replica leads and has committed its term's no-op, so that `commit` is up to date
+        (rule 14)."""
         return self.leadership is not None and self.commit >= self.leadership.first_index
 
     def inflight_bytes(self, peer: str) -> int:
-        """Bytes of entries that this group has under way to the peer."""
+        """Bytes of entries that this group has in flight to the peer."""
         return self.leadership.inflight_bytes(peer) if self.leadership is not None else 0
 
     def take_messages(self, now: int) -> list[tuple[str, Message]]:
-        """What may be sent at once, a leader's appends included."""
+        """The messages that may be sent immediately, including a leader's appends."""
         taken, self.now_out = self.now_out, []
         if self.leadership is not None:
             self.leadership.follow_configuration(now)
@@ -663,13 +681,15 @@ class Group:
         return taken
 
     def take_notices(self) -> list[tuple[str, Message]]:
-        """Commit notices for followers that no append has told."""
+        """Commit notices for the followers that no append has told the commit index."""
         return self.leadership.notices(self.commit, self.partition) if self.leadership is not None else []
 
     def take_write(self, *, with_commit: bool) -> PartitionWrite | None:
-        """What must be stored, None if nothing. The commit index alone can wait (`with_commit`
-        False), and need not be synced: losing it costs nothing but a little time at the next start. Unless
-        people are shown what is committed with syncs (`ConsensusConfig.syncs_commits`)."""
+        """The changes to store; None if there are none.
+
+        A change of the commit index alone is written only `with_commit`. It needs no sync, because losing
+        it only slows the next start a little, unless `ConsensusConfig.syncs_commits` is set.
+        """
         saved, has_unwritten = self._saved, self.log.has_unwritten
         hard = None
         promises = self.term != saved.term or self.vote != saved.vote
@@ -684,7 +704,7 @@ class Group:
 
     @property
     def commit_is_unsaved(self) -> bool:
-        """Whether storage knows a lower commit index."""
+        """Whether the stored commit index is out of date."""
         return self.commit != self._saved.commit
 
     def take_change(self) -> RoleChange | None:
@@ -696,7 +716,7 @@ class Group:
         return self._told
 
     def take_configuration(self) -> Configuration | None:
-        """The configuration in force, if it is not that of the last call."""
+        """The current configuration, if it changed since the last call."""
         configuration = self.log.configuration
         if configuration is self._configuration_told:
             return None

@@ -1,14 +1,16 @@
-"""All the groups of one node as one machine without I/O: groups, failure detector, placement, reads.
+"""All Raft groups of one node as one state machine without I/O.
 
-A node has 32 groups or fewer and one of everything else: one failure detector, one registry, one
-write to storage and one sync for all groups that changed in a loop turn, one frame for each peer.
-That is what makes many small Raft groups cheap (RabbitMQ's Ra and CockroachDB's store liveness are the
-models); this module is where the groups meet.
+A node has many groups (at most 32 by default) and one of everything else: one failure detector, one
+registry, one storage write and one sync for all groups that changed in a loop iteration, and one frame per
+peer. That makes many small Raft groups cheap; the models are RabbitMQ's Ra and CockroachDB's store
+liveness.
 
-The shell's loop is the same few calls in order: feed what happened (messages, beats, connections,
-the time, proposals, finished syncs), then take `ready()` and carry out its orders. Every input takes
-`now` in microseconds of one monotonic clock. Nothing here blocks, reads a clock or draws a random
-number that was not seeded.
+The shell repeats two steps: feed in what happened (messages, heartbeats, connection events, the time,
+proposals, finished syncs), then call `ready()` and carry out the result. Inputs take `now` in microseconds
+of one monotonic clock. Nothing here blocks, reads a clock or draws an unseeded random number.
+
+Groups are added by `host`, and removed when the cluster map releases them (`adopt`) or their replica is
+corrupt (`quarantine`). The map also defines the peers: messages from and to any other node are dropped.
 """
 
 from __future__ import annotations
@@ -58,14 +60,15 @@ from allsource.storage.model.log import PartitionState
 __all__ = ["ConsensusConfig", "LogReader", "MultiRaft"]
 
 OF_A_GROUP = (Append, AppendReply, CommitNotice, VoteReply, RequestVote, TimeoutNow)
-"""`GroupMessage` as a tuple, which is quicker to ask about, the most frequent first."""
+"""`GroupMessage` as a tuple, for a faster `isinstance`, with the most frequent types first."""
 
 BOOTSTRAP_INDEX = 1
-"""The entry that every replica writes alike when its log is new: the first configuration."""
+"""The index of the first configuration, which all replicas of a new log write identically."""
 
 
 class MultiRaft:
-    """See the module's page. `registry` and `detector` are this node's own directed view."""
+    """The consensus core of one node, and the `Environment` of its groups. `registry` and `detector` hold
+    this node's own view of the cluster."""
 
     def __init__(
         self,
@@ -84,15 +87,17 @@ class MultiRaft:
         copies: Mapping[int, int] | None = None,
         map_version: int = 0,
     ) -> None:
-        """`members`: all node ids of the cluster in the order of the YAML. `states`: one for every
-        partition that this node hosts. An empty log of a copy that is there since the founding begins with
-        the configuration entry that every replica writes alike (index 1, term 0, committed). `incarnation`:
-        the number of this start of the node; one that an earlier process had would make stale reads
-        possible (rule 34).
+        """Start the groups from their stored `states`, one for each partition that this node hosts.
 
-        `replicas`: the rows of the cluster map of `map_version` (`adopt`); None: placement says who keeps
-        what, for ever, and there is no control group. `copies`: by partition, which copy this node keeps,
-        where it is not the one that it has had since the founding.
+        A founder's replica with an empty log starts with the bootstrap configuration (index 1, term 0,
+        committed).
+
+        * `members`: all node ids, in the order of the config file.
+        * `incarnation`: the number of this start of the node. Reusing one would allow stale reads (rule
+          34).
+        * `replicas`: the rows of the cluster map of `map_version` (see `adopt`). If None, placement is
+          fixed and there is no control group.
+        * `copies`: this node's replica number for each partition where it is not 0.
         """
         self.node_id = node_id
         self.config = config
@@ -113,7 +118,7 @@ class MultiRaft:
         self._out: dict[str, list[Message]] = {}
         self._syncs = Syncs()
         self._changes: list[RoleChange] = []
-        """Of groups that are no longer there to tell them."""
+        """The role changes of groups that have been removed."""
         self._damaged: list[Damage] = []
         self.map_version = map_version
         """The version of the newest cluster map that was adopted."""
@@ -131,7 +136,7 @@ class MultiRaft:
         self._beat_due = now
         self._beat_sequence = incarnation << INCARNATION_SHIFT
         self._beats_heard: dict[str, int] = {}
-        """The newest beat of each peer, by its number."""
+        """The sequence number of each peer's newest heartbeat."""
         self._notice_due = NEVER
         self._notice_for: dict[int, None] = {}
         self._beat_now = False
@@ -142,7 +147,7 @@ class MultiRaft:
         self._budget = SendBudget(config.catch_up_bytes_per_s, now)
         self._starved: dict[int, None] = {}
         self._is_crowded = False
-        """Whether some of them wait until a peer has acknowledged what others have under way to it."""
+        """Whether a starved group is waiting for a peer to acknowledge the entries in flight to it."""
         self.groups: dict[int, Group] = {}
         self._reader = reader
         self._released: list[int] = []
@@ -160,7 +165,7 @@ class MultiRaft:
     def _begin(self, state: PartitionState, copy: int, now: int) -> Group:
         return Group(state, self._reader, self, now, copy)
 
-    # ------------------------------------------------------------------ what a group may ask (Environment)
+    # ------------------------------------------------------------------ Environment, for the groups
 
     def touch(self, partition: int) -> None:
         self._dirty[partition] = None
@@ -220,7 +225,7 @@ class MultiRaft:
     def has_room(self, peer: str, partition: int, *, from_disk: bool) -> bool:
         most = self.config.lane_inflight_bytes_max
         if from_disk:
-            most //= 2  # what is new finds room at once
+            most //= 2  # leave capacity for new entries
         if self._inflight_bytes(peer) < most:
             return True
         self._starved[partition] = None
@@ -233,10 +238,10 @@ class MultiRaft:
     # ------------------------------------------------------------------ inputs
 
     def receive(self, sender: str, messages: list[Message], now: int) -> None:
-        """Messages from a peer's data connection, in order. Raises `ProtocolViolation` at the first with
-        no sense: those before it have been taken, those behind it are not."""
+        """Handle messages from a peer's data connection, in order. Raises `ProtocolViolation` at the first
+        invalid one; the earlier ones have been handled, and the later ones are dropped."""
         if sender not in self._peers:
-            return  # our map does not know it yet, or any more
+            return  # not a member in our map
         self._now = now
         if self._is_crowded:
             self._is_crowded = False
@@ -249,7 +254,7 @@ class MultiRaft:
                 try:
                     if group is not None:
                         group.step(sender, message, now)
-                except Corrupt as error:  # a truncation reads what it makes the log's end
+                except Corrupt as error:  # a truncation reads the new last entry
                     self.quarantine(message.partition, error.message, now)
             else:
                 self._hear_node(sender, message, now)
@@ -268,8 +273,8 @@ class MultiRaft:
                 self.registry.set_node_reached(sender, True)
 
     def _on_read_round(self, sender: str, ask: ReadRound) -> None:
-        """Confirm the groups in which we still are in the asker's term: we have voted for nobody since, so
-        as far as we are concerned it still leads."""
+        """Confirm the groups in which we are still in the sender's term: we have not voted in a later one,
+        so to us it is still the leader."""
         groups = self.groups
         agreed = [
             (p, term, groups[p].copy) for p, term in ask.groups if p in groups and groups[p].term == term
@@ -278,10 +283,10 @@ class MultiRaft:
             self._send(sender, ReadRoundReply(ask.round, agreed))
 
     def receive_beat(self, sender: str, beat: Beat, now: int) -> None:
-        """A heartbeat from a peer. Raises `ProtocolViolation`.
+        """Handle a heartbeat from a peer. Raises `ProtocolViolation`.
 
-        A beat that a newer one has overtaken is ignored. It may say that its sender does not lead, because
-        the sender was not elected yet.
+        A heartbeat that arrives after a newer one is ignored: it might predate its sender's election, and
+        so deny that the sender leads.
         """
         if beat.sequence <= self._beats_heard.get(sender, -1) or sender not in self._peers:
             return
@@ -313,7 +318,7 @@ class MultiRaft:
             self.groups[partition].peer_keeps_none(sender, now)
 
     def peer_connected(self, peer: str, now: int) -> None:
-        """A handshake with the peer finished (our connection to it): it is alive and hears us."""
+        """Our connection to the peer finished its handshake: the peer is alive and hears us."""
         if peer not in self._peers:
             return
         self._now = now
@@ -326,7 +331,7 @@ class MultiRaft:
         self._beat_now = True
 
     def peer_lost(self, peer: str, now: int) -> None:
-        """EOF or reset on a connection with the peer: a hint, not a death (rule 29)."""
+        """A connection with the peer ended in EOF or a reset: a hint, not proof of death (rule 29)."""
         if peer not in self._peers:
             return
         self._now = now
@@ -334,7 +339,7 @@ class MultiRaft:
         self._judge(now)
 
     def peer_refused(self, peer: str, now: int) -> None:
-        """A reconnect was refused: its process is gone."""
+        """A reconnect was refused: the peer's process is gone."""
         if peer not in self._peers:
             return
         self._now = now
@@ -342,7 +347,7 @@ class MultiRaft:
         self._judge(now)
 
     def tick(self, now: int) -> None:
-        """Let time pass. Call at `next_deadline()`, and at least every heartbeat interval."""
+        """Advance the time. Call this at `next_deadline()`, and at least once per heartbeat interval."""
         self._now = now
         gap = now - self._ticked
         self._ticked = now
@@ -370,7 +375,8 @@ class MultiRaft:
         )
 
     def _touch_starved(self) -> None:
-        """Those who had no room go before the others: who took the last turn's may want this one's too."""
+        """Put the groups that ran out of budget first, so that the same groups cannot use it up every
+        time."""
         if self._starved:
             self._dirty = self._starved | self._dirty
             self._starved = {}
@@ -389,7 +395,7 @@ class MultiRaft:
         self._give_away(now)
 
     def _look_at_lanes(self, now: int) -> None:
-        """Ask silent lanes for an echo, note which do not carry, and have those renewed."""
+        """Send echoes on silent links, record which links are broken, and request their renewal."""
         for peer in self._peers:
             if not self.reaches(peer):
                 continue
@@ -400,11 +406,11 @@ class MultiRaft:
                 self._renew.append(peer)
 
     def lanes_in_doubt(self) -> list[str]:
-        """The peers of whose data connections the core wants to know more: see `lane_traffic`."""
+        """The peers for which the shell should call `lane_traffic`."""
         return self._lanes.in_doubt()
 
     def lane_traffic(self, peer: str, traffic: Traffic, now: int) -> None:
-        """What the data connection to a peer tells of itself."""
+        """Record the transport's report about the data connection to a peer."""
         self._lanes.traffic(peer, traffic, now)
 
     def _send_notices(self) -> None:
@@ -427,10 +433,11 @@ class MultiRaft:
                 self.groups[end.partition].persisted(end.term, end.last_index, now)
 
     def _is_outlived(self, message: Message) -> bool:
-        """Whether the message acknowledges entries of a leader whose term ended here while it waited for
-        the sync. The write that was synced with the entries may also have truncated them, and then the
-        acknowledgement rests on nothing (rules 1 and 2). `Group._enter_term` drops those that were not
-        taken from the group yet.
+        """Whether the message acknowledges entries from a term that ended while it waited for the sync.
+
+        The same sync may also have covered a truncation of those entries, which would make the
+        acknowledgement false (rules 1 and 2). `Group._enter_term` drops such messages that are still in the
+        group's outbox.
         """
         return (
             isinstance(message, AppendReply)
@@ -439,28 +446,35 @@ class MultiRaft:
         )
 
     def propose(self, partition: int, appends: Sequence[NewAppend], timestamp_us: int) -> Entry:
-        """Append an entry at this node, which must lead the partition (`can_propose`). The appends were
-        decided by the caller, one after the other, over a log that includes what is not committed.
-        How much shares an entry is the caller's to bound: it travels in one piece (rule 21).
-        The returned entry's `(term, index)` is the key of the pending answers, with each append's number
-        in the entry."""
+        """Append an entry on this node, which must lead the partition (`can_propose`).
+
+        The caller has checked the appends in order against the log, including its uncommitted entries. It
+        must also limit their total size, because an entry is sent whole (rule 21). A pending response is
+        keyed by the returned entry's `(term, index)` and the append's number within it.
+        """
         return self.groups[partition].propose(appends, timestamp_us)
 
     def can_propose(self, partition: int) -> bool:
-        """Leader, not handing leadership over, and uncommitted bytes below the limit."""
+        """Whether this node leads, is not transferring the leadership, and is below the limit on
+        uncommitted bytes."""
         group = self.groups.get(partition)
         return group is not None and group.can_propose()
 
     def read(self, partition: int, context: object, min_index: int, now: int) -> None:
-        """Ask for a linearizable read at the leader. `ReadResult(ticket, ...)` comes in a later Ready,
-        not before everything up to `min_index` (0 for none) is committed too, unless the log ends before
-        it (see `ReadResult`). Not leader: `ok` False."""
+        """Request a linearizable read. A later Ready carries its `ReadResult`, with the same `context`.
+
+        The result waits until `min_index` (0 for none) is committed, unless the log ends before that index.
+        If this node is not the leader, its `ok` is False.
+        """
         self._now = now
         self._rounds.ask(partition, context, min_index)
 
     def hand_over(self, now: int) -> bool:
-        """Shutting down: move every leadership to a caught-up peer. True when none is left here (or
-        none can be moved); call again after further Readys. Once called, this node no longer campaigns."""
+        """Before shutdown, transfer every leadership to a caught-up peer, and stop campaigning.
+
+        Returns True when no leadership is left that can be transferred. Until then, call it again after
+        each Ready.
+        """
         self._now = now
         self._set_readiness(Readiness.LEAVES)
         self._give_away(now)
@@ -468,8 +482,8 @@ class MultiRaft:
         return all(leadership.successor is None for leadership in led)
 
     def yield_leadership(self, yields: bool, now: int) -> None:
-        """Lead only where no other healthy replica can, until told otherwise (rule 24). The others hear
-        it with the next beat, and what is led here moves with it, as any partition does to its owner."""
+        """While `yields` is set, lead only where no other healthy replica can (rule 24). Peers learn this
+        from the next heartbeat, and the leaderships move to the new preferred leaders as usual."""
         self._now = now
         if self._readiness is not Readiness.LEAVES:
             self._set_readiness(Readiness.YIELDS if yields else Readiness.WILLING)
@@ -484,9 +498,9 @@ class MultiRaft:
     # ------------------------------------------------------------------ liveness and placement
 
     def _judge(self, now: int) -> None:
-        """Let the detector speak, and the registry and the groups hear it."""
+        """Advance the failure detector, and pass its verdicts to the registry and the groups."""
         changes = self.detector.tick(now)
-        for peer in self._peers:  # first the registry: the groups ask it for their rank
+        for peer in self._peers:  # the registry first: the groups ask it for their rank
             self.registry.set_node_health(peer, self.reaches(peer))
         for peer, state in changes:
             if state == DOWN:
@@ -502,7 +516,7 @@ class MultiRaft:
         self.wake_at(self.detector.next_deadline())
 
     def _give_away(self, now: int) -> None:
-        """Hand each partition over that another node should lead by now (`balance` says which)."""
+        """Start the leadership transfers that `balance` asks for."""
         for partition, group in self.groups.items():
             successor = self._balance.successor(group, now)
             if successor is not None:
@@ -510,13 +524,13 @@ class MultiRaft:
                 group.transfer(successor, now)
 
     def save_commits(self) -> None:
-        """Have the next `ready` store every commit index that storage does not know yet."""
+        """Make the next `ready` store every commit index that has not been stored yet."""
         for partition, group in self.groups.items():
             if group.commit_is_unsaved:
                 self._save_commits = True
                 self.touch(partition)
 
-    # ------------------------------------------------------------------ adding and removing groups and peers
+    # ------------------------------------------------------------------ cluster map and hosting
 
     def adopt(
         self,
@@ -527,12 +541,14 @@ class MultiRaft:
         *,
         renewed: Collection[str] = (),
     ) -> None:
-        """Go by this cluster map from now on, unless a newer one is known. `replicas`: its rows, by
-        partition, the control group's last. `renewed`: members that come with another data directory than
-        the map before had: what was heard of them is of another node.
+        """Use this cluster map from now on, unless it is not newer than the current one.
 
-        What is kept here stays until its own log says that it is over (`Ready.released`); what is to be
-        kept anew, the node brings (`host`)."""
+        `replicas` are its rows by partition, with the control group's last. `renewed` lists the members
+        whose data directory has changed; everything known about them is discarded.
+
+        A group stays until its own log releases it (`Ready.released`). The node adds new groups with
+        `host`.
+        """
         if version <= self.map_version:
             return
         self._now = now
@@ -555,7 +571,7 @@ class MultiRaft:
         self._moves.adopt(members, replicas, version)
 
     def _part_from(self, peer: str, now: int) -> None:
-        """The peer, or the data directory that went by its name, is no member any more."""
+        """Forget a peer that left the cluster, or whose data directory was replaced."""
         self.registry.unregister_node(peer)
         self.detector.forget(peer)
         self._lanes.forget(peer)
@@ -568,8 +584,9 @@ class MultiRaft:
             group.peer_left(peer, now)
 
     def host(self, state: PartitionState, copy: int, now: int) -> None:
-        """Begin to keep a partition that the adopted map gives to this node, as this copy. Its log comes
-        from the leader; until that lets it vote, it neither stands nor counts."""
+        """Start hosting a partition that the map assigns to this node, as replica number `copy`. The
+        replica gets its log from the leader, and does not campaign or count toward a quorum until that log
+        makes it a voter."""
         self._now = now
         partition = state.partition
         assert partition not in self.groups, f"partition {partition} is kept already"
@@ -578,14 +595,15 @@ class MultiRaft:
         self._set_damaged(set(self.damaged[self.node_id]) - {partition})
 
     def _set_damaged(self, damaged: Collection[int]) -> None:
-        """These copies are damaged. One that this node should not keep concerns nobody else."""
+        """Record this node's corrupt replicas for its heartbeats, leaving out those that it should not
+        host."""
         kept = self.registry.hosted_by(self.node_id)
         self.damaged[self.node_id] = tuple(partition for partition in kept if partition in damaged)
         self._beat_now = True
         self.wake_at(self._now)
 
     def _is_named(self, partition: int, copy: int) -> bool:
-        """Whether this copy is one that the map, if there is one, gives to this node."""
+        """Whether the map, if there is one, assigns this replica to this node."""
         target = self._moves.target(partition)
         return not target or replica_name(self.node_id, copy) in target
 
@@ -598,16 +616,16 @@ class MultiRaft:
         }
 
     def _note_voters(self, group: Group) -> None:
-        """The registry judges by who votes, where that is not what the map says."""
+        """Tell the registry the group's current voters, which may differ from the map."""
         configuration = group.take_configuration()
         if configuration is not None:
             self.registry.set_voters(group.partition, map(node_of, configuration.voters))
 
     def _release(self) -> None:
-        """Part from the copies that are over."""
+        """Remove the groups whose replicas are no longer needed."""
         over = [p for p, group in self.groups.items() if self._moves.is_over(group)]
         for partition in over:
-            if partition not in self._dirty:  # else it has something to tell first
+            if partition not in self._dirty:  # otherwise its output must be collected first
                 self._forget_group(partition)
                 self._released.append(partition)
 
@@ -617,12 +635,12 @@ class MultiRaft:
         self.registry.set_voters(partition, ())
 
     def quarantine(self, partition: int, reason: str, now: int) -> None:
-        """A record of this node's copy of the partition is damaged: take no part in it any more (rule 17).
+        """Stop serving a partition because this node's replica has a corrupt record (rule 17).
 
-        From now on this node treats the partition as one that it does not keep: it gives no vote, no
-        acknowledgement and no read, and its beats have no line for it. If it leads, it steps down at once
-        and tells the follower that has most of the log to stand. Messages that were about to go out for
-        the partition are dropped. Nothing happens if it is not kept here, or was given up before.
+        The node then treats the partition as one that it does not host: it casts no vote, sends no
+        acknowledgement, serves no read, and leaves the group out of its heartbeats. If it leads, it steps
+        down immediately and tells the follower with the longest log to campaign. Queued messages for the
+        partition are dropped. This does nothing if the partition is not hosted here.
         """
         group = self.groups.get(partition)
         if group is None:
@@ -648,7 +666,7 @@ class MultiRaft:
         self._syncs.forget(partition)
 
     def _bootstrap(self, group: Group) -> None:
-        """Begin a log with the entry that every founder writes alike."""
+        """Start a log with the configuration entry that all founders write identically."""
         voters = self._moves.target(group.partition) or self.registry.replicas_of(group.partition)
         entry = make_entry(
             partition=group.partition,
@@ -664,8 +682,8 @@ class MultiRaft:
     # ------------------------------------------------------------------ outputs
 
     def ready(self) -> Ready | None:
-        """The orders since the last call, None if there are none. Ends a batch: see `Ready`."""
-        if not self._has_news():  # every other call, for the shell asks until there is nothing left
+        """The work that has accumulated since the last call; None if there is none. See `Ready`."""
+        if not self._has_news():  # half of all calls: the shell asks until nothing is left
             return None
         ready = Ready()
         now = self._now
@@ -678,7 +696,7 @@ class MultiRaft:
             for partition in dirty:
                 try:
                     self._collect(self.groups[partition], ready, held, ends, with_commit=with_commit)
-                except Corrupt as error:  # a follower needs what cannot be read here
+                except Corrupt as error:  # a follower needs an entry that is unreadable here
                     self.quarantine(partition, error.message, now)
             if lasting := [write for write in ready.writes if not write.may_be_lost]:
                 ready.number = self._syncs.written(lasting)
@@ -686,7 +704,7 @@ class MultiRaft:
                 self._syncs.hold(held, ends, now)
         if self._rounds.has_news:
             for peer, question in self._rounds.begin(now):
-                if self.reaches(peer):  # one that is down has nothing to wait in
+                if self.reaches(peer):  # a peer that is down cannot reply
                     self._send(peer, question)
             ready.reads = self._rounds.take_results()
         if self._changes or self._damaged:
@@ -709,7 +727,7 @@ class MultiRaft:
         return ready if ready.damaged or ready.renew or ready.released else None
 
     def _has_news(self) -> bool:
-        """Whether there is anything of all that `ready` takes from here."""
+        """Whether any source of `ready` has output."""
         return bool(
             self._dirty
             or self._out
@@ -755,7 +773,7 @@ class MultiRaft:
         self._note_voters(group)
         commit = group.take_commit()
         if commit is not None:
-            if group.log.configuration.outgoing:  # not for long: it needs two majorities
+            if group.log.configuration.outgoing:  # leave the joint configuration promptly
                 self._moves.advance(group, self._now)
             ready.committed.append((partition, commit))
             self._rounds.committed(partition)
@@ -770,7 +788,7 @@ class MultiRaft:
         self.registry.record_leader(change.partition, change.leader, change.term)
         leads = change.role is Role.LEADER
         if leads != (change.partition in self._led):
-            # Everybody learns at once where to go, and whom to follow no more.
+            # Send a heartbeat now, so that all peers learn of the change of leader.
             self._beat_now = True
             (self._led.add if leads else self._led.discard)(change.partition)
             if leads:
@@ -806,14 +824,14 @@ class MultiRaft:
         )
 
     def next_deadline(self) -> int:
-        """When `tick` has something to do, at the latest."""
+        """The latest time for the next call of `tick`."""
         return self._deadline
 
     # ------------------------------------------------------------------ queries
 
     def leader_of(self, partition: int) -> str | None:
-        """The leader of a hosted partition as this node knows it, or, of one that it does not host,
-        the node whose beats say so."""
+        """The partition's leader according to this node's replica or, if it has none, the peers'
+        heartbeats."""
         group = self.groups.get(partition)
         return group.leader if group is not None else self.registry.leader_of(partition)
 
@@ -823,7 +841,7 @@ class MultiRaft:
         return group is not None and group.leadership is not None
 
     def votes(self, partition: int) -> bool:
-        """Whether this node's replica votes by its own log: whether it has caught up, that is."""
+        """Whether this node's replica is a voter in its own log, which means that it has caught up."""
         group = self.groups.get(partition)
         return group is not None and group.votes
 
@@ -833,14 +851,14 @@ class MultiRaft:
         return group.term if group is not None else self.registry.term_of(partition)
 
     def is_handing_over(self, partition: int) -> bool:
-        """Whether this node leads the partition and is just giving it to another."""
+        """Whether this node leads the partition and is transferring the leadership."""
         group = self.groups.get(partition)
         leadership = group.leadership if group is not None else None
         return leadership is not None and leadership.successor is not None
 
     def entry_term(self, partition: int, index: int) -> int | None:
-        """The term of an entry of a hosted partition's log; None past its end. Who waits for an entry
-        recognises it by `(term, index)`, never by the index alone (rule 32)."""
+        """The term of an entry in a hosted partition's log; None past its end. Code that waits for an entry
+        identifies it by `(term, index)`, never by the index alone (rule 32)."""
         group = self.groups.get(partition)
         return group.log.term_at(index) if group is not None else None
 
@@ -850,13 +868,16 @@ class MultiRaft:
         return group.log.lineage if group is not None else ()
 
     def next_index(self, partition: int) -> int:
-        """The index that the next entry of a partition, which is hosted here, will have."""
+        """The index of the next entry of a hosted partition."""
         return self.groups[partition].log.last_index + 1
 
     def acknowledged_by(self, peer: str) -> list[LogEnd]:
-        """Up to where a peer's replica has acknowledged entries to this node, for each partition led here.
-        Its log can be shorter only in a later term, or if it has forgotten; or if it has begun a new copy,
-        which this leader has not heard of yet: so nothing is said of a partition that is changing hands."""
+        """The last index that the peer has acknowledged in each partition that this node leads.
+
+        The peer's log can be shorter only in a later term, if it has lost data, or if it has started a new
+        replica that this leader does not know of yet. Partitions that are being reassigned are therefore
+        left out.
+        """
         found = []
         for partition, group in self.groups.items():
             progress = group.leadership.voter_at(peer) if group.leadership is not None else None
@@ -865,22 +886,22 @@ class MultiRaft:
         return found
 
     def moves(self) -> list[Move]:
-        """The partitions led here whose voters are not those that the newest map names."""
+        """The partitions that this node leads and whose voters differ from the newest map."""
         return self._moves.under_way(self.groups.values())
 
     def is_moving(self, partition: int) -> bool:
-        """Whether the map wants others to vote about a partition that is kept here than do."""
+        """Whether the voters of a hosted partition differ from the map."""
         return self._moves.is_moving(self.groups[partition])
 
     def peer_ahead(self, version: int) -> str | None:
-        """A living peer that goes by a newer cluster map than this version; None if none is known."""
+        """A healthy peer that uses a newer cluster map than this version; None if none is known."""
         return next(
             (peer for peer in self._moves.ahead_of(version) if self.registry.is_healthy(peer)), None
         )
 
     def is_settled(self) -> bool:
-        """Whether each partition, that of the map included, is kept as the map wants it, as far as this
-        node knows from those who lead."""
+        """Whether every partition, including the map's own, matches the map, as far as the leaders have
+        reported."""
         return all(map(self._is_settled, range(self.registry.partition_count + 1)))
 
     def _is_settled(self, partition: int) -> bool:
@@ -891,6 +912,6 @@ class MultiRaft:
         return self._moves.is_settled_by(leader, partition, self.term_of(partition))
 
     def commit_index(self, partition: int) -> int:
-        """0 for a partition that is not hosted here."""
+        """The partition's commit index; 0 if it is not hosted here."""
         group = self.groups.get(partition)
         return group.commit if group is not None else 0

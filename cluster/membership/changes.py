@@ -144,9 +144,10 @@ def lose(now: ClusterMap, node: str) -> ClusterMap:
 
 
 def renew(now: ClusterMap, partition: int, node: str, copy: int) -> ClusterMap:
-    """The member's copy of one partition, the one of this number, is damaged: it begins a new one.
+    """Give the member a new replica in place of the corrupt one numbered `copy`.
 
-    Call it only when `erasure.decide` allows it: a new copy does not count until it has caught up."""
+    Call this only when `erasure.decide` allows it: a new replica does not count until it has caught up.
+    """
     if not 0 <= partition <= now.control:
         raise InvalidRequest(f"partition {partition} is out of range: 0 to {now.control}")
     if now.copy_at(partition, node) != copy:

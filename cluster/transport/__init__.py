@@ -1,7 +1,18 @@
-"""transport: the sockets of the peer protocol, and nothing that decides.
+"""A node's sockets for the native protocol: the server that accepts connections, and the links to its
+peers.
 
-`server` (with `server_connection`) has those who dial us, `principal` the users behind a peer that does,
-`peers` those whom we dial, each over a `link` that is dialled again for ever. What clients do as well
-stands in `cluster.sockets`: a connection, and dialling. What a byte means is said in `cluster.protocol`,
-what it may cost in `cluster.budgets`.
+  server             accepts and tracks the connections of peers and clients
+  server_connection  the accepting side of one connection
+  principal          the queue of one user whose requests a peer forwards
+  listener           a listening socket with a connection limit and optional TLS; the HTTP API uses it too
+  accept_policy      the native port's policy for unauthenticated connections
+  accept_budget      limits the work of a listener per loop iteration
+  peers              the outgoing connections to all other members
+  link               one outgoing connection, redialled forever
+  certificates       loads and reloads the node's TLS certificates
+  tls_probe          a TLS handshake in memory, to check certificates
+  tls_throttle       limits the CPU time that an accepted TLS connection can take at once
+
+`cluster.sockets` has the code that clients share, `cluster.protocol` defines what the bytes mean, and
+`cluster.budgets` limits what they may cost.
 """

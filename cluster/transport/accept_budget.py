@@ -1,8 +1,8 @@
-"""What a door may do in one turn of the event loop.
+"""Limits the work that a listener does in one iteration of the event loop.
 
-The loop carries heartbeats and consensus too. Whatever arrives in one moment (a thousand requests, a
-hundred large bodies that are complete at the same time), a door takes so much of a turn and leaves
-the rest to the following ones, in order.
+The same loop runs heartbeats and consensus. When much arrives at once (a thousand requests, or a hundred
+large bodies that complete together), a listener uses its budget and defers the rest to later iterations, in
+order.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 
 class AcceptBudget:
-    """So much of something in each turn of the loop."""
+    """A budget of `most` units of work per loop iteration."""
 
     def __init__(self, most: int, loop: asyncio.AbstractEventLoop) -> None:
         self._most = most
@@ -23,7 +23,8 @@ class AcceptBudget:
         self._is_scheduled = False
 
     def take(self, cost: int) -> bool:
-        """Take it now, if this turn has some left and nobody waits. The last may cost more than is left."""
+        """Spend `cost` now, if budget is left and nothing is queued. The last call may overdraw the
+        budget."""
         if self._waiting or self._left <= 0:
             return False
         self._left -= cost
@@ -31,8 +32,8 @@ class AcceptBudget:
         return True
 
     def call(self, cost: int, run: Callable[[], object]) -> None:
-        """Call `run` now or in a later turn, behind those who wait already. If it returns False then, there
-        was nothing to do any more, and the next one has its turn."""
+        """Call `run` now, or queue it for a later iteration. If a queued `run` returns False, it had
+        nothing left to do and its cost is refunded."""
         if self.take(cost):
             run()
         else:
@@ -40,7 +41,8 @@ class AcceptBudget:
             self._schedule()
 
     def turn(self, cost: int) -> asyncio.Future[None]:
-        """Done when it is one's turn to do something of this cost. Who ends it before gives the turn up."""
+        """A future that completes when work of this cost may start. Completing or cancelling it earlier
+        gives up the slot."""
         mine: asyncio.Future[None] = self._loop.create_future()
 
         def begin() -> bool:

@@ -1,4 +1,5 @@
-"""Who comes in at the peer port: everybody, and whoever has been a stranger for too long goes."""
+"""The accept policy of the native port: accept every connection, and evict the oldest unauthenticated
+ones."""
 
 from __future__ import annotations
 
@@ -11,20 +12,20 @@ from allsource.cluster.transport.listener import PendingHandshake
 
 
 class Unauthenticated(Hashable, Protocol):
-    """A connection that has proved nothing yet."""
+    """A connection that has not authenticated yet."""
 
     def drop(self, error: ProtocolError) -> None:
-        """End it at once."""
+        """Abort the connection."""
         ...
 
 
 class AcceptPolicy:
-    """See the module's page, and `listener.Door`."""
+    """The `listener.Acceptor` of the native port. It is never full, and evicts connections instead."""
 
     is_full = False
 
     def __init__(self, strangers_max: int, on_trouble: Callable[[str, str], None]) -> None:
-        """`on_trouble` is told what went wrong, and from where it came."""
+        """`on_trouble` is called with the reason for a failed connection and its source."""
         self.on_place: Callable[[], None] = lambda: None
         self._strangers: UnauthenticatedConnections[Unauthenticated] = UnauthenticatedConnections(
             strangers_max
@@ -32,34 +33,34 @@ class AcceptPolicy:
         self._on_trouble = on_trouble
 
     def came(self, stranger: Unauthenticated, origin: str) -> None:
-        """One more; if there are too many, the one that has had the most time is put out."""
+        """Track a new connection, and evict an old one if there are too many."""
         put_out = self._strangers.add(stranger, origin)
         if put_out is not None:
             put_out.drop(ProtocolError("too_many_connections", "too many at a time showed nothing yet"))
 
     def known(self, stranger: Unauthenticated) -> None:
-        """It has shown who it is, or is gone."""
+        """The connection has authenticated or ended."""
         self._strangers.remove(stranger)
 
     # -- called by the listener
 
     def take_place(self) -> bool:
-        """There is always one."""
+        """Always succeeds."""
         return True
 
     def give_place(self) -> None:
-        """None was taken."""
+        """Nothing to release: this policy does not count slots."""
 
     def greet(self, guest: PendingHandshake) -> None:
-        """A TLS handshake begins: this is a stranger like any other."""
+        """A TLS handshake begins. It counts as an unauthenticated connection."""
         self.came(guest, origin_of(guest.peername))
 
     def greeted(self, guest: PendingHandshake, refusal: str) -> None:
-        """It is over."""
+        """The TLS handshake has ended."""
         self.known(guest)
         if refusal:
             self._on_trouble(refusal, origin_of(guest.peername))
 
     def cannot_accept(self, error: OSError) -> None:
-        """The system refused to accept a connection."""
+        """The system's `accept` call failed."""
         self._on_trouble(f"a connection could not be accepted: {error.strerror or error}", "")

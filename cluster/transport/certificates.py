@@ -1,15 +1,15 @@
-"""A node's certificates: what it shows, whom it trusts, and both anew when their files have changed.
+"""A node's TLS certificate and trusted CAs, reloaded when their files change.
 
-TLS 1.3 alone: it has no renegotiation, which a stranger could ask for again and again, and nothing in it
-that would have to be switched off.
+Only TLS 1.3 is accepted. It has no renegotiation, which an attacker could request repeatedly, and no weak
+features to disable.
 
-The peer port takes certificates of both kinds of authorities. Whether somebody is a node is then
-asked of the authority that vouched: one of the clients' makes nobody a node, whatever name it
-writes (`shown_by`).
+The native port accepts certificates from both the node CA and the client CA. The issuing CA decides whether
+the holder can be a node: a certificate from the client CA never identifies one, whatever names it contains
+(`shown_by`).
 
-A refused certificate ends a connection without a word (OpenSSL's alert does not get through asyncio). So a
-node greets itself first, with what it shows and whom it trusts, and is told by that what others would
-refuse."""
+A rejected certificate closes a connection without explanation, because asyncio does not deliver OpenSSL's
+alert. A node therefore first runs a handshake against itself, which shows what others would reject.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from allsource.storage.model.errors import AllsourceError
 
 _MORE = "; `allsource certs check FILE` says more"
 LOOK_S = 1.0
-"""How often changed files are looked for, while connections are made."""
+"""The interval at which the files are checked for changes, while connections are being made."""
 
 
 class BadCertificates(AllsourceError):
@@ -38,34 +38,34 @@ class BadCertificates(AllsourceError):
 
 
 class CertificateFiles(NamedTuple):
-    """Where they are, in PEM."""
+    """The paths of the PEM files."""
 
     cert: Path
     key: Path
     peer_ca: Path
     ca: Path | None
-    """None: clients show no certificates."""
+    """The client CA; None if clients do not use certificates."""
 
 
 class Contexts(NamedTuple):
-    """One reading of the files."""
+    """The TLS contexts from one reading of the files."""
 
     peer_port: ssl.SSLContext
-    """For who connects to the peer port."""
+    """For connections accepted on the native port."""
     http: ssl.SSLContext
-    """For who connects to the HTTP port."""
+    """For connections accepted on the HTTP port."""
     dialling: ssl.SSLContext
-    """For connections to other nodes. Whom their certificates name is looked at afterwards."""
+    """For connections to other nodes. The names in their certificates are checked after the handshake."""
     asking: ssl.SSLContext
     """For requests to the HTTP ports of other nodes."""
     peers: frozenset[bytes]
-    """The authorities of nodes, each a certificate in DER."""
+    """The node CAs, each a certificate in DER."""
     clients: frozenset[bytes]
-    """The authorities of clients."""
+    """The client CAs."""
 
 
 def read_contexts(files: CertificateFiles) -> Contexts:
-    """Read the files; raises `BadCertificates` with what to do."""
+    """Read the files. Raises `BadCertificates` with advice."""
     try:
         for path in files:
             if path is not None:
@@ -84,7 +84,7 @@ def read_contexts(files: CertificateFiles) -> Contexts:
 
 
 class NodeCertificates:
-    """See the module's page."""
+    """The current TLS contexts of one node."""
 
     def __init__(
         self,
@@ -94,34 +94,36 @@ class NodeCertificates:
         on_change: Callable[[AllsourceError | None], None] = lambda _error: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """`me`: the node that they are for. Raises `BadCertificates`. `on_change` hears when changed files
-        were taken up, or (once for each change) why not: the old certificates stay in use then. `clock`:
-        seconds."""
+        """Load the certificates of the node `me`. Raises `BadCertificates`.
+
+        `on_change` is called with None after a reload, or once per change with the error that prevented it;
+        the old certificates then stay in use. `clock` returns seconds.
+        """
         self._files = files
         self._me = me
         self._on_change = on_change
         self._clock = clock
         self._seen = _seen(files)
         self._trouble = ""
-        """What is wrong with the files as they are now. That may pass without a change of theirs: a node
-        may not read them yet, or a certificate is valid from the next minute on."""
+        """The current problem with the files. It may clear without a change to them: the node may gain read
+        permission, or a certificate may become valid."""
         self._contexts = self._read()
         self._look_at = clock() + LOOK_S
 
     @property
     def now(self) -> Contexts:
-        """Those to make a connection with."""
+        """The contexts for a new connection, reloaded first if the files have changed."""
         if self._clock() >= self._look_at:
             self._look_at = self._clock() + LOOK_S
             self._look()
         return self._contexts
 
     def shown_by(self, transport: asyncio.BaseTransport) -> Shown:
-        """Whom the certificate of the other side names; nobody, if it showed none."""
+        """The identities in the other side's certificate; none if it presented no certificate."""
         return _shown(transport.get_extra_info("ssl_object"), self._contexts, self._me.cluster_name)
 
     def _read(self) -> Contexts:
-        """The files as they are now, if others would accept what this node shows."""
+        """Read the files, and check that peers would accept this node's certificate."""
         contexts = read_contexts(self._files)
         try:
             greeted = greet(contexts.peer_port, contexts.dialling)
@@ -145,7 +147,7 @@ class NodeCertificates:
             self._contexts, self._trouble = self._read(), ""
         except BadCertificates as error:
             if is_change or error.message != self._trouble:
-                self._on_change(error)  # one half was replaced, perhaps: the other half is the next change
+                self._on_change(error)  # perhaps only one file of a pair is replaced so far
             self._trouble = error.message
         else:
             self._on_change(None)
@@ -165,7 +167,7 @@ def _shown(connection: ssl.SSLObject, contexts: Contexts, cluster_name: str) -> 
 
 
 def _verified_chain(connection: Any) -> list[bytes]:
-    """The certificates, in DER, by which the other side's was verified: its own, and up to an authority."""
+    """The verified certificate chain of the other side, in DER, from its own certificate to the CA."""
     if hasattr(connection, "get_verified_chain"):  # since Python 3.13
         chain: list[bytes] = connection.get_verified_chain()
         return chain
@@ -173,7 +175,7 @@ def _verified_chain(connection: Any) -> list[bytes]:
 
 
 def _seen(files: CertificateFiles) -> list[tuple[int, int, int]]:
-    """What changes when a file does."""
+    """A fingerprint of the files' metadata, which changes when a file does."""
     found = []
     for path in files:
         if path is not None:
@@ -187,11 +189,9 @@ def _seen(files: CertificateFiles) -> list[tuple[int, int, int]]:
 
 def _accepting(files: CertificateFiles, *authorities: Path | None) -> ssl.SSLContext:
     context = _context(ssl.PROTOCOL_TLS_SERVER, files, *authorities)
-    context.num_tickets = (
-        0  # who resumes a session shows no certificate again, so nobody could tell who it is
-    )
+    context.num_tickets = 0  # a resumed session presents no certificate, so its user would be unknown
     if any(authorities):
-        context.verify_mode = ssl.CERT_OPTIONAL  # who shows none has a key or a token
+        context.verify_mode = ssl.CERT_OPTIONAL  # a client may use a secret or a token instead
     return context
 
 
@@ -199,7 +199,7 @@ def _context(kind: int, files: CertificateFiles, *authorities: Path | None) -> s
     context = ssl.SSLContext(kind)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an authority may be one below another
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # a trusted CA may be an intermediate
     context.load_cert_chain(files.cert, files.key, password=_no_password)
     for path in authorities:
         if path is not None:
@@ -208,7 +208,7 @@ def _context(kind: int, files: CertificateFiles, *authorities: Path | None) -> s
 
 
 def _no_password() -> str:
-    """Without this, OpenSSL would ask at the terminal."""
+    """Without this callback, OpenSSL would prompt at the terminal."""
     raise ValueError("the private key is encrypted; a node needs it without a password")
 
 

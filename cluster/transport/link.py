@@ -1,14 +1,14 @@
-"""One dialled connection to one peer, kept for ever: dial, handshake, up, lost, dial again.
+"""One outgoing connection to one peer, redialled forever: dial, handshake, up, lost, dial again.
 
-When a path is cut, nobody is told: the connection stays, what is sent on it waits, and the kernel tries
-again less and less often. So the connection can stay silent for seconds after the path is whole again.
-That is why a connection that carries nothing is *renewed*: new ones are dialled beside it, a few a second,
-each for a short time only (the kernel repeats a lost first packet after a whole second). The old one is
-ended when a new one stands. Ending it is safe whatever its state: consensus repeats its messages, and
-requests that were under way are answered with `OutcomeUnknown`.
+A broken network path produces no error. The connection stays open, data waits, and the kernel retransmits
+less and less often, so the connection can stay silent for seconds after the path recovers. A silent
+connection is therefore *renewed*: new connections are dialled alongside it, a few per second and each with
+a short timeout, because the kernel waits a full second to retransmit a lost SYN. The old connection is
+closed once a new one is up. That is always safe: consensus resends its messages, and requests in flight
+fail with `OutcomeUnknown`.
 
-A peer may have several candidate addresses (`membership.addresses`). A link tries them in turn. Its
-*current* address is the one that worked or was announced last: it is dialled first after a loss, and only
+A peer may have several candidate addresses (`membership.addresses`), which a link tries in rotation. The
+*current* address is the one that last worked or was announced. It is dialled first after a loss, and only
 there does a refused connection mean that the peer is down.
 """
 
@@ -33,32 +33,32 @@ from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.storage.model.errors import AllsourceError, OutcomeUnknown, Overloaded, Unavailable
 
 CONNECT_TIMEOUT_S = 0.3
-"""For the first answer of an address. Whoever waits longer waits for the kernel to repeat a lost packet."""
+"""The TCP connect timeout. A longer one would only wait for the kernel to retransmit a lost packet."""
 HANDSHAKE_TIMEOUT_S = 2.0
 SWEEP_S = 0.25
 ANSWER_GRACE_S = 0.5
-"""How long beyond its deadline a forwarded request's own answer is waited for."""
+"""How long past its deadline to wait for the response to a forwarded request."""
 
 Reply = Callable[[Result | AllsourceError], None]
 Address = tuple[str, int]
 
 _ANOTHER_NODE = ("wrong_node", "self")
-"""Codes of refusals which mean that another member listens at the address."""
+"""The error codes which mean that a different member listens at the address."""
 
 
 class News(Protocol):
-    """Whom a link tells what becomes of it."""
+    """The receiver of a link's state changes."""
 
     def link_up(self, peer: str) -> None:
         """A handshake has succeeded. The new connection may replace a silent one."""
         ...
 
     def link_lost(self, peer: str) -> None:
-        """The connection that stood is gone."""
+        """The established connection has ended."""
         ...
 
     def link_refused(self, peer: str, error: Exception) -> None:
-        """Nobody listens there, or the handshake was refused."""
+        """Nothing listens at the address, or the handshake was rejected."""
         ...
 
 
@@ -69,11 +69,11 @@ class LinkSettings:
     config: DiallerConfig
     news: News
     jitter: Callable[[], float]
-    """Numbers from 0 to 1, which spread the redialling."""
+    """Returns a random number from 0 to 1, to spread the redials."""
     outgoing_bytes_max: int
     connect_timeout_s: float = CONNECT_TIMEOUT_S
     certificates: NodeCertificates | None = None
-    """None: nothing is encrypted."""
+    """None disables TLS."""
 
     @property
     def manner(self) -> DialOptions:
@@ -84,10 +84,10 @@ class LinkSettings:
 
 
 class _Pending(NamedTuple):
-    """A request whose answer is waited for."""
+    """A request that waits for its response."""
 
     deadline: float
-    """Of the loop's clock, in seconds."""
+    """In seconds of the loop's clock."""
     reply: Reply
 
 
@@ -102,7 +102,7 @@ class LinkConnection(Connection[DiallerEvent]):
         self._unsent: list[int] = []
         self._next_id = 0
         self.answers = 0
-        """Batches of answers that it has brought."""
+        """The number of response batches received."""
         self._sweep_timer: asyncio.TimerHandle | None = None
 
     @property
@@ -117,8 +117,11 @@ class LinkConnection(Connection[DiallerEvent]):
         return self._link.objection(transport)
 
     def request(self, request: Request, timeout_ms: int, reply: Reply) -> None:
-        """Send a request. `reply` is called once, with its result or error. It is refused if much waits
-        here already: with too much the connection ends, and all that is under way is in doubt."""
+        """Send a request. `reply` is called once, with its result or error.
+
+        The request is rejected if the send backlog is large, because an overflow would close the connection
+        and leave the outcome of every request in flight unknown.
+        """
         if self.outgoing_bytes() > self._link.outgoing_bytes_max // 2:
             reply(_behind(self._link.peer))
             return
@@ -170,7 +173,7 @@ class LinkConnection(Connection[DiallerEvent]):
                 )
 
     def _sweep(self) -> None:
-        """Answer requests whose deadline is over with `OutcomeUnknown`: the peer has not kept it."""
+        """Fail the overdue requests with `OutcomeUnknown`."""
         now = self._loop.time()
         overdue = [id_ for id_, waiting in self._pending.items() if waiting.deadline < now]
         for request_id in overdue:
@@ -181,7 +184,7 @@ class LinkConnection(Connection[DiallerEvent]):
 
 
 class Link:
-    """One connection to one peer, for ever. See the module's page."""
+    """Maintains one connection to one peer on one channel, until `close`."""
 
     def __init__(
         self, settings: LinkSettings, peer: str, channel: Channel, candidates: Sequence[Address]
@@ -206,7 +209,7 @@ class Link:
             name=f"dial {peer} {channel}",
         )
         self._uses_previous = False
-        """Whether the peer is spoken to with the key that was the nodes' before."""
+        """Whether to authenticate to this peer with the previous cluster secret."""
         self._renews = False
         self._up_since = 0.0
         self._closed = False
@@ -217,7 +220,7 @@ class Link:
         self._dialling.dial()
 
     def set_candidates(self, candidates: Sequence[Address]) -> None:
-        """Dial these addresses from now on. A connection that works stays, wherever it leads."""
+        """Dial these addresses from now on. A working connection is kept, whatever its address."""
         if list(candidates) != self._candidates:
             self._candidates = list(candidates)
             if self.connection is None:
@@ -250,11 +253,11 @@ class Link:
         return LinkConnection(self, self._loop, PeerSession(config, os.urandom(32)))
 
     def opened(self, connection: LinkConnection) -> None:
-        """Connected; the handshake begins."""
+        """The socket is connected, and the handshake begins."""
         self._dialling.opened(connection)
 
     def objection(self, transport: asyncio.BaseTransport) -> ProtocolError | None:
-        """Why nothing should be said there: its certificate names somebody else."""
+        """An error if the other side's certificate does not name this peer."""
         if self._certificates is None or self.peer in self._certificates.shown_by(transport).nodes:
             return None
         return ProtocolError(
@@ -262,7 +265,7 @@ class Link:
             f"what answers at the address of node {self.peer} has no certificate that names it",
         )
 
-    # -- what became of it
+    # -- connection events
 
     def up(self, connection: LinkConnection, welcome: Welcome) -> None:
         """The handshake has succeeded."""
@@ -282,7 +285,7 @@ class Link:
         if was_up:
             self.connection = None
         elif not self._dialling.over(connection):
-            return  # an orphan, or one that has a successor: the next attempt is under way or done already
+            return  # abandoned or replaced: the next attempt has already started
         if self._closed:
             self._settle()
         elif was_up:
@@ -300,27 +303,27 @@ class Link:
 
     def _failed(self, error: Exception) -> None:
         if self._config.previous_secret and _is_wrong_secret(error):
-            # While the nodes' key is changed, each of them may know the new one, the old one, or both.
+            # During a rotation of the cluster secret, a peer may know the new one, the old one, or both.
             self._uses_previous = not self._uses_previous
             if self._uses_previous:
                 self._dialling.hurry()
                 return
         self._try_next()
         if self._dialling.dialled != self.address:
-            # That nobody or another member listens at an alternative address says nothing about the peer.
+            # An alternative address that is unused, or used by another member, says nothing about the peer.
             if self.connection is None and is_refusal(error) and not _is_another_node(error):
                 self._news.link_refused(self.peer, error)
             return
         nobody_listens = isinstance(error, ConnectionRefusedError)
         if nobody_listens and self.connection is not None:
-            self.connection.drop()  # its process is gone, and the end of the silent connection got lost
+            self.connection.drop()  # the process is gone, and the old connection's FIN was lost
         if nobody_listens or is_refusal(error):
             self._news.link_refused(self.peer, error)
 
-    # -- what others notice
+    # -- hints from the node
 
     def renew(self) -> None:
-        """The connection that is up carries nothing: dial beside it, until a new one stands."""
+        """The established connection is silent: dial alongside it until a new one is up."""
         if self.connection is not None and not self._renews and not self._closed:
             self._renews = True
             self._dialling.redial.begin_anew()
@@ -328,15 +331,16 @@ class Link:
                 self.dial()
 
     def nudge(self, *, again: bool = False) -> None:
-        """The peer has just connected to us: do not wait for the next attempt, unless one is under way.
-        `again`: in the place of a connection that it had, so what is between us was broken for a while."""
+        """The peer has just connected to us: dial it now, unless an attempt is in progress. `again`: its
+        connection replaced an earlier one, so the path was broken for a while."""
         if not self._dialling.hurry() and again and self._loop.time() - self._up_since >= STEADY_AFTER_S:
             self.renew()
 
-    # -- the end
+    # -- closing
 
     async def close(self) -> None:
-        """Hang up and dial no more; the socket is closed afterwards, and all pending requests answered."""
+        """Close the connection and stop dialling. On return, the socket is closed and all pending requests
+        are answered."""
         self._closed = True
         await self._dialling.stop()
         for connection in (self._dialling.trying, self.connection):
@@ -365,5 +369,5 @@ def _behind(peer: str) -> Overloaded:
 
 
 def unconnected(peer: str) -> Unavailable:
-    """The definite refusal of a request that never left."""
+    """The definite error for a request that was never sent."""
     return Unavailable(f"no connection to node {peer}; try again", node=peer)

@@ -1,12 +1,13 @@
-"""A listening socket that accepts as many connections as there are places, and no more.
+"""A listening socket that accepts a connection only when there is a slot for it.
 
-asyncio's own servers accept whatever arrives, in one go, and learn from the system when there are no
-descriptors left, as does whoever else needs one in that moment. Here a connection is accepted when it has a
-place, a few in each turn; the others wait in the kernel's queue.
+asyncio's servers accept all pending connections at once, until the process runs out of file descriptors,
+which also breaks any other code that needs one. This listener accepts a few per loop iteration, and leaves
+the rest in the kernel's backlog.
 
-**With TLS** a newcomer costs half a millisecond before it has shown anything. So it is a `PendingHandshake` first,
-whom the door can put out like any other stranger. Its handshake begins when its first bytes are there, and
-few are begun in one turn of the loop. Who does not speak TLS is told so in its own language.
+A TLS handshake costs half a millisecond before the client has authenticated. A new TLS connection is
+therefore first a `PendingHandshake`, which can be evicted like any unauthenticated connection. Its
+handshake starts when its first bytes arrive, and only a few start per loop iteration. A client that does
+not use TLS gets an error in its own plaintext protocol.
 """
 
 from __future__ import annotations
@@ -26,39 +27,38 @@ from allsource.cluster.transport.tls_throttle import PIECES_PER_TURN, Turns, enc
 
 ACCEPTS_PER_TURN = 8
 HANDSHAKES_PER_TURN = 4
-"""TLS handshakes that are begun in one turn of the loop, at some 0.5 ms each."""
+"""TLS handshakes started per loop iteration, at about 0.5 ms each."""
 HANDSHAKE_TIMEOUT_S = 5.0
 """For the first byte of a TLS handshake, and again for the rest of it."""
 PAUSE_S = 0.1
-"""How long nothing is accepted after the system refused, or while all places are taken by requests
-under way."""
+"""How long to stop accepting after `accept` failed, or while all slots are held by requests in flight."""
 
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
-"""`localhost` has an IPv6 address also where the machine has none."""
+"""`localhost` resolves to an IPv6 address even on a machine without IPv6."""
 
 _TLS_HANDSHAKE = b"\x16"
-"""How every TLS connection begins (RFC 8446 §5.1)."""
+"""The first byte of every TLS connection (RFC 8446 §5.1)."""
 
 
 class PendingHandshake:
-    """A connection whose TLS handshake is not over."""
+    """An accepted connection whose TLS handshake has not finished."""
 
     def __init__(self, accepted: socket.socket) -> None:
         self.peername: object = None
-        """Where it comes from, as a transport tells it."""
+        """The remote address, in the format of a transport's `peername`."""
         self.turn: asyncio.Future[None] | None = None
-        """To begin its handshake, when it has asked for that."""
+        """Completes when the handshake may start; None until it is queued."""
         self.is_out = False
-        """It was put out."""
+        """Whether it was evicted."""
         self._socket = accepted
-        with contextlib.suppress(OSError):  # it has gone already
+        with contextlib.suppress(OSError):  # already disconnected
             self.peername = accepted.getpeername()
 
     def look(self, now: float) -> None:
-        """Its time is kept here."""
+        """Do nothing: the listener enforces this connection's timeout."""
 
     def drop(self, why: object = None) -> None:
-        """End it. Its handshake fails by that, or its connection ends if it has just been made."""
+        """Abort the connection. Its handshake fails or, if it has just finished, the connection ends."""
         self.is_out = True
         if self.turn is not None and not self.turn.done():
             self.turn.set_exception(ConnectionResetError("it was put out"))
@@ -67,22 +67,22 @@ class PendingHandshake:
 
 
 class Acceptor(Protocol):
-    """Who may come in."""
+    """The policy that decides which connections a listener accepts."""
 
     on_place: Callable[[], None]
-    """Called when there may be a place again."""
+    """Called when a slot may have become free."""
 
     @property
     def is_full(self) -> bool:
-        """Whether all places are taken."""
+        """Whether all slots are taken."""
         ...
 
     def take_place(self) -> bool:
-        """Take a place for a connection that is about to be accepted; False if there is none."""
+        """Take a slot for a connection that is about to be accepted. False if none is free."""
         ...
 
     def give_place(self) -> None:
-        """The connection was never made."""
+        """Release the slot of a connection that was never established."""
         ...
 
     def greet(self, guest: PendingHandshake) -> None:
@@ -90,21 +90,21 @@ class Acceptor(Protocol):
         ...
 
     def greeted(self, guest: PendingHandshake, refusal: str) -> None:
-        """It is over. `refusal`: what was wrong with the newcomer, if that is why."""
+        """The TLS handshake has ended. `refusal` is the reason for a failure worth reporting, or empty."""
         ...
 
     def cannot_accept(self, error: OSError) -> None:
-        """The system refused to accept a connection."""
+        """The system's `accept` call failed."""
         ...
 
 
 class Encryption(NamedTuple):
-    """How to speak TLS at a door."""
+    """The TLS settings of a listener."""
 
     context: Callable[[], ssl.SSLContext]
-    """Asked for each connection."""
+    """Returns the context for each new connection."""
     plain_answer: bytes
-    """What is said to somebody who does not speak TLS."""
+    """The response to a client that does not use TLS."""
 
 
 class Listener:
@@ -118,8 +118,8 @@ class Listener:
         backlog: int,
         encryption: Encryption | None = None,
     ) -> None:
-        """`make` makes the protocol of a connection. `backlog`: connections that the kernel completes
-        before they are accepted."""
+        """`make` creates the protocol of a connection. `backlog` is the number of connections that the
+        kernel completes before they are accepted."""
         self._door = door
         self._make = make
         self._backlog = backlog
@@ -162,7 +162,7 @@ class Listener:
             self._loop.add_reader(listening, self._accept, listening)
 
     def close(self) -> None:
-        """Stop listening. Connections that were accepted stay, but for those still in their handshakes."""
+        """Stop listening, and abort pending TLS handshakes. Established connections stay open."""
         if self._pause is not None:
             self._pause.cancel()
         for listening in self._sockets:
@@ -173,14 +173,14 @@ class Listener:
             guest.drop()
 
     async def wait_closed(self) -> None:
-        """Return when nobody is on the way in any more."""
+        """Wait until no accepted connection is still being set up."""
         if self._tasks:
             await asyncio.wait(self._tasks)
 
     def _accept(self, listening: socket.socket) -> None:
         for nth in range(ACCEPTS_PER_TURN):
             if nth and self._door.is_full:
-                return  # whether another newcomer waits is not known; if one does, the loop calls again
+                return  # if another connection is pending, the loop calls again
             if not self._door.take_place():
                 self._hold_off()
                 return
@@ -211,20 +211,20 @@ class Listener:
                 await self._loop.connect_accepted_socket(make, accepted)
             else:
                 await encrypt(accepted, make, context, self._turns, HANDSHAKE_TIMEOUT_S)
-        except OSError:  # it has gone already, or its handshake failed
+        except OSError:  # already disconnected, or its handshake failed
             accepted.close()
             self._door.give_place()
             if context is not None:
                 raise
 
     async def _greet(self, accepted: socket.socket) -> None:
-        """Make an encrypted connection of it, if it wants one."""
+        """Run the TLS handshake of an accepted connection, and report its outcome to the acceptor."""
         guest = PendingHandshake(accepted)
         self._guests.add(guest)
         self._door.greet(guest)
 
         def make() -> asyncio.Protocol:
-            self._door.greeted(guest, "")  # first: to the door its connection is another newcomer
+            self._door.greeted(guest, "")  # first: the acceptor counts the connection as a new one
             return self._make()
 
         try:
@@ -249,7 +249,7 @@ class Listener:
                 raise ConnectionAbortedError("it does not speak TLS")
             guest.turn = self._handshakes.turn(1)
             await guest.turn
-        except OSError:  # TimeoutError is one
+        except OSError:  # includes TimeoutError
             accepted.close()
             self._door.give_place()
             raise
@@ -285,7 +285,7 @@ def _bound(family: int, kind: int, protocol: int, address: object, backlog: int)
 
 
 async def _readable(loop: asyncio.AbstractEventLoop, connection: socket.socket) -> None:
-    """Return when a socket has something to read, or its end."""
+    """Wait until a socket has data or EOF to read."""
     arrived: asyncio.Future[None] = loop.create_future()
     loop.add_reader(connection, lambda: None if arrived.done() else arrived.set_result(None))
     try:
@@ -295,8 +295,8 @@ async def _readable(loop: asyncio.AbstractEventLoop, connection: socket.socket) 
 
 
 def _say_goodbye(connection: socket.socket, words: bytes) -> None:
-    """Say it if it goes into the socket's buffer at once, and take what has arrived: closing with something
-    unread sends a reset, which may overtake the words."""
+    """Send a last message without blocking, and drain the socket: closing with unread data sends a TCP
+    reset, which may overtake the message."""
     with contextlib.suppress(OSError):
         connection.send(words)
         connection.shutdown(socket.SHUT_WR)

@@ -1,14 +1,14 @@
-"""A node's own connections to every other member: two for each, dialled for ever.
+"""A node's outgoing connections: two to every other member, redialled forever.
 
-a dials b and b dials a, and each speaks on what it dialled: consensus messages and forwarded requests on
-the **data** connection (the answers to requests come back on it), heartbeats on the **beat** connection,
-because a beat must not wait behind a megabyte of entries (rule 25).
+Each node dials every peer and sends on the connections that it dialled. The **data** connection carries
+consensus messages and forwarded requests, and brings back the responses to those requests. The **beat**
+connection carries heartbeats, which must not wait for a megabyte of entries (rule 25).
 
-A failover begins with the end of a connection, so its listener is told at once: `connected` when both
-handshakes have succeeded, `lost` at the first EOF or reset after that, `refused` when nobody listens there
-any more or the handshake was refused. A lost connection is dialled again in the same moment: after a
-SIGKILL the answer "refused" comes within a millisecond. A path that is cut tells nothing; `renew` is for
-that (`link` says how).
+A failover begins with the end of a connection, so the listener is notified immediately: `connected` when
+both handshakes have succeeded, `lost` at the first EOF or reset after that, and `refused` when nothing
+listens at the address or the handshake was rejected. A lost connection is redialled immediately; after a
+SIGKILL, the refusal arrives within a millisecond. A broken network path produces no event, and is handled
+by `renew` (see `link`).
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ OUTGOING_BYTES_MAX = 64 << 20
 
 
 class Listener(Protocol):
-    """Who wants to know what becomes of the peers."""
+    """The receiver of peer connection events."""
 
     def connected(self, peer: str, welcome: Welcome) -> None:
-        """Both connections are up: the peer is alive and hears us. Told again when a new one stands in the
-        place of one that was silent: what was under way on that is lost."""
+        """Both connections are up: the peer is alive and hears us. This is called again when a new
+        connection replaces a silent one, whose messages in flight are lost."""
         ...
 
     def lost(self, peer: str) -> None:
@@ -49,8 +49,8 @@ class Listener(Protocol):
         ...
 
     def refused(self, peer: str, error: Exception) -> None:
-        """Nobody listens there (`ConnectionRefusedError`), or it refused us (`ProtocolError`). Repeated
-        with each attempt."""
+        """Nothing listens at the address (`ConnectionRefusedError`), or the peer rejected the handshake
+        (`ProtocolError`). Called for each attempt."""
         ...
 
 
@@ -69,18 +69,17 @@ class PeerLinks:
         certificates: NodeCertificates | None = None,
         alternatives: Callable[[str], Sequence[Address]] = lambda peer: (),
     ) -> None:
-        """`addresses` of all members (our own is left out; see `go_by`); `config.channel` and
-        `expected_node`
-        are set per link; `jitter` gives numbers from 0 to 1 that spread the redialling
-        (`random.random`). Without `certificates` nothing is encrypted. `alternatives` gives further
-        addresses at which a peer may listen."""
+        """`addresses` lists all members; this node's own is skipped (see `go_by`). `config.channel` and
+        `config.expected_node` are set per link. `jitter` returns a random number from 0 to 1, to spread the
+        redials. Without `certificates`, TLS is off. `alternatives` returns further addresses at which a
+        peer may listen."""
         self._alternatives = alternatives
         self._listener = listener
         self._settings = LinkSettings(
             config, self, jitter, outgoing_bytes_max, connect_timeout_s, certificates
         )
         self.arriving_bytes: Callable[[str], int] = lambda peer: 0
-        """`Server.arriving_bytes`, where peers can connect to this node."""
+        """Set to `Server.arriving_bytes` if peers can connect to this node."""
         self._self_id = config.identity.node_id
         self._wanted = dict(addresses)
         self._data: dict[str, Link] = {}
@@ -90,12 +89,13 @@ class PeerLinks:
         self._started = False
 
     def start(self) -> None:
-        """Begin to dial everybody."""
+        """Start dialling all members."""
         self._started = True
         self.go_by(self._wanted)
 
     def go_by(self, addresses: Mapping[str, tuple[str, int]]) -> None:
-        """These are the members from now on: dial who is new or has moved, hang up on who is gone."""
+        """Update the members: dial those that are new or have moved, and disconnect from those that
+        left."""
         self._wanted = dict(addresses)
         if not self._started:
             return
@@ -116,7 +116,7 @@ class PeerLinks:
         return list(dict.fromkeys([self._wanted[peer], *self._alternatives(peer)]))
 
     def announced(self, peer: str, address: Address) -> None:
-        """The peer says that it listens at this address, which is among its `alternatives` by now."""
+        """The peer has announced this address, which must already be among its `alternatives`."""
         for links in (self._data, self._beat):
             if peer in links:
                 links[peer].prefer(address)
@@ -134,33 +134,33 @@ class PeerLinks:
             parting.add_done_callback(self._partings.discard)
 
     def is_connected(self, peer: str) -> bool:
-        """Whether `connected` was told and `lost` not since."""
+        """Whether `connected` has been reported, and `lost` has not since."""
         return peer in self._connected
 
     def nudge(self, peer: str, *, again: bool = False) -> None:
-        """The peer has just connected to us, so it is there: dial it now, without waiting. `again`: in the
-        place of a connection that it had."""
+        """The peer has just connected to us, so dial it without waiting for the backoff. `again`: its
+        connection replaced an earlier one."""
         for links in (self._data, self._beat):
             if peer in links:  # not before `start`
                 links[peer].nudge(again=again)
 
     def renew(self, peer: str) -> None:
-        """The peer is silent or not reached: dial it afresh; what stands ends when something better does.
-
-        Of no effect on what is being dialled anyway."""
+        """The peer is silent or unreachable: dial new connections, which replace the old ones once they are
+        up. A dial in progress is not affected."""
         for links in (self._data, self._beat):
             if peer in links:
                 links[peer].renew()
 
     def traffic(self, peer: str) -> Traffic:
-        """What the data connection tells of itself."""
+        """The statistics of the data connections with the peer."""
         connection, arriving = self._connection(self._data, peer), self.arriving_bytes(peer)
         if connection is None:
             return Traffic(0, 0, arriving)
         return Traffic(connection.answers, connection.outgoing_bytes(), arriving)
 
     def send_messages(self, peer: str, messages: list[Message]) -> None:
-        """Send now, in one frame if it fits; dropped if the link is down (consensus repeats itself)."""
+        """Send now, in one frame if possible. If the link is down the messages are dropped, and consensus
+        resends them."""
         connection = self._connection(self._data, peer)
         if connection is not None:
             connection.session.messages(messages)
@@ -174,8 +174,9 @@ class PeerLinks:
             connection.flush()
 
     def request(self, peer: str, request: Request, timeout_ms: int, reply: Reply) -> None:
-        """Forward a request. `reply` hears once, perhaps before this returns: the peer's result or
-        error; `Unavailable` if it surely was not sent; `OutcomeUnknown` if it was and no answer came."""
+        """Forward a request. `reply` is called once, possibly before this returns, with the peer's result
+        or error, with `Unavailable` if the request was definitely not sent, or with `OutcomeUnknown` if no
+        response came."""
         connection = self._connection(self._data, peer)
         if connection is None or connection.closing:
             reply(unconnected(peer))
@@ -183,12 +184,13 @@ class PeerLinks:
             connection.request(request, timeout_ms, reply)
 
     async def close(self) -> None:
-        """Hang up everywhere and dial no more; nothing is told any more."""
+        """Close all connections and stop dialling. The listener gets no further events."""
         links = (*self._data.values(), *self._beat.values())
         await asyncio.gather(*self._partings, *[link.close() for link in links])
 
     def _connection(self, links: Mapping[str, Link], peer: str) -> LinkConnection | None:
-        """The connection with a peer, while it is up. None too if the peer has just left the cluster."""
+        """The established connection to a peer; None if there is none, or if the peer has just left the
+        cluster."""
         link = links.get(peer)
         return link.connection if link is not None else None
 

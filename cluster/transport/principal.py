@@ -1,12 +1,12 @@
-"""A user whose requests a peer forwards: it has its own place among others here, as if it had come itself.
+"""Gives each user whose requests a peer forwards a separate queue, as if the user had connected directly.
 
-A peer's link carries what all users of that node ask. With one place for all of them, whoever floods that
-node would take the latency of the others who come that way; and who is here would not be seen to compete
-with them. So each user's requests wait for themselves (`budgets.intake`, `budgets.shares`), and its reads
-are served in a lane of their own. Whether it may ask at all, the other node has decided.
+A peer's link carries the requests of all that node's users. With one queue, a user who floods that node
+would delay the others on the link, and this node would not see that they compete with its own users. Each
+forwarded user therefore has its own request queue, window and read queue (`budgets.request_inbox`,
+`budgets.fair_share`). The forwarding node has already authorized the requests.
 
-What waits here is bounded by itself, and not by what the other node has under way: that gives a request up
-when its time is over, and sends the next one.
+The queue has its own limits. The other node's limit on requests in flight is not enough, because that node
+abandons a request when it times out and sends the next.
 """
 
 from __future__ import annotations
@@ -25,29 +25,31 @@ from allsource.storage.model.errors import AllsourceError, Overloaded
 
 WAITING_MAX = 4_096
 WAITING_BYTES_MAX = 32 << 20
-"""Of the events in requests that wait for their turn, of one user behind one peer."""
+"""The limit on the event bytes in the queued requests of one user from one peer."""
 
 
 class Caller(Protocol):
-    """Whose requests are served: a connection, or a user behind a peer's."""
+    """The source of requests: a client's connection, or one user on a peer's connection."""
 
     closing: bool
-    """Nobody hears an answer any more."""
+    """Whether responses can no longer be delivered."""
     user: str
-    """Who has to be allowed what it asks; empty if that is decided."""
+    """The user to authorize the requests for; empty if they need no authorization here."""
 
     def __hash__(self) -> int: ...
 
     def reply(self, request_id: int, result: Result | AllsourceError) -> None:
-        """Answer a request. Of no effect if nobody hears it."""
+        """Respond to a request. This does nothing if the caller is closing."""
         ...
 
     def may_be_given_answers(self) -> bool:
-        """Whether answers are read. If not, `Handler.eased` is called when they are."""
+        """Whether the caller is reading its responses. If not, `Handler.eased` is called when it
+        resumes."""
         ...
 
     def rests(self, more: int) -> None:
-        """So many more of the requests (or fewer) wait for news."""
+        """Release the slots of `more` requests that are now waiting as long polls. A negative number takes
+        slots again."""
         ...
 
 
@@ -62,7 +64,7 @@ class Link(Protocol):
 
 
 class Principal:
-    """See the module's page."""
+    """The `Caller` for one user on one peer's connection."""
 
     user = ""
 
@@ -73,11 +75,11 @@ class Principal:
         self.rests = self._intake.rests
         self.closing = False
         self._waiting: deque[int] = deque()
-        """The sizes of the requests that wait for their turn, in their order."""
+        """The sizes of the queued requests, in order."""
         self._waiting_bytes = 0
 
     def take(self, items: Iterable[RequestItem]) -> None:
-        """The user's requests have arrived: each begins in its turn, or is refused."""
+        """Queue the user's requests, and reject those that exceed the limits."""
         taken = []
         for item in items:
             if len(self._waiting) >= WAITING_MAX or self._waiting_bytes >= WAITING_BYTES_MAX:
@@ -90,7 +92,7 @@ class Principal:
         self._intake.take_requests(taken)
 
     def reply(self, request_id: int, result: Result | AllsourceError) -> None:
-        """Answer a request."""
+        """Respond to a request."""
         if not self.closing:
             self._intake.answered()
             self._link.answer(request_id, result)
@@ -104,15 +106,15 @@ class Principal:
         self.closing = True
         self._intake.forget()
 
-    # -- its requests (`intake.Connection`), which come decoded
+    # -- `request_inbox.Connection`, for requests that are already decoded
 
     def hand_over(self, item: RequestItem, waited_ms: int) -> None:
-        """Have one request answered."""
+        """Dispatch one request."""
         self._waiting_bytes -= self._waiting.popleft()
         self._link.have_served(self, item, waited_ms)
 
     def read(self, reads: bool) -> None:
-        """The link is read on: consensus messages share it."""
+        """Do nothing: the link also carries consensus messages, so it is never paused for one user."""
 
     def requests_in(self, payload: Payload) -> NoReturn:
         raise AssertionError("a peer's frames are decoded by its link")
@@ -125,7 +127,7 @@ _TOO_MANY = "too many requests of this user wait for their turn; nothing was don
 
 
 def _size(item: RequestItem) -> int:
-    """Bytes of the events that a request brings."""
+    """The bytes of the events in a request."""
     request = item[2]
     asked = request.request if isinstance(request, OnBehalf) else None
     return asked.data_bytes() if isinstance(asked, AppendRequest) else 0

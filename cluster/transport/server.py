@@ -1,17 +1,17 @@
-"""The one port of a node: peers and clients knock, prove who they are, and are served.
+"""The server on a node's native port, where peers and clients connect and authenticate.
 
-`Server` listens and keeps the books. Each `ServerConnection` hands what arrives to a `Handler`, and takes
-the answers at any later time. A connection that breaks the protocol, or reads too slowly, costs itself and
-nobody else:
+`Server` listens and tracks the connections. Each `ServerConnection` passes what it receives to a `Handler`,
+which may respond at any later time. A connection that violates the protocol or reads too slowly harms only
+itself:
 
-* requests are decoded and handed over in small steps, all connections in turn, within a budget for each
-  turn of the loop (`intake`, `turns`);
-* a **client** has so many requests answered at a time (`inflight_requests_max`); further ones wait, and its
-  socket is not read. The same when it does not read its answers. What waits for clients to read it, or to
-  be completed, is bounded for all of them together (`holdings`), and not for longer than `STALLED_S`;
-* a **peer**'s socket is read whatever its requests wait for, since consensus messages share it, but only
-  for a few milliseconds in each turn of the loop (`deliveries`). If it does not read its answers until
-  `outgoing_bytes_max` wait for it, it is dropped (so is a client).
+* Requests are decoded and dispatched in small steps, round-robin over the connections, within a budget per
+  loop iteration (`request_inbox`, `time_slices`).
+* A **client** has at most `inflight_requests_max` requests in flight. Further ones wait and its socket is
+  not read, as also happens when it does not read its responses. Unread responses and incomplete frames are
+  limited over all clients (`memory`), and may stall for at most `STALLED_S`.
+* A **peer**'s socket also carries consensus messages, so it is read even while its requests wait, but only
+  for a few milliseconds per loop iteration (`peer_inbox`).
+* Any connection with more than `outgoing_bytes_max` of unread responses is dropped.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from allsource.storage.model.errors import AllsourceError
 
 OUTGOING_BYTES_MAX = 64 << 20
 CONNECTIONS_MAX = 8_192
-"""Clients that are served at a time; further ones are refused. Peers always get in."""
+"""The most concurrent clients; further ones are rejected. Peers are always accepted."""
 BACKLOG = 512
 """Connections that the kernel completes before they are accepted."""
 _PLAIN_ANSWER = encode_frame(
@@ -53,20 +53,20 @@ _PLAIN_ANSWER = encode_frame(
     )
 )
 VIOLATION = frozenset(("nonsense", "malformed", "corrupt_entry", "frame_too_large"))
-"""Codes of what a peer in order never says."""
+"""The error codes of protocol violations by a peer."""
 WRONG_SECRET = "wrong_secret"
-"""Code of the refusal of who has a wrong key, or none."""
+"""The error code for a wrong or missing secret."""
 CLIENT_IDLE_S = 900.0
 HELD_BYTES_MAX = 256 << 20
 """Default of `limits.held_bytes_max`."""
 LOOK_S = 0.25
-"""How often stalled clients are looked for, while anything is held."""
+"""The interval between checks for stalled clients, while any bytes are buffered."""
 TURN_US = 10_000
-"""About how long the requests of one loop turn may take to decode and hand over (`turns`)."""
+"""The approximate time per loop iteration for decoding and dispatching requests (`time_slices`)."""
 
 
 class _Lane(NamedTuple):
-    """One of the connections of a peer: there is one for each channel."""
+    """Identifies one of a peer's connections. A peer has one per channel."""
 
     node_id: str
     channel: Channel
@@ -83,7 +83,7 @@ def _monotonic_us() -> int:
 
 
 def worked_us() -> int:
-    """For how long this thread has computed."""
+    """The CPU time of this thread."""
     return time.thread_time_ns() // 1000
 
 
@@ -92,7 +92,7 @@ def _unexpected(error: Exception) -> AllsourceError:
 
 
 class Server:
-    """Accepts peers and clients. `start`, then `port` is the real one; `close` ends everything."""
+    """Accepts peers and clients. After `start`, `port` is the bound port."""
 
     def __init__(
         self,
@@ -117,14 +117,18 @@ class Server:
         shares: FairShares | None = None,
         refusal_of: Callable[[ServerConnection], ProtocolError | None] = lambda _client: None,
     ) -> None:
-        """`port` 0 lets the system choose. `on_peer` hears of every peer that has proved who it is, and
-        whether it had a connection: `PeerLinks.nudge` dials it back at once. `on_fault` hears of every
-        error of ours that the handler raised in place of taking a request, and says what to answer.
-        `on_refusal` hears why a proved peer ended its connection, if it said so; `on_violation` of every
-        peer whose connection was ended for what it said; `on_trouble` why a newcomer got no connection, and
-        from where it came; `on_stranger` of every address from which somebody came with a wrong key.
-        Without `certificates` nothing is encrypted. `shares`: what users have under way, here and at other
-        doors. `refusal_of` says why a client may not be served, if so."""
+        """A `port` of 0 lets the system choose. Without `certificates`, TLS is off.
+
+        * `on_peer`: a peer has authenticated; the flag says whether it already had a connection.
+          `PeerLinks.nudge` uses this to dial back immediately.
+        * `on_fault`: the handler raised an unexpected exception. Returns the error to respond with.
+        * `on_refusal`: an authenticated peer closed its connection with this error.
+        * `on_violation`: a peer's connection was closed for a protocol violation.
+        * `on_trouble`: a new connection failed; the arguments are the reason and the source.
+        * `on_stranger`: a connection from this source presented a wrong secret.
+        * `shares`: the users' windows of requests in flight, shared with the other listeners.
+        * `refusal_of`: returns the reason to reject an authenticated client, or None.
+        """
         self.handler = handler
         self.acceptor = acceptor
         self.host = host
@@ -151,7 +155,7 @@ class Server:
         self._empty = asyncio.Event()
 
     async def start(self) -> None:
-        """Listen. Raises `CannotListen` with what to do."""
+        """Start listening. Raises `CannotListen` with advice."""
         loop = asyncio.get_running_loop()
 
         def accept() -> ServerConnection:
@@ -168,7 +172,7 @@ class Server:
         self._listener, self.port = listener, listener.port
 
     def arriving_bytes(self, peer: str) -> int:
-        """What has come of a frame that the peer is sending on its data connection."""
+        """Bytes received of an incomplete frame on the peer's data connection."""
         connection = self._peers.get(_Lane(peer, DATA))
         return 0 if connection is None else connection.arriving_bytes
 
@@ -178,12 +182,12 @@ class Server:
         return tuple(self._connections)
 
     def stop_accepting(self) -> None:
-        """Close the door; who is inside stays."""
+        """Stop listening. Open connections stay open."""
         if self._listener is not None:
             self._listener.close()
 
     async def close(self) -> None:
-        """Close the door and all connections; what was answered is still written, for a second at most."""
+        """Stop listening and close all connections. Queued responses get up to a second to be written."""
         self.stop_accepting()
         for connection in self.connections:
             connection.close()
@@ -199,7 +203,7 @@ class Server:
         asyncio.get_running_loop().call_soon(callback)
 
     def note_held(self, connection: ServerConnection, size: int) -> None:
-        """So many bytes wait for a client to read them, or to complete a frame."""
+        """Record the bytes of a client's unread responses and incomplete frames."""
         self.holdings.note(connection, size)
         if self._stall_timer is None and size:
             self._stall_timer = asyncio.get_running_loop().call_later(LOOK_S, self._look_for_stalled)
@@ -215,15 +219,15 @@ class Server:
             self._stall_timer = loop.call_later(LOOK_S, self._look_for_stalled)
 
     def opened(self, connection: ServerConnection) -> None:
-        """A socket was accepted; who it is, the handshake will tell."""
+        """A socket was accepted, and has not authenticated yet."""
         self._connections.add(connection)
         if self._listener is None or not self._listener.is_open:
-            connection.drop()  # it was accepted in the very turn in which the door was closed
+            connection.drop()  # accepted in the iteration in which the listener closed
             return
         self._entrance.came(connection, connection.origin)
 
     def admitted(self, connection: ServerConnection, hello: Hello) -> None:
-        """A handshake ended well. A peer's new connection takes the place of its old one."""
+        """A handshake has succeeded. A peer's new connection replaces its old one."""
         self._entrance.known(connection)
         if hello.role != PEER:
             full = len(self._clients) >= self._connections_max
@@ -242,16 +246,17 @@ class Server:
         self._on_peer(hello, old is not None)
 
     def _end_earlier_starts(self, hello: Hello) -> None:
-        """What an earlier process of a peer still had under way is not delivered after its successor."""
+        """Close the connections of the peer's earlier processes, so that their messages cannot arrive after
+        the new one's."""
         for lane, other in list(self._peers.items()):
             its = other.hello
             if lane.node_id == hello.node_id and its is not None and its.start != hello.start:
-                del self._peers[lane]  # its end is no news: the peer is there
+                del self._peers[lane]  # do not report it as lost: the peer is up
                 other.fail(ProtocolError("superseded", f"node {hello.node_id} has started again"))
 
     def look_again(self, refusal_of: Callable[[str, str], ProtocolError | None]) -> None:
-        """The members have changed: hang up on peers that are none any more, and say why. `refusal_of` is
-        given a node and the id of its data directory."""
+        """The members have changed: disconnect the peers that are no longer members, with the reason.
+        `refusal_of` takes a node id and the id of its data directory."""
         for connection in list(self._peers.values()):
             hello = connection.hello
             if hello is None or hello.start is None:

@@ -1,7 +1,7 @@
-"""The accepting side of one connection: requests in their turn, answers as far as they are read.
+"""The accepting side of one connection: it queues requests, and sends responses with backpressure.
 
-`Handler` is what a node does with what arrives, `Host` what the connection needs of the server that
-accepted it. What each caller may cost, and how that is kept, `server` says.
+`Handler` is the node's interface for what arrives, and `Host` is what the connection needs from its server.
+`server` describes the limits on each caller.
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ from allsource.cluster.transport.principal import Caller, Principal
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overloaded
 
 HELD_BYTES_COUNTED = 16 << 10
-"""Less than this is on its way through, and not counted."""
+"""A smaller buffer is normal traffic, and is not accounted."""
 STALLED_S = 30.0
-"""A client that for so long neither takes what waits for it nor completes a frame is let go."""
+"""A client that neither reads its responses nor completes a frame for this long is disconnected."""
 EASE_S = 0.1
-"""How often it is looked, where much is held for all clients, whether one has read what waited for it."""
+"""Under memory pressure, the interval at which to check whether a client has read its responses."""
 
 
 class Handler(Protocol):
-    """What a node does with what arrives."""
+    """The node's handler of requests and consensus messages."""
 
     def request(
         self,
@@ -62,7 +62,8 @@ class Handler(Protocol):
         request: Request,
         forwarded: bool,
     ) -> None:
-        """Answer with `connection.reply(request_id, ...)`, once, now or later. `forwarded`: from a peer."""
+        """Respond with `connection.reply(request_id, ...)` exactly once, now or later. `forwarded`: the
+        request is from a peer."""
         ...
 
     def messages(self, peer: str, messages: list[Message]) -> None:
@@ -74,7 +75,7 @@ class Handler(Protocol):
         ...
 
     def eased(self, connection: Caller) -> None:
-        """A caller that `may_be_given_answers` said no for takes them now, or has ended."""
+        """A caller whose `may_be_given_answers` was false is reading again, or has disconnected."""
         ...
 
     def lost(self, peer: str) -> None:
@@ -93,24 +94,24 @@ class Host(Protocol):
     outgoing_bytes_max: int
     client_idle_s: float
     certificates: NodeCertificates | None
-    """None: connections are not encrypted."""
+    """None disables TLS."""
     on_fault: Callable[[Exception], AllsourceError]
-    """Hears of an error of ours that the handler raised, and says what to answer."""
+    """Takes an unexpected exception from the handler, and returns the error to respond with."""
 
     def opened(self, connection: ServerConnection) -> None:
-        """A socket was accepted; who it is, the handshake will tell."""
+        """A socket was accepted, and has not authenticated yet."""
         ...
 
     def admitted(self, connection: ServerConnection, hello: Hello) -> None:
-        """A handshake ended well."""
+        """A handshake has succeeded."""
         ...
 
     def ended(self, connection: ServerConnection) -> None:
-        """It is gone."""
+        """A connection has ended."""
         ...
 
     def note_held(self, connection: ServerConnection, size: int) -> None:
-        """So many bytes wait for a client to read them, or to complete a frame."""
+        """Record the bytes of a client's unread responses and incomplete frames."""
         ...
 
 
@@ -139,28 +140,28 @@ class ServerConnection(Connection[ServerEvent]):
         self._idle_timer: asyncio.TimerHandle | None = None
 
     origin = ""
-    """Where it comes from, once it is connected."""
+    """The source of the connection (`origin_of`), once it is connected."""
     user = ""
-    """Whom a client speaks for; nobody if it has shown the clients' key."""
+    """The user that a client authenticated as; empty if it used the client secret."""
 
     @property
     def hello(self) -> Hello | None:
-        """Who it is, proved; None before the end of the handshake."""
+        """The authenticated identity of the other side; None until the handshake has finished."""
         return self._session.hello
 
     @property
     def arriving_bytes(self) -> int:
-        """What has come of a frame that is not complete."""
+        """Bytes received of an incomplete frame."""
         return self._session.partial_bytes
 
     def reply(self, request_id: int, result: Result | AllsourceError) -> None:
-        """Answer a request. Of no effect if the connection has ended."""
+        """Respond to a request. This does nothing if the connection has ended."""
         if not self.closing:
             self._intake.answered()
             self.answer(request_id, result)
 
     def answer(self, request_id: int, result: Result | AllsourceError) -> None:
-        """Send an answer (`principal.Link`)."""
+        """Send a response (`principal.Link`)."""
         if self.closing:
             return
         if isinstance(result, Page) and self._is_behind(2):
@@ -170,20 +171,21 @@ class ServerConnection(Connection[ServerEvent]):
         self._session.reply(request_id, result)
         if self._is_peer or not self._intake.is_idle or self._flush_scheduled or self._waits_for_ease:
             self.schedule_flush()
-        else:  # no other answer can share its frame, and others' work may be next in this turn
+        else:  # no other response can share the frame, so do not wait for other callers' work
             self.flush()
 
     def may_be_given_answers(self) -> bool:
-        """Whether the caller reads what is sent to it. If not, work whose answer may be large is to wait.
+        """Whether the caller is reading its responses. If not, work that may produce a large response
+        should wait.
 
-        The handler is told (`eased`) when the caller reads again, or when the connection has ended.
+        `Handler.eased` is called when the caller reads again, or when the connection ends.
         """
         if self.closing:
             return True
         waits = self.write_paused or self._session.queued_bytes > WRITE_HIGH_WATER_BYTES
         if not waits and self._server.holdings.is_tight and self.outgoing_bytes() > 0:
             waits = True
-            if self._ease_timer is None:  # a transport does not tell when the last of it has gone
+            if self._ease_timer is None:  # a transport does not report when its buffer is empty
                 self._ease_timer = self._loop.call_later(EASE_S, self._look_if_eased)
         if waits:
             self._waits_for_ease = True
@@ -195,7 +197,8 @@ class ServerConnection(Connection[ServerEvent]):
             self._ease()
 
     def rests(self, more: int) -> None:
-        """So many more of its requests (or fewer) wait for news: others may be taken meanwhile."""
+        """Release the slots of `more` requests that are now waiting as long polls. A negative number takes
+        slots again."""
         self._resting += more
         self._intake.rests(more)
 
@@ -212,7 +215,7 @@ class ServerConnection(Connection[ServerEvent]):
         if isinstance(event, Requests):
             if self._is_peer:
                 self._take_forwarded(event.items)
-            else:  # they came together with the end of its handshake
+            else:  # they arrived with the end of the handshake
                 self._intake.take_requests(event.items)
             return
         try:
@@ -271,7 +274,7 @@ class ServerConnection(Connection[ServerEvent]):
         self._server.ended(self)
         self._tell_eased()
 
-    # -- requests (`intake.Connection`)
+    # -- requests (`request_inbox.Connection`)
 
     def requests_in(self, payload: Payload) -> list[RequestItem]:
         """The requests in a client's frame; raises `ProtocolError`."""
@@ -281,8 +284,8 @@ class ServerConnection(Connection[ServerEvent]):
         return event.items
 
     def _take_forwarded(self, items: list[RequestItem]) -> None:
-        """A peer's, each in the place of the user on whose behalf it is. What is only to be passed on takes
-        no place: two nodes could wait for each other's for ever."""
+        """Queue a peer's requests by the user that they are for. A request that is only relayed takes no
+        slot in a user's window, because two nodes could then deadlock."""
         by_user: dict[str, list[RequestItem]] = {}
         for item in items:
             request = item[2]
@@ -303,12 +306,12 @@ class ServerConnection(Connection[ServerEvent]):
         return principal
 
     def hand_over(self, item: RequestItem, waited_ms: int) -> None:
-        """Have one request answered."""
+        """Dispatch one request."""
         self.have_served(self, item, waited_ms)
 
     def have_served(self, caller: Caller, item: RequestItem, waited_ms: int) -> None:
-        """Have a caller's request answered. Whatever is wrong with it fails it alone, and not the
-        connection: a peer's link carries the requests of many callers."""
+        """Dispatch a caller's request. An error fails only the request, not the connection, because a
+        peer's link carries the requests of many callers."""
         request_id, timeout_ms, request = item
         if isinstance(request, InvalidRequest):
             caller.reply(request_id, request)
@@ -322,7 +325,7 @@ class ServerConnection(Connection[ServerEvent]):
             caller.reply(request_id, self._server.on_fault(error))
 
     def read(self, reads: bool) -> None:
-        """Read the socket, or do not."""
+        """Resume or pause reading the socket."""
         if self._reading != reads and self._transport is not None and not self.closing:
             self._reading = reads
             if reads:
@@ -340,18 +343,19 @@ class ServerConnection(Connection[ServerEvent]):
         for principal in self._principals.values():
             self._handler.eased(principal)
 
-    # -- what is held for it (`holdings.Holder`)
+    # -- memory accounting (`memory.MemoryUser`)
 
     def held_bytes(self) -> int:
-        """Unread answers and unfinished frames, exactly."""
+        """The exact bytes of unread responses, and of incomplete and queued frames."""
         return self.outgoing_bytes() + self.arriving_bytes + self._intake.held_bytes
 
     def drop_as_worst(self, total: int) -> None:
-        """End it: too much is held for all clients together, and most of that is held for this one."""
+        """Abort the connection: clients buffer too much in total, and this one buffers the most."""
         self.drop(ProtocolError("slow_reader", f"{total} bytes are held for clients, most of them for it"))
 
     def look_if_stalled(self, now: float) -> None:
-        """Called now and then while anything is held: end the connection if nothing has moved for long."""
+        """Abort the connection if its buffers have not changed for `STALLED_S`. Called periodically while
+        bytes are buffered."""
         held = self.held_bytes()
         waits_for_us = self._intake.held_bytes > 0 and not self.outgoing_bytes()
         if held != self._held or waits_for_us:

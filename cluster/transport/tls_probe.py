@@ -1,4 +1,5 @@
-"""A TLS handshake in memory: what OpenSSL says to certificates is what nodes and clients will say."""
+"""A TLS handshake in memory, which shows whether real nodes and clients would accept a set of
+certificates."""
 
 from __future__ import annotations
 
@@ -6,10 +7,10 @@ import ssl
 
 
 def greet(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
-    """Have two sides verify each other; the server's, which knows the client's certificate then. Host names
-    are not looked at.
+    """Run a handshake between two contexts, without checking host names. Returns the server side, which
+    then has the client's certificate.
 
-    Raises `ssl.SSLError`, of which `SSLCertVerificationError` says why one refuses the other.
+    Raises `ssl.SSLError`; an `SSLCertVerificationError` says why one side rejected the other.
     """
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     accepting = server.wrap_bio(to_server, to_client, server_side=True)

@@ -1,13 +1,13 @@
-"""TLS for an accepted connection, in pieces that hold nobody up.
+"""Feeds an accepted connection's bytes to TLS in small pieces, so that no client can block the event loop.
 
-OpenSSL deals with everything that has arrived before it returns. A record may do no more than ask for a new
-key (KeyUpdate, RFC 8446 §4.6.3): 27 bytes to send, and some 30 us of work. So a stranger could hold up the
-loop for a second with a megabyte, and with it the heartbeats; that was an election.
+OpenSSL processes all available input before it returns. A KeyUpdate record (RFC 8446 §4.6.3) takes 27 bytes
+to send and about 30 us to process, so with one megabyte an unauthenticated client could block the loop and
+the heartbeats for a second, and cause an election. A certificate may also come with a chain of a hundred
+others, which take a tenth of a second to check.
 
-And a certificate may come with a hundred others, which take a tenth of a second to look at.
-
-So a `TlsThrottle` lies between the socket and TLS. A handshake, and what has many records for its size, goes on
-in pieces that take turns; everything else passes at once. A handshake has so many bytes and no more.
+A `TlsThrottle` therefore sits between the socket and TLS. Handshakes, and input with many records for its
+size, are passed on in pieces, within a budget per loop iteration. All other input passes immediately. The
+size of a handshake is limited.
 """
 
 from __future__ import annotations
@@ -21,22 +21,23 @@ from typing import Any, NamedTuple, cast
 from allsource.cluster.transport.accept_budget import AcceptBudget
 
 PIECE_BYTES = 2 << 10
-"""Some 75 KeyUpdates: two or three milliseconds."""
+"""About 75 KeyUpdates: two or three milliseconds."""
 PIECES_PER_TURN = 1
-"""Of all connections of a listener together; those of ordinary handshakes have turns of their own."""
+"""For all connections of a listener together. Ordinary handshakes have a separate budget."""
 ORDINARY_BYTES = 4 << 10
-"""Most handshakes have less, with a client's certificate."""
+"""Most handshakes are smaller, even with a client certificate."""
 HANDSHAKE_BYTES_MAX = 16 << 10
-"""Three certificates with keys of 4096 bits need half of it. What could be in it besides takes 15 ms."""
+"""Three certificates with 4096-bit keys need half of this. The worst input of this size takes 15 ms."""
 RECORD_BYTES = 1 << 10
 FEW_RECORDS = 8
-"""So many records pass at once, and one more for each RECORD_BYTES: most have 16 KiB, or are alone."""
+"""This many records pass unthrottled, plus one per RECORD_BYTES. Most records are 16 KiB or arrive
+alone."""
 FULL_BYTES = 4 << 10
-"""What TLS may keep for a reader who rests. It deals with all of that when the reader goes on."""
+"""How much TLS may buffer for a paused reader. It processes all of that at once when the reader resumes."""
 LOOK_S = 0.01
-"""How often it is looked whether a reader goes on for whom pieces wait."""
+"""The interval at which to check whether a paused reader has resumed."""
 FIRST_BYTES = 16 << 10
-"""What may arrive before TLS is there to take it."""
+"""The buffer for input that arrives before TLS has started."""
 
 _HEADER_BYTES = 5
 
@@ -47,16 +48,16 @@ class Records:
     def __init__(self) -> None:
         self._to_come = 0
         self._cut = b""
-        """A header that has begun."""
+        """The start of an incomplete header."""
 
     def count(self, data: bytes | memoryview) -> int:
-        """How many begin in the next bytes."""
+        """The number of records that begin in these next bytes."""
         if self._cut:
             data = self._cut + bytes(data)
         at, end, found = self._to_come, len(data), 0
         if not at and end > _HEADER_BYTES and (data[3] << 8 | data[4]) == end - _HEADER_BYTES:
             self._cut = b""
-            return 1  # one whole record, as nearly always
+            return 1  # exactly one record: the common case
         while at + _HEADER_BYTES <= end:
             at += _HEADER_BYTES + (data[at + 3] << 8 | data[at + 4])
             found += 1
@@ -65,7 +66,7 @@ class Records:
 
 
 class Turns(NamedTuple):
-    """The turns of the loop that pieces take."""
+    """The per-iteration budgets for pieces."""
 
     handshakes: AcceptBudget
     """For the beginning of each connection."""
@@ -74,7 +75,8 @@ class Turns(NamedTuple):
 
 
 class TlsThrottle(asyncio.BufferedProtocol):
-    """See the module's page. It takes the place of the TLS protocol at the socket's transport."""
+    """Throttles the input to TLS. It replaces the TLS protocol on the socket's transport, and forwards to
+    it."""
 
     def __init__(self, turns: Turns) -> None:
         self._turns = turns
@@ -82,20 +84,20 @@ class TlsThrottle(asyncio.BufferedProtocol):
         self._transport: asyncio.Transport
         self._tls: asyncio.BufferedProtocol | None = None
         self._has_begun = False
-        """Whether TLS has been told of the transport, and takes what arrives."""
+        """Whether TLS has been given the transport and accepts input."""
         self._is_through = False
-        """Whether its handshake is over."""
+        """Whether the TLS handshake has finished."""
         self._passed = 0
-        """Bytes that it was given for that."""
+        """The bytes passed to TLS in pieces so far."""
         self._room: memoryview = memoryview(b"")
         self._held = bytearray()
         self._waits = False
-        """Whether a piece waits for its turn."""
+        """Whether a piece is queued for the budget."""
         self._tls_is_full = False
         """Whether TLS itself has paused the transport."""
 
     def step_between(self) -> None:
-        """TLS has been put at the transport, and nothing has happened yet: take its place."""
+        """Replace the TLS protocol that `start_tls` has just installed, before it receives anything."""
         found = self._transport.get_protocol()
         if found is not self:
             self._tls = cast(asyncio.BufferedProtocol, found)
@@ -110,7 +112,7 @@ class TlsThrottle(asyncio.BufferedProtocol):
             self.buffer_updated(len(first))
 
     def through(self) -> None:
-        """The handshake is over."""
+        """The handshake has finished."""
         self._is_through = True
         self._ask_turn()
 
@@ -137,7 +139,7 @@ class TlsThrottle(asyncio.BufferedProtocol):
             self._tls.buffer_updated(nbytes)
             return
         self._held += arrived
-        self._tls_is_full = False  # or nothing would have been read
+        self._tls_is_full = False  # otherwise nothing would have been read
         self._transport.pause_reading()
         self._ask_turn()
 
@@ -160,7 +162,7 @@ class TlsThrottle(asyncio.BufferedProtocol):
     # -- pieces
 
     def _ask_turn(self) -> None:
-        """Have the next piece passed on when it is its turn, if there is one."""
+        """Schedule the next piece, if there is one."""
         if self._waits or not self._held or not (self._is_through or self._passed < HANDSHAKE_BYTES_MAX):
             return
         self._waits = True
@@ -168,8 +170,8 @@ class TlsThrottle(asyncio.BufferedProtocol):
         (self._turns.handshakes if is_ordinary else self._turns.pieces).call(1, self._pass_on)
 
     def _pass_on(self) -> None:
-        """Give TLS the next piece, unless its own reader rests: it may pause the transport at any time, and
-        let it go on, but tells nobody."""
+        """Pass TLS the next piece, unless its reader is paused. TLS pauses and resumes the transport
+        without notice, so this has to poll."""
         if self._tls is None or not self._held:
             return  # the connection is lost
         transport = self._transport
@@ -190,7 +192,8 @@ class TlsThrottle(asyncio.BufferedProtocol):
 
 
 class _Lobby(asyncio.Protocol):
-    """Where a connection is between its TLS handshake and its own protocol."""
+    """A placeholder protocol that buffers data between the TLS handshake and the creation of the real
+    protocol."""
 
     def __init__(self) -> None:
         self._arrived: list[bytes] = []
@@ -206,8 +209,8 @@ class _Lobby(asyncio.Protocol):
             self._own.connection_lost(exc)
 
     def lead(self, transport: asyncio.Transport, make: Callable[[], asyncio.Protocol]) -> None:
-        """Make the connection's own protocol, and give it what has arrived. Raises
-        `ConnectionResetError` if the connection is lost."""
+        """Create the real protocol, and pass it the buffered data. Raises `ConnectionResetError` if the
+        connection is lost."""
         if self._is_lost:
             raise ConnectionResetError("it has gone already")
         self._own = make()
@@ -218,8 +221,8 @@ class _Lobby(asyncio.Protocol):
 
 
 class _Encrypted:
-    """TLS's transport, but for one thing: it knows how much of what was written has not left. TLS itself
-    forgets what it has handed on to the socket's transport, which is all that is written at once."""
+    """Wraps the TLS transport so that its write buffer size includes the socket transport's. TLS does not
+    count what it has passed down, and it passes down all of a single write."""
 
     def __init__(self, encrypted: asyncio.Transport, plain: asyncio.Transport) -> None:
         self._encrypted = encrypted
@@ -239,16 +242,16 @@ async def encrypt(
     turns: Turns,
     timeout_s: float,
 ) -> None:
-    """Have an accepted connection speak TLS, with the protocol that `make` makes. Raises `OSError` if that
-    comes to nothing, within `timeout_s`; the socket is the caller's to close then."""
+    """Start TLS on an accepted connection, with the protocol that `make` creates. Raises `OSError` if the
+    handshake fails or exceeds `timeout_s`; the caller must then close the socket."""
     loop, throttle, lobby = asyncio.get_running_loop(), TlsThrottle(turns), _Lobby()
     plain, _ = await loop.connect_accepted_socket(lambda: throttle, accepted)
-    loop.call_soon(throttle.step_between)  # before TLS is told of the transport
+    loop.call_soon(throttle.step_between)  # runs before TLS is given the transport
     transport = await loop.start_tls(
         plain, lobby, context, server_side=True, ssl_handshake_timeout=timeout_s
     )
     if transport is None:
         raise ConnectionResetError("it has gone already")
-    cast(Any, transport).set_read_buffer_limits(high=FULL_BYTES)  # both loops have it, and no type says so
+    cast(Any, transport).set_read_buffer_limits(high=FULL_BYTES)  # both loops have this untyped method
     lobby.lead(cast(asyncio.Transport, _Encrypted(transport, plain)), make)
     throttle.through()
