@@ -220,7 +220,7 @@ async def test_append_read_and_status_in_text_and_json(one: ClusterProcess) -> N
     assert (of_type["tag"], of_type["tag_number"], of_type["data"]) == ("t", 2, 2)
     own = run("append", "$all", "1")
     assert own.returncode == 2
-    assert "store's own" in own.stderr
+    assert "are reserved" in own.stderr
 
     reversed_ = run("read", "--partition", partition, "--backward", "--type", "Counted", "--json")
     assert [json.loads(line)["position"] for line in reversed_.stdout.splitlines()] == sorted(

@@ -1,42 +1,42 @@
-"""Every error that a caller of allsource can meet, as one family.
+"""The exception hierarchy of allsource.
 
 ::
 
     AllsourceError
-    ├── Rejected                  it surely did not happen (definite)
-    │   ├── AccessDenied          the user has no grant for it; an operator gives one
+    ├── Rejected                  the request had no effect (a definite error)
+    │   ├── AccessDenied          the user lacks the required grant; ask an operator
     │   ├── InvalidRequest        the request breaks a documented rule; change it
-    │   │   ├── TooLarge          ... a size limit
+    │   │   ├── TooLarge          the request exceeds a size limit
     │   │   └── HistoryChanged    a cursor or token refers to events that a restore or recovery lost
-    │   ├── WrongExpectedVersion  somebody else appended first; read, decide again
-    │   ├── WrongExpectedTag      somebody else appended under the tag first; read, decide again
-    │   ├── MarkRefused           the mark is already there or further, or of a higher generation
-    │   ├── EventIdConflict       these event ids are already stored with other content
-    │   ├── MapChanged            the cluster map was changed meanwhile; look again, then repeat
-    │   ├── NotFound              no such stream
-    │   ├── CheckpointsUnsupported this kind of storage makes no copies of itself
-    │   ├── NotOwner              this node does not lead the partition; `owner` says who may
-    │   └── Unavailable           try again later, the reason says what is missing
-    │       ├── NoOwner           no owner is known (an election is under way, or the wait ran out)
-    │       ├── NoMajority        too few replicas are up; nothing can be committed
-    │       ├── QueueFull         the ingest queue is full (back-pressure)
-    │       ├── Overloaded        too many uncommitted bytes, or the disk falls behind
-    │       ├── DiskFull          the disk is (nearly) full; reads go on
-    │       └── ShuttingDown      this node is leaving
-    ├── OutcomeUnknown            it may or may not have happened; retry with the same event ids
+    │   ├── WrongExpectedVersion  another writer appended first; read and decide again
+    │   ├── WrongExpectedTag      another writer appended under the tag first; read and decide again
+    │   ├── MarkRefused           the mark is at or past the position, or has a higher generation
+    │   ├── EventIdConflict       these event ids are already stored with different content
+    │   ├── MapChanged            the cluster map changed concurrently; read it and retry
+    │   ├── NotFound              the stream does not exist
+    │   ├── CheckpointsUnsupported this storage backend cannot create checkpoints
+    │   ├── NotOwner              this node does not lead the partition; `owner` names the leader
+    │   └── Unavailable           a temporary condition; retry later
+    │       ├── NoOwner           no leader is known (an election is running, or the wait timed out)
+    │       ├── NoMajority        the partition has no quorum, so nothing can be committed
+    │       ├── QueueFull         the ingest queue is full (backpressure)
+    │       ├── Overloaded        too many bytes are uncommitted, or the disk cannot keep up
+    │       ├── DiskFull          the disk is full or nearly full; reads still work
+    │       └── ShuttingDown      this node is shutting down
+    ├── OutcomeUnknown            the request may have taken effect; retry with the same event ids
     └── StorageFault              the data directory cannot be used; the message says what to do
         ├── DirectoryInUse        another process has it open
-        ├── ForeignDirectory      it belongs to another cluster or node, or is not ours
+        ├── ForeignDirectory      it belongs to another cluster, node or program
         ├── FormatTooNew          a newer version of allsource wrote it
         ├── FormatTooOld          its format is too old to migrate (no released format is)
-        ├── DiskRanFull           no room in the middle of a write: nothing more until it is opened anew
+        ├── DiskRanFull           the disk filled up during a write; the store must be reopened
         └── Corrupt               a record fails its checksum, or records contradict each other
 
-A few errors that never travel derive from these where they arise (`client.errors`,
+Errors that are never sent over the network subclass these in the module that raises them (`client.errors`,
 `cluster.transport.server`).
 
-Three outcomes and no fourth: committed (no error), `Rejected`, `OutcomeUnknown` (contract, line 6).
-`to_wire`/`from_wire` carry an error across the peer protocol without losing its class or details.
+An append has exactly three outcomes: committed (no error), `Rejected` or `OutcomeUnknown`. `to_wire` and
+`from_wire` preserve an error's class and details across the peer protocol.
 """
 
 from __future__ import annotations
@@ -44,26 +44,26 @@ from __future__ import annotations
 from typing import Any, ClassVar
 
 PEERS_GO_ON = (
-    "a node's peers hold the events and go on, and it fetches them anew from there; an older copy of what "
-    "it has would be refused"
+    "in a cluster, the node fetches the events again from its peers; do not restore an older copy of"
+    " its data directory, which would be rejected"
 )
-"""Ends a message about damage to one partition: nobody has to do anything, and no restored copy helps."""
+"""Advice that ends a message about corruption in one partition."""
 BEGIN_ANEW = (
-    "if this is a node's, its peers hold the events and go on: move the directory away, run `allsource "
-    "cluster replace ID` and start the node again (an older copy would be refused); if it is a "
-    "repository's, open the newest checkpoint that was copied elsewhere (one beside it shares its files)"
+    "for a node, its peers still have the events: move the directory away, run `allsource cluster"
+    " replace ID` and start the node again (an older copy would be rejected); for a repository, open"
+    " the newest checkpoint that was copied elsewhere (one on the same file system shares its files)"
 )
-"""Ends a message about damage to a whole store: what does help."""
+"""Advice that ends a message about corruption of a whole store."""
 
 _SUBCODE = "subcode"
 """On the wire, the detail that holds the code of a subclass which older releases do not know."""
 
 
 class AllsourceError(Exception):
-    """Base of the family.
+    """Base class of all allsource errors.
 
-    `code` is the stable name that programs test (also in JSON answers), `definite` says whether the
-    request surely had no effect, `details` are JSON-able facts for the caller.
+    `code` is the stable name that programs test, and also appears in JSON responses. `definite` is true if
+    the request certainly had no effect. `details` holds JSON-serializable data for the caller.
     """
 
     code: ClassVar[str] = "internal"
@@ -75,8 +75,8 @@ class AllsourceError(Exception):
         self.details = details
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle makes an exception of its message alone, which breaks a `ProcessPoolExecutor` as a whole
-        where a constructor takes something else."""
+        """By default, pickle rebuilds an exception from its message alone. That fails for constructors with
+        other arguments, and the failure breaks a whole `ProcessPoolExecutor`."""
         return _again, (type(self), self.args, self.__dict__)
 
     def to_wire(self) -> list[Any]:
@@ -103,14 +103,14 @@ def _again(kind: type[AllsourceError], args: tuple[Any, ...], facts: dict[str, A
 
 
 class Rejected(AllsourceError):
-    """It surely did not happen."""
+    """The request had no effect."""
 
     code = "rejected"
     definite = True
 
 
 class AccessDenied(Rejected):
-    """The user has no grant for this; `details` name the role that is missing, and on what."""
+    """The user lacks the required grant. `details` names the missing role and the resource."""
 
     code = "access_denied"
 
@@ -166,15 +166,15 @@ class WrongExpectedTag(Rejected):
 
 
 class MarkRefused(Rejected):
-    """The mark is already at or past the position, or belongs to a higher generation; `details` say where
-    it is."""
+    """The mark is already at or past the position, or has a higher generation. `details` holds its current
+    position and generation."""
 
     code = "mark_refused"
 
     def __init__(self, name: str, position: int, generation: int) -> None:
         super().__init__(
-            f"mark {name!r} is at position {position} of generation {generation}: it only moves forward, "
-            "and only for its newest generation",
+            f"mark {name!r} is at position {position} of generation {generation}: a mark only moves"
+            " forward, and an older generation cannot move it",
             name=name,
             position=position,
             generation=generation,
@@ -182,13 +182,14 @@ class MarkRefused(Rejected):
 
 
 class EventIdConflict(Rejected):
-    """The first event id is already stored, by an append with other content."""
+    """The first event id is already stored by an append with different content."""
 
     code = "event_id_conflict"
 
 
 class MapChanged(Rejected):
-    """The cluster map is not the one that the change was planned for; `details["map_version"]` is newer."""
+    """The cluster map changed after this change was planned. `details["map_version"]` is the new
+    version."""
 
     code = "map_changed"
 
@@ -206,19 +207,19 @@ class NotOwner(Rejected):
 
 
 class Unavailable(Rejected):
-    """Cannot be done now; nothing happened; the same request may succeed later."""
+    """The request cannot be served now. It had no effect, and may succeed later."""
 
     code = "unavailable"
 
 
 class NoOwner(Unavailable):
-    """No owner of the partition is known."""
+    """The partition has no known leader."""
 
     code = "no_owner"
 
 
 class NoMajority(Unavailable):
-    """Too few replicas of the partition are up to commit anything."""
+    """The partition has no quorum: too few replicas are up to commit anything."""
 
     code = "no_majority"
 
@@ -230,31 +231,32 @@ class QueueFull(Unavailable):
 
 
 class Overloaded(Unavailable):
-    """The partition has too many uncommitted bytes in flight, or the disk falls behind."""
+    """The partition has too many uncommitted bytes in flight, or the disk cannot keep up."""
 
     code = "overloaded"
 
 
 class DiskFull(Unavailable):
-    """The disk is full or nearly so; appends are refused before a version is assigned."""
+    """The disk is full or nearly full. Appends are rejected before a version is assigned."""
 
     code = "disk_full"
 
 
 class ShuttingDown(Unavailable):
-    """The node is leaving; ask another one."""
+    """The node is shutting down. Send the request to another node."""
 
     code = "shutting_down"
 
 
 class CheckpointsUnsupported(Rejected):
-    """This storage backend makes no checkpoints."""
+    """This storage backend cannot create checkpoints."""
 
     code = "not_supported"
 
 
 class OutcomeUnknown(AllsourceError):
-    """It may or may not have happened. A retry with the same event ids is safe and tells."""
+    """The request may or may not have taken effect. A retry with the same event ids is idempotent and
+    returns the outcome."""
 
     code = "outcome_unknown"
     definite = False
@@ -273,7 +275,7 @@ class DirectoryInUse(StorageFault):
 
 
 class ForeignDirectory(StorageFault):
-    """The directory is not an allsource data directory, or is another cluster's or node's."""
+    """The directory is not an allsource data directory, or belongs to another cluster or node."""
 
     code = "foreign_directory"
 
@@ -291,14 +293,14 @@ class FormatTooOld(StorageFault):
 
 
 class DiskRanFull(StorageFault):
-    """The disk was full in the middle of a write or a sync; the storage takes no more until it is opened
-    anew. What was acknowledged before is stored."""
+    """The disk filled up during a write or a sync. The storage rejects writes until it is reopened.
+    Acknowledged writes are stored."""
 
     code = "disk_ran_full"
 
 
 class Corrupt(StorageFault):
-    """Stored data fails its checksum or contradicts itself; it must not be voted or led with."""
+    """Stored data fails its checksum or is inconsistent. A replica with such data must not vote or lead."""
 
     code = "corrupt"
 

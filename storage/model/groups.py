@@ -1,8 +1,8 @@
-"""Names that belong to a consumer group: its streams, its marks, and what their events say.
+"""The names of a consumer group's streams, marks and event types.
 
-A group's own stream says that there is the group, and whether it is paused. Beside it the group has a
-stream in each partition for events that are set aside: in the same partition as those, so that one append
-can put an event there and move the group's mark past it.
+A group's own stream records that the group exists and whether it is paused. The group also has a stream of
+parked (dead-lettered) events in each partition, so that one atomic append can park an event and move the
+group's mark past it.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ _MARKS = "group/"
 CREATED, PAUSED, RESUMED, DELETED = "GroupCreated", "GroupPaused", "GroupResumed", "GroupDeleted"
 """Types of events in a group's own stream; the newest one counts."""
 PARKED, REPLAYED, REPLAY_ASKED, REPLAY_BEGUN = "EventParked", "EventReplayed", "ReplayAsked", "ReplayBegun"
-"""Types of events in a group's streams for what it has set aside. A replay that was begun and has no end
-may have ended its process: it is begun again when somebody asks for it. `DELETED` stands there too."""
+"""Event types in a group's parked streams, which can also contain `DELETED`. A replay that began and never
+ended may have crashed its process, so it restarts only on request."""
 
 
 _TYPES = frozenset((CREATED, PAUSED, RESUMED, DELETED, PARKED, REPLAYED, REPLAY_ASKED, REPLAY_BEGUN))
@@ -52,33 +52,33 @@ def stream_of_group(name: str) -> str:
 
 
 def group_of_stream(stream: str) -> str:
-    """Whose own stream it is; empty for any other stream."""
+    """The group whose own stream this is, or "" for any other stream."""
     name = stream.removeprefix(GROUPS)
     return name if len(name) < len(stream) and "/" not in name else ""
 
 
 def group_behind(stream: str) -> str:
-    """The group that a stream belongs to, its own or one for what it has set aside; empty for any other."""
+    """The group that owns this stream (its own or a parked stream), or "" for any other stream."""
     return stream[len(GROUPS) :].partition("/")[0] if stream.startswith(GROUPS) else ""
 
 
 def mark_of_group(name: str) -> str:
-    """The mark of each partition up to which the group has handled it."""
+    """The name of the mark that stores the group's position in each partition."""
     return f"{_MARKS}{name}"
 
 
 def owner_of_mark(mark: str) -> str:
-    """The group that moves a mark; of a mark that is no group's, its own name."""
+    """The group that moves this mark, or the mark's name if it belongs to no group."""
     return mark[len(_MARKS) :].partition("/")[0] if mark.startswith(_MARKS) else mark
 
 
 def attempts_mark(name: str) -> str:
-    """The mark that counts how often events were begun in vain, and where."""
+    """The name of the mark that counts unfinished attempts to handle events, and records where."""
     return f"{_MARKS}{name}/attempts"
 
 
 def parking_mark(name: str) -> str:
-    """The mark that counts what a claim has set aside and replayed. It keeps those from doing so who have
+    """The name of the mark that counts a claim's parked and replayed events. It fences members that have
     lost the partition."""
     return f"{_MARKS}{name}/parking"
 
@@ -90,13 +90,13 @@ def claim_mark(name: str) -> str:
 
 
 def deleted_mark(name: str) -> str:
-    """The mark whose position is the last generation in which the group had no place: it was deleted then,
-    or claimed by a member that had still to find out where to begin."""
+    """The name of the mark that stores the last generation in which the group had no position: it was
+    deleted, or claimed by a member that had not yet determined where to start."""
     return f"{_MARKS}{name}/deleted"
 
 
 def parked_stream(name: str, partition: int, partitions: int) -> str:
-    """The stream of a partition for what the group has set aside: the first of its names that is there."""
+    """The group's parked stream in a partition: the first candidate name that hashes to that partition."""
     number = 0
     while partition_of(stream := f"{GROUPS}{name}/parked/{number}", partitions) != partition:
         number += 1

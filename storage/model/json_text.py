@@ -1,8 +1,8 @@
-"""JSON as text: is it JSON, strictly, and how to write a value without changing what it says.
+"""Strict validation and lossless encoding of JSON.
 
-JSON text is its writer's and is kept byte for byte, so it is only checked: one value in UTF-8 (RFC 8259),
-no `NaN` or `Infinity`. A value of Python must *be* a JSON value: a key that is no string would come back as
-another one, and half a surrogate pair has no UTF-8. In JSON text `"\\ud800"` is allowed (§8.2).
+JSON text is stored byte for byte, so it is only validated: one value in UTF-8 (RFC 8259), without `NaN` or
+`Infinity`. A Python value must round-trip, which excludes non-string keys and lone surrogates. JSON text
+may contain the escape `"\\ud800"` (§8.2).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from allsource.storage.model.arguments import shown
 from allsource.storage.model.errors import InvalidRequest
 
 _AROUND_SHOWN = 30
-"""Characters before and behind the place of a fault that an error shows."""
+"""How many characters an error message shows on each side of the error."""
 
 
 def json_of(value: Any, what: str = "the value", lenient: bool = False) -> bytes:
@@ -76,7 +76,7 @@ def _encode_strictly(value: Any, what: str) -> bytes:
     except RecursionError:
         raise InvalidRequest(f"{what} is not JSON: it is nested too deeply") from None
     except (TypeError, ValueError) as error:
-        reason = "NaN and Infinity are no JSON numbers" if "float values" in str(error) else str(error)
+        reason = "NaN and Infinity are not JSON numbers" if "float values" in str(error) else str(error)
         raise InvalidRequest(f"{what} is not JSON: {reason}") from None
     if isinstance(value, _CONTAINERS):
         _check_keys(value, what)
@@ -88,7 +88,7 @@ _SCALARS = frozenset((str, int, bool, type(None)))
 
 
 def _is_plain(value: Any) -> bool:
-    """Whether these are the types of JSON themselves, and no number is infinite or none."""
+    """Whether the value consists only of exact JSON types and finite numbers."""
     pending: list[Any] = [(value,)]
     while pending:
         inside = pending.pop()
@@ -109,7 +109,7 @@ def _is_plain(value: Any) -> bool:
 
 
 def _check_keys(value: Any, what: str) -> None:
-    """`json.dumps` writes a key 1 as "1", and so two different keys as the same: refuse it."""
+    """Reject non-string keys: `json.dumps` writes the key 1 as "1", which can merge two keys."""
     pending = [value]
     while pending:
         inside = pending.pop()
@@ -124,17 +124,17 @@ def _check_keys(value: Any, what: str) -> None:
 
 
 def check_json(raw: bytes, what: str) -> None:
-    """Raise `InvalidRequest` that points at the fault, unless the bytes are one JSON value in UTF-8."""
+    """Raise `InvalidRequest`, with the error's location, unless the bytes are one JSON value in UTF-8."""
     try:
         if not raw.isascii():
             raw.decode()
         _skip(raw)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        _parse(raw, what, _LENIENT)  # it knows the place, and what is right about half a surrogate pair
+        _parse(raw, what, _LENIENT)  # locates the error, and accepts escaped lone surrogates
 
 
 def parse_json(raw: bytes, what: str) -> Any:
-    """The value of JSON text in which no object has a key twice; else `InvalidRequest` with a pointer."""
+    """Parse JSON text, rejecting duplicate keys. Raises `InvalidRequest` with the error's location."""
     return _parse(raw, what, _STRICT)
 
 
@@ -154,7 +154,7 @@ def _parse(raw: bytes, what: str, decoder: json.JSONDecoder) -> Any:
 
 
 def is_json(raw: bytes) -> bool:
-    """Whether stored bytes are one JSON value (a client may have stored others under that name)."""
+    """Whether stored bytes are one JSON value. A client may have labelled other bytes as JSON."""
     try:
         check_json(raw, "")
     except InvalidRequest:
@@ -172,7 +172,7 @@ def one_line(text: str) -> str:
 
 
 def in_ascii(text: str) -> str:
-    """JSON text that means the same in printable ASCII (only strings hold anything else)."""
+    """Equivalent JSON text in printable ASCII. Only strings can contain other characters."""
     if text.isascii() and _DELETE not in text:
         return text
     return "".join(c if c < _DELETE else json.dumps(c)[1:-1] for c in text)
@@ -182,8 +182,7 @@ _SPACE = re.compile(r"[ \t\r\n]*")
 
 
 def members(text: str) -> dict[str, str]:
-    """The members of the JSON object `text`, each value as the text that stands there. `text` was parsed
-    before, and is an object."""
+    """The members of a JSON object, each value as its original text. `text` must be a valid JSON object."""
     found: dict[str, str] = {}
     at = _behind_space(text, _behind_space(text, 0) + 1)
     while text[at] != "}":
@@ -218,7 +217,7 @@ def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) != len(pairs):
         [(twice, _)] = Counter(key for key, _ in pairs).most_common(1)
-        raise ValueError(f"the key {shown(twice)} stands twice in one object")
+        raise ValueError(f"the key {shown(twice)} appears twice in one object")
     return found
 
 

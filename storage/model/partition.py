@@ -1,15 +1,13 @@
-"""Which partition a stream belongs to, and the ids that streams may have.
+"""Maps streams to partitions, and validates stream ids.
 
-The one hash of the product: CRC-32 (zlib's polynomial, as in Redis Cluster's idea of hash tags and
-Kafka's stable partitioner, but defined by RFC 1952 so that every language has it) of the id's UTF-8
-bytes, modulo the partition count. It never changes: every stored event depends on it.
+The partition is the CRC-32 of the id's UTF-8 bytes, modulo the partition count. As in Redis Cluster, a
+`{tag}` is hashed instead of the whole id. The CRC is zlib's (RFC 1952), which every language has. This
+function must never change, because the location of every stored event depends on it.
 
-Two streams are not hashed: `$cluster`, in which a cluster keeps the versions of its map, and `$audit`, in
-which it can be read who did what to it. They have a partition of their own, the *control partition*, which
-lies behind all others: its number is the partition count.
+Two streams are not hashed: `$cluster` holds the versions of the cluster map, and `$audit` the audit log.
+They are in the *control partition*, whose number equals the partition count.
 
-It lives in `storage`, not in `cluster`, because a repository that is used without any cluster stores
-by partition too, and imports point down.
+This module is in `storage` rather than `cluster` because embedded repositories are partitioned too.
 """
 
 from __future__ import annotations
@@ -24,13 +22,13 @@ from allsource.storage.model.expected import ANY, NO_STREAM
 PARTITION_COUNT = 32
 STREAM_ID_BYTES_MAX = 128
 OWN = "$"
-"""What the names of the store's own streams begin with."""
+"""The prefix of system stream names."""
 GROUPS = "$group/"
 """What the names of consumer groups' streams begin with. Clients append to them (`model.groups`)."""
 CONTROL_STREAM = "$cluster"
 """The stream of the cluster map."""
 AUDIT_STREAM = "$audit"
-"""The stream of administrative acts and refused credentials."""
+"""The stream of administrative actions and failed authentications."""
 _CONTROL_STREAMS = (CONTROL_STREAM, AUDIT_STREAM)
 
 
@@ -72,19 +70,19 @@ def check_own_stream(stream: str, expected: int = ANY) -> None:
     """
     if may_create_reserved(stream, expected):
         raise InvalidRequest(
-            f"stream {stream!r}: names that begin with {OWN} are the store's own; choose another name. To"
+            f"stream {stream!r}: names that begin with {OWN} are reserved; choose another name. To"
             ' append to such a stream of log format 1, expect its version or "exists"'
         )
 
 
 def check_name(value: object, what: str) -> None:
-    """Raise `InvalidRequest` unless `value` may name a stream, a tag or a mark: 1-128 bytes of UTF-8, no
-    control characters, no white space at the ends. `what` is how the sentence begins."""
+    """Raise `InvalidRequest` unless `value` is a valid stream, tag or mark name: 1-128 bytes of UTF-8, no
+    control characters, no white space at the ends. `what` is the subject of the error message."""
     if not isinstance(value, str):
-        raise InvalidRequest(f"{what} is a string, not {type(value).__name__}")
+        raise InvalidRequest(f"{what} must be a string, not {type(value).__name__}")
     if not value:
         raise InvalidRequest(f"{what} must not be empty")
-    if len(value) > STREAM_ID_BYTES_MAX:  # first: the sentences below show it
+    if len(value) > STREAM_ID_BYTES_MAX:  # first, because the messages below quote it
         raise _too_long(what)
     if not (value.isascii() and value.isprintable()):
         _check_characters(value, what)
@@ -95,10 +93,10 @@ def check_name(value: object, what: str) -> None:
 
 
 def check_beginning(value: object, name: str) -> None:
-    """Raise `InvalidRequest` unless the names of streams may begin with `value`, or be compared with it: as
-    `check_name`, but it may be empty, and end in white space. `name`: the argument's."""
+    """Raise `InvalidRequest` unless `value` is a valid stream name prefix or bound. Unlike a name, it can
+    be empty or end in white space. `name` is the parameter name for the error message."""
     if not isinstance(value, str):
-        raise InvalidRequest(f"{name} is a string, not {type(value).__name__}")
+        raise InvalidRequest(f"{name} must be a string, not {type(value).__name__}")
     if len(value) > STREAM_ID_BYTES_MAX:
         raise _too_long(name)
     if not (value.isascii() and value.isprintable()):
@@ -123,7 +121,7 @@ def _check_characters(value: str, what: str) -> None:
 def hash_tag(stream: str) -> str:
     """The part of the id that is hashed: the first non-empty `{tag}`, else the whole id.
 
-    As in Redis Cluster: the first `{` and the first `}` behind it; an empty pair does not count.
+    As in Redis Cluster: the first `{` and the first `}` after it; an empty pair does not count.
     """
     start = stream.find("{")
     if start >= 0:
@@ -143,14 +141,14 @@ def partition_of(stream: str, partition_count: int = PARTITION_COUNT) -> int:
 
 
 def partitions_of(prefix: str, partition_count: int) -> range:
-    """The partitions to look into for streams whose names begin with `prefix`. The control partition is one
-    of them only if one of its two names begins so, and `prefix` is not empty."""
+    """The partitions that can hold streams with this prefix. The control partition is included only if the
+    prefix is not empty and matches one of its two streams."""
     is_control = bool(prefix) and any(stream.startswith(prefix) for stream in _CONTROL_STREAMS)
     return range(partition_count + is_control)
 
 
 def tag_of(stream: str) -> str:
-    """The stream's `{tag}`, which numbers its events; empty if it has none, or is the store's own."""
+    """The stream's `{tag}`, under which its events are numbered. Empty for untagged and system streams."""
     if "{" not in stream or stream[0] == OWN:
         return ""
     tag = hash_tag(stream)
@@ -166,7 +164,7 @@ def check_tag(value: object) -> None:
     """Raise `InvalidRequest` unless there may be a stream with this `{tag}`."""
     if not isinstance(value, str) or not value or "}" in value:
         raise InvalidRequest("a tag is a string that is not empty, without braces: order-7, not {order-7}")
-    check_name(f"{{{value}}}", "a tag in its braces")  # in them, a tag may end in white space
+    check_name(f"{{{value}}}", "a tag in its braces")  # in braces, a tag may end in white space
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,8 @@
-"""Subscriptions: every event from some point on, in order, for as long as somebody listens.
+"""subscriptions: ordered delivery of stored events, and then of new ones as they are appended.
 
-`subscription` is what programs iterate over. It stands on a `Feed`, a read that waits for news, which each
-kind of repository and the client have. What is followed, cursors, and the spans by which a subscriber can
-tell that nothing is missing are in `model.following`.
+Modules
+    subscription     `Subscription`, which programs iterate over, and the long-polling `Feed` that it reads
+    repository_feed  the `Feed` of a repository; the cluster client has its own
+
+Selections, cursors and spans are in `storage.model.subscriptions`.
 """

@@ -213,7 +213,7 @@ async def test_what_the_store_keeps_for_itself_is_refused_here(
     client: Client, cluster: FakeCluster
 ) -> None:
     for stream in ("$", "$s", "$s{t}"):
-        with pytest.raises(InvalidRequest, match="store's own"):
+        with pytest.raises(InvalidRequest, match="are reserved"):
             await client.append(stream, numbered(1))
     assert sent(cluster) == []
 

@@ -1,4 +1,4 @@
-"""Fixtures of the storage room: a PostgreSQL server, and a schema of its own in it for each test."""
+"""Fixtures of the storage tests: a PostgreSQL server, and a separate schema in it for each test."""
 
 from __future__ import annotations
 
@@ -15,20 +15,20 @@ from tests.storage.postgres_server import DSN_VARIABLE, PostgresServer
 
 @pytest.fixture(scope="session")
 def postgres_server() -> Iterator[PostgresServer]:
-    """A server that is ours to stop and start; whoever stops it starts it again."""
+    """A server that tests may stop. A test that stops it must start it again."""
     with PostgresServer() as server:
         yield server
 
 
 @pytest.fixture(scope="session")
 def postgres_own_schemas(postgres_server: PostgresServer) -> Iterator[str]:
-    """URLs of schemas that do not exist yet, on the server that is ours to stop."""
+    """URLs of schemas that do not exist yet, on the server that tests may stop."""
     return (url_of(postgres_server.dsn, f"own_{number}") for number in count())
 
 
 @pytest.fixture(scope="session")
 def postgres_schemas(request: pytest.FixtureRequest) -> Iterator[Iterator[str]]:
-    """URLs of schemas that do not exist yet, on the server that tests were told to use, else on ours."""
+    """URLs of schemas that do not exist yet, on the configured test server or else on a private one."""
     named = os.environ.get(DSN_VARIABLE)
     if not named:
         yield request.getfixturevalue("postgres_own_schemas")

@@ -1,7 +1,7 @@
-"""What every backend must do: `storage.interface`, promise by promise.
+"""The contract suite that every backend must pass: one test for each guarantee of `storage.interface`.
 
-A backend's test module derives from `StorageContract` and gives it a `backend` fixture. Nothing here
-knows which backend it is; what differs (is there a disk to lose?) is asked of the `Backend`.
+A backend's test module subclasses `StorageContract` and supplies a `backend` fixture. The suite is
+independent of the backend; `Backend` describes the differences, such as whether data is persistent.
 """
 
 from __future__ import annotations
@@ -33,14 +33,15 @@ DROPPED = {"dropped": b"yes"}
 
 
 class Backend(Protocol):
-    """How a test opens a backend and treats it badly."""
+    """Opens a backend and injects faults into it."""
 
     def open(self) -> Storage:
         """The storage as a starting node opens it; the same data each time."""
         ...
 
     def crash(self, storage: Storage, random: Random) -> Storage:
-        """Cut the power and start again: what was synced is there, of the rest any prefix."""
+        """Simulate a power loss and restart. Synced writes survive, and so does any prefix of the
+        others."""
         ...
 
     def crash_in_drop(self, storage: Storage, partition: int, random: Random) -> Storage:
@@ -53,7 +54,7 @@ class Backend(Protocol):
 
 
 class StorageContract:
-    """The suite."""
+    """The tests that every `Storage` must pass."""
 
     @pytest.fixture
     def backend(self) -> Backend:

@@ -1,8 +1,8 @@
-"""The repositories' contract where it is about the decision to append (`storage.model.append`).
+"""The part of the repository contract that covers the append decision (`storage.model.append`).
 
-`steps` draws appends that meet each branch of the decision, valid and invalid, and `truth` says what must
-come of one: what the pure decision says over a log of dictionaries. Every repository is held against that
-here, and a partition's owner in `tests/node/requests/test_batcher.py`.
+`steps` generates valid and invalid appends that reach every branch. `truth` computes the expected outcome
+with the pure decision over a log of dictionaries. Every repository is compared with it here, and a
+partition's leader in `tests/node/requests/test_batcher.py`.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def comparable(answer: AppendResult | AllsourceError) -> Any:
 
 
 async def outcome(call: Awaitable[AppendResult]) -> Any:
-    """What came of an append."""
+    """The outcome of an append."""
     try:
         result = await call
     except AllsourceError as error:
@@ -70,7 +70,7 @@ async def outcome(call: Awaitable[AppendResult]) -> Any:
 
 
 def truth(log: PureLog, step: Step) -> Any:
-    """What must come of it."""
+    """The expected outcome of the step."""
     try:
         return comparable(log.append(packed(step), LIMITS))
     except AllsourceError as error:
@@ -78,7 +78,7 @@ def truth(log: PureLog, step: Step) -> Any:
 
 
 def packed(step: Step) -> AppendRequest:
-    """As an append goes to its partition's owner."""
+    """The request that a partition's leader would receive."""
     partition = -1 if step.appends or step.expected_tag is not None else PARTITION
     request = append_request("appends", step.appends, step.expected_tag, step.marks, partition)
     partition_of_append(request, 32)
@@ -202,7 +202,7 @@ def _wrong(random: Random, one: tuple[StreamAppend, ...]) -> tuple[StreamAppend,
 
 
 async def against_the_pure_decision(backend: RepositoryBackend, seed: int) -> None:
-    """Hold a repository against it."""
+    """Compare a repository with the model."""
     log = PureLog(PARTITION)
     async with backend.make(limits=LIMITS) as events:
         for step in steps(Random(seed), 150):
@@ -213,7 +213,7 @@ async def against_the_pure_decision(backend: RepositoryBackend, seed: int) -> No
 
 
 async def asked(events: EventStreamRepository, step: Step) -> AppendResult:
-    """The step put to a repository."""
+    """Run the step against a repository."""
     if step.appends or step.expected_tag is not None:
         return await events.append(*step.appends, expected_tag=step.expected_tag, marks=step.marks)
     return await events.move_marks(PARTITION, step.marks)

@@ -1,4 +1,4 @@
-"""What subscriptions of a repository do: everything that was appended and that is, once and in order."""
+"""The subscription contract: every stored and new event is delivered once, in order."""
 
 from __future__ import annotations
 

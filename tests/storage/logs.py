@@ -159,7 +159,7 @@ class LogModel:
         return entry
 
     def cut(self, index: int) -> None:
-        """Drop `index` and everything behind it."""
+        """Drop `index` and everything after it."""
         del self.entries[index - 1 :]
 
     def write(self, *entries: Entry, truncate_from: int | None = None) -> PartitionWrite:

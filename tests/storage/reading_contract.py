@@ -1,4 +1,4 @@
-"""The reading half of the repositories' contract: by position, type and time."""
+"""The read part of the repository contract: by position, type and time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.storage.repository_backend import BEGIN, Clock, RepositoryBackend, ne
 
 
 class ReadingContract:
-    """See the module's page; a part of `RepositoryContract`."""
+    """The read tests of `RepositoryContract`."""
 
     @pytest.fixture
     def backend(self) -> RepositoryBackend:

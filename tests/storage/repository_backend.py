@@ -1,4 +1,4 @@
-"""What the contract of repositories asks of a backend's test module, and small things that it uses."""
+"""What the repository contract needs from a backend's test module, and shared helpers."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Clock:
 
 
 class RepositoryBackend(Protocol):
-    """How a test opens a repository and treats it badly."""
+    """Opens a repository and injects faults into it."""
 
     def make(self, *, limits: Limits | None = None, clock: Clock | None = None) -> EventStreamRepository:
         """A repository on the same data each time, not opened yet."""

@@ -1,6 +1,6 @@
-"""What every `EventStreamRepository` must do, whichever storage stands behind it.
+"""The contract suite that every `EventStreamRepository` must pass.
 
-A backend's test module derives from `RepositoryContract` and gives it a `backend` fixture.
+A backend's test module subclasses `RepositoryContract` and supplies a `backend` fixture.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from tests.storage.writing_contract import WritingContract
 class RepositoryContract(
     ReadingContract, WritingContract, DecisionContract, TagContract, FollowingContract
 ):
-    """The suite."""
+    """The tests that every repository must pass."""
 
     # -- appending and reading
 

@@ -125,7 +125,7 @@ class TagContract:
 
     async def test_the_stores_own_names_are_refused(self, events: EventStreamRepository) -> None:
         for stream in ("$", "$groups", "$x{shop}"):
-            with pytest.raises(InvalidRequest, match="store's own"):
+            with pytest.raises(InvalidRequest, match="are reserved"):
                 await events.append_to_stream(stream, new())
         assert await events.count_streams() == 0
 

@@ -1,4 +1,4 @@
-"""Small bytes that would be large values: chunks and records are decoded by their type and stop at once."""
+"""Decompression and decoding bombs: typed decoding rejects them early."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A contract that cannot fail is a defect: copies that are broken on purpose must not pass it.
+"""Mutation tests of the contracts: deliberately broken backends must fail them.
 
-Each mutant breaks one promise in a few lines; the random histories, with the same seeds that the honest
-backends pass, must notice it within a few runs.
+Each mutant breaks one guarantee. The random histories must detect it within a few runs, using the seeds
+that the real backends pass.
 """
 
 from __future__ import annotations

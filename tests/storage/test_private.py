@@ -1,4 +1,4 @@
-"""What is stored is for its own user, whatever the umask says."""
+"""Stored files are private to their user, regardless of the umask."""
 
 from __future__ import annotations
 

@@ -100,7 +100,7 @@ async def test_a_stop_leaves_no_file_open() -> None:
 
 @pytest.mark.parametrize("pipes", [0, 1])
 async def test_a_store_that_gets_no_pipes_leaves_nothing_open(tmp_path: Path, pipes: int) -> None:
-    """It stayed locked, and said that it was open already."""
+    """A failed open must not leave the store locked."""
     events = open_repository(f"rocksdb://{tmp_path}")
     async with events:
         await events.append_to_stream("a", NewEvent("T"))

@@ -97,7 +97,7 @@ async def test_who_was_turned_away_is_for_operators_to_read(tmp_path: Path) -> N
             with pytest.raises(AccessDenied):
                 await client.read_stream("$audit")
         async with node.client() as client:
-            with pytest.raises(InvalidRequest, match="the store's own"):
+            with pytest.raises(InvalidRequest, match="are reserved"):
                 await client.append("$audit", NewEvent.json("ActDone"))
         assert [await _status(node, token) for token in (operator, reader, stranger)] == [200, 403, 401]
 

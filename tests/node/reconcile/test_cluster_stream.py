@@ -18,7 +18,7 @@ async def test_users_may_read_it_and_not_append_to_it(node: str) -> None:
     async with Cluster(3) as cluster:
         refusal = await cluster.ask(node, append((CONTROL_STREAM, events())))
         assert isinstance(refusal, InvalidRequest)
-        assert "the store's own" in refusal.message
+        assert "are reserved" in refusal.message
         await cluster.members["n1"].controller.change(lambda now: changes.leave(now, "n3"))
         page = await cluster.ask(node, ReadStream(CONTROL_STREAM))
         assert isinstance(page, StreamPage)

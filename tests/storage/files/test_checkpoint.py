@@ -1,4 +1,4 @@
-"""Checkpoints of an open store: whole, consistent, complete up to the call, or not there at all."""
+"""Checkpoints of an open store are atomic and consistent, and contain every write before the call."""
 
 from __future__ import annotations
 

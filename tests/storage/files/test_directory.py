@@ -1,4 +1,5 @@
-"""Data directories: whose, by whom, how far. Each refusal names what to do and changes nothing."""
+"""Data directories: ownership, locking and the sync marker. A rejection gives advice and changes
+nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The pure decision over a log that is a few dictionaries: what every user of the decision must equal."""
+"""The pure append decision over a log of dictionaries: the reference model for every backend."""
 
 from __future__ import annotations
 

@@ -210,9 +210,9 @@ def test_streams_are_checked(wanted: tuple[AppendPart, ...], why: str) -> None:
 def test_a_stream_of_the_stores_own_is_refused(stream: str) -> None:
     own = AppendPart(stream, ANY, pack_events(events()))
     for wanted in ((own,), (*parts(("a", events())), own)):
-        with pytest.raises(InvalidRequest, match=r"names that begin with \$ are the store's own"):
+        with pytest.raises(InvalidRequest, match=r"names that begin with \$ are reserved"):
             check_append(AppendRequest(wanted), Limits())
-    with pytest.raises(InvalidRequest, match="the store's own"):
+    with pytest.raises(InvalidRequest, match="are reserved"):
         append_part(stream, events(), "any")
     check_append(request(("a$", events())), Limits())
 

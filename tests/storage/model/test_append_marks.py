@@ -1,4 +1,4 @@
-"""What an append does to the tags and marks of its partition, and what they refuse."""
+"""How appends update tags and marks, and when those reject an append."""
 
 from __future__ import annotations
 
@@ -239,7 +239,7 @@ def test_events_with_marks_are_known_by_their_ids_alone() -> None:
         ([Mark("m" * 129, 1, 1)], "a mark has at most 128 bytes"),
         ([Mark("a\0", 1, 1)], "control"),
         ([Mark(" m", 1, 1)], "mark ' m' must not begin"),
-        ([Mark(b"m", 1, 1)], "a mark is a string, not bytes"),
+        ([Mark(b"m", 1, 1)], "a mark must be a string, not bytes"),
         ([Mark("m", -1, 1)], "its position is a number from 0, not -1"),
         ([Mark("m", 2**63, 1)], "its position"),
         ([Mark("m", True, 1)], "its position"),

@@ -1,5 +1,4 @@
-"""Chunks: how events are cut and packed, what is refused of those that come from outside, and how little
-a chunk that lies may cost."""
+"""Chunks: splitting, packing, validation of untrusted chunks, and the bounded cost of a malicious one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The error family: every member has a code, says whether it is definite, and survives the wire."""
+"""The error hierarchy: every error has a code and a `definite` flag, and survives serialization."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from allsource.storage.model.errors import (
 
 
 def family(cls: type[AllsourceError]) -> list[type[AllsourceError]]:
-    """The members that travel; a room's own errors, which never do, derive from them elsewhere."""
+    """The errors that are sent over the network. Local errors subclass them in other modules."""
     found = [cls, *(member for sub in cls.__subclasses__() for member in family(sub))]
     return [member for member in found if member.__module__ == errors.__name__]
 
@@ -79,7 +79,7 @@ def test_the_wire_keeps_class_message_and_details(cls: type[AllsourceError]) -> 
 
 @pytest.mark.parametrize("cls", FAMILY, ids=lambda cls: cls.__name__)
 def test_a_pool_of_processes_gives_them_back_as_they_were(cls: type[AllsourceError]) -> None:
-    """Pickle made them of their messages alone. A conflict takes more, and the whole pool was broken."""
+    """By default, pickle rebuilds an error from its message alone, which would break the process pool."""
     error = SAMPLES.get(cls) or cls("what happened; what to do", limit=5, owner=None)
     back = pickle.loads(pickle.dumps(error))
     assert type(back) is cls

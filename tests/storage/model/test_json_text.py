@@ -1,4 +1,4 @@
-"""JSON text that is only looked at: on one line, in ASCII, taken apart, and always the same JSON."""
+"""Reformatting JSON text (one line, ASCII, split into members) preserves its value."""
 
 from __future__ import annotations
 
@@ -71,5 +71,5 @@ def test_what_is_not_json(raw: bytes) -> None:
 
 def test_a_key_twice_is_refused_where_values_are_made() -> None:
     check_json(b'{"a": 1, "a": 2}', "data")
-    with pytest.raises(InvalidRequest, match=r"line 3 is not JSON: the key 'a'.* stands twice"):
+    with pytest.raises(InvalidRequest, match=r"line 3 is not JSON: the key 'a'.* appears twice"):
         parse_json(b'{"a": 1, "a": 2}', "line 3")

@@ -1,4 +1,4 @@
-"""Packing: which of two libraries did it makes no difference."""
+"""Both msgpack libraries produce the same bytes."""
 
 from __future__ import annotations
 

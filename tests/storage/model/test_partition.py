@@ -157,9 +157,7 @@ def test_the_longest_tag_and_one_that_ends_in_white_space() -> None:
 @pytest.mark.parametrize("stream", ["$", "$a", "${t}", "$$"])
 def test_the_stores_own_streams(stream: str) -> None:
     check_stream_id(stream)
-    with pytest.raises(
-        InvalidRequest, match=r"names that begin with \$ are the store's own; choose another"
-    ):
+    with pytest.raises(InvalidRequest, match=r"names that begin with \$ are reserved; choose another"):
         check_own_stream(stream)
 
 
@@ -172,7 +170,7 @@ def test_streams_of_users(stream: str) -> None:
     ("value", "says"),
     [
         ("", "a mark must not be empty"),
-        (5, "a mark is a string, not int"),
+        (5, "a mark must be a string, not int"),
         ("x" * 129, "a mark has at most 128 bytes of UTF-8"),
         ("é" * 65, "a mark has at most 128 bytes of UTF-8"),
         ("a\nb", "a mark must not hold control characters"),

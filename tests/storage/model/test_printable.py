@@ -1,4 +1,4 @@
-"""What a terminal is shown says what it says, and does nothing."""
+"""Escaped text keeps its meaning and cannot control a terminal."""
 
 from __future__ import annotations
 

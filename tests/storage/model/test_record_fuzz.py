@@ -1,8 +1,7 @@
-"""Any bytes are an entry that encodes back to them, or `Corrupt`, at a bounded price.
+"""Fuzzes the record decoder: any input either round-trips or raises `Corrupt`, at a bounded cost.
 
-A seeded mutator changes valid records: bytes anywhere, fields of the header, values of the heads, pieces of
-two records, the bytes of chunks. Most of it is signed anew, so that the checksums, which find everything
-else, let it through to the decoder.
+A seeded mutator changes valid records: arbitrary bytes, header fields, values in the heads, chunk bytes,
+and splices of two records. Most mutations get correct checksums, so that they reach the decoder.
 """
 
 from __future__ import annotations

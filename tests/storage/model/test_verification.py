@@ -1,5 +1,4 @@
-"""The audit of a log and its indexes: each row that is wrong, missing or left over is told; and of records
-that are whole, but were never right."""
+"""Verification reports every wrong, missing or extra index row, and records that are intact but invalid."""
 
 from __future__ import annotations
 

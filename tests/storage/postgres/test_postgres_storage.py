@@ -225,7 +225,7 @@ def test_what_is_shown_of_a_dropped_partition_is_removed_and_shown_anew(
 
 
 def test_what_a_dropped_partition_held_is_deleted_afterwards(postgres_url: str) -> None:
-    """However much that is: the node waits for `drop`, and looked dead to its peers meanwhile."""
+    """The node waits for `drop`, so a slow one would make it look dead to its peers."""
     filled(postgres_url)
     sql(
         postgres_url,

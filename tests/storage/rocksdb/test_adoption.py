@@ -1,4 +1,4 @@
-"""A checkpoint that is opened as a repository: it becomes a store of its own, with what was committed."""
+"""A checkpoint that is opened as a repository becomes an independent store of the committed events."""
 
 from __future__ import annotations
 

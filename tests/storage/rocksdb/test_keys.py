@@ -1,4 +1,4 @@
-"""Keys: their order is the order of what they stand for, and none can be taken for another."""
+"""RocksDB keys sort in logical order, and never collide."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A damaged table file goes, while the store goes on."""
+"""A corrupt table file is removed while the store stays online."""
 
 from __future__ import annotations
 

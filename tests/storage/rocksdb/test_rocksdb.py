@@ -1,4 +1,4 @@
-"""The RocksDB backend against the contract, and against what only a disk can suffer."""
+"""The RocksDB backend against the contract, and under disk faults."""
 
 from __future__ import annotations
 
@@ -681,7 +681,7 @@ def test_a_disk_that_runs_full_under_a_write_is_named_and_loses_nothing(tmp_path
 
 
 def test_a_disk_that_runs_full_under_a_named_value_is_named_too(tmp_path: Path) -> None:
-    """The database takes no more, and who was told to try again did so for ever."""
+    """RocksDB rejects all further writes, so a retryable error would make callers retry forever."""
     first, write, sync = _run_full(tmp_path, "named values")
     assert first.split()[0] == write == sync == "DiskRanFull"
 
@@ -732,7 +732,8 @@ def compact(storage: RocksStorage) -> None:
 
 @pytest.mark.parametrize("met_by", ["read", "compaction"])
 def test_a_damaged_block_costs_only_the_partitions_that_have_it(tmp_path: Path, met_by: str) -> None:
-    """RocksDB takes no write any more once a compaction has met it: that ended the node again and again."""
+    """RocksDB rejects all writes once a compaction reads the block, which would crash the node
+    repeatedly."""
     with_a_damaged_block(tmp_path)
     storage = open_rocks(tmp_path, options=RocksOptions(write_buffer_bytes=1 << 20))
     assert not storage.is_suspect
@@ -789,7 +790,7 @@ def test_a_dropped_partition_gives_its_room_back(tmp_path: Path) -> None:
 
 
 def test_a_store_that_met_damage_lets_go_of_its_files_at_once(tmp_path: Path) -> None:
-    """The error and the frames of the read kept each other, and a cursor, until Python's collector came."""
+    """A reference cycle between the error and its frames must not keep a cursor open."""
     with_a_damaged_block(tmp_path)
     gc.disable()
     try:

@@ -1,4 +1,4 @@
-"""RocksDB's own figures: every property is one that it knows, and they follow what is written."""
+"""RocksDB metrics: every property exists, and reflects the writes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`Subscription` over a feed that a test plays: trouble, old replicas, gaps, and how much may wait."""
+"""`Subscription` over a fake feed: errors, stale replicas, gaps and backpressure."""
 
 from __future__ import annotations
 
