@@ -203,7 +203,7 @@ NAMES: dict[str, str] = {
     "client.client.Expected": "storage.model.expected.Expectation",
     "storage.answers.Appended": "storage.model.answers.AppendResult",
     "storage.answers.AppendedTo": "storage.model.answers.AppendedStream",
-    "storage.events.json_bytes": "storage.model.json_text.json_of",
+    "storage.events.json_bytes": "storage.model.json_text.json_bytes",
 }
 """A name that was renamed, or that left a module which still exists -> its new place."""
 
@@ -223,6 +223,8 @@ FORMS: dict[str, Form] = {
     "yields": Form("`NodeRegistry.yields`, `set_node_yields` or `Node.yields`", "`readiness`"),
     "page_chunks": Form("`PartitionPage.chunks`", "`runs`"),
     "dataclass": Form("`dataclasses.replace` or `asdict` on an event or a result", "`_replace`, `_asdict`"),
+    "json_values": Form("A non-string key or a lone surrogate in JSON", "string keys, valid text"),
+    "reserved_stream": Form("Creating a stream whose name begins with `$`", "another name"),
     "expected_flag": Form("`allsource append --expected`", "`--expected-version`"),
     "append_without_data": Form("`allsource append` of a typed event without data", "the data `null`"),
     "secret_as_client_key": Form("`secret` as a client's key, if no other is named", "`client_secret`"),
@@ -234,6 +236,7 @@ FORMS: dict[str, Form] = {
     "any_host": Form("An upgraded node that serves programs under any `Host`", "`http.allowed_hosts`"),
     "msgpack_values": Form("An upgraded node's default of values in msgpack", "`http.msgpack_data`"),
     "checkpoints_max": Form("An upgraded node's default of 1000 checkpoints", "`limits.checkpoints_max`"),
+    "reserved_streams": Form("An upgraded node that allows `$` names", "`limits.reserved_streams`"),
 }
 """Every other old form that is still accepted. "Upgraded" means that release 8472666 wrote the data."""
 

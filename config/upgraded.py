@@ -51,4 +51,8 @@ def with_old_defaults(settings: Settings) -> tuple[Settings, list[str]]:
     if "limits.checkpoints_max" in settings.left_out:
         limits = replace(limits, checkpoints_max=_CHECKPOINTS_MAX)
         forms.append("checkpoints_max")
+    if "limits.reserved_streams" in settings.left_out:
+        limits = replace(limits, reserved_streams="allow")
+        forms.append("reserved_streams")
+    http = replace(http, compact_retries=True)
     return replace(settings, http=http, limits=limits), list(dict.fromkeys(forms))

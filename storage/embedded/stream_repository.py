@@ -18,7 +18,6 @@ import asyncio
 import heapq
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Sequence
-from contextlib import suppress
 from datetime import datetime
 from itertools import takewhile
 from pathlib import Path
@@ -56,9 +55,10 @@ from allsource.storage.model.events import Event, Events, NewEvent, as_events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
-from allsource.storage.model.partition import EntityId, check_name, is_reserved, partition_of_tag
+from allsource.storage.model.partition import EntityId, check_name, partition_of_tag
 from allsource.storage.model.streams import EventStream
 from allsource.storage.model.subscriptions import selection_of
+from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.repository_feed import News, RepositoryFeed
 from allsource.storage.subscriptions.subscription import Start, Subscription
 
@@ -187,24 +187,8 @@ class EventStreamRepository(ABC):
         `TooLarge`, `Overloaded`, `DiskFull` (nothing happened) or `OutcomeUnknown` (reopen and retry, with
         the same ids).
         """
-        try:
-            request = append_request("appends", appends, expected_tag, marks, compress=self._compresses)
-        except InvalidRequest:
-            adjusted = tuple([await self._expecting_reserved(append) for append in appends])
-            if all(one is other for one, other in zip(adjusted, appends, strict=True)):
-                raise
-            request = append_request("appends", adjusted, expected_tag, marks, compress=self._compresses)
+        request = append_request("appends", appends, expected_tag, marks, compress=self._compresses)
         return await self._append_checked(request, [as_events(events) for _, events, _ in appends])
-
-    async def _expecting_reserved(self, append: StreamAppend) -> StreamAppend:
-        """A stream of log format 1 may have a name that is now reserved. If it exists, "any" means the same
-        as "exists", which such a stream accepts."""
-        match append:
-            case (str(stream), events, "any") if is_reserved(stream):
-                with suppress(NotFound):
-                    if (await self.get_stream_info(stream)).partition < self.partition_count:
-                        return StreamAppend(stream, events, "exists")
-        return append
 
     async def move_marks(self, partition: int, marks: Iterable[Mark]) -> AppendResult:
         """Move marks of a partition, all or none, durable when it returns; raises `MarkRefused`."""
@@ -219,7 +203,21 @@ class EventStreamRepository(ABC):
             if len({part.stream for part in request.parts}) > 1:
                 raise InvalidRequest("these streams are in different partitions", reason="cross_partition")
             partition = partition_of_tag(request.parts[0].stream, self.partition_count)
-        checked = check_append(request, self._limits, events=events)
+        # An embedded store has no system streams; `append_part` has warned about a reserved name.
+        checked = check_append(request, self._limits, own=True, events=events)
+        if IN_BATCH_HANDLER.get() and request.parts:
+
+            async def send(rest: AppendRequest) -> AppendResult:
+                return await self._append_and_notify(
+                    partition, rest, check_append(rest, self._limits, own=True)
+                )
+
+            return await append_each_once(request, send, compress=self._compresses)
+        return await self._append_and_notify(partition, request, checked)
+
+    async def _append_and_notify(
+        self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
+    ) -> AppendResult:
         appended = await self._append(partition, request, checked)
         self._news.tell()
         return appended

@@ -33,6 +33,7 @@ from typing import Annotated, Any, NamedTuple, Protocol
 
 import msgspec
 
+from allsource.config import compat
 from allsource.storage.model.answers import AppendedStream, AppendResult
 from allsource.storage.model.arguments import NUMBER_MAX, shown
 from allsource.storage.model.chunks import (
@@ -63,6 +64,7 @@ from allsource.storage.model.partition import (
     check_name,
     check_own_stream,
     check_stream_id,
+    may_create_reserved,
     partition_of,
     tag_of,
 )
@@ -160,7 +162,8 @@ def append_part(
     """The events for one stream, packed, from a caller's values; raises `InvalidRequest`."""
     check_stream_id(stream)
     expected = ANY if expected_version == "any" else parse_expected(expected_version)
-    check_own_stream(stream, expected)
+    if may_create_reserved(stream, expected) and not compat.tolerates("reserved_stream"):
+        check_own_stream(stream, expected)
     chunks = pack_chunks(as_events(events), compress=compress)
     return new_tuple(AppendPart, (stream, expected, chunks))
 
@@ -255,8 +258,8 @@ def check_append(
     own: bool = False,
     events: Sequence[Sequence[NewEvent]] | None = None,
 ) -> list[CheckedEvents]:
-    """Check what a caller sent, once, and say what is known of each part's events. `own`: the store itself
-    asks, and may append to its own streams. `events`: those of each part, for who has just packed them.
+    """Check what a caller sent, once, and say what is known of each part's events. `own`: reserved
+    stream names are allowed. `events`: those of each part, for who has just packed them.
 
     Raises `InvalidRequest` or `TooLarge`. The partition is `partition_of_append`'s to check.
     """
@@ -300,7 +303,7 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, own: bool) -
             raise InvalidRequest(
                 f"an expected version is a version or one of the words, not {shown(expected)}"
             )
-        if not own:
+        if not own and stream[:1] == OWN:
             check_own_stream(stream, expected)
     if size > limits.append_bytes_max:
         raise too_many_bytes(limits.append_bytes_max, size)

@@ -125,8 +125,8 @@ class NewEvent(_Fields):
         else:
             raw = id.bytes if isinstance(id, UUID) else id
             _check_id(raw)
-        packed = b"" if metadata is None else json_of(metadata, "metadata")
-        return new_tuple(cls, (raw, type, json_of(data, "data"), packed, JSON))
+        packed = b"" if metadata is None else json_of(metadata, "metadata", True)
+        return new_tuple(cls, (raw, type, json_of(data, "data", True), packed, JSON))
 
     @classmethod
     def again(cls, event: Event) -> NewEvent:

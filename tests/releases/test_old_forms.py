@@ -10,6 +10,7 @@ import warnings
 import msgspec
 import pytest
 
+from allsource.cli.groups import states_of_groups
 from allsource.client import BlockingClient, InvalidRequest, NewEvent, NotFound, WrongExpectedVersion
 from allsource.cluster.membership.registry import NodeRegistry, Readiness
 from allsource.cluster.membership.router import Forward, RequestRouter
@@ -17,8 +18,9 @@ from allsource.config import compat
 from allsource.repository import open_repository
 from allsource.storage.model import blobs
 from allsource.storage.model.errors import TooLarge
+from allsource.storage.model.history import stamped
 from allsource.testing.node import MemoryNode
-from tests.releases.builds import FORMAT_1, ROOT, build_of
+from tests.releases.builds import FORMAT_1, FORMAT_2, ROOT, build_of
 from tests.releases.surface import PUBLIC_MODULES
 
 
@@ -232,3 +234,76 @@ def test_a_client_library_of_protocol_1_is_told_to_upgrade(node):
     told = build_of(FORMAT_1).run("-c", program, node.address, node.secret)
     assert told.startswith("version ")
     assert "upgrade" in told
+
+
+# -- what 8472666 accepted and 103af6a refused
+
+
+@pytest.mark.parametrize("value", [{1: "a", None: {2.5: True}}, ["é", "\ud800"]], ids=["keys", "surrogate"])
+def test_json_values_are_stored_as_the_release_stored_them(value):
+    line = f"from allsource.client import NewEvent; print(NewEvent.json('T', {value!a}).data.hex())"
+    stored = bytes.fromhex(build_of(FORMAT_1).run("-c", line))
+    with pytest.warns(DeprecationWarning, match="keys"):
+        event = NewEvent.json("T", value, value)
+    assert (event.data, event.metadata) == (stored, stored)
+    with pytest.raises(InvalidRequest):
+        NewEvent.json("T", value)
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+@pytest.mark.parametrize("value", [{1: "a", "1": "b"}, {1: float("nan")}, {(1,): 2}, {1: b"bytes"}])
+def test_json_values_that_would_lose_something_are_still_refused(value):
+    with pytest.raises(InvalidRequest):
+        NewEvent.json("T", value)
+
+
+@pytest.mark.parametrize("stream", ["$snapshot-1", "$audit"])
+@pytest.mark.parametrize("backend", ["memory", "postgres"])
+async def test_an_embedded_repository_creates_a_stream_with_a_reserved_name(backend, stream, request):
+    url = "memory://"
+    if backend == "postgres":
+        url = f"{request.getfixturevalue('postgres_server').dsn}&schema=reserved_{len(stream)}"
+    async with open_repository(url) as store:
+        with pytest.raises(InvalidRequest):
+            await store.append_to_stream(stream, three())
+        for expected in ("no_stream", "any"):
+            with pytest.warns(DeprecationWarning, match="is deprecated"):
+                await store.append_to_stream(stream, three(), expected)
+        assert versions(await store.read_stream(stream)) == [1, 2, 3, 4, 5, 6]
+
+
+# -- the client library and the command of 103af6a
+
+
+def test_the_library_of_103af6a_is_told_that_a_token_has_another_history(node):
+    program = (
+        "import sys; from allsource.client import BlockingClient, InvalidRequest\n"
+        "with BlockingClient(sys.argv[1], secret=sys.argv[2]) as client:\n"
+        "    try: client.read_stream('s', token=sys.argv[3])\n"
+        "    except InvalidRequest as error: print(error.details['subcode'])"
+    )
+    with node.blocking_client() as client:
+        done = client.append("s", three())
+    token = done._replace(index=stamped(done.index, 7)).token
+    told = build_of(FORMAT_2).run("-c", program, node.address, node.secret, token)
+    assert told.strip() == "history_changed"
+
+
+def test_the_command_of_103af6a_imports_an_export(node, tmp_path, monkeypatch):
+    monkeypatch.setenv("ALLSOURCE_SECRET", node.secret)
+    monkeypatch.chdir(tmp_path)
+    with node.blocking_client() as client:
+        client.append("s", three())
+    export = [sys.executable, "-m", "allsource.cli", "export", "all.jsonl", "--node", node.address]
+    subprocess.run(export, capture_output=True, check=True)
+    with MemoryNode() as other, other.blocking_client() as client:
+        monkeypatch.setenv("ALLSOURCE_SECRET", other.secret)
+        build_of(FORMAT_2).allsource("import", "all.jsonl", "--node", other.address)
+        assert versions(client.read_stream("s")) == [1, 2, 3]
+
+
+async def test_an_applications_stream_with_the_name_of_a_group_is_no_group(node):
+    async with node.client() as client:
+        await client.append("$group/admins", NewEvent.json("MemberAdded"))
+        await client.group("billing").pause()
+        assert [state.name for state in await states_of_groups(client)] == ["billing"]

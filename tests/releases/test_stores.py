@@ -7,6 +7,7 @@ import json
 import shutil
 import subprocess
 import sys
+import warnings
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from itertools import count
@@ -104,7 +105,8 @@ async def check_repository(address, recorded):
         for stream, events in recorded.streams().items():
             done = await store.append_to_stream(stream, [NewEvent.json("Later")], len(events))
             assert done.partition == events[0].partition
-            done = await store.append_to_stream(stream, [NewEvent.json("Later")])
+            with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # a reserved name
+                done = await store.append_to_stream(stream, [NewEvent.json("Later")])
             assert done.streams[0].last_version == len(events) + 2
         assert [event.tag_number for event in await store.read_tag("anna")] == list(range(1, 14))
 

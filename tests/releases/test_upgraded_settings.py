@@ -2,8 +2,9 @@
 
 import asyncio
 import json
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
+from uuid import UUID
 
 import aiohttp
 import msgpack
@@ -14,13 +15,13 @@ from structlog.testing import capture_logs
 
 from allsource.cli.control.ports import free_ports
 from allsource.cli.targets import find_target
-from allsource.client import Client, ConnectionRefused
+from allsource.client import Client, ConnectionRefused, InvalidRequest, NewEvent
 from allsource.config import compat
 from allsource.config.client_secret import derived_client_secret
 from allsource.config.load import ConfigFault, load_settings
 from allsource.config.rules import contradictions
 from allsource.node.daemon import SettingsRefused, start_node
-from tests.releases.builds import FORMAT_1, FORMAT_2
+from tests.releases.builds import FORMAT_1, FORMAT_2, ROOT
 from tests.releases.stores import SETTINGS, unpack
 
 ON_A_LAN = "192.0.2.1"  # never contacted: `running` listens on loopback
@@ -194,3 +195,45 @@ async def test_an_upgraded_node_takes_more_checkpoints_than_the_default(old_data
         for number in range(load_settings(tmp_path / "cluster.yaml").limits.checkpoints_max + 1):
             async with http.post("/v1/checkpoints", data=json.dumps({"name": f"day-{number}"})) as answer:
                 assert answer.status == 201
+
+
+async def post_json(http, stream, body):
+    async with http.post(f"/v1/streams/{stream}/events", data=body) as answer:
+        return answer.status
+
+
+@pytest.mark.parametrize("setting", [None, "refuse"])
+async def test_an_upgraded_node_creates_streams_with_reserved_names(setting, old_data, tmp_path):
+    file = write(tmp_path, old_data, **({"limits": {"reserved_streams": setting}} if setting else {}))
+    body = json.dumps({"events": [{"type": "T", "data": 1}]})
+    async with running(file) as (http, address, warnings):
+        assert (compat.notice("reserved_streams") in warnings) == (setting is None)
+        for stream in ("$settings", "$new"):
+            assert await post_json(http, stream, body) == (400 if setting else 201)
+        for stream in ("$cluster", "$audit"):
+            assert await post_json(http, stream, body) == 400
+        async with Client(address, secret=SETTINGS["secret"], timeout_s=60) as client:
+            for stream, is_refused in (("$newer", bool(setting)), ("$cluster", True)):
+                outcome = pytest.raises(InvalidRequest) if is_refused else nullcontext()
+                with pytest.warns(DeprecationWarning, match="is deprecated"), outcome:
+                    await client.append(stream, NewEvent.json("T"), "no_stream")
+
+
+async def test_a_retry_matches_the_compact_json_that_the_release_stored(old_data, tmp_path):
+    def body(name, **style):
+        event = {"id": str(UUID(int=1)), "type": "T", "data": {"name": name}, "metadata": [1, 2]}
+        return json.dumps({"events": [event]}, **style).encode()
+
+    async with running(write(tmp_path, old_data)) as (http, _, _):
+        assert await post_json(http, "s", body("é", separators=(",", ":"), ensure_ascii=False)) == 201
+        assert await post_json(http, "s", body("é")) == 200
+        assert await post_json(http, "s", body("e")) == 409
+        assert len(await read(http, "s")) == 1
+
+
+@pytest.mark.parametrize("name", ["one-node", "three-nodes"])
+def test_an_example_file_accepts_its_secret_until_it_has_a_private_client_secret(name):
+    settings = load_settings(ROOT / "config" / f"{name}.yaml", as_client=True)
+    assert settings.secret in settings.deprecated_client_keys
+    assert replace(settings, client_secret="a-key-for-clients").deprecated_client_keys == ()
+    assert replace(settings, secret="a-key-for-nodes").deprecated_client_keys == ()
