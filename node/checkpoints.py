@@ -1,12 +1,13 @@
-"""Copies of what this node has stored, made while it serves.
+"""Checkpoints: copies of this node's store, taken while it serves.
 
-A copy holds everything that this node acknowledged before it was asked for: the commit indexes, which
-storage otherwise learns with the beats, are written first. What it takes of the event loop is that write;
-the copying itself runs in a thread, which holds the interpreter for some milliseconds at its end
+A checkpoint contains everything that the node acknowledged before the request. For that, the commit indexes
+are written first; otherwise storage gets them only with the heartbeats. That write is the only work on the
+event loop. The copy is made in a thread, which holds the GIL for some milliseconds at the end
 (`storage.rocksdb.checkpoint`).
 
-A client chooses a name, never a path: copies lie in `checkpoints/` of the data directory. Their number is
-bounded (`limits.checkpoints_max`), because each keeps old files on the disk. Nothing removes them unasked.
+A client chooses a name, never a path: checkpoints are stored under `checkpoints/` in the data directory.
+Their number is limited (`limits.checkpoints_max`), because each keeps old files on the disk. They are never
+removed automatically.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from allsource.storage.model.errors import AllsourceError, CheckpointsUnsupporte
 
 
 class Checkpoints:
-    """See the module's page."""
+    """Creates, lists and removes this node's checkpoints."""
 
     def __init__(
         self,
@@ -44,8 +45,8 @@ class Checkpoints:
         most: int,
         member: Callable[[], ServingNode | None] = lambda: None,
     ) -> None:
-        """`save_commits` makes storage know what this node acknowledged (`Driver.save_commits`); `most` is
-        how many checkpoints there may be; `member` returns None until the node has joined its cluster."""
+        """`save_commits` writes the commit indexes to storage (`Driver.save_commits`). `most` limits the
+        number of checkpoints. `member` returns None until the node has joined its cluster."""
         self._storage = storage
         self._node_id = node_id
         self._data_dir = data_dir
@@ -60,31 +61,34 @@ class Checkpoints:
         return {"node": self._node_id, "commit_indexes": await self._cuts.commit_indexes(hold=hold)}
 
     async def make(self, name: str, cut: Sequence[int] | None = None) -> dict[str, Any]:
-        """Make a checkpoint and store the `cut` in it; its facts as JSON. Raises as `Storage.checkpoint`
-        does, and `InvalidRequest` for a bad name or cut, `TooManyCheckpoints`, `CheckpointsUnsupported`."""
+        """Create a checkpoint, store the `cut` in it, and return its metadata as JSON.
+
+        Raises as `Storage.checkpoint` does, and also `InvalidRequest` for a bad name or cut,
+        `TooManyCheckpoints` and `CheckpointsUnsupported`.
+        """
         self._check_supported()
         if self._making.locked():
             raise Overloaded("another checkpoint is being made; nothing was done, try again later")
-        async with self._making:  # also for the count: the next one sees this one
+        async with self._making:  # the lock also keeps the count exact
             place = await asyncio.to_thread(self._place_for, name)
             if cut is not None:
                 await self._cuts.catch_up(cut)
             self._save_commits()
             await asyncio.to_thread(self._take, place, cut)
-            return self._facts(await asyncio.to_thread(read_checkpoint, place))
+            return self._metadata(await asyncio.to_thread(read_checkpoint, place))
 
     async def remove(self, name: str) -> dict[str, Any]:
-        """Remove a checkpoint; the facts of what it was. Raises as `remove_checkpoint` does."""
+        """Remove a checkpoint, and return its metadata. Raises as `remove_checkpoint` does."""
         self._check_supported()
         found = await asyncio.to_thread(remove_checkpoint, self._data_dir / CHECKPOINTS, name)
-        return self._facts(found)
+        return self._metadata(found)
 
     def _take(self, place: Path, cut: Sequence[int] | None) -> None:
         self._storage.checkpoint(place)
         if cut is not None:
             try:
                 write_cut(place, Cut(place.name, tuple(cut)))
-            except AllsourceError:  # an error promises that nothing is left
+            except AllsourceError:  # an error guarantees that no checkpoint is left
                 remove_checkpoint(place.parent, place.name)
                 raise
 
@@ -94,16 +98,16 @@ class Checkpoints:
         return place
 
     async def listed(self) -> dict[str, Any]:
-        """The checkpoints that lie here, as JSON."""
+        """This node's checkpoints, as JSON."""
         self._check_supported()
         found = await asyncio.to_thread(list_checkpoints, self._data_dir / CHECKPOINTS)
-        return {"node": self._node_id, "checkpoints": [self._facts(one) for one in found]}
+        return {"node": self._node_id, "checkpoints": [self._metadata(one) for one in found]}
 
     def _check_supported(self) -> None:
         if why := self._storage.no_checkpoints:
             raise CheckpointsUnsupported(f"this node makes no checkpoints: {why}")
 
-    def _facts(self, info: CheckpointInfo) -> dict[str, Any]:
+    def _metadata(self, info: CheckpointInfo) -> dict[str, Any]:
         return {
             "name": info.name,
             "node": self._node_id,

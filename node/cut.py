@@ -88,7 +88,7 @@ class CutParticipant:
             member.batcher.hold(self._append_waits)
 
     def _append_waits(self, slack_us: int) -> None:
-        """An append is held that can wait for so long."""
+        """Shorten the hold, if necessary, for an append that can wait only `slack_us`."""
         if slack_us <= 0:
             self._release()
         elif self._loop.time() + slack_us / 1e6 < self._held_until:
@@ -111,7 +111,7 @@ class CutParticipant:
 
 
 class _Barrier:
-    """Receives the result of one read barrier (`requests.reads.Barrier`)."""
+    """Receives the result of one read barrier (`requests.read.reads.Barrier`)."""
 
     def __init__(self) -> None:
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -1,10 +1,9 @@
-"""How this node takes part in its cluster: the one place that knows, and that everybody asks.
+"""Tracks whether this node has joined its cluster, and directs requests and peer events accordingly.
 
-The doors open before the node takes part, so that probes and `GET /v1/cluster` can say what it waits for.
-So there are two phases, each with a type of its own: an `UnjoinedNode` refuses every request, definitely and
-with the reason, and what peers say of consensus is not for it; a `ServingNode` serves. `Participation.take` is the one
-step from the first to the second. There is no step back: a member that may not be one any more ends its
-process.
+The listeners open before the node joins, so that probes and `GET /v1/cluster` can report what it is waiting
+for. Each of the two phases has its own type. An `UnjoinedNode` rejects requests with a definite error that
+gives the reason, and ignores consensus messages. A `ServingNode` serves. `Participation.take` moves from
+the first phase to the second. There is no way back: a node that is no longer a member exits.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from allsource.storage.model.errors import NoOwner
 
 
 class Submit(Protocol):
-    """`Service.submit`."""
+    """The signature of `Service.submit`."""
 
     def __call__(
         self,
@@ -41,12 +40,13 @@ class Submit(Protocol):
 
 
 class UnjoinedNode:
-    """A node that takes no part yet. It answers what a `ServingNode` answers, as one that knows nothing."""
+    """A node that has not joined yet. It has the interface of `ServingNode`, and no state."""
 
     def __init__(
         self, view: NodeStatus, waits_for: Callable[[], list[str]], log_ends: Callable[[], Sequence[LogEnd]]
     ) -> None:
-        """`waits_for`: why it takes no part, one sentence each. `log_ends`: how far its logs go."""
+        """`waits_for` returns the reasons why the node has not joined, one sentence each. `log_ends`
+        returns where its logs end."""
         self._view = view
         self._waits_for = waits_for
         self.log_ends = log_ends
@@ -61,7 +61,7 @@ class UnjoinedNode:
         source: Source | None = None,
         user: str = "",
     ) -> None:
-        """Refuse it, unless it asks for this node's view."""
+        """Reject every request except `Ping` and `DescribeCluster`."""
         if isinstance(request, Ping):
             reply(Pong())
             return
@@ -70,45 +70,45 @@ class UnjoinedNode:
         else:
             reply(
                 NoOwner(
-                    "this node takes no part yet; a cluster begins when all its members have met: "
-                    f"{'; '.join(self._waits_for()) or 'it is about to begin'}",
+                    "this node has not joined yet; a cluster starts once all its members have met: "
+                    f"{'; '.join(self._waits_for()) or 'it is about to start'}",
                 )
             )
 
     def eased(self, source: Source) -> None:
-        """Nothing waits for a connection here."""
+        """Do nothing: no response is waiting."""
 
     def messages(self, peer: str, messages: list[Message]) -> None:
-        """Not for this node: dropped."""
+        """Drop the messages."""
 
     def beat(self, peer: str, beat: Beat) -> None:
-        """Not for this node: dropped."""
+        """Drop the heartbeat."""
 
     def connected(self, peer: str, incarnation: int) -> None:
-        """Told again to the member, if there is one to come."""
+        """Do nothing: the `ServingNode` is told about connected peers when it starts."""
 
     def lost(self, peer: str) -> None:
-        """Nothing rests on it."""
+        """Do nothing."""
 
     def refused(self, peer: str) -> None:
-        """Nothing rests on it."""
+        """Do nothing."""
 
     def acknowledged_by(self, peer: str) -> Sequence[LogEnd]:
-        """It never led."""
+        """Return nothing: this node has not led any partition."""
         return ()
 
     def save_commits(self) -> None:
-        """Nothing was acknowledged yet."""
+        """Do nothing: nothing was acknowledged yet."""
 
     async def leave(self, timeout_s: float) -> None:
-        """There is nothing to give away."""
+        """Do nothing: there is no leadership to transfer."""
 
     def stop(self) -> None:
-        """Nothing has begun."""
+        """Do nothing: nothing was started."""
 
 
 class Participation:
-    """See the module's page."""
+    """Holds the node's current phase: an `UnjoinedNode`, and later a `ServingNode`."""
 
     def __init__(
         self,
@@ -123,45 +123,45 @@ class Participation:
         conflict: Callable[[], str] = str,
         founding_id: Callable[[], str] = str,
     ) -> None:
-        """`newest_map`: the cluster map that this node goes by. `missing`: the members that this node
-        waits for before it may take part. `log_ends`: how far its
-        logs go. `conflict` and `founding_id`: those of `Bootstrap`."""
+        """`newest_map` returns the cluster map in use, `missing` the members that this node must meet
+        before it joins, and `log_ends` where its logs end. `conflict` and `founding_id` are those of
+        `Bootstrap`."""
         self._missing = missing
         self._conflict = conflict
         self.complaints: dict[str, str] = {}
-        """Peer -> why it and this node do not agree."""
+        """By peer: why the handshake with it failed."""
         self.view = NodeStatus(
             settings, node_id, storage, queue, lambda: self.member, newest_map, founding_id
         )
-        self.now: UnjoinedNode | ServingNode = UnjoinedNode(self.view, self._why_outside, log_ends)
-        """Ask it each time: it is another object once the node takes part."""
+        self.now: UnjoinedNode | ServingNode = UnjoinedNode(self.view, self._why_not_joined, log_ends)
+        """The current phase. Do not cache it, because it is replaced when the node joins."""
 
     @property
     def member(self) -> ServingNode | None:
-        """This node as a member; None while it takes no part."""
+        """The `ServingNode`, or None if the node has not joined."""
         return self.now if isinstance(self.now, ServingNode) else None
 
     @property
     def submit(self) -> Submit:
-        """Where requests go now."""
+        """The current phase's `submit`."""
         return self.now.submit
 
     @property
     def eased(self) -> Callable[[Source], None]:
-        """Who is told that a source takes answers again, or has ended."""
+        """The callback for a connection that can accept responses again, or has closed."""
         return self.now.eased
 
     def take(self, member: ServingNode) -> None:
-        """Take part from now on."""
-        assert self.member is None, "a node begins to take part once"
+        """Switch to `member`, and start it."""
+        assert self.member is None, "a node joins only once"
         self.now = member
         member.start()
 
     def waits_for(self) -> list[str]:
-        """What keeps this node from being ready, one sentence each."""
-        return self._why_outside() or self.view.waits_for()
+        """The reasons why this node is not ready, one sentence each."""
+        return self._why_not_joined() or self.view.waits_for()
 
-    def _why_outside(self) -> list[str]:
+    def _why_not_joined(self) -> list[str]:
         if conflict := self._conflict():
             return [conflict, *(_why(peer, self.complaints) for peer in self.complaints)]
         return [_why(peer, self.complaints) for peer in self._missing()]
@@ -170,4 +170,4 @@ class Participation:
 def _why(peer: str, complaints: Mapping[str, str]) -> str:
     if complaint := complaints.get(peer):
         return f"no agreement with {peer}: {complaint}"
-    return f"the cluster starts for the first time, and this node has not met {peer} yet"
+    return f"the cluster is starting for the first time, and this node has not met {peer} yet"

@@ -1,13 +1,12 @@
-"""member: a node that takes part in its cluster.
+"""A node that has joined its cluster and serves its replicas.
 
-What lives here
-    assembly   builds a member
-    driver     gives the replica its turns on the event loop, and stops it when something raises
-    member     acts on what the turns bring; life and facts of one member
-    watch      what a member looks at now and then: its peers, its disk, its clock
-    damage     partitions whose copy here is damaged, remembered
-    ending     how a process ends at once
+    assembly     builds a `ServingNode`
+    member       `ServingNode`: acts on the outcomes of consensus
+    driver       runs consensus on the event loop, and stops it on any exception
+    monitors     periodic checks of the peers, the disk and the clock
+    quarantine   the durable record of corrupt replicas
+    scrub        the background scan for corruption
+    exit         exit statuses, and immediate exit after a fatal error
 
-No socket and no file is opened here, so a whole cluster of members can run inside one test, over storage
-and links of the test's own.
+This package opens no socket or file, so one test can run a whole cluster on its own storage and links.
 """

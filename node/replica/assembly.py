@@ -1,7 +1,7 @@
-"""Builds a member from its parts; it has to be started.
+"""Builds a `ServingNode` from its components, without starting it.
 
-One circle is closed here: a driver works for a member, and the member's paths ask the driver for turns. So
-the driver has the member made.
+One dependency is circular: the driver calls the `ServingNode`, whose request paths call the driver. So the
+driver receives a factory for the `ServingNode`.
 """
 
 from __future__ import annotations
@@ -51,27 +51,27 @@ from allsource.storage.model.history import history_id
 from allsource.storage.model.log import PartitionState
 
 PARKED_MAX = 8192
-"""Requests that may wait for an owner at once. All of them are sent on in one loop turn when it is
-known, which must not take so long that the node looks dead."""
+"""The most requests that may wait for a leader. All are released when the leader is known, and that must
+not take so long that the node looks dead."""
 UNDER_WAY_MAX = 65_536
-"""Requests without an answer, unless the queue may hold more: what an election, a lost link or a commit
-sets free at once must be no more than the loop can deal with between two beats."""
+"""The most requests in flight, unless the queue is configured to hold more. The loop must be able to
+handle, between two heartbeats, everything that an election, a lost link or a commit releases."""
 MAP_TIMEOUT_MS = 2_000
-"""For the answer of a peer that goes by a newer cluster map."""
+"""The timeout for fetching a newer cluster map from a peer."""
 READS_US = 10_000
-"""About how long the reads of one loop turn may take, storage and encoding (rule 37)."""
+"""The time budget for reads in one loop iteration, including storage and encoding (rule 37)."""
 ANSWERS_US = 20_000
-"""The same for answers to what was committed: 64 MiB of small appends may be committed at once."""
-AGAIN_US = 5_000
-"""The same for requests that are routed anew."""
+"""The time budget for responses to appends. 64 MiB of small appends can commit at once."""
+RETRIES_US = 5_000
+"""The time budget for retries."""
 
 
 class PeerNetwork(Links, Peers, Protocol):
-    """The part of `PeerLinks` that a member sends on."""
+    """The part of `PeerLinks` that a `ServingNode` sends on."""
 
 
 class Clocks(NamedTuple):
-    """What a member takes the time from."""
+    """The node's two clocks."""
 
     steady: Callable[[], int]
     """Microseconds of CLOCK_BOOTTIME."""
@@ -80,14 +80,14 @@ class Clocks(NamedTuple):
 
 
 class MapStore(NamedTuple):
-    """What a node durably knows of the cluster that it belongs to, and whom to tell of changes."""
+    """Access to the node's durable cluster map, and the callbacks for changes to it."""
 
     map: Callable[[], ClusterMap]
-    """The newest version that it has seen."""
+    """Returns the newest version that the node has seen."""
     remember: Callable[[ClusterMap], None]
-    """Write a newer map down, and have the links go by it."""
+    """Stores a newer map, and applies it to the peer links."""
     left: Callable[[str], None]
-    """This node is no member any more, for that reason."""
+    """Called with the reason when this node is no longer a member."""
     look: Callable[[Pages, int], None] = lambda pages, commit: None
     """Called regularly, with the commit index of the cluster map's partition."""
     locate: Callable[[MapMember], Endpoint] = Endpoint.of
@@ -95,7 +95,7 @@ class MapStore(NamedTuple):
 
 
 class ReplicaContext(NamedTuple):
-    """What a member stands on."""
+    """The dependencies of a `ServingNode`."""
 
     settings: Settings
     node_id: str
@@ -104,44 +104,44 @@ class ReplicaContext(NamedTuple):
     map_store: MapStore
     queue: LockFreeEventQueue[RequestContext]
     describe: Callable[[], dict[str, Any]]
-    """What `GET /v1/cluster` shows."""
+    """Builds the response to `GET /v1/cluster`."""
     instruments: Instruments
     log: FilteringBoundLogger
     loop: asyncio.AbstractEventLoop
     clocks: Clocks
     seed: int
-    """For the core's randomised timeouts."""
+    """The seed for the core's randomized timeouts."""
     are_shared: Callable[[], bool] = lambda: False
-    """Whether several users ask."""
+    """Whether several users are active."""
     tag_bytes_of: Callable[[str], int | None] = lambda user: None
     """How many bytes a user may store under one tag."""
 
     def turns(self, budget_us: int) -> TimeSlices:
-        """A budget for each turn of the loop."""
+        """A new time budget for each loop iteration."""
         return TimeSlices(self.loop.call_soon, self.clocks.steady, budget_us, self.are_shared)
 
 
-def build_member(ground: ReplicaContext) -> ServingNode:
-    """A member, which has to be started."""
-    settings, storage, clocks, log = ground.settings, ground.storage, ground.clocks, ground.log
-    map_store = ground.map_store
+def build_member(context: ReplicaContext) -> ServingNode:
+    """Build a `ServingNode`. The caller must start it."""
+    settings, storage, clocks, log = context.settings, context.storage, context.clocks, context.log
+    map_store = context.map_store
     present = map_store.map()
     copies = LocalReplicas(storage, present.partitions + 1)
     damage = DamagedPartitions(storage, sorted(copies.kept))
     if present.version == 0 and storage.get_meta(RESTORED):
         _start_history(storage, present, damage.states())
     states = damage.states()
-    core = _build_core(ground, present, copies.kept, states)
+    core = _build_core(context, present, copies.kept, states)
     cluster_clock = ClusterClock()
 
     def work(driver: Driver[ServingNode]) -> ServingNode:
         entries = RecentEntries(storage)
         pages = Pages(storage, entries, settings.limits)
-        service, batcher = _build_requests(ground, driver, entries, pages, cluster_clock)
+        service, batcher = _build_requests(context, driver, entries, pages, cluster_clock)
         disk = DiskWatch(storage, core, driver.yield_leadership, clocks.steady, log)
         clock = ClockWatch(cluster_clock, clocks.steady, clocks.wall, log)
         reconciler = Reconciler(
-            ground.node_id,
+            context.node_id,
             present,
             copies,
             storage,
@@ -150,7 +150,9 @@ def build_member(ground: ReplicaContext) -> ServingNode:
             damage,
             log,
             ahead=core.peer_ahead,
-            ask=lambda peer, question, reply: ground.network.request(peer, question, MAP_TIMEOUT_MS, reply),
+            ask=lambda peer, question, reply: context.network.request(
+                peer, question, MAP_TIMEOUT_MS, reply
+            ),
             remember=map_store.remember,
             left=map_store.left,
         )
@@ -159,8 +161,8 @@ def build_member(ground: ReplicaContext) -> ServingNode:
             reconciler,
             core,
             lambda: [node.id for node in core.registry.healthy_nodes()],
-            ground.node_id,
-            ground.loop,
+            context.node_id,
+            context.loop,
             log,
             highest_copy(state for partition, state in states.items() if partition != present.control),
             read_bytes_per_s=settings.storage.catch_up_bytes_per_s,
@@ -176,7 +178,7 @@ def build_member(ground: ReplicaContext) -> ServingNode:
             controller,
             log_ends=log_ends_of(states),
             promises_last=settings.durability == "fsync",
-            peers=PeerWatch(core, ground.network.renew, ground.instruments, log),
+            peers=PeerWatch(core, context.network.renew, context.instruments, log),
             rounds=Rounds(
                 (
                     disk.look,
@@ -186,7 +188,7 @@ def build_member(ground: ReplicaContext) -> ServingNode:
                     lambda: map_store.look(pages, driver.replica.commit_index(present.control)),
                 ),
                 settings.heartbeat_interval_ms / 1000,
-                ground.loop,
+                context.loop,
             ),
             scrub=Scrub(
                 storage,
@@ -194,29 +196,29 @@ def build_member(ground: ReplicaContext) -> ServingNode:
                 lambda partition: partition in core.groups,
                 driver.quarantine,
                 settings.storage.scrub_bytes_per_s,
-                call_later=ground.loop.call_later,
+                call_later=context.loop.call_later,
                 now_s=lambda: clocks.wall() / 1e6,
                 log=log,
             ),
-            news=LeadershipNews(log.info, ground.loop.call_later),
+            news=LeadershipNews(log.info, context.loop.call_later),
             cluster_clock=cluster_clock,
             clock=clocks.steady,
-            instruments=ground.instruments,
+            instruments=context.instruments,
             log=log,
         )
 
     driver = Driver(
         core,
         storage,
-        ground.network,
+        context.network,
         states,
-        loop=ground.loop,
+        loop=context.loop,
         clock=clocks.steady,
         suspicion_us=settings.suspicion_timeout_ms * 1000,
         work=work,
         sync_inline=storage.sync_is_short,
         wall_us=clocks.wall,
-        are_shared=ground.are_shared,
+        are_shared=context.are_shared,
     )
     return driver.work
 
@@ -231,17 +233,17 @@ def _start_history(storage: Storage, founding: ClusterMap, states: Mapping[int, 
 
 
 def _build_core(
-    ground: ReplicaContext,
+    context: ReplicaContext,
     present: ClusterMap,
     copies: Mapping[int, int],
     states: Mapping[int, PartitionState],
 ) -> MultiRaft:
-    settings = ground.settings
+    settings = context.settings
     return MultiRaft(
-        ground.node_id,
+        context.node_id,
         tuple(member.id for member in present.members),
         states,
-        ground.storage,
+        context.storage,
         config=ConsensusConfig(
             heartbeat_us=settings.heartbeat_interval_ms * 1000,
             suspicion_us=settings.suspicion_timeout_ms * 1000,
@@ -254,45 +256,45 @@ def _build_core(
         replicas=present.replicas,
         copies=copies,
         map_version=present.version,
-        incarnation=ground.storage.identity.incarnation,
-        seed=ground.seed,
-        now=ground.clocks.steady(),
+        incarnation=context.storage.identity.incarnation,
+        seed=context.seed,
+        now=context.clocks.steady(),
     )
 
 
 def _build_requests(
-    ground: ReplicaContext,
+    context: ReplicaContext,
     driver: Driver[ServingNode],
     entries: RecentEntries,
     pages: Pages,
     cluster_clock: ClusterClock,
 ) -> tuple[Service, Batcher]:
-    """The way of a request through this node: service, write path, reads."""
-    settings, instruments, clocks = ground.settings, ground.instruments, ground.clocks
-    faults = Faults(ground.log, instruments, clocks.steady)
+    """Build the request paths: routing, writes and reads."""
+    settings, instruments, clocks = context.settings, context.instruments, context.clocks
+    faults = Faults(context.log, instruments, clocks.steady)
     router = RequestRouter(
         driver.replica.registry,
-        ground.node_id,
+        context.node_id,
         leads=driver.is_leader,
         hosts=driver.hosts,
         hands_over=driver.is_handing_over,
     )
     parking = Parking(driver.leader_of, instruments, min(settings.limits.queue_capacity, PARKED_MAX))
-    forwarding = Forwarding(ground.network, router, instruments, clocks.steady, parking.retry)
+    forwarding = Forwarding(context.network, router, instruments, clocks.steady, parking.retry)
     batcher = Batcher(
         driver,
-        ground.storage,
+        context.storage,
         entries,
-        ground.queue,
+        context.queue,
         settings.limits,
         instruments,
         retry=parking.retry,
         now_us=clocks.steady,
         wall_us=lambda: cluster_clock.time(clocks.wall(), clocks.steady()),
-        turns=ground.turns(ANSWERS_US),
+        turns=context.turns(ANSWERS_US),
         on_fault=faults.met,
         control=settings.partitions,
-        tag_bytes_of=ground.tag_bytes_of,
+        tag_bytes_of=context.tag_bytes_of,
     )
     reads = Reads(
         driver,
@@ -301,9 +303,9 @@ def _build_requests(
         instruments,
         retry=parking.retry,
         now_us=clocks.steady,
-        turns=ground.turns(READS_US),
+        turns=context.turns(READS_US),
         on_fault=faults.met,
-        waiting_bytes_max=settings.limits.held_bytes_max // 4,  # the rest is for those who do not wait
+        waiting_bytes_max=settings.limits.held_bytes_max // 4,  # the rest is for other requests
     )
     service = Service(
         router,
@@ -311,12 +313,12 @@ def _build_requests(
         reads,
         forwarding,
         parking,
-        loop=ground.loop,
+        loop=context.loop,
         now_us=clocks.steady,
         partition_count=settings.partitions,
-        describe=ground.describe,
+        describe=context.describe,
         instruments=instruments,
-        turns=ground.turns(AGAIN_US),
+        turns=context.turns(RETRIES_US),
         under_way_max=max(settings.limits.queue_capacity, UNDER_WAY_MAX),
         held_bytes_max=settings.limits.held_bytes_max,
     )
@@ -324,5 +326,5 @@ def _build_requests(
 
 
 def log_ends_of(states: Mapping[int, PartitionState]) -> list[LogEnd]:
-    """How far logs went when they were opened."""
+    """Where the logs ended when they were opened."""
     return [LogEnd(p, state.hard.term, state.last_index) for p, state in states.items()]

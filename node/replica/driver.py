@@ -1,14 +1,13 @@
-"""Gives a replica its turns on the event loop, and has its outcomes acted on.
+"""Runs a `Replica` on the event loop, and passes its outcomes to the node.
 
-What happens is fed to the replica at once, and `schedule` asks for a *turn*: once in an iteration of the
-loop this node's own work is proposed (`Work.pump`), then orders are carried out one after another, and what
-came of each is acted on (`Work.act`) before the next. So everything that arrived together shares one write,
-one sync and one frame for each peer.
+Events are fed to the replica at once, and `schedule` requests a *turn*, which runs once per loop iteration.
+A turn proposes this node's queued work (`Work.pump`), and then carries out the core's `Ready` batches one
+by one, acting on each outcome (`Work.act`) before the next. So everything that arrived together shares one
+write, one sync and one frame per peer.
 
-A promise about ourselves is kept here (rule 31): whatever raises while facts are fed in, orders are carried
-out or outcomes are acted on, leaves a decision half done. So the driver stops for good *before* anybody is
-told (`Work.broken`, `Work.sync_failed`): no later turn can confirm what this one dropped. What can wait, as
-metrics can, comes behind the consequences.
+An exception in any of these steps leaves a decision half applied (rule 31). So the driver stops permanently
+*before* it reports the failure (`Work.broken`, `Work.sync_failed`), and no later turn can confirm what this
+one dropped. Work that can wait, such as metrics, comes last.
 """
 
 from __future__ import annotations
@@ -29,43 +28,42 @@ from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.model.log import PartitionState
 
 REST_ITERATIONS = 5
-"""Iterations of the loop for which the pump rests when it has left something. A read that came meanwhile
-needs so many from its socket to its answer, and would wait for another pump in each. An iteration without
-work costs two microseconds."""
+"""Loop iterations for which the pump pauses when it has left work in the queue. A read needs this many from
+its socket to its response, and would otherwise wait for a pump in each. An idle iteration costs 2 us."""
 REST_US = 500
-"""Where iterations are full of other work, the rest ends with the first one after so long."""
+"""If the iterations are busy, the pause ends with the first one after this long."""
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
 
 class Work(Protocol):
-    """What a node does in its turns, and with their outcomes."""
+    """The node's side of the driver: what it proposes, and what it does with the outcomes."""
 
     def pump(self) -> bool:
-        """Propose what waits. True if there is more than one turn should do."""
+        """Propose queued work. Returns True if work is left for another turn."""
 
     def act(self, outcome: Outcome) -> None:
-        """Orders were carried out: tell those who wait, then people and counters."""
+        """Act on an outcome: first notify waiting requests, then update logs and metrics."""
 
     def synced(self, took_us: int) -> None:
-        """The sync thread has synced once (for the metrics)."""
+        """Record the duration of a sync, for the metrics."""
 
     def stuck(self, error: DiskFull | None) -> None:
-        """The log cannot be written, told after each attempt; or (None) can again."""
+        """Called after each failed attempt to write the log, and with None once it can be written again."""
 
     def sync_failed(self, error: BaseException) -> None:
         """End the process at once (rule 16). May be called in the sync thread."""
 
     def broken(self, error: Exception) -> None:
-        """The core or the storage broke its own rules: end the process at once."""
+        """End the process at once, because the core or the storage has violated an invariant."""
 
 
 _W = TypeVar("_W", bound=Work)
 
 
 class Driver(Generic[_W]):
-    """See the module's page. `work` is what it works for."""
+    """Schedules one node's consensus work on the event loop. Its outcomes go to `work`."""
 
     def __init__(
         self,
@@ -82,17 +80,20 @@ class Driver(Generic[_W]):
         wall_us: Callable[[], int] = lambda: 0,
         are_shared: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`work` makes what this driver works for, which in turn asks it for turns. `sync_inline`: a sync
-        of this storage is as short as a write. `are_shared`: whether several users ask, so that a sync must
-        not wait for more of another's writes. The rest as for `Replica`."""
+        """`work` is a factory for the driver's `Work`, which needs the driver to request turns.
+
+        `sync_inline` means that a sync of this storage is as fast as a write. `are_shared` returns whether
+        several users are active, in which case a sync must not wait for more of one user's writes. The
+        other arguments are those of `Replica`.
+        """
         self._loop = loop
         self._clock = clock
         self._is_scheduled = False
         self._pump_rests = False
-        """The last pump has left something, and lets others go first: turns propose nothing."""
+        """Whether the pump is pausing to let other work run. Turns propose nothing meanwhile."""
         self._stopped = False
-        self._told: DiskFull | None = None
-        """What `Work.stuck` was told last."""
+        self._reported_stuck: DiskFull | None = None
+        """The last value passed to `Work.stuck`."""
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0
         self._sync_thread = (
@@ -131,31 +132,31 @@ class Driver(Generic[_W]):
         self.is_handing_over = self.replica.is_handing_over
         self.work = work(self)
 
-    # -- life
+    # -- lifecycle
 
     def start(self) -> None:
-        """Begin: the sync thread, the timer, the first turn."""
+        """Start the sync thread and schedule the first turn, which sets the timer."""
         if self._sync_thread is not None:
             self._sync_thread.start()
         self.schedule()
 
     def stop(self) -> None:
-        """End: no further turn, and the sync thread has finished. Storage may be closed after it."""
+        """Stop running turns, and wait for the sync thread. Storage may be closed afterwards."""
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
         if self._sync_thread is not None:
             self._sync_thread.stop()
 
-    # -- what happened (called by the transport)
+    # -- events from the transport
 
     def messages(self, peer: str, messages: list[Message]) -> None:
-        """Messages of a peer's data connection. Raises `ProtocolViolation`, which ends it."""
+        """Handle messages from a peer's data connection. Raises `ProtocolViolation`, which closes it."""
         if self._stopped:
             return
         try:
             self.replica.messages(peer, messages)
-        except ProtocolViolation:  # it broke no rule of ours: it is for the connection that brought it
+        except ProtocolViolation:  # the peer's fault: only its connection is closed
             self.schedule()
             raise
         except Exception as error:
@@ -166,16 +167,16 @@ class Driver(Generic[_W]):
             and type(messages[0]) in (ReadRound, ReadRoundReply)
             and not self._is_scheduled
         ):
-            self._turn()  # a read waits for just this, and there is nothing to share a write with
+            self._turn()  # a read is waiting for this, and there is no write to batch
         else:
             self.schedule()
 
     def beat(self, peer: str, beat: Beat) -> None:
-        """A peer's heartbeat. Raises `ProtocolViolation`, which ends its connection."""
+        """Handle a peer's heartbeat. Raises `ProtocolViolation`, which closes its connection."""
         self._feed(self.replica.beat, peer, beat)
 
     def connected(self, peer: str) -> None:
-        """Both our connections to the peer finished their handshakes."""
+        """Both of this node's connections to the peer have finished their handshakes."""
         self._feed(self.replica.connected, peer)
 
     def lost(self, peer: str) -> None:
@@ -186,10 +187,10 @@ class Driver(Generic[_W]):
         """The peer's address refuses connections."""
         self._feed(self.replica.refused, peer)
 
-    # -- what the node asks
+    # -- calls from the node
 
     def read(self, partition: int, context: object, min_index: int) -> None:
-        """Ask for a read barrier; the answer is among the `reads` of an outcome."""
+        """Request a read barrier. The result arrives in the `reads` of an outcome."""
         if self._stopped:
             return
         if self.replica.stuck is not None:
@@ -203,27 +204,27 @@ class Driver(Generic[_W]):
         self.schedule()
 
     def quarantine(self, partition: int, error: Corrupt) -> None:
-        """A reader met a damaged record of the partition: take no part in it from now on."""
+        """Stop serving a partition in which a reader found a corrupt record."""
         self._feed(self.replica.quarantine, partition, error.message)
 
     def adopt(self, newest: ClusterMap, renewed: Collection[str]) -> None:
-        """Go by a newer cluster map. `renewed`: members that come with another data directory."""
+        """Apply a newer cluster map. `renewed`: the members that have a new data directory."""
         self._feed(self.replica.adopt, newest, renewed)
 
     def host(self, state: PartitionState, copy: int) -> None:
-        """Begin to keep a partition, as this copy, with an empty log."""
+        """Start hosting a partition as replica number `copy`, with an empty log."""
         self._feed(self.replica.host, state, copy)
 
     def yield_leadership(self, yields: bool) -> None:
-        """Lead only where nobody else can (the disk is nearly full), or as placement says again."""
+        """With True, lead only where no other node can (the disk is nearly full). False undoes that."""
         self._feed(self.replica.yield_leadership, yields)
 
     def hand_over(self) -> bool:
-        """Leaving: move every leadership away. True when nothing is left to move."""
+        """Transfer every leadership, for shutdown. Returns True when none is left to transfer."""
         return self._stopped or bool(self._feed(self.replica.hand_over))
 
     def save_commits(self) -> None:
-        """Have storage know, when this returns, the commit index of everything acknowledged so far.
+        """Write the commit index of everything acknowledged so far to storage, before returning.
 
         Raises `DiskFull` if the log cannot be written now.
         """
@@ -232,20 +233,20 @@ class Driver(Generic[_W]):
         if self.replica.stuck is not None:
             raise DiskFull("the disk is full: the log cannot be written; nothing was done, try again later")
 
-    def _feed(self, fact: Callable[_P, _R], *args: _P.args, **kwargs: _P.kwargs) -> _R | None:
-        """Tell the replica something, and ask for a turn."""
+    def _feed(self, call: Callable[_P, _R], *args: _P.args, **kwargs: _P.kwargs) -> _R | None:
+        """Call the replica through `_guard`, and schedule a turn."""
         try:
-            return self._guard(fact, *args, **kwargs)
+            return self._guard(call, *args, **kwargs)
         finally:
             self.schedule()
 
-    def _guard(self, fact: Callable[_P, _R], *args: _P.args, **kwargs: _P.kwargs) -> _R | None:
-        """Tell the replica something; if that finds a rule broken, go no further. What a peer said against
-        the rules (`ProtocolViolation`) broke none of ours: it is for the connection that brought it."""
+    def _guard(self, call: Callable[_P, _R], *args: _P.args, **kwargs: _P.kwargs) -> _R | None:
+        """Call the replica, and stop the driver if it raises. A `ProtocolViolation` is the peer's fault, so
+        it only propagates to that peer's connection."""
         if self._stopped:
             return None
         try:
-            return fact(*args, **kwargs)
+            return call(*args, **kwargs)
         except ProtocolViolation:
             raise
         except Exception as error:
@@ -255,7 +256,7 @@ class Driver(Generic[_W]):
     # -- the turn
 
     def schedule(self) -> None:
-        """Ask for a turn in this iteration of the loop; many calls make one."""
+        """Request a turn. Several calls before it runs result in one turn."""
         if not self._is_scheduled:
             self._is_scheduled = True
             self._loop.call_soon(self._turn)
@@ -270,7 +271,7 @@ class Driver(Generic[_W]):
             self._sync_failed(failed.reason)
             raise
         except Exception as error:
-            # Orders were taken from the core and not carried out: nothing can be trusted any more.
+            # A `Ready` was taken from the core and not carried out, so the state cannot be trusted.
             self._break(error)
             raise
 
@@ -288,12 +289,12 @@ class Driver(Generic[_W]):
                 self._pump_rests = True
                 self._loop.call_soon(self._rest, REST_ITERATIONS, self._clock() + REST_US)
         self._arm(replica.next_deadline)
-        if replica.stuck is not self._told:
-            self._told = replica.stuck
-            self.work.stuck(self._told)
+        if replica.stuck is not self._reported_stuck:
+            self._reported_stuck = replica.stuck
+            self.work.stuck(self._reported_stuck)
 
     def _rest(self, iterations: int, until_us: int) -> None:
-        """Pump again after so many iterations of the loop, or at that time, whichever is first."""
+        """Resume the pump after `iterations` loop iterations or at `until_us`, whichever is first."""
         self._pump_rests = iterations > 1 and self._clock() < until_us
         if self._pump_rests:
             self._loop.call_soon(self._rest, iterations - 1, until_us)
@@ -301,7 +302,7 @@ class Driver(Generic[_W]):
             self.schedule()
 
     def _break(self, error: Exception) -> None:
-        if not self._stopped:  # a failed sync has been told already
+        if not self._stopped:  # a failed sync has already been reported
             self._stopped = True
             self.work.broken(error)
 
@@ -315,25 +316,24 @@ class Driver(Generic[_W]):
         self.work.synced(took_us)
 
     def _sync_failed(self, error: BaseException) -> None:
-        """In the sync thread, or in a turn: from now on this node says nothing, whatever becomes of the
-        rest."""
+        """Stop the driver first, so that this node sends nothing more. May run in the sync thread."""
         self._stopped = True
         self.work.sync_failed(error)
 
     # -- time
 
     def _arm(self, due: int) -> None:
-        """Have the timer ring at `due`; one that rings earlier anyway is left alone."""
+        """Set the timer for `due`, unless it is already set to fire earlier."""
         if self._timer is not None:
             if self._timer_due <= due:
                 return
             self._timer.cancel()
         self._timer_due = due
-        # uvloop rounds to milliseconds. What it rounds to none would ring again and again until it is due.
+        # uvloop rounds to milliseconds. A delay rounded to zero would fire repeatedly until it is due.
         delay_ms = max(0, ceil((due - self._clock()) / 1000))
-        self._timer = self._loop.call_later(delay_ms / 1000, self._ring)
+        self._timer = self._loop.call_later(delay_ms / 1000, self._on_timer)
 
-    def _ring(self) -> None:
+    def _on_timer(self) -> None:
         self._timer = None
         if not self._stopped:
             self._guard(self.replica.tick)

@@ -1,7 +1,6 @@
-"""How a process ends at once when going on would do harm.
+"""Ends the process at once when continuing would do harm.
 
-What it says on its way must not be able to stop it: a log line that cannot be written raised once, and the
-process that had to end lived on (rule 31).
+The exit must happen even if writing the last log line fails (rule 31).
 """
 
 from __future__ import annotations
@@ -15,23 +14,23 @@ from structlog.typing import FilteringBoundLogger
 from allsource.storage.model.errors import Corrupt, DiskFull, DiskRanFull, Unavailable
 
 EXIT_UNAVAILABLE = 69
-"""An address cannot be listened on, or the PostgreSQL server not be reached (EX_UNAVAILABLE)."""
+"""An address cannot be bound, or the PostgreSQL server is unreachable (EX_UNAVAILABLE)."""
 EXIT_BROKEN = 70
-"""The node found its own state wrong (EX_SOFTWARE)."""
+"""The node found its own state inconsistent (EX_SOFTWARE)."""
 EXIT_STORAGE = 73
 """The data directory cannot be used as it is (EX_CANTCREAT)."""
 EXIT_SYNC_FAILED = 74
 """A sync failed (EX_IOERR)."""
 EXIT_DAMAGED = 75
-"""The database met damage as it ran (EX_TEMPFAIL): the next start finds out where, and does without."""
+"""The database found corruption while running (EX_TEMPFAIL). The next start locates and isolates it."""
 EXIT_LEFT = 77
-"""The cluster has taken the node out (EX_NOPERM)."""
+"""The cluster has removed the node (EX_NOPERM)."""
 NOT_AGAIN = (EXIT_SYNC_FAILED, EXIT_LEFT)
-"""Statuses after which no program should start the node again: a person is needed first."""
+"""Statuses after which a supervisor must not restart the node, because an operator has to act first."""
 
 
 def end_process(status: int, say: Callable[[], object]) -> None:
-    """End with this status, whatever becomes of `say`. Does not return (except in tests)."""
+    """Call `say`, and exit with `status` even if it raises. Does not return, except in tests."""
     try:
         with suppress(Exception):
             say()
@@ -40,29 +39,28 @@ def end_process(status: int, say: Callable[[], object]) -> None:
 
 
 def end_for_failed_sync(log: FilteringBoundLogger, error: BaseException) -> None:
-    """A failed sync is never tried again (rule 16)."""
-    if not _ends_for_want(log, error):
+    """Exit after a failed sync, which is never retried (rule 16)."""
+    if not _exit_if_resource_failed(log, error):
         end_process(
             EXIT_SYNC_FAILED,
             lambda: log.critical(
-                "the disk failed to sync; this process ends at once, since nothing it holds can be trusted "
-                "to be stored. Check the disk, then start the node again",
+                "the disk failed to sync; exiting, because recent writes may not be stored. Check the "
+                "disk, then start the node again",
                 error=repr(error),
             ),
         )
 
 
 def end_for_broken_state(log: FilteringBoundLogger, error: Exception) -> None:
-    """An assertion of ours failed, or the storage did."""
-    if _ends_for_want(log, error):
+    """Exit after a failed assertion or a storage failure."""
+    if _exit_if_resource_failed(log, error):
         return
     if isinstance(error, Corrupt):
         end_process(
             EXIT_DAMAGED,
             lambda: log.critical(
-                "this node ends at once: its database met damage and takes no write any more. Start it "
-                "again: it then looks through all that it stores, and goes on without the partitions that "
-                "are damaged",
+                "the database found damage and accepts no more writes; exiting. Start the node again: it "
+                "will check its data, and continue without the damaged partitions",
                 found=error.message,
             ),
         )
@@ -70,27 +68,25 @@ def end_for_broken_state(log: FilteringBoundLogger, error: Exception) -> None:
         end_process(
             EXIT_BROKEN,
             lambda: log.critical(
-                "this node found its own state wrong and ends at once, before it does harm; `allsource "
-                "verify` checks its data, and the others go on without it",
+                "this node's state is inconsistent; exiting to prevent harm. Check its data with "
+                "`allsource verify`. The other nodes continue without it",
                 exc_info=error,
             ),
         )
 
 
-def _ends_for_want(log: FilteringBoundLogger, error: BaseException) -> bool:
-    """End for want of room, or of the PostgreSQL server, if that is what failed. What the storage had begun
-    to write is there or is not, and the next start finds out."""
+def _exit_if_resource_failed(log: FilteringBoundLogger, error: BaseException) -> bool:
+    """Exit if the error is a full disk or an unreachable PostgreSQL server, and otherwise return False. The
+    next start finds out whether the interrupted write was stored."""
     if isinstance(error, DiskRanFull | DiskFull):
         why = error.message
-        end_process(
-            EXIT_STORAGE, lambda: log.critical("this node ends at once: its disk ran full", reason=why)
-        )
+        end_process(EXIT_STORAGE, lambda: log.critical("the disk ran full; exiting", reason=why))
     elif type(error) is Unavailable or isinstance(error.__cause__, Unavailable):
         end_process(
             EXIT_UNAVAILABLE,
             lambda: log.critical(
-                "this node ends at once: its PostgreSQL server does not answer, or was restarted. Start "
-                "the node again: it goes on when the server does",
+                "the PostgreSQL server does not answer, or was restarted; exiting. Start the node again "
+                "once the server is available",
                 reason=str(error),
             ),
         )

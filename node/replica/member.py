@@ -1,7 +1,7 @@
-"""A member: a node that takes part. It acts on what its replica's turns bring.
+"""`ServingNode`: a node that has joined its cluster, and acts on the outcomes of consensus.
 
-What comes of a turn reaches the paths that wait for it first, then the disk's memory of damage, then the
-metrics and the log (rule 31). `assembly` builds a member from its parts.
+Each outcome goes first to the requests that wait for it, then to the durable record of corrupt replicas,
+and last to the metrics and the log (rule 31). `assembly` builds the object.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _LEAVING_STEP_S = 0.005
 
 
 class ServingNode:
-    """See the module's page. It is its driver's `Work`."""
+    """Connects the driver, the request paths and the background tasks. It is the driver's `Work`."""
 
     def __init__(
         self,
@@ -58,8 +58,8 @@ class ServingNode:
         instruments: Instruments,
         log: FilteringBoundLogger,
     ) -> None:
-        """`log_ends`: how far the logs went, durably, when they were opened. `promises_last`: what was
-        acknowledged survives a power cut (`durability: fsync`). `clock`: microseconds of CLOCK_BOOTTIME."""
+        """`log_ends`: where the durable logs ended when they were opened. `promises_last`: acknowledged
+        writes survive a power cut (`durability: fsync`). `clock`: microseconds of CLOCK_BOOTTIME."""
         self.driver = driver
         self.replica = driver.replica
         self.core = driver.replica.core
@@ -80,7 +80,7 @@ class ServingNode:
         self._instruments = instruments
         self._log = log
         self._stuck = LogBackoff(clock)
-        self._told_stuck = False
+        self._logged_stuck = False
         self._led: set[int] = set()
         self.submit = service.submit
         self.eased = service.eased
@@ -89,10 +89,10 @@ class ServingNode:
         self.pump = batcher.pump
         self.synced = instruments.synced
 
-    # -- life
+    # -- lifecycle
 
     def start(self) -> None:
-        """Take part from now on."""
+        """Start serving."""
         for partition, reason in self.damage.found.items():
             self._log.error("a partition is damaged: " + ADVICE, partition=partition, found=reason)
         self.driver.start()
@@ -100,12 +100,12 @@ class ServingNode:
         self.scrub.start()
 
     async def leave(self, timeout_s: float) -> None:
-        """Stop taking requests, finish those that were taken, and give every leadership away; all of
-        it within `timeout_s`, as far as it can be done."""
+        """Reject new requests, finish those in flight, and transfer every leadership, as far as that is
+        possible within `timeout_s`."""
         self.service.close_intake()
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
-        # Looking now and then costs less than every answer telling us: this happens once.
+        # This happens once, so polling is cheaper than a notification from every response.
         while self.batcher.under_way() and loop.time() < end - timeout_s / 2:  # noqa: ASYNC110
             await asyncio.sleep(_LEAVING_STEP_S)
         while loop.time() < end:
@@ -114,7 +114,7 @@ class ServingNode:
             await asyncio.sleep(_LEAVING_STEP_S)
 
     def stop(self) -> None:
-        """The end: answer what is left, and let the sync thread finish."""
+        """Fail the remaining requests, stop the background tasks, and wait for the sync thread."""
         self._rounds.stop()
         self.scrub.stop()
         self.controller.stop()
@@ -122,22 +122,22 @@ class ServingNode:
         self.driver.stop()
         self._news.tell()
 
-    # -- what handshakes rest on
+    # -- data for handshakes
 
     def log_ends(self) -> Sequence[LogEnd]:
-        """How far the logs went, durably, when they were opened."""
+        """Where the durable logs ended when they were opened."""
         return self._log_ends
 
     def acknowledged_by(self, peer: str) -> Sequence[LogEnd]:
-        """What a peer's replica may not have lost. With `durability: os` a power cut may shorten a log,
-        with the operator's consent: nothing is held against it."""
+        """What the peer has acknowledged, and so must still have. Empty with `durability: os`, where the
+        operator has accepted that a power cut can shorten a log."""
         ends = self.core.acknowledged_by(peer) if self._promises_last else ()
         return [LogEnd(end.partition, end.term, end.last_index) for end in ends]
 
-    # -- from the transport (consensus messages go to the driver at once)
+    # -- events from the transport (consensus messages go directly to the driver)
 
     def beat(self, peer: str, beat: Beat) -> None:
-        """A peer's heartbeat."""
+        """Handle a peer's heartbeat."""
         self.driver.beat(peer, beat)
         if beat.wall_us:
             self._cluster_clock.heard(peer, beat.wall_us, self._clock())
@@ -145,7 +145,7 @@ class ServingNode:
         self._peers.look()
 
     def connected(self, peer: str, incarnation: int) -> None:
-        """The peer is reached."""
+        """The connections to the peer are established."""
         self.core.registry.record_incarnation(peer, incarnation)
         self.driver.connected(peer)
         self._peers.look()
@@ -163,7 +163,7 @@ class ServingNode:
     # -- from the driver (`driver.Work`)
 
     def act(self, outcome: Outcome) -> None:
-        """First whoever waits, then what must be remembered, then counters and the log (rule 31)."""
+        """Notify waiting requests, then update durable state, then the metrics and the log (rule 31)."""
         changes, committed = outcome.changes, outcome.committed
         damaged, released = outcome.damaged, outcome.released
         service = self.service
@@ -185,8 +185,8 @@ class ServingNode:
             if partition == self.reconciler.map.control:
                 self.reconciler.committed(commit)
         for change in changes:
-            if change.partition != self.reconciler.map.control:  # people count those of their events
-                self._tell_leadership(change)
+            if change.partition != self.reconciler.map.control:  # only data partitions are reported
+                self._report_leadership(change)
         if outcome.beats:
             self._instruments.beats_sent(outcome.beats)
             self._peers.look()
@@ -194,12 +194,12 @@ class ServingNode:
             self._instruments.synced(outcome.sync_us)
 
     def _remember_damage(self, partition: int, reason: str) -> None:
-        with suppress(DiskFull):  # then the next start has to find it again
+        with suppress(DiskFull):  # the next start then has to find the corruption again
             self.damage.add(partition, reason)
         self._instruments.failed()
         self._log.error("a partition is damaged: " + ADVICE, partition=partition, found=reason)
 
-    def _tell_leadership(self, change: RoleChange) -> None:
+    def _report_leadership(self, change: RoleChange) -> None:
         if change.role == Role.LEADER:
             self._led.add(change.partition)
             self._instruments.leadership("gained")
@@ -212,20 +212,20 @@ class ServingNode:
             self._log.debug("follows", partition=change.partition, term=change.term, leader=change.leader)
 
     def stuck(self, error: DiskFull | None) -> None:
-        """The disk is full, or no longer."""
+        """Log that the disk is full, or (None) that it no longer is."""
         if error is None:
-            if self._told_stuck:
-                self._told_stuck = False
-                self._log.info("the log is written again")
+            if self._logged_stuck:
+                self._logged_stuck = False
+                self._log.info("the log can be written again")
         elif self._stuck.holds():
-            self._told_stuck = True
+            self._logged_stuck = True
             self._instruments.failed()
-            self._log.error("the log cannot be written; this node waits for room", reason=error.message)
+            self._log.error("the log cannot be written; waiting for free disk space", reason=error.message)
 
     def sync_failed(self, error: BaseException) -> None:
-        """RULES.md rule 16: a failed sync is never retried."""
+        """Exit, because a failed sync is never retried (RULES.md rule 16)."""
         end_for_failed_sync(self._log, error)
 
     def broken(self, error: Exception) -> None:
-        """An assertion of ours failed, or the storage did: go no further."""
+        """Exit after a failed assertion or a storage failure."""
         end_for_broken_state(self._log, error)

@@ -1,4 +1,4 @@
-"""What a member looks at now and then, and what it does about it: its peers, its disk, its clock."""
+"""Periodic checks of a node's peers, disk and clock, and the reactions to them."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from allsource.node.observe.log_backoff import LogBackoff
 from allsource.storage.interface import Refusal
 from allsource.storage.model.errors import DiskFull
 
-_ROOM_US = 10_000_000
-"""How long a disk that was nearly full must have had room until its node leads again: leaderships should
-not follow every file that comes and goes."""
+_RESUME_AFTER_US = 10_000_000
+"""How long a disk that was nearly full must have free space before its node leads again. This keeps
+leadership from flapping as files come and go."""
 
 
 class PeerWatch:
-    """Tells when the failure detector's word about a peer changes, and has silent peers dialled afresh."""
+    """Logs changes in the failure detector's state for each peer, and reconnects to peers that are down."""
 
     def __init__(
         self,
@@ -32,7 +32,7 @@ class PeerWatch:
         instruments: Instruments,
         log: FilteringBoundLogger,
     ) -> None:
-        """`renew` dials a peer afresh; of no effect on what is being dialled anyway."""
+        """`renew` reconnects to a peer. It does nothing if a connection attempt is in progress."""
         self._core = core
         self._renew = renew
         self._instruments = instruments
@@ -40,7 +40,7 @@ class PeerWatch:
         self._states: dict[str, str] = {}
 
     def look(self) -> None:
-        """Compare with what was found last."""
+        """Report the peers whose state has changed since the last check."""
         core = self._core
         for node in core.registry.all_nodes():
             if node.id == core.node_id:
@@ -55,25 +55,25 @@ class PeerWatch:
         if state == DOWN:
             self._renew(peer)
         if before is None and state == SUSPECT:
-            return  # it was never heard of yet: no news
+            return  # the initial state is not worth a log line
         if before is not None and state != UP:
             self._instruments.suspected(state)
         say = self._log.info if state == UP else self._log.warning
         say("peer is " + state, peer=peer)
 
 
-class Pressed(Protocol):
-    """The part of `Storage` that knows how much room there is."""
+class Store(Protocol):
+    """The part of `Storage` that reports disk pressure."""
 
     def pressure(self) -> Refusal | None: ...
 
 
 class DiskWatch:
-    """Has others lead while appends are refused here for want of room (rule 24)."""
+    """Moves leadership to other nodes while this node rejects appends for lack of disk space (rule 24)."""
 
     def __init__(
         self,
-        storage: Pressed,
+        storage: Store,
         core: MultiRaft,
         yield_leadership: Callable[[bool], None],
         clock: Callable[[], int],
@@ -85,10 +85,10 @@ class DiskWatch:
         self._clock = clock
         self._log = log
         self.full_at = 0
-        """When it was last found nearly full."""
+        """When the disk was last found nearly full."""
 
     def look(self) -> None:
-        """See whether there is room."""
+        """Check the free space, and yield or resume leadership."""
         refusal, now = self._storage.pressure(), self._clock()
         readiness = self._core.registry.readiness(self._core.node_id)
         if readiness is Readiness.LEAVES:
@@ -99,16 +99,16 @@ class DiskWatch:
             if not yields:
                 self._yield_leadership(True)
                 self._log.warning(
-                    "leads no partition that another node can lead, until there is room",
+                    "the disk is nearly full; transferring leadership to other nodes until space is freed",
                     reason=refusal.reason,
                 )
-        elif yields and now - self.full_at >= _ROOM_US:
+        elif yields and now - self.full_at >= _RESUME_AFTER_US:
             self._yield_leadership(False)
-            self._log.info("there is room again: leads as before")
+            self._log.info("the disk has free space again; resuming leadership")
 
 
 class ClockWatch:
-    """Tells people when this node's clock is not the cluster's."""
+    """Warns when this node's wall clock differs from the cluster's."""
 
     def __init__(
         self,
@@ -124,19 +124,19 @@ class ClockWatch:
         self._differs = LogBackoff(clock)
 
     def look(self) -> None:
-        """Compare the two."""
+        """Compare the two clocks."""
         difference_us = self._cluster_clock.difference(self._wall_us(), self._clock())
         if abs(difference_us) > DIFFERENCE_MAX_US and self._differs.holds():
             self._log.warning(
-                "this node's clock is not the cluster's; set it right: events that it takes are dated by "
-                "the median of the nodes' clocks",
+                "this node's clock differs from the cluster's; correct it. Event timestamps use the median "
+                "of the nodes' clocks",
                 ahead_s=round(difference_us / 1e6, 1),
             )
 
 
 class Rounds:
-    """Looks every so often, until it is stopped. Not with the beats: a single node sends none, nor does a
-    node that cannot write."""
+    """Runs the checks on a timer. It does not use the heartbeats, because neither a single node nor a node
+    that cannot write sends any."""
 
     def __init__(
         self, looks: tuple[Callable[[], None], ...], every_s: float, loop: asyncio.AbstractEventLoop
@@ -147,14 +147,14 @@ class Rounds:
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
-        """Look now, and from now on."""
+        """Run the checks now, and then every `every_s`."""
         try:
             for look in self._looks:
                 look()
-        finally:  # a look that fails must not be the last
+        finally:  # a failed check must still schedule the next
             self._timer = self._loop.call_later(self._every_s, self.start)
 
     def stop(self) -> None:
-        """Look no more."""
+        """Stop the timer."""
         if self._timer is not None:
             self._timer.cancel()

@@ -1,11 +1,11 @@
-"""Which partitions of this node are damaged, remembered over its restarts.
+"""The durable record of which replicas on this node are corrupt.
 
-A record that fails its checksum makes the whole copy of its partition suspect: the node takes no part in
-that partition any more, and its peers serve it (RULES.md rule 17). A restart must not forget that, for
-the damage may lie where no start looks. So it is written down when it is found, until the node has begun a
-new copy (`keeping.controller`, `bootstrap.copies`). If it is started before that, the partition is verified in
-full, every record and every index; if all of it is whole (a cable or the memory was the cause, and is
-another one now), the node takes part in it again, as a replica that was away.
+One record that fails its checksum makes the intact replica suspect. The node stops serving that partition,
+and its peers serve it (RULES.md rule 17). The corruption may be in data that startup never reads, so it is
+recorded until the node has created a new replica (`reconcile.controller`, `reconcile.local_replicas`).
+
+If the node restarts before that, it verifies every record and index of the partition. If all are intact,
+for example because a bad cable or memory was replaced, the replica rejoins as if it had been offline.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from allsource.storage.model.log import PartitionState
 _DAMAGED = "damaged/"
 
 ADVICE = (
-    "this node takes no part in it and its peers serve it, until it has fetched a new copy from them,"
-    " which it does when all of them are up and whole; keep the node running, and find out whether its"
-    " disk is failing. Where there are only two copies, nobody serves it until you let the other one go on"
-    " alone: allsource unsafe-recover, for this partition, at its node. The damaged copy stays on the disk"
-    " until an intact one is known to exist; if it is the only copy, restore a backup"
+    "this node has stopped serving it, and its peers serve it. The node fetches a new replica once all"
+    " other replicas are up and intact. Keep the node running, and check whether its disk is failing."
+    " With only two replicas, the partition is unavailable until you run allsource unsafe-recover for it"
+    " on the other node. The damaged replica stays on the disk until an intact one is known to exist; if"
+    " it is the only replica, restore a backup"
 )
-"""What an operator should know; behind what was found."""
+"""Advice for the operator, logged together with the corruption."""
 
 
 class Store(Protocol):
-    """The part of `Storage` that this needs."""
+    """The part of `Storage` that this module needs."""
 
     def get_meta(self, key: str) -> bytes | None: ...
 
@@ -42,25 +42,27 @@ class Store(Protocol):
 
 @runtime_checkable
 class Suspect(Protocol):
-    """A storage that knows that something in it is damaged, and not always what; `RocksStorage` is one."""
+    """A storage that can know that it has a corrupt block without knowing its contents (`RocksStorage`)."""
 
     @property
     def is_suspect(self) -> bool: ...
 
     def mend(self, bytes_max: int) -> bool:
-        """Replace some of what has damaged blocks; False if nothing is left to do. Raises `Corrupt` with
-        the partition whose copy must go first, or `DiskFull`."""
+        """Do one step of repair. Returns False if nothing is left to do.
+
+        Raises `DiskFull`, or `Corrupt` with the partition whose replica must be dropped first.
+        """
 
     def check_indexes(self, partition: int, start: bytes, bytes_max: int) -> tuple[int, bytes]:
-        """Read some of a partition's index rows; the bytes read and the next `start`, empty at the end.
-        After `Corrupt`, `mend` rebuilds that index."""
+        """Read some of a partition's index rows. Returns the bytes read and the next `start`, which is
+        empty at the end. After `Corrupt`, `mend` rebuilds that index."""
 
 
 class DamagedPartitions:
-    """See the module's page. `found` holds what was found, by partition."""
+    """This node's quarantined partitions. `found` describes the corruption, by partition."""
 
     def __init__(self, store: Store, partitions: Sequence[int]) -> None:
-        """`partitions`: those that this node keeps."""
+        """`partitions`: those that this node hosts."""
         self._store = store
         self._partitions = partitions
         self.found: dict[int, str] = {}
@@ -69,7 +71,7 @@ class DamagedPartitions:
                 self.found[partition] = found
 
     def states(self) -> dict[int, PartitionState]:
-        """What consensus needs of the other partitions; those that cannot be loaded are damaged."""
+        """Load the consensus state of the intact partitions, and quarantine any that fail to load."""
         states: dict[int, PartitionState] = {}
         for partition in self._partitions:
             if partition not in self.found:
@@ -80,25 +82,25 @@ class DamagedPartitions:
         return states
 
     def add(self, partition: int, reason: str) -> None:
-        """Remember it, durably."""
+        """Record a corrupt partition durably."""
         self.found[partition] = reason
         self._store.put_meta({_key(partition): reason.encode()})
 
     def mended(self, partition: int) -> None:
-        """A new copy has begun in the place of the damaged one (`bootstrap.copies` has written it down)."""
+        """Forget a corrupt replica that was replaced. `LocalReplicas` has cleared the durable record."""
         self.found.pop(partition, None)
 
     def verify_again(self) -> list[int]:
-        """Look whether the partitions are damaged still; those that are whole now, which are forgotten."""
-        whole = [p for p in self.found if next(iter(self._store.verify(p)), None) is None]
-        for partition in whole:
+        """Verify the quarantined partitions. Release those that are now intact, and return them."""
+        intact = [p for p in self.found if next(iter(self._store.verify(p)), None) is None]
+        for partition in intact:
             del self.found[partition]
             self._store.put_meta({_key(partition): b""})
-        return whole
+        return intact
 
 
 def remembered(store: Store, partition: int) -> str:
-    """What was found in a partition, empty if nothing was."""
+    """The recorded corruption of a partition, or an empty string."""
     return (store.get_meta(_key(partition)) or b"").decode()
 
 

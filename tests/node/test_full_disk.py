@@ -31,7 +31,7 @@ FULL = Refusal(DiskFull, "12 MiB free of 256 MiB wanted")
 
 @pytest.fixture(autouse=True)
 def leads_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "_ROOM_US", 0)
+    monkeypatch.setattr(watch, "_RESUME_AFTER_US", 0)
 
 
 def press(cluster: Cluster, refusal: Refusal | None, *nodes: str) -> None:
@@ -70,7 +70,7 @@ async def test_its_partitions_take_appends_elsewhere_and_come_home() -> None:
 async def test_it_follows_neither_a_slow_disk_nor_every_moment_of_room(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(watch, "_ROOM_US", 60_000_000)
+    monkeypatch.setattr(watch, "_RESUME_AFTER_US", 60_000_000)
     async with Cluster(3) as cluster:
         press(cluster, Refusal(Overloaded, "4 write buffers wait"), "n1")
         press(cluster, FULL, "n2")
@@ -96,7 +96,7 @@ async def test_a_single_node_says_it_too() -> None:
 
 async def test_a_log_that_cannot_be_written_is_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
     """The time that a node must have had room begins when it can write again, not with its last beat."""
-    monkeypatch.setattr(watch, "_ROOM_US", 60_000_000)
+    monkeypatch.setattr(watch, "_RESUME_AFTER_US", 60_000_000)
     async with Cluster(3) as cluster:
         press(cluster, FULL, "n2")
         await until(lambda: not led_by(cluster, "n2"), "n2 to lead nothing")
@@ -203,7 +203,7 @@ async def test_a_follower_without_room_is_patient_quiet_and_grows_nothing() -> N
         del cluster.storages[node].write
         await until(lambda: commits(cluster, node) == commits(cluster, leader_id), "catching up")
         await cluster.settled()
-        assert "the log is written again" in [one["event"] for one in heard.entries]
+        assert "the log can be written again" in [one["event"] for one in heard.entries]
 
 
 async def test_the_doors_of_a_leader_without_room_pass_on() -> None:

@@ -51,7 +51,7 @@ def _serve_everything(self: Reads, context: RequestContext, bound: int) -> None:
 
 
 def _keep_answers(self: Batcher, change: RoleChange) -> None:
-    lane = self._lanes.get(change.partition)
+    lane = self._backlogs.get(change.partition)
     if lane is not None:
         lane.view.forget()
     # ... and are matched by the index alone: each of the two would save the other (rule 32).

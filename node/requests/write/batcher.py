@@ -1,14 +1,13 @@
-"""The write path at the owner: queue, pump, and the groups that the pump proposes.
+"""The core of the write path: drains the append queue and proposes batches to Raft.
 
-Nothing here awaits one append at a time. Appends gather in the bounded `LockFreeEventQueue`; once per
-loop turn the pump drains it, decides about each append, and proposes what was decided for a partition as
-*one* entry, so that one entry, one write, one sync and one frame per peer carry them all. When the core
-says that a partition is committed up to an index, everything that waited for it is answered in one go
-(`answering`).
+Appends collect in the bounded `LockFreeEventQueue`. Once per loop iteration, `Batcher.pump` drains the
+queue, decides each append, and proposes a partition's accepted appends as *one* entry. They share one
+write, one sync and one frame per peer. When the entry commits, `responder` responds to all of them. No code
+awaits an individual append.
 
-A group (`lanes`) is proposed at the end of the pump; earlier if it is full, and as soon as an answer rests
-on one of its appends, because a read barrier must not ask for an index that does not exist. Until then
-nothing of it is in any log: what is given up with a group was surely not appended.
+A batch (`pending`) is proposed at the end of the pump. It is proposed earlier if it is full, or if a
+response depends on one of its appends, because a read barrier must not wait for an index that does not
+exist. Until then the batch is in no log, so the appends of a dropped batch were definitely not stored.
 """
 
 from __future__ import annotations
@@ -45,23 +44,24 @@ from allsource.storage.model.errors import (
 )
 
 PUMP_US = 10_000
-"""About how long one turn's pump may take. An append may cost 20 us or, with thousands of events, ten
-milliseconds; the beats must go out in between, and what is left in the queue is the back-pressure."""
+"""Approximate time limit of one pump. An append costs from 20 us to, with thousands of events, 10 ms, and
+heartbeats must go out in between. What stays in the queue provides backpressure."""
 SHARED_PUMP_US = 250
-"""The same while several users ask: some ten appends, or a large one. The next are cheaper in one turn, but
-others wait for its end."""
+"""The time limit while several users are active: about ten appends, or one large one. A longer pump is more
+efficient, but other users must wait for it to end."""
 CHECKED_APART_BYTES = 16 << 10
-"""An append of so many bytes is checked ahead then, in as many turns as it takes: that is half its work."""
+"""While several users are active, an append of this size is validated ahead of time, over several loop
+iterations. Validation is half of its cost."""
 PENDING_MAX = 2_048
 PENDING_US = 250_000
-"""Appends that may wait for a majority at once: so many, or what is committed in so long, whichever is
-more. The rest waits in the queue, where it can be refused definitely; what is proposed and not confirmed
-in time ends as unknown."""
+"""How many appends may wait for a quorum: `PENDING_MAX`, or as many as commit in `PENDING_US` if that is
+more. The rest stay in the queue, where they can still fail definitely. A proposed append that is not
+confirmed in time has an unknown outcome."""
 DRAIN_AT_ONCE = 16
 
 
 class Proposer(Confirmer, Protocol):
-    """What the write path asks of consensus; `Driver` has it."""
+    """What the write path needs from consensus. `Driver` implements it."""
 
     def is_leader(self, partition: int) -> bool: ...
 
@@ -87,9 +87,12 @@ class Store(Indexes, Protocol):
 
 
 class Batcher:
-    """See the module's page. `retry` is given tickets whose attempt here has ended without an answer;
-    `now_us` is the monotonic clock of the deadlines, `wall_us` the time that events are stamped with;
-    `turns` is the budget for giving answers; `entries` gives the entries that retries are answered from."""
+    """Decides appends and proposes them in batches.
+
+    `retry` receives requests whose attempt here ended without a response. `now_us` is the monotonic clock
+    for deadlines, and `wall_us` the clock for event timestamps. `turns` limits the time spent on responses.
+    `entries` supplies the stored entries from which duplicates are answered.
+    """
 
     def __init__(
         self,
@@ -108,13 +111,13 @@ class Batcher:
         control: int = -1,
         tag_bytes_of: Callable[[str], int | None] = lambda user: None,
     ) -> None:
-        """`control`: the partition of the store's own stream, to which only nodes append. `tag_bytes_of`:
-        how many bytes a user may store under one tag; None for any number."""
+        """`control` is the partition of the system streams, to which only nodes append. `tag_bytes_of`
+        returns how many bytes a user may store under one tag, or None for no limit."""
         self._control = control
         self._allows_reserved = limits.reserved_streams == "allow"
         self._tag_bytes_of = tag_bytes_of
         self._instruments = instruments
-        self._pace = ServiceRate()
+        self._rate = ServiceRate()
         self._now = 0
         self._timestamp_us = 0
         self._pressure: Refusal | None = None
@@ -127,83 +130,85 @@ class Batcher:
         self._now_us = now_us
         self._wall_us = wall_us
         self._turns = turns
-        self._answers = Responder(
-            core, entries, queue, self._pace, instruments, retry=retry, now_us=now_us, turns=turns
+        self._responder = Responder(
+            core, entries, queue, self._rate, instruments, retry=retry, now_us=now_us, turns=turns
         )
-        self._lanes: dict[int, PendingAppends] = {}
+        self._backlogs: dict[int, PendingAppends] = {}
         self._open: list[PendingAppends] = []
-        """Those with a group that was begun since the last turn, perhaps proposed already."""
+        """The partitions in which this pump opened a batch. Some may be proposed already."""
         self._touched: dict[int, LogView] = {}
         self._checking: tuple[RequestContext, Generator[None, None, list[CheckedEvents]]] | None = None
-        """The append of the queue that is checked in steps."""
+        """The queued append that is being validated in steps."""
         self._on_held: Callable[[int], None] | None = None
         """Set while appends are held."""
         self._held_bytes = 0
 
-    # -- in
+    # -- queueing and deciding
 
     def submit(self, context: RequestContext) -> None:
-        """Queue an append for the next turn's pump. Refused if the queue is full, or so long that it would
-        take more than half of the time that the append has."""
+        """Queue an append for the next pump. Rejects it if the queue is full, or if the queue delay would
+        use more than half of its remaining time."""
         if self._on_held is not None:
             self._on_held(self._slack_us(context))
-        if self._pace.per_us is not None:
-            wait_us = self._pace.wait_us(self._answers.unanswered())
+        if self._rate.per_us is not None:
+            wait_us = self._rate.wait_us(self._responder.unanswered())
             if 2 * wait_us > context.deadline_us - self._now_us():
-                self._answers.refuse(context, _too_late(context, wait_us))
+                self._responder.refuse(context, _too_late(context, wait_us))
                 return
         try:
             self._queue.try_push(context)
         except QueueFull as error:
-            self._answers.refuse(context, error)
+            self._responder.refuse(context, error)
         else:
             self._core.schedule()
 
     def pump(self) -> bool:
-        """Propose what the queue holds; storage has everything of earlier turns. True if more can be
-        proposed."""
+        """Decide and propose queued appends. Returns True if more can be proposed.
+
+        Storage must already hold everything that earlier calls proposed.
+        """
         if self._touched:
             for view in self._touched.values():
                 view.written()
             self._touched.clear()
         if self._queue.is_empty or self._on_held is not None:
             return False
-        room = self._room()
+        slots = self._free_slots()
         at_once, most_us, shared = DRAIN_AT_ONCE, PUMP_US, self._turns.are_shared()
         if shared:
             at_once, most_us = 1, SHARED_PUMP_US
-            if room > 0 and (large := self._large_next()) is not None:
+            if slots > 0 and (large := self._large_next()) is not None:
                 self._check_some(large)
                 return True
         self._checking = None
-        contexts = self._queue.drain(min(room, at_once)) if room > 0 else []
+        contexts = self._queue.drain(min(slots, at_once)) if slots > 0 else []
         if not contexts:
             return False
         self._pressure = self._store.pressure()
         self._timestamp_us = self._wall_us()
         self._now = self._now_us()
         end = self._now + most_us
-        drained, pending_before = 0, self._answers.pending_count
+        drained, pending_before = 0, self._responder.pending_count
         while contexts:
             drained += len(contexts)
             for context in contexts:
                 if context.reply is not None:
-                    self._take(context)
+                    self._decide(context)
             self._now = self._now_us()
-            room = self._room()
-            if self._now >= end or room <= 0 or (shared and self._large_next() is not None):
+            slots = self._free_slots()
+            if self._now >= end or slots <= 0 or (shared and self._large_next() is not None):
                 break
-            contexts = self._queue.drain(min(room, at_once))
-        for lane in self._open:
-            if lane.is_open:
-                self._propose(lane)
+            contexts = self._queue.drain(min(slots, at_once))
+        for backlog in self._open:
+            if backlog.is_open:
+                self._propose(backlog)
         self._open.clear()
-        proposed = self._answers.pending_count - pending_before
-        self._pace.served(drained - proposed, self._answers.unanswered(), self._now)
-        return room > 0 and len(self._queue) > 0
+        proposed = self._responder.pending_count - pending_before
+        self._rate.served(drained - proposed, self._responder.unanswered(), self._now)
+        return slots > 0 and len(self._queue) > 0
 
     def _large_next(self) -> RequestContext | None:
-        """The append that is next, if it is large, is decided here and was not checked yet."""
+        """The next append in the queue, if it is large, not yet validated, and for a partition led here."""
         context = self._queue.peek()
         if context is None or context.reply is None or context.checked is not None:
             return None
@@ -214,7 +219,7 @@ class Batcher:
         return context if self._core.is_leader(context.partition) else None
 
     def _check_some(self, context: RequestContext) -> None:
-        """Check as much of a large append as is enough for one turn."""
+        """Validate a large append for one time slice."""
         if self._checking is None or self._checking[0] is not context:
             request, own = context.request, self._allows_reserved or context.partition == self._control
             assert isinstance(request, AppendRequest)
@@ -229,17 +234,19 @@ class Batcher:
             self._refuse_unchecked(context, error)
 
     def _refuse_unchecked(self, context: RequestContext, error: Exception) -> None:
-        """Something is wrong with it, or the check has a bug: nothing was decided yet."""
-        self._answers.refuse(context, error if isinstance(error, InvalidRequest) else self._on_fault(error))
+        """Reject an append that is invalid, or whose validation hit a bug. Nothing was decided yet."""
+        self._responder.refuse(
+            context, error if isinstance(error, InvalidRequest) else self._on_fault(error)
+        )
 
-    def _room(self) -> int:
-        """How many more may be proposed. When none may, the next answers make room, and ask for a turn."""
-        per_us = self._pace.per_us
+    def _free_slots(self) -> int:
+        """How many more appends may be proposed. At zero, the next responses schedule another pump."""
+        per_us = self._rate.per_us
         most = PENDING_MAX if per_us is None else max(PENDING_MAX, int(PENDING_US * per_us))
-        return most - self._answers.pending_count
+        return most - self._responder.pending_count
 
-    def _take(self, context: RequestContext) -> None:
-        """Decide about an append, and do what was decided."""
+    def _decide(self, context: RequestContext) -> None:
+        """Decide an append, and act on the decision."""
         partition = context.partition
         core = self._core
         if not core.is_leader(partition):
@@ -247,14 +254,14 @@ class Batcher:
             return
         request = context.request
         assert isinstance(request, AppendRequest)
-        pending_us = self._pace.wait_us(self._answers.pending_count)
-        if pending_us and self._now + pending_us > context.deadline_us:  # it would end as unknown
-            self._answers.refuse(context, _too_late(context, pending_us))
+        pending_us = self._rate.wait_us(self._responder.pending_count)
+        if pending_us and self._now + pending_us > context.deadline_us:  # its outcome would be unknown
+            self._responder.refuse(context, _too_late(context, pending_us))
             return
-        lane = self._lanes.get(partition)
-        if lane is None:
-            lane = self._lanes[partition] = PendingAppends(
-                LogView(self._store, partition), self._answers.answer
+        backlog = self._backlogs.get(partition)
+        if backlog is None:
+            backlog = self._backlogs[partition] = PendingAppends(
+                LogView(self._store, partition), self._responder.answer
             )
         checked = context.checked
         try:
@@ -265,42 +272,42 @@ class Batcher:
             self._refuse_unchecked(context, error)
             return
         try:
-            decision = decide(request, checked, lane.view)
+            decision = decide(request, checked, backlog.view)
             if (
                 type(decision) is NewAppend
                 and context.user
                 and (bytes_max := self._tag_bytes_of(context.user)) is not None
             ):
-                decision = counted(decision, context.user, bytes_max, lane.view)
+                decision = counted(decision, context.user, bytes_max, backlog.view)
         except Corrupt as damage:
             core.quarantine(partition, damage)
             self._retry(context)
             return
         except AccessDenied as denied:
             self._instruments.limited(LIMIT)
-            self._answers.refuse(context, denied)
+            self._responder.refuse(context, denied)
             return
         if type(decision) is NewAppend:
-            self._join(lane, decision, context)
+            self._join(backlog, decision, context)
         elif isinstance(decision, Known):
-            if self._is_proposed(lane, decision.place.index):
-                self._answers.again(lane, decision.place, context)
+            if self._is_proposed(backlog, decision.place.index):
+                self._responder.again(backlog, decision.place, context)
             else:
                 self._retry(context)
         else:
             assert isinstance(decision, Unmet)
-            if self._is_proposed(lane, decision.index):
-                # What it rests on may never be committed, or this node may be deposed without knowing: a
-                # definite "no" needs the same proof as a linearizable read.
+            if self._is_proposed(backlog, decision.index):
+                # The state behind the rejection may never commit, or this node may have been deposed
+                # without knowing. A definite rejection needs the same proof as a linearizable read.
                 core.read(partition, _Rejection(self, context, decision.error), decision.index)
             else:
                 self._retry(context)
 
-    # -- holding (`node.cut`)
+    # -- holding appends for a consistent cut (`node.cut`)
 
     def hold(self, on_held: Callable[[int], None]) -> None:
-        """Leave appends in the queue until `release`. For each, `on_held` is told how many microseconds the
-        hold may still last; if none, it must call `release` at once."""
+        """Leave appends in the queue until `release`. For each append, `on_held` receives how many more
+        microseconds the hold may last. If that is not positive, it must call `release` at once."""
         self._on_held, self._held_bytes = on_held, 0
         oldest = self._queue.peek()
         if oldest is not None:
@@ -309,69 +316,69 @@ class Batcher:
     def release(self) -> None:
         """End the hold."""
         self._on_held = None
-        self._pace.served(0, 0, self._now_us())  # the hold must not count as slow service
+        self._rate.served(0, 0, self._now_us())  # the hold must not count as slow service
         self._core.schedule()
 
     def _slack_us(self, context: RequestContext) -> int:
-        """How long this append can be held, well before it or a later one would be refused."""
+        """How long this append can be held, with a wide margin before it or a later one is rejected."""
         self._held_bytes += context.size
         if 2 * len(self._queue) >= self._queue.capacity - 1:
             return 0
         if 4 * self._held_bytes >= self._limits.held_bytes_max:
             return 0
-        wait_us = self._pace.wait_us(self._answers.unanswered())
+        wait_us = self._rate.wait_us(self._responder.unanswered())
         return (context.deadline_us - self._now_us()) // 2 - 2 * wait_us
 
-    # -- groups
+    # -- batches
 
-    def _join(self, lane: PendingAppends, new: NewAppend, context: RequestContext) -> None:
-        """Put an append that was decided into its partition's group, if something may be appended now."""
+    def _join(self, backlog: PendingAppends, new: NewAppend, context: RequestContext) -> None:
+        """Add an accepted append to its partition's batch, if the partition can take appends now."""
         core, partition = self._core, context.partition
         size = size_in_record(new)
         refusal = None if self._pressure is None else _refusal_of(context, self._pressure)
-        if lane.is_open and not lane.has_room(size) and not self._propose(lane):
+        if backlog.is_open and not backlog.has_room(size) and not self._propose(backlog):
             self._retry(context)
         elif refusal is None and core.can_propose(partition) and core.quorum_is_up(partition):
-            if not lane.is_open:
-                lane.index = core.next_index(partition)
-                self._open.append(lane)
-            lane.join(new, context, size)
-            self._answers.pending_count += 1
+            if not backlog.is_open:
+                backlog.index = core.next_index(partition)
+                self._open.append(backlog)
+            backlog.join(new, context, size)
+            self._responder.pending_count += 1
         else:
-            self._put_off(context, refusal)
+            self._reject_or_retry(context, refusal)
 
-    def _is_proposed(self, lane: PendingAppends, index: int) -> bool:
-        """An answer rests on the entry at `index`: propose it, if it is the open group. False if that
-        cannot be done any more."""
-        return not lane.is_open or index < lane.index or self._propose(lane)
+    def _is_proposed(self, backlog: PendingAppends, index: int) -> bool:
+        """Make sure that the entry at `index` is proposed, because a response depends on it. Returns False
+        if it is the open batch and can no longer be proposed."""
+        return not backlog.is_open or index < backlog.index or self._propose(backlog)
 
-    def _propose(self, lane: PendingAppends) -> bool:
-        """Propose a lane's group. False if that cannot be done any more, because the partition was given up
-        or over since: nothing of it happened, and all of it is tried anew."""
-        core, partition = self._core, lane.view.partition
+    def _propose(self, backlog: PendingAppends) -> bool:
+        """Propose the open batch. Returns False if the partition was given up or handed over in the
+        meantime. Then nothing was written, and all its appends are retried."""
+        core, partition = self._core, backlog.view.partition
         if not core.can_propose(partition):
-            contexts = lane.drop(core.entry_term)
-            self._answers.pending_count -= len(contexts)
+            contexts = backlog.drop(core.entry_term)
+            self._responder.pending_count -= len(contexts)
             for context in contexts:
                 self._retry(context)
             return False
-        appends, contexts = lane.close()
+        appends, contexts = backlog.close()
         entry = core.propose(partition, appends, self._timestamp_us)
         for context in contexts:
             context.out = True
-        lane.pending.append(Proposed(entry, contexts))
-        self._touched[partition] = lane.view
+        backlog.pending.append(Proposed(entry, contexts))
+        self._touched[partition] = backlog.view
         return True
 
-    def _put_off(self, context: RequestContext, refusal: Refusal | None) -> None:
-        """Nothing may be appended now; say why, before a version is assigned (rules 21 and 24)."""
+    def _reject_or_retry(self, context: RequestContext, refusal: Refusal | None) -> None:
+        """Reject or retry an append that cannot be proposed, before it gets a version (rules 21 and 24)."""
         core, partition = self._core, context.partition
         error: AllsourceError
         if refusal is not None:
             error = refusal.as_error(partition)
         elif not core.quorum_is_up(partition):
             error = NoMajority(
-                f"partition {partition} has too few replicas up to commit anything; nothing happened",
+                f"partition {partition} has no quorum: too few replicas are up; nothing was written",
                 partition=partition,
             )
         elif core.is_handing_over(partition):
@@ -379,41 +386,41 @@ class Batcher:
             return
         else:
             error = Overloaded(
-                f"partition {partition} has too many bytes that wait for a majority; try again shortly",
+                f"partition {partition} has too much data waiting for a quorum; try again shortly",
                 partition=partition,
             )
-        self._answers.refuse(context, error)
+        self._responder.refuse(context, error)
 
-    # -- out
+    # -- outcomes
 
     def committed(self, partition: int, commit: int) -> None:
-        """Everything up to `commit` is committed."""
-        lane = self._lanes.get(partition)
-        if lane is not None:
-            self._answers.committed(lane, commit)
+        """Handle a partition's commit index advancing to `commit`."""
+        backlog = self._backlogs.get(partition)
+        if backlog is not None:
+            self._responder.committed(backlog, commit)
 
     def changed(self, change: RoleChange) -> None:
-        """A group's role, term or leader changed."""
-        lane = self._lanes.get(change.partition)
-        if lane is not None:
-            self._answers.changed(lane, change)
-            if not lane.pending:  # and nothing is remembered that storage would have to get
+        """Handle a change of a Raft group's role, term or leader."""
+        backlog = self._backlogs.get(change.partition)
+        if backlog is not None:
+            self._responder.changed(backlog, change)
+            if not backlog.pending:  # the view holds nothing that storage still lacks
                 self._touched.pop(change.partition, None)
 
     def under_way(self) -> int:
-        """How many appends are queued here, or wait for a majority."""
-        return len(self._queue) + sum(lane.under_way() for lane in self._lanes.values())
+        """How many appends are queued here or waiting for a quorum."""
+        return len(self._queue) + sum(backlog.under_way() for backlog in self._backlogs.values())
 
     def rejection_confirmed(self, context: RequestContext, error: AllsourceError, *, ok: bool) -> None:
-        """The read barrier of a failed expectation ended."""
+        """Handle the result of the read barrier for a failed expectation."""
         if ok:
-            self._answers.refuse(context, error)
+            self._responder.refuse(context, error)
         else:
             self._retry(context)
 
 
 def _refusal_of(context: RequestContext, pressure: Refusal) -> Refusal | None:
-    """The storage's refusal, unless the append may use the space that is held back (rule 24)."""
+    """The storage's refusal, unless the append may use the reserved disk space (rule 24)."""
     request = context.request
     assert isinstance(request, AppendRequest)
     return pressure if pressure.applies_to(request) else None
@@ -421,15 +428,15 @@ def _refusal_of(context: RequestContext, pressure: Refusal) -> Refusal | None:
 
 def _too_late(context: RequestContext, wait_us: int) -> QueueFull:
     return QueueFull(
-        f"those before it take about {wait_us // 1000} ms, which is too much of the time that this append "
-        "has; nothing was done, retry later or wait longer",
+        f"the queue delay of about {wait_us // 1000} ms would use too much of this append's timeout; "
+        "nothing was written, retry later or raise the timeout",
         partition=context.partition,
         wait_ms=wait_us // 1000,
     )
 
 
 class _Rejection:
-    """The ticket that a failed expectation takes through the read barrier (see `reads.Barrier`)."""
+    """A failed expectation that is waiting for its read barrier (see `reads.Barrier`)."""
 
     __slots__ = ("_batcher", "_context", "_error")
 
@@ -439,5 +446,5 @@ class _Rejection:
         self._error = error
 
     def confirmed(self, index: int, *, ok: bool) -> None:
-        """The core's answer; `index` does not matter here."""
+        """Receive the barrier's result. `index` is not used."""
         self._batcher.rejection_confirmed(self._context, self._error, ok=ok)

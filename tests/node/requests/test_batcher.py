@@ -437,7 +437,7 @@ def test_the_answers_of_one_great_commit_are_given_in_steps(
 
         return late
 
-    for proposed in desk.batcher._lanes[P].pending:
+    for proposed in desk.batcher._backlogs[P].pending:
         for context in proposed.unanswered():
             context.reply = told(context)
     desk.commit(len(desk.core.log))

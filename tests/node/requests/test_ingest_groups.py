@@ -304,7 +304,7 @@ def test_what_is_decided_when_the_partition_is_given_up_is_tried_elsewhere_and_n
     assert desk.core.log == []
     assert sorted(map(id, desk.retried)) == sorted(id(context) for context, _ in asked)
     assert not any(context.in_doubt or context.out for context, _ in asked)
-    assert desk.batcher.under_way() == desk.batcher._answers.pending_count == 0
+    assert desk.batcher.under_way() == desk.batcher._responder.pending_count == 0
 
 
 def test_a_group_that_was_given_up_leaves_nothing_behind_in_the_owners_mind() -> None:
