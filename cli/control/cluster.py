@@ -19,7 +19,7 @@ import yaml
 
 from allsource.cli.control.ports import LOOPBACK, free_ports
 from allsource.cli.control.processes import NodeProcess, kill_all, node_command, stop_all
-from allsource.cli.control.status import ClusterStatus
+from allsource.cli.control.status import ClusterStatus, founding_conflict
 from allsource.cli.web import web_of
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.placement import ReplicaSets
@@ -271,6 +271,8 @@ class ClusterProcess:
 
         async def condition() -> bool:
             pictures = await asyncio.gather(*[self.picture(node_id) for node_id in self.present])
+            if conflict := founding_conflict(pictures):
+                raise ClusterFault(conflict)
             owners = {picture.owners() if picture is not None else () for picture in pictures}
             preferred = [group[0] for group in self.replicas()]
             return len(owners) == 1 and all(map(self._is_placed, owners.pop(), preferred))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -151,6 +151,25 @@ def _partition(value: Mapping[str, Any]) -> PartitionStatus:
         value["commit_index"],
         value["last_position"],
         tuple(value.get("wanted", ())),
+    )
+
+
+def founding_conflict(pictures: Iterable[ClusterStatus | None], known: str = "") -> str:
+    """The error message if these nodes have several founding ids, or not the `known` one; else empty."""
+    nodes: dict[str, list[str]] = {known: []} if known else {}
+    for picture in pictures:
+        if picture is not None and picture.founding_id:
+            nodes.setdefault(picture.founding_id, []).append(picture.node)
+    if len(nodes) < 2:
+        return ""
+    found = "; ".join(
+        f"{', '.join(names) or 'the nodes that answered earlier'}: founding id {one}"
+        for one, names in nodes.items()
+    )
+    return (
+        f"nodes of different clusters answer ({found}). A wiped node may have founded a second cluster."
+        " Stop the nodes of the wrong cluster, then run `allsource cluster replace` for each"
+        " [wrong_cluster]"
     )
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import aiohttp
 
-from allsource.cli.control.status import ClusterStatus, together
+from allsource.cli.control.status import ClusterStatus, founding_conflict, together
 from allsource.cli.launch.lines import unlaunched
 from allsource.cli.launch.supervisor import Child, Display
 from allsource.cli.web import Web
@@ -27,12 +27,15 @@ _TIMEOUT = aiohttp.ClientTimeout(total=2)
 async def watch(children: Sequence[Child], display: Display, web: Web, config: Path) -> None:
     """Keep the children's states and pictures fresh until cancelled; tell when all are ready at last.
     `config`: the file that names them."""
-    begun, told = time.monotonic(), False
+    begun, told, reported = time.monotonic(), False, ""
     async with web.session(_TIMEOUT) as http:
         while True:
             await asyncio.gather(*[_look(child, http) for child in children])
             here = [child for child in children if not child.has_left]
-            if not told and here and all(child.serves for child in here):
+            conflict = founding_conflict(child.picture for child in here)
+            if conflict and conflict != reported:
+                display.advise(reported := conflict)
+            if not told and not conflict and here and all(child.serves for child in here):
                 told = True
                 display.ready(time.monotonic() - begun, _members(here))
                 if advice := unlaunched(children, config):

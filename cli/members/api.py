@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from http import HTTPStatus
 from types import TracebackType
 from typing import Any
@@ -12,7 +12,7 @@ from typing import Any
 import aiohttp
 import click
 
-from allsource.cli.control.status import ClusterStatus
+from allsource.cli.control.status import ClusterStatus, founding_conflict
 from allsource.cli.members.progress import listening
 from allsource.cli.targets import given_secret
 from allsource.cli.web import only_for, web_of
@@ -80,7 +80,9 @@ class ClusterApi:
                 found.append(ClusterStatus.read(json.loads(body)))
             except (ValueError, KeyError, TypeError):
                 continue
-        self.founding_id = _one_founding(found, self.founding_id)
+        if conflict := founding_conflict(found, self.founding_id):
+            raise click.ClickException(conflict)
+        self.founding_id = next((one.founding_id for one in found if one.founding_id), self.founding_id)
         return found
 
     async def change(self, name: str, wish: Mapping[str, Any]) -> ClusterMap:
@@ -129,26 +131,6 @@ class ClusterApi:
                 return said if answer.ok else None
         except (aiohttp.ClientError, TimeoutError, OSError):
             return None
-
-
-def _one_founding(pictures: Sequence[ClusterStatus], known: str) -> str:
-    """The founding id of these nodes. Raises a `ClickException` unless all have one id, and it is `known`
-    where that is given."""
-    nodes: dict[str, list[str]] = {known: []} if known else {}
-    for picture in pictures:
-        if picture.founding_id:
-            nodes.setdefault(picture.founding_id, []).append(picture.node)
-    if len(nodes) > 1:
-        found = "; ".join(
-            f"{', '.join(names) or 'the nodes that answered earlier'}: founding id {one}"
-            for one, names in nodes.items()
-        )
-        raise click.ClickException(
-            f"nodes of different clusters answer ({found}). A wiped node may have founded a second cluster."
-            " Stop the nodes of the wrong cluster, then run `allsource cluster replace` for each"
-            " [wrong_cluster]"
-        )
-    return next(iter(nodes), "")
 
 
 def _check_same(now: ClusterMap, settings: Settings) -> None:

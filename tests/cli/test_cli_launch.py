@@ -214,7 +214,7 @@ async def test_of_a_killed_child_the_signal_is_told_not_what_it_said_long_before
 
 
 @contextlib.asynccontextmanager
-async def answering(node: str, pid: int, asked: list[str]) -> AsyncIterator[str]:
+async def answering(node: str, pid: int, asked: list[str], founding_id: str = "") -> AsyncIterator[str]:
     """A node's HTTP door that says that it is ready; its address. `asked` grows with each answer."""
 
     async def ready(_: web.Request) -> web.Response:
@@ -223,6 +223,7 @@ async def answering(node: str, pid: int, asked: list[str]) -> AsyncIterator[str]
     async def cluster(_: web.Request) -> web.Response:
         asked.append(node)
         named = dict.fromkeys(("cluster", "storage", "durability", "durability_means"), "x")
+        named["founding_id"] = founding_id
         numbers = dict.fromkeys(("map_version", "stored_bytes"), 0)
         lists = dict.fromkeys(("partitions", "moves"), ())
         addresses = dict.fromkeys(("address", "http_address"), "127.0.0.1:1")
@@ -272,6 +273,24 @@ async def test_a_launch_is_ready_without_the_nodes_that_were_taken_out() -> None
         for task in (watching, running):
             task.cancel()
         await asyncio.gather(watching, running, return_exceptions=True)
+
+
+async def test_a_launch_of_two_clusters_is_reported_and_not_ready() -> None:
+    witness, one, other = Witness(), child(GOOD, "n1"), child(GOOD, "n2")
+    running = asyncio.create_task(Supervisor([one, other], witness, restart=True).run())
+    await until(lambda: one.is_up and other.is_up, TIMEOUT_S, "both to start")
+    asked: list[str] = []
+    async with (
+        answering("n1", one.node.pid, asked, "first") as one.http_url,
+        answering("n2", other.node.pid, asked, "second") as other.http_url,
+    ):
+        watching = asyncio.create_task(watch([one, other], witness, PLAIN, CONFIG))
+        await until(lambda: len(asked) > 4, TIMEOUT_S, "several answers")
+        for task in (watching, running):
+            task.cancel()
+        await asyncio.gather(watching, running, return_exceptions=True)
+    ((kind, advice),) = [seen for seen in witness.seen if seen[0] in ("ready", "advised")]
+    assert (kind, "wrong_cluster" in str(advice)) == ("advised", True)
 
 
 def test_plain_lines_name_the_node_and_what_to_try(capsys: pytest.CaptureFixture[str]) -> None:
