@@ -29,7 +29,7 @@ from allsource.cli.legacy_data_dir import refuse_to_begin_empty
 from allsource.cli.output import echo_json, echo_table, note, require_person, say, to_type
 from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.consensus.validation import MISSED_TERMS_MAX, SURPLUS
-from allsource.cluster.membership.changes import by_id
+from allsource.cluster.membership.changes import by_id, is_awaited
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM, MAP_TYPE, ClusterMap
 from allsource.cluster.membership.recovery import recovered, without_copy
 from allsource.cluster.membership.replica_names import copy_of, node_of, replica_name
@@ -127,7 +127,8 @@ def unsafe_recover(
     for line in _undecided(file, node_id, newest, gone, left, [*copies, *_numbers(chosen)]):
         say(line)
     say(f"start it: {to_type('node', file, '--id', node_id)}")
-    for line in _afterwards(file, node_id, chosen, gone, with_map=with_map):
+    awaited = {one.id for one in newest.members if is_awaited(one)}  # as after an earlier run with the map
+    for line in _afterwards(file, node_id, chosen, gone, may_return=with_map or awaited.issuperset(gone)):
         say(line)
     return 0
 
@@ -336,10 +337,11 @@ def _undecided(
 
 
 def _afterwards(
-    file: Path, node_id: str, chosen: Sequence[_Kept], gone: Sequence[str], *, with_map: bool
+    file: Path, node_id: str, chosen: Sequence[_Kept], gone: Sequence[str], *, may_return: bool
 ) -> Iterator[str]:
-    """How the recovered partitions get their other replicas back."""
-    if with_map and gone:
+    """How the recovered partitions get their other replicas back. `may_return`: the cluster map accepts
+    empty data directories for the nodes `gone`."""
+    if may_return and gone:
         yield f"{_listed(gone)} may come back with empty data directories, and fetch everything"
         return
     voted = {node_of(voter) for one in chosen for voter in one.voters}

@@ -268,6 +268,15 @@ def test_the_advice_names_the_former_voters_and_what_still_lacks_a_majority(
     assert f"no majority is left of partition {CONTROL}:" in capsys.readouterr().out
 
 
+def test_nodes_that_the_recovered_map_awaits_need_no_replace(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ["unsafe-recover", str(file), "--id", "n2", "--yes", "--lost", "n1,n3", "--partitions"]
+    assert run([*command, str(CONTROL)]) == 0
+    assert run([*command, "1"]) == 0
+    assert "cluster replace" not in capsys.readouterr().out
+
+
 def test_the_recovered_map_continues_one_that_the_node_knows_and_its_log_lacks(file: Path) -> None:
     heard = lose(acquainted(founding_map(load_settings(file)), {"n3": "the old disk of n3"}), "n3")
     storage = opened(file)
