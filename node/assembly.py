@@ -204,7 +204,20 @@ def build_node(
             if connection.hello is not None and connection.hello.role == CLIENT:
                 connection.close()
 
-    origins = Origins(bootstrap, identity, log, join=join_at, stop=stop, close_clients=close_clients)
+    def has_no_events() -> bool:
+        groups = part.member.core.groups if part.member is not None else {}
+        return all(p in groups and groups[p].log.next_position == 1 for p in range(settings.partitions))
+
+    origins = Origins(
+        bootstrap,
+        identity,
+        log,
+        join=join_at,
+        stop=stop,
+        close_clients=close_clients,
+        is_connected=lambda peer: links.reached_at(peer) is not None,
+        has_no_events=has_no_events,
+    )
     map_store = MapStore(
         lambda: bootstrap.map, remember=remember, left=left, look=origins.look, locate=book.locate
     )

@@ -349,12 +349,13 @@ def _read_peer(listed: list[Any]) -> PeerPart:
 
 def _read_origin(more: list[Any]) -> Origin | None:
     match more:
-        case [[str(founding_id), dict(terms), str(expects), list(members), *_], *_]:
+        case [[str(founding_id), dict(terms), str(expects), list(members), int(quorum), *_], *_]:
             return Origin(
                 _name(founding_id),
                 {_name(name): _text(value) for name, value in terms.items()},
                 _name(expects),
                 tuple(map(_text, members)),
+                quorum,
             )
     return None
 

@@ -27,10 +27,13 @@ class Origin(NamedTuple):
     """Of a dialler: the replica id that it knows for the node that it dialled. Empty if it knows none."""
     members: tuple[str, ...] = ()
     """Of a dialler that is a member: the HTTP addresses at which the dialled node can ask to join."""
+    quorum: int = 0
+    """Of a dialler that is a member: how many members it is connected to, itself included, if they are a
+    majority of its cluster. Otherwise 0."""
 
     def listed(self) -> list[Any]:
         """The origin as WELCOME and IDENTITY carry it."""
-        return [self.founding_id, dict(self.terms), self.expects, list(self.members)]
+        return [self.founding_id, dict(self.terms), self.expects, list(self.members), self.quorum]
 
 
 class OriginCheck(Protocol):

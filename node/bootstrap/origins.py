@@ -11,6 +11,10 @@ directory has been wiped (rule 10).
 * A node that has already founded a second cluster records that, and stops. Its directory may hold
   acknowledged events, so an operator decides which cluster counts.
 
+A forgotten node of an obsolete cluster says the same to the cluster that replaced it. So a cluster that is
+in use stops only for a connected majority of the other cluster that outnumbers all its own members. Two
+clusters can never both meet that condition.
+
 The founders also compare their terms here, before either side remembers the other. A founder that is
 refused for its terms can therefore return with a corrected file or a new directory.
 """
@@ -23,6 +27,7 @@ from typing import Protocol
 
 from structlog.typing import FilteringBoundLogger
 
+from allsource.cluster.membership.changes import is_awaited
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM
 from allsource.cluster.membership.founding import disagreement, founding_id
 from allsource.cluster.protocol.frames import ProtocolError
@@ -64,16 +69,23 @@ class Origins:
         join: Callable[[Sequence[str]], None],
         stop: Callable[[str], None],
         close_clients: Callable[[], None],
+        is_connected: Callable[[str], bool],
+        has_no_events: Callable[[], bool],
     ) -> None:
         """`join` asks to join the cluster, at these HTTP addresses too. `stop` stops the node, with a
-        reason. `close_clients` closes all client connections, so that clients repeat their handshake."""
+        reason. `close_clients` closes all client connections, so that clients repeat their handshake.
+        `is_connected`: to a peer. `has_no_events`: whether this node keeps all partitions, each empty."""
         self._bootstrap = bootstrap
         self._me = identity
         self._log = log
         self._join = join
         self._stop = stop
         self._close_clients = close_clients
+        self._is_connected = is_connected
+        self._has_no_events = has_no_events
         self._told_clients = bootstrap.founding_id
+        self._reported: set[str] = set()
+        """The founding ids of other clusters that the log has mentioned."""
 
     # -- what this node says
 
@@ -89,7 +101,15 @@ class Origins:
         if bootstrap.standing is JoinState.FORMING:
             return origin
         others = [one for one in bootstrap.map.members if one is not member]
-        return origin._replace(members=tuple(written_address(one.host, one.http_port) for one in others))
+        joined = self._joined()
+        connected = sum(one == self._me.node_id or self._is_connected(one) for one in joined)
+        return origin._replace(
+            members=tuple(written_address(one.host, one.http_port) for one in others),
+            quorum=connected if 2 * connected > len(joined) else 0,
+        )
+
+    def _joined(self) -> list[str]:
+        return [one.id for one in self._bootstrap.map.members if not is_awaited(one)]
 
     def welcome_client(self) -> str:
         """See `OriginCheck.welcome_client`. A wiped node would show a client a cluster of its own."""
@@ -121,7 +141,7 @@ class Origins:
             # If this cluster has its own directory for the dialler, the dialler is the one left over.
             known = bootstrap.map.member(node_id)
             if known is None or not known.replica_id:
-                self._conflict(f"node {node_id}", origin.founding_id)
+                self._conflict(f"node {node_id}", origin.founding_id, origin.quorum)
         self._check_same_founding(node_id, origin)
         if origin.expects:
             check_replica(me.node_id, me.replica_id, Start(origin.expects, 0, b""))
@@ -178,12 +198,15 @@ class Origins:
                 "`allsource cluster replace`",
             )
 
-    def _conflict(self, who: str, theirs: str) -> None:
-        """Another cluster has a member with this node's name and address."""
+    def _conflict(self, who: str, theirs: str, quorum: int = 0) -> None:
+        """Another cluster has a member with this node's name and address. `quorum`: see `Origin`."""
         bootstrap = self._bootstrap
         if bootstrap.conflict or bootstrap.ignores(theirs):
             return
         has_founded = bootstrap.standing is not JoinState.FORMING
+        if has_founded and quorum <= len(self._joined()) and not self._is_unused():
+            self._report(who, theirs)
+            return
         reason = _advice(self._me.node_id, who, theirs, has_founded=has_founded)
         try:
             bootstrap.record_conflict(theirs, reason)
@@ -195,6 +218,22 @@ class Origins:
             self._stop(reason)
         else:
             self._log.error("this node does not found a cluster", reason=reason)
+
+    def _is_unused(self) -> bool:
+        """Whether this cluster has neither stored an event nor changed its members since its founding."""
+        return self._bootstrap.map.version <= 1 and self._has_no_events()
+
+    def _report(self, who: str, theirs: str) -> None:
+        if theirs not in self._reported:
+            self._reported.add(theirs)
+            self._log.error(
+                "another cluster has a member with this node's id and address; this node keeps serving",
+                reason=f"{who} belongs to a cluster that was founded separately. If that cluster is "
+                "obsolete, stop its nodes. If this node's data directory was wiped, stop this node at "
+                f"once, move the directory away, and run `allsource cluster replace {self._me.node_id}` "
+                "with a file that names the other members",
+                other_founding_id=theirs,
+            )
 
     # -- the founding id
 

@@ -189,6 +189,57 @@ async def test_a_second_cluster_stops_when_a_member_of_the_first_returns(grown):
     assert not grown.refusals
 
 
+async def refused_as_another_cluster(site, dialler, *peers):
+    complaints = site.running[dialler].parts.part.complaints
+    await until(lambda: all("wrong_cluster" in complaints.get(peer, "") for peer in peers))
+
+
+async def test_a_cluster_with_events_is_stopped_by_a_quorum_and_not_by_one_node(grown):
+    await grown.stop("n2", "n3")
+    await grown.wipe("n1")
+    await grown.found("n1")
+    assert (await grown.http("n1", "/v1/streams/a/events", APPEND))[0] == 201
+    await grown.boot("n2")
+    await refused_as_another_cluster(grown, "n2", "n1")
+    assert not grown.refusals
+    await grown.stop("n1")
+    await grown.boot("n1")
+    await grown.boot("n3")
+    await until(lambda: grown.refusals)
+    assert grown.refusals.keys() == {"n1"}
+
+
+async def test_a_quorum_of_forgotten_nodes_does_not_stop_a_cluster_that_is_as_large(grown):
+    await grown.stop("n2", "n3")
+    await grown.wipe("n1")
+    await grown.found("n1", "n4")
+    assert (await grown.http("n1", "/v1/streams/a/events", APPEND))[0] == 201
+    await grown.stop("n1")
+    for node_id in ("n2", "n3"):
+        await grown.boot(node_id)
+    await grown.ready("n2", "n3")
+    await grown.boot("n1")
+    for node_id in ("n2", "n3"):
+        await refused_as_another_cluster(grown, node_id, "n1")
+    assert not grown.refusals
+
+
+async def test_a_wiped_founder_does_not_stop_the_real_cluster(grown):
+    """The real cluster waits for a replacement of n1, whose second cluster is told to add n2 and n3."""
+    await grown.wipe("n1")
+    await grown.ready("n2", "n3")
+    await grown.shows("n2", lambda view: view["nodes"][0]["state"] == "down")
+    await grown.member("n2").controller.change(lambda now: changes.replace(now, "n1", ["n2", "n3"]))
+    await grown.shows("n3", lambda view: view["nodes"][0]["membership"] == "joining")
+    await grown.stop()
+    await grown.found("n1")
+    wanted = changes.members_of(grown.file("n1", "n2", "n3"))
+    await grown.member("n1").controller.change(lambda now: changes.apply(now, wanted, 3))
+    await grown.boot("n2")
+    await refused_as_another_cluster(grown, "n1", "n2")
+    assert "n2" not in grown.refusals
+
+
 async def test_an_old_directory_does_not_stop_a_cluster_that_was_re_created(site, tmp_path):
     await site.found("n1", "n2", "n3")
     await site.stop()
