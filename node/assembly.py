@@ -199,9 +199,9 @@ def build_node(
             links.announced(hello.node_id, book.announce(hello.node_id, Endpoint(*hello.listens_at)))
         links.nudge(hello.node_id, again=again)
 
-    def close_clients() -> None:
+    def disconnect(peers_too: bool) -> None:
         for connection in server.connections:
-            if connection.hello is not None and connection.hello.role == CLIENT:
+            if connection.hello is not None and (peers_too or connection.hello.role == CLIENT):
                 connection.close()
 
     def has_no_events() -> bool:
@@ -214,7 +214,7 @@ def build_node(
         log,
         join=join_at,
         stop=stop,
-        close_clients=close_clients,
+        disconnect=disconnect,
         is_connected=lambda peer: links.reached_at(peer) is not None,
         has_no_events=has_no_events,
     )

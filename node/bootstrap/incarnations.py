@@ -22,6 +22,7 @@ from allsource.cluster.protocol.incarnations import (
     lost_acknowledgement,
     outpaced,
 )
+from allsource.cluster.protocol.origin import WRONG_CLUSTER
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.replica.exit import EXIT_STORAGE, end_for_failed_sync, end_process
 from allsource.storage.model.errors import DiskFull
@@ -114,14 +115,15 @@ class IncarnationCheck:
         """A peer that has proved who it is will not have us."""
         if error.code == REMOVED:
             self._removed(error.message)
-        if error.code != REGRESSED:
-            return
         try:
-            self._bootstrap.doubt(peer, error.message)
+            if error.code == WRONG_CLUSTER:
+                self._bootstrap.withdraw(peer)
+            elif error.code == REGRESSED:
+                self._bootstrap.doubt(peer, error.message)
         except Exception as failure:
             end_for_failed_sync(self._log, failure)
             raise
-        if self._takes_part():
+        if error.code == REGRESSED and self._takes_part():
             end_process(EXIT_STORAGE, lambda: self._say_why(peer, error.message))
 
     def _say_why(self, peer: str, reason: str) -> None:

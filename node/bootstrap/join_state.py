@@ -317,6 +317,11 @@ class Bootstrap:
                 self.found_if_agreed()
         return self.standing is JoinState.ADMITTED and before is not JoinState.ADMITTED
 
+    def withdraw(self, peer: str) -> None:
+        """A founder that had agreed refuses this node now: it has to be met again."""
+        if not self._is_formed and self._meta.get_meta(_AGREED + peer):
+            self._meta.put_meta({_AGREED + peer: b""})
+
     def _unmet(self) -> list[str]:
         return [peer for peer in self._peers if self._meta.get_meta(_AGREED + peer) != self._agreement()]
 

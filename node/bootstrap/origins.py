@@ -68,19 +68,19 @@ class Origins:
         *,
         join: Callable[[Sequence[str]], None],
         stop: Callable[[str], None],
-        close_clients: Callable[[], None],
+        disconnect: Callable[[bool], None],
         is_connected: Callable[[str], bool],
         has_no_events: Callable[[], bool],
     ) -> None:
         """`join` asks to join the cluster, at these HTTP addresses too. `stop` stops the node, with a
-        reason. `close_clients` closes all client connections, so that clients repeat their handshake.
+        reason. `disconnect` makes clients repeat their handshake, and peers too if its argument is true.
         `is_connected`: to a peer. `has_no_events`: whether this node keeps all partitions, each empty."""
         self._bootstrap = bootstrap
         self._me = identity
         self._log = log
         self._join = join
         self._stop = stop
-        self._close_clients = close_clients
+        self._disconnect = disconnect
         self._is_connected = is_connected
         self._has_no_events = has_no_events
         self._told_clients = bootstrap.founding_id
@@ -213,7 +213,7 @@ class Origins:
         except Exception as error:
             end_for_failed_sync(self._log, error)
             raise
-        self._close_clients()
+        self._disconnect(True)  # other wiped founders may have met this one already
         if has_founded:
             self._stop(reason)
         else:
@@ -251,7 +251,7 @@ class Origins:
                     self._learn(founding_id(first))
         if bootstrap.founding_id != self._told_clients:
             self._told_clients = bootstrap.founding_id
-            self._close_clients()
+            self._disconnect(False)
 
     def _learn(self, found: str) -> None:
         if found and not self._bootstrap.founding_id:

@@ -165,6 +165,22 @@ async def test_all_founders_wiped_are_refused_by_a_later_member(site):
         assert site.member(node_id) is None
 
 
+async def test_a_founder_that_learns_of_its_wipe_withdraws_from_the_founding(site):
+    """n4 finds only n1, after n1 and n2 have met."""
+    await site.found("n1", "n2", "n3")
+    await site.grow("n4")
+    await site.stop("n4")
+    await site.wipe("n1", "n2", "n3")
+    file, free = site.file("n1", "n2", "n3"), site.settings.node("n5").port
+    file = replace(file, nodes=tuple(replace(n, port=free) if n.id == "n2" else n for n in file.nodes))
+    for node_id in ("n1", "n2"):
+        await site.boot(node_id, file)
+    waits_for = site.running["n2"].parts.part.waits_for
+    await until(lambda: len(waits_for()) == 1)
+    await site.boot("n4")
+    await until(lambda: any("n1: wrong_cluster" in reason for reason in waits_for()))
+
+
 async def test_a_second_cluster_stops_when_a_member_of_the_first_returns(grown):
     original = grown.founding_id("n1")
     await grown.stop("n2", "n3")
