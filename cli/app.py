@@ -65,7 +65,7 @@ class _LazyGroup(click.Group):
 @click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="allsource", message="allsource %(version)s")
 def cli() -> None:
-    """A partitioned, replicated event store: start it from one YAML file, kill any node, lose nothing."""
+    """Run and operate allsource, a partitioned event store replicated with Raft."""
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
@@ -97,7 +97,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
         if os.environ.get(TRACEBACK_VARIABLE):
             raise
         what = " ".join(str(error).split())
-        hint = f"this is a defect; {TRACEBACK_VARIABLE}=1 shows where"
+        hint = f"this is a bug; set {TRACEBACK_VARIABLE}=1 to see the traceback"
         return _complain(f"internal error: {type(error).__name__}: {what} ({hint})", DEFECT)
 
 

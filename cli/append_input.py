@@ -42,12 +42,10 @@ def given_data(data: str | None) -> bytes:
     if data is not None and data != "-":
         return os.fsencode(data)
     if sys.stdin is None or (data is None and sys.stdin.isatty()):
-        raise click.UsageError(
-            "append what? Give DATA, one JSON value like '{\"total\": 42}', or pipe it in"
-        )
+        raise click.UsageError("missing DATA: pass one JSON value such as '{\"total\": 42}', or pipe it in")
     raw = sys.stdin.buffer.read()
     if not raw.strip():
-        raise click.UsageError("append what? There is no DATA, and nothing came on standard input")
+        raise click.UsageError("missing DATA: standard input is empty")
     return raw
 
 
@@ -69,11 +67,11 @@ def _event(line: bytes, number: int) -> NewEvent:
                 raise InvalidRequest(f"{what}: {error.message}") from None
         case dict(found):
             wrong = [key for key in ("type", "data") if key not in found] or sorted(found.keys() - _KEYS)
-            shown = f" (look at {', '.join(map(repr, wrong))})" if wrong else ""
+            shown = f" (check {', '.join(map(repr, wrong))})" if wrong else ""
             raise InvalidRequest(
                 f'{what} is not {{"type": text, "data": value, "metadata"?: value, "id"?: UUID}}{shown}'
             )
-    raise InvalidRequest(f"{what} is not a JSON object but {printable(line.decode())[:60]}")
+    raise InvalidRequest(f"{what} is not a JSON object: {printable(line.decode())[:60]}")
 
 
 def _id(value: object) -> bytes:

@@ -33,14 +33,17 @@ GROUPS_S = 2.0
 PIPE_COLUMNS = 100
 """How wide the map of owners may be where there is no terminal."""
 _TYPE = "Event"
-_JSON = click.option("--json", "as_json", is_flag=True, help="JSON instead of text.")
+_JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 
 
 @click.command()
 @target_options
 @_JSON
 def status(target: Target, as_json: bool) -> int:
-    """Nodes and partitions as one node of the cluster sees them, and how far consumer groups are."""
+    """Show nodes, partitions and consumer group lag.
+
+    The output is the view of the one node that responds.
+    """
     view, groups = run_loop(_status(target))
     if as_json:
         behind = None if groups is None else {group.name: group.lag for group in groups}
@@ -48,8 +51,8 @@ def status(target: Target, as_json: bool) -> int:
         return 0
     picture = ClusterStatus.read(view)
     say(
-        f"cluster {picture.cluster!r} as {picture.node} sees it;"
-        f" storage {picture.storage}, durability {picture.durability}"
+        f"cluster {picture.cluster!r} as {picture.node} sees it; storage {picture.storage}, durability"
+        f" {picture.durability}"
     )
     if picture.durability != "fsync" or _in_server(picture.storage):
         say(f"{picture.durability}: {picture.durability_means}")
@@ -57,12 +60,15 @@ def status(target: Target, as_json: bool) -> int:
         say(f"INSECURE: {picture.open_to_others}")
     echo_table("", NODE_COLUMNS, node_rows(picture))
     if ownerless := picture.ownerless():
-        say(f"{len(ownerless)} of {len(picture.partitions)} partitions have no owner: no writes to them")
+        say(
+            f"{len(ownerless)} of {len(picture.partitions)} partitions have no owner and cannot"
+            " accept writes"
+        )
     say("owners by partition")
     for line in owner_map(picture.owners(), get_terminal_size((PIPE_COLUMNS, 0)).columns):
         say(line)
     if groups is None:
-        say("consumer groups: they cannot be read now")
+        say("consumer groups: currently unavailable")
     elif groups:
         echo_groups(groups)
     return 0
@@ -102,8 +108,8 @@ Examples:
 @click.argument("stream")
 @click.argument("data", required=False)
 @click.option("--type", "type_", default=_TYPE, show_default=True, help="The event's type.")
-@click.option("--metadata", help="JSON that goes with the event.")
-@click.option("--id", "id_", type=click.UUID, help="The event's id; repeating an append with it is safe.")
+@click.option("--metadata", help="The event's metadata, as JSON.")
+@click.option("--id", "id_", type=click.UUID, help="The event's id. Makes the append idempotent.")
 @click.option(
     "--expected-version",
     default="any",
@@ -111,9 +117,11 @@ Examples:
     help="any, no_stream, exists, or the stream's exact version.",
 )
 @click.option("--expected", hidden=True)
-@click.option("--binary", is_flag=True, help="DATA is not JSON: store its bytes as they are.")
+@click.option("--binary", is_flag=True, help="Store DATA as raw bytes instead of JSON.")
 @click.option(
-    "--lines", is_flag=True, help='Append an event a line: {"type": ..., "data": ..., "metadata"?, "id"?}.'
+    "--lines",
+    is_flag=True,
+    help='Append one event per line: {"type": ..., "data": ..., "metadata"?, "id"?}.',
 )
 @_JSON
 def append(
@@ -131,12 +139,11 @@ def append(
 ) -> int:
     """Append an event to STREAM.
 
-    DATA is the event's data: one JSON value, stored as it is written (text needs its quotes: '"text"').
-    If it is `-`, or left out while something is piped in, it is read from standard input, where it may
-    take many lines.
+    DATA is one JSON value, stored exactly as written. A string needs its quotes: '"text"'. If DATA is `-`,
+    or is omitted while input is piped in, it is read from standard input and may span several lines.
     """
     if lines and (binary or metadata is not None or id_ is not None or type_ != _TYPE):
-        raise click.UsageError("--lines: each line says its own type, metadata and id")
+        raise click.UsageError("--lines cannot be combined with --type, --metadata, --id or --binary")
     if expected is not None:
         if expected_version != "any":
             raise click.UsageError("give --expected-version or its deprecated name --expected, not both")
@@ -180,9 +187,9 @@ def _checked(raw: bytes, what: str) -> bytes:
     except InvalidRequest as error:
         hint = ""
         if what == "DATA":  # the options are about it alone
-            lines = "several events, one a line: --lines; " if b"\n" in raw.strip() else ""
-            hint = f"{lines}--binary takes anything; "
-        raise InvalidRequest(f'{error.message} ({hint}text is written "text")') from None
+            lines = "use --lines for one event per line; " if b"\n" in raw.strip() else ""
+            hint = f"{lines}use --binary for other data; "
+        raise InvalidRequest(f'{error.message} ({hint}a JSON string needs quotes: "text")') from None
     return raw.strip(b" \t\r\n")
 
 
@@ -206,7 +213,7 @@ def _appended_line(result: AppendResult) -> str:
         if many
         else f"version {stream.last_version}"
     )
-    again = " (it had been appended before)" if result.duplicate else ""
+    again = " (duplicate of an earlier append)" if result.duplicate else ""
     return (
         f"{stream.stream}: {versions}, partition {result.partition}, position {result.last_position}{again}"
     )
@@ -218,13 +225,15 @@ def _appended_line(result: AppendResult) -> str:
 @click.option(
     "--partition", type=click.IntRange(0), help="Read a partition by position instead of a stream."
 )
-@click.option("--tag", help="Read all streams with this {tag}, by the numbers of their events under it.")
-@click.option("--type", "types", multiple=True, help="Only events of this type; may be repeated.")
-@click.option("--from", "from_", type=click.IntRange(1), help="First version (or position, or number).")
-@click.option("--limit", type=click.IntRange(1), help="At most so many events; all by default.")
+@click.option("--tag", help="Read all streams with this {tag}, in tag number order.")
+@click.option("--type", "types", multiple=True, help="Only events of this type; repeatable.")
+@click.option(
+    "--from", "from_", type=click.IntRange(1), help="Start at this version, position or tag number."
+)
+@click.option("--limit", type=click.IntRange(1), help="Maximum number of events; all by default.")
 @click.option("--backward", is_flag=True, help="Newest first.")
-@click.option("--local", is_flag=True, help="From any one replica: it may be a little behind.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+@click.option("--local", is_flag=True, help="Read from any replica; the result may be stale.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def read(
     target: Target,
     stream: str | None,
@@ -237,14 +246,14 @@ def read(
     local: bool,
     as_json: bool,
 ) -> int:
-    """Print the events of STREAM (or of a partition, or under a tag), one a line.
+    """Print the events of a stream, partition or tag.
 
-    A line has version, time, type and data; of a partition's events, position and stream before them, and
-    of a tag's, number and stream. Data is shown as it was written, with everything escaped that is not
-    printable.
+    Each line shows an event's version, time, type and data. With --partition, the line starts with the
+    position and the stream; with --tag, with the tag number and the stream. Data is shown as written, with
+    unprintable characters escaped.
     """
     if [stream, partition, tag].count(None) != 2:
-        raise click.UsageError("read what? Give a STREAM, --partition N, or --tag TAG")
+        raise click.UsageError("specify exactly one of STREAM, --partition N and --tag TAG")
     consistency: Consistency = "local" if local else "linearizable"
     wanted = _Wanted(stream, partition, tag, types, from_, limit, backward, consistency)
     run_loop(_read(target, wanted, as_json=as_json))

@@ -21,23 +21,27 @@ COPY_TIMEOUT_S = 600.0
 @click.command()
 @target_options
 @click.argument("name", required=False)
-@click.option("--remove", is_flag=True, help="Remove the checkpoint NAME instead of making it.")
+@click.option("--remove", is_flag=True, help="Remove the checkpoint NAME instead of creating it.")
 @click.option("--on", "wanted", multiple=True, metavar="ID", help="Only this node; repeatable.")
-@click.option("--json", "as_json", is_flag=True, help="The answers as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the nodes' responses as JSON.")
 def checkpoint(
     target: Target, name: str | None, remove: bool, wanted: tuple[str, ...], as_json: bool
 ) -> int:
-    """Have every node make a checkpoint NAME: a copy of all that it has stored, while it serves. Without
-    NAME, list them; with --remove, remove it. A node that does not answer within --timeout is passed over.
-    Exit status 1 unless every node that was asked has answered with success.
+    """Create, list or remove checkpoints (backups).
 
-    The command first finds a consistent cut: the state of all partitions at one instant, with everything
-    that was acknowledged before. Appends wait briefly for that. Each checkpoint stores the cut, and
-    `allsource restore` returns to it. If no cut is found, the command warns and makes the checkpoints.
+    With NAME, every node creates a checkpoint: a copy of its store, taken while it keeps serving. Without
+    NAME, the command lists the checkpoints. A node that does not respond within --timeout is skipped. The
+    exit status is 1 unless every requested node succeeded.
 
-    A checkpoint lies in `checkpoints/NAME` of the data directory; `allsource verify --data-dir` checks it,
-    and open_repository("rocksdb:///...") reads it. No node can be started from it. Remove it when it is no
-    longer needed: it keeps old files on the disk, and a node keeps at most `limits.checkpoints_max`."""
+    The command first finds a consistent cut: the state of all partitions at one instant, including
+    everything acknowledged before it. Appends pause briefly for this. Each checkpoint stores the cut, and
+    `allsource restore` returns to it. If no cut is found, the command warns and still creates the
+    checkpoints.
+
+    A checkpoint is stored in `checkpoints/NAME` in the data directory. `allsource verify --data-dir` checks
+    it, and open_repository("rocksdb:///...") reads it. A node cannot start from it. Remove checkpoints that
+    you no longer need: they keep old files on disk, and a node keeps at most `limits.checkpoints_max`.
+    """
     if remove and name is None:
         raise click.UsageError("--remove needs the NAME of a checkpoint")
     answers, cut = run_loop(_ask(target, _Wish(name, remove), wanted))
@@ -139,14 +143,17 @@ async def _ask_one(http: aiohttp.ClientSession, node: str, url: str, wish: _Wish
         async with wish.ask(http, url) as response:
             return _Answer(node, response.ok, await response.json())
     except aiohttp.ClientConnectorError as error:
-        message = f"cannot be reached at {url}: {error.os_error.strerror or error}; nothing was done there"
+        message = (
+            f"cannot be reached at {url}: {error.os_error.strerror or error}; nothing was changed on this"
+            " node"
+        )
         return _Answer(node, False, {"error": "unreachable", "message": message})
     except (aiohttp.ClientError, TimeoutError, OSError) as error:
         reason = str(error) or type(error).__name__
         means = (
-            "nothing was done there"
+            "nothing was changed on this node"
             if wish.name is None
-            else "it may have been done all the same: list them"
+            else "the request may have succeeded; list the checkpoints to find out"
         )
-        message = f"no answer from {url}: {reason}; {means}"
+        message = f"no response from {url}: {reason}; {means}"
         return _Answer(node, False, {"error": "no_answer", "message": message})

@@ -27,16 +27,18 @@ _SECRET_BYTES = 32
 
 @click.group()
 def config() -> None:
-    """Check configuration files, and make secrets for them."""
+    """Check config files and generate secrets."""
 
 
 @config.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--json", "as_json", is_flag=True, help="Faults (or none) and warnings as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print errors and warnings as JSON.")
 def check(file: Path, as_json: bool) -> int:
-    """Report every fault of FILE at once, or print the settings in force (the secret masked).
+    """Validate a config file.
 
-    Users and certificates that FILE names are read too, as far as they are on this machine."""
+    Reports all errors in FILE at once, or prints the effective settings with secrets masked. Also checks
+    the users file and the certificates that FILE names, if they are on this machine.
+    """
     try:
         settings = _load(file)
         if faults := _faults_beside(settings):
@@ -66,7 +68,10 @@ def check(file: Path, as_json: bool) -> int:
 
 @config.command()
 def secret() -> None:
-    """Print a new secret (256 bits of chance): allsource config secret > FILE; chmod 600 FILE."""
+    """Print a new secret of 256 random bits.
+
+    To store it: allsource config secret > FILE; chmod 600 FILE
+    """
     echo(secrets.token_urlsafe(_SECRET_BYTES))
 
 
@@ -114,17 +119,20 @@ def _warnings(settings: Settings, file: Path) -> list[str]:
         found.append(f"INSECURE: {is_open}")
     if absent := _missing(settings):  # no fault of the file either: they may be where its nodes are
         listed = ", ".join(f"{key} ({path})" for path, key in absent.items())
-        found.append(f"cannot be read here, and was not checked: {listed}")
+        found.append(f"not checked, because they cannot be read on this machine: {listed}")
     try:
         require_driver(settings)
     except click.ClickException as missing:  # no fault of the file, and its nodes may run elsewhere
-        found.append(f"here {missing.message}")
+        found.append(f"on this machine, {missing.message}")
     return found
 
 
 @config.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 def client_secret(file: Path) -> int:
-    """Print the clients' key of FILE's cluster: the one to hand out, which makes nobody a node."""
+    """Print the client secret of FILE's cluster.
+
+    Give this secret to applications. Unlike the cluster secret, it cannot authenticate a node.
+    """
     echo(load_settings(file, as_client=True).client_secret)
     return 0

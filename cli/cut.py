@@ -50,7 +50,7 @@ async def find_cut(
         # Appends are held only if that can succeed, and never for a node that does not answer.
         probe = await _read(http, urls, hold=False)
         if missing := [p for p in range(partitions) if p not in probe.indexes]:
-            failure = f"no leader of partition {ranges(missing)} answered"
+            failure = f"no leader of partition {ranges(missing)} responded"
             if probe.outdated:
                 failure += f" (upgrade {', '.join(sorted(probe.outdated))} first)"
         else:
@@ -58,7 +58,7 @@ async def find_cut(
             second = await _read(http, first.answered, hold=False)
             if len(first.indexes) == partitions and first.indexes == second.indexes:
                 return CutSearch([first.indexes[p] for p in range(partitions)], "", probe.outdated)
-            failure = "leaders changed, or appends could not wait, in every attempt"
+            failure = "in every attempt, a leader changed or appends could not be paused"
         attempts += 1
         is_hopeless = bool(missing) and (bool(probe.outdated) or not probe.answered)
         if is_hopeless or (attempts >= ATTEMPTS_MIN and loop.time() >= end):

@@ -19,13 +19,13 @@ from allsource.storage.model.printable import printable
 from allsource.storage.subscriptions.subscription import Start
 
 _T = TypeVar("_T")
-_JSON = click.option("--json", "as_json", is_flag=True, help="JSON instead of text.")
-_YES = click.option("--yes", is_flag=True, help="Do not ask.")
+_JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+_YES = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
 @click.group()
 def groups() -> None:
-    """Consumer groups: how far they are, and what they have set aside."""
+    """Inspect and control consumer groups."""
 
 
 def _ask(target: Target, name: str, question: Callable[[ConsumerGroup], Awaitable[_T]]) -> _T:
@@ -52,7 +52,7 @@ async def _check_known(client: Client, name: str) -> None:
 @target_options
 @_JSON
 def list_(target: Target, as_json: bool) -> int:
-    """All groups, their members and how much is in front of them."""
+    """List the groups with their member count and lag."""
     states = run_loop(_states(target))
     if as_json:
         echo_json([_as_json(state) for state in states])
@@ -92,7 +92,7 @@ async def states_of_groups(client: Client) -> list[GroupState]:
 @click.argument("name")
 @_JSON
 def show(target: Target, name: str, as_json: bool) -> int:
-    """Who has which partition, and how far it is."""
+    """Show each partition's member, position and lag."""
     state = _ask(target, name, lambda group: group.state())
     if as_json:
         echo_json(_as_json(state))
@@ -115,9 +115,12 @@ def _as_json(state: GroupState) -> dict[str, Any]:
 @target_options
 @click.argument("name")
 def pause(target: Target, name: str) -> int:
-    """Have the members finish what they have begun, and begin nothing more."""
+    """Pause a group.
+
+    Its members finish the events that they are handling and start no new ones.
+    """
     _ask(target, name, lambda group: group.pause())
-    say(f"group {name} rests; `{to_type('groups', 'resume', name)}` lets it go on")
+    say(f"group {name} is paused; resume it with `{to_type('groups', 'resume', name)}`")
     return 0
 
 
@@ -125,27 +128,29 @@ def pause(target: Target, name: str) -> int:
 @target_options
 @click.argument("name")
 def resume(target: Target, name: str) -> int:
-    """Let a paused group go on."""
+    """Resume a paused group."""
     _ask(target, name, lambda group: group.resume())
-    say(f"group {name} works")
+    say(f"group {name} is resumed")
     return 0
 
 
 @groups.command()
 @target_options
 @click.argument("name")
-@click.option("--to", default="start", show_default=True, metavar="start|end|TIME", help="Where to go on.")
-@click.option("--partition", type=click.IntRange(0), help="Only this one; all by default.")
+@click.option(
+    "--to", default="start", show_default=True, metavar="start|end|TIME", help="The new position."
+)
+@click.option("--partition", type=click.IntRange(0), help="Only this partition; all by default.")
 @_YES
 def reset(target: Target, name: str, to: str, partition: int | None, yes: bool) -> int:
-    """Have events handled again from some point on, or passed over."""
+    """Move a group's position to repeat or skip events."""
     start = _start_of(to)
     if not yes:
-        require_person("--yes does it")
-        question = f"group {printable(name)}: go on at {to}? Its handlers get events again, or miss some"
+        require_person("pass --yes to proceed")
+        question = f"Reset group {printable(name)} to {to}? Its handlers will repeat or skip events"
         click.confirm(question, abort=True, err=True)
     _ask(target, name, lambda group: group.reset(start, partition))
-    say(f"group {name} goes on at {to}")
+    say(f"group {name} was reset to {to}")
     return 0
 
 
@@ -157,7 +162,9 @@ def _start_of(text: str) -> Start:
     except ValueError:
         moment = None
     if moment is None or moment.tzinfo is None:
-        raise click.UsageError(f"--to is start, end, or a time like 2026-01-31T12:00:00Z, not {text!r}")
+        raise click.UsageError(
+            f"--to must be start, end, or a time such as 2026-01-31T12:00:00Z, not {text!r}"
+        )
     return moment
 
 
@@ -167,9 +174,12 @@ def _start_of(text: str) -> Start:
 @click.argument("partition", type=click.IntRange(0))
 @click.argument("position", type=click.IntRange(1))
 def skip(target: Target, name: str, partition: int, position: int) -> int:
-    """Pass over everything up to POSITION of PARTITION: for an event at which the handler fails."""
+    """Skip events up to and including POSITION of PARTITION.
+
+    Use this to get past an event that the handler keeps failing on.
+    """
     _ask(target, name, lambda group: group.skip(partition, position))
-    say(f"group {name} goes on behind position {position} of partition {partition}")
+    say(f"group {name} continues after position {position} of partition {partition}")
     return 0
 
 
@@ -178,7 +188,7 @@ def skip(target: Target, name: str, partition: int, position: int) -> int:
 @click.argument("name")
 @_JSON
 def parked(target: Target, name: str, as_json: bool) -> int:
-    """Events that the group has set aside, and why."""
+    """List parked (dead-lettered) events and their errors."""
     events = _ask(target, name, lambda group: group.parked())
     if as_json:
         echo_json([event._asdict() for event in events])
@@ -196,11 +206,11 @@ def _parked_row(event: ParkedEvent) -> list[str]:
 @groups.command()
 @target_options
 @click.argument("name")
-@click.option("--stream", default="", help="Only those of this stream.")
+@click.option("--stream", default="", help="Only the parked events of this stream.")
 def replay(target: Target, name: str, stream: str) -> int:
-    """Have the events handled now that were set aside."""
+    """Deliver parked events to the group again."""
     count = _ask(target, name, lambda group: group.replay(stream))
-    say(f"{count} events are handled again by the members of {name}" if count else "nothing is set aside")
+    say(f"{count} parked events will be delivered again to {name}" if count else "no parked events")
     return 0
 
 
@@ -209,10 +219,13 @@ def replay(target: Target, name: str, stream: str) -> int:
 @click.argument("name")
 @_YES
 def delete(target: Target, name: str, yes: bool) -> int:
-    """Forget how far a group is. Members that come later begin anew."""
+    """Delete a group's positions.
+
+    Members that join later start as a new group.
+    """
     if not yes:
-        require_person("--yes does it")
-        click.confirm(f"forget how far group {printable(name)} is?", abort=True, err=True)
+        require_person("pass --yes to proceed")
+        click.confirm(f"Delete group {printable(name)} and its positions?", abort=True, err=True)
     _ask(target, name, lambda group: group.delete())
-    say(f"group {name} is forgotten")
+    say(f"group {name} was deleted")
     return 0

@@ -37,9 +37,9 @@ class DataElsewhere(click.ClickException):
         moves = "".join(f"\n  {_move(one)}" for one in misplaced)
         ids = ", ".join(one.node_id for one in misplaced)
         super().__init__(
-            f"no data of {ids} in {misplaced[0].data_dir.parent}, where the configuration file says that it"
-            " is, but there is some below the current directory. A relative data_dir starts from the file's"
-            f" folder. Move the data there:{moves}\nor, to begin empty, start from another directory"
+            f"{misplaced[0].data_dir.parent} has no data of {ids}, but the current directory does. A"
+            " relative data_dir is resolved against the config file's directory. Move the"
+            f" data:{moves}\nTo start with an empty store instead, run the command from another directory"
         )
 
 

@@ -15,25 +15,26 @@ from allsource.config.load import load_settings
 
 @click.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--id", "node_id", required=True, help="Which node of the file this process is.")
+@click.option("--id", "node_id", required=True, help="The id of the node in FILE to run.")
 @click.option(
     "--join",
     metavar="HOST:PORT",
     multiple=True,
-    help="HTTP address of a node of the cluster to join, where FILE does not name one.",
+    help="HTTP address of a member of the cluster to join, if FILE lists none; repeatable.",
 )
 @click.option(
     "--ignore-cluster",
     "obsolete",
     metavar="FOUNDING_ID",
     default="",
-    help="Serve although a node of this obsolete cluster has claimed this node's name; the refusal names "
-    "the id. Needed once.",
+    help="Serve even though a node of this obsolete cluster has claimed this node's name. The error"
+    " message gives the id. Needed only once.",
 )
 def node(file: Path, node_id: str, join: tuple[str, ...], obsolete: str) -> int:
-    """Run one node of FILE in the foreground. SIGTERM or Ctrl-C stops it in order.
+    """Run one node of FILE in the foreground.
 
-    A node that the cluster does not know asks to join it.
+    SIGTERM or Ctrl-C shuts the node down gracefully. A node that is not yet a member asks to join the
+    cluster.
     """
     is_child = die_with_parent()
     settings = load_settings(file)

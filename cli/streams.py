@@ -18,11 +18,11 @@ _PAGE = 1000
 @click.command()
 @target_options
 @click.argument("prefix", default="")
-@click.option("--after", default="", help="Only streams behind this name, which need not exist.")
-@click.option("--limit", type=click.IntRange(1), help="At most so many; all by default.")
-@click.option("--partition", type=click.IntRange(0), help="Only those of this partition.")
-@click.option("--local", is_flag=True, help="From any replicas: they may be a little behind.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+@click.option("--after", default="", help="Start after this stream name, which need not exist.")
+@click.option("--limit", type=click.IntRange(1), help="Maximum number of streams; all by default.")
+@click.option("--partition", type=click.IntRange(0), help="Only streams in this partition.")
+@click.option("--local", is_flag=True, help="Read from any replica; the result may be stale.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def streams(
     target: Target,
     prefix: str,
@@ -32,9 +32,10 @@ def streams(
     local: bool,
     as_json: bool,
 ) -> int:
-    """Print the streams whose names begin with PREFIX, in the order of their names, one a line.
+    """List streams, sorted by name.
 
-    A line has version, time of the newest event, and name.
+    With PREFIX, lists only the streams whose names start with it. Each line shows a stream's version, the
+    time of its newest event, and its name.
     """
     run_loop(_list(target, prefix, after, limit, partition, "local" if local else "linearizable", as_json))
     return 0

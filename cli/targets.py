@@ -31,7 +31,7 @@ SECRET_VARIABLE = "ALLSOURCE_SECRET"
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 config_option = click.option(
-    "--config", type=_FILE, default=DEFAULT_CONFIG, show_default=True, help="The cluster's file."
+    "--config", type=_FILE, default=DEFAULT_CONFIG, show_default=True, help="The config file."
 )
 
 
@@ -90,21 +90,31 @@ def connect(settings: Settings) -> Client:
 def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Give a command the options that name a cluster; it gets them as one `target`."""
 
-    @click.option("--config", type=_FILE, help=f"The cluster's file; {DEFAULT_CONFIG} if it is there.")
+    @click.option("--config", type=_FILE, help=f"The config file; by default {DEFAULT_CONFIG}.")
     @click.option(
         "--node", "nodes", multiple=True, metavar="HOST:PORT", help="A node's peer port; repeatable."
     )
     @click.option(
         "--secret-file",
         type=_FILE,
-        help=f"Your token, or the clients' key; or ${SECRET_VARIABLE}. By default the key of --config.",
+        help=f"File with an access token or the client secret. By default ${SECRET_VARIABLE}, then the"
+        " secret in --config.",
     )
     @click.option(
-        "--ca", type=_FILE, help="The authorities of the nodes' certificates, if --node speaks TLS."
+        "--ca", type=_FILE, help="CA certificates for verifying the nodes; enables TLS with --node."
     )
-    @click.option("--cert", type=_FILE, help="Your certificate, in place of a token; takes --ca and --key.")
+    @click.option(
+        "--cert", type=_FILE, help="Client certificate to use instead of a token; needs --ca and --key."
+    )
     @click.option("--key", type=_FILE, help="The private key of --cert.")
-    @click.option("--timeout", type=Duration(0.05, 600), default=5.0, show_default=True, metavar="S")
+    @click.option(
+        "--timeout",
+        type=Duration(0.05, 600),
+        default=5.0,
+        show_default=True,
+        metavar="S",
+        help="Request timeout in seconds.",
+    )
     @wraps(command)
     def with_target(
         *,
@@ -135,18 +145,20 @@ def find_target(
     if config is None and not nodes:
         if not DEFAULT_CONFIG.exists():
             raise click.UsageError(
-                "which cluster? Give --config FILE, or --node HOST:PORT and your token or the clients' key"
+                "no cluster specified: pass --config FILE, or --node HOST:PORT with an access token or"
+                " the client secret"
             )
         config = DEFAULT_CONFIG
     known = _target_of(load_settings(config, as_client=True)) if config is not None else None
     if papers.cert is not None and papers.ca is None:
-        raise click.UsageError("--cert needs --ca: the authorities of the nodes' certificates")
+        raise click.UsageError("--cert needs --ca, the CA certificates for verifying the nodes")
     given = given_secret(secret_file)
     is_certified = papers.cert is not None and not given
     secret = "" if is_certified else given or (known.secret if known else "")
     if not secret and not is_certified:
         raise click.UsageError(
-            f"--node needs your token or the clients' key: --secret-file, or ${SECRET_VARIABLE}"
+            "--node needs an access token or the client secret: pass --secret-file or set"
+            f" ${SECRET_VARIABLE}"
         )
     web = known.web if known else PLAIN
     web = web._replace(secret="") if is_certified else web.speaking_for(given)
@@ -170,9 +182,9 @@ def given_secret(file: Path | None = None) -> str:
     try:
         secret = file.read_text(encoding="utf-8").strip()
     except UnicodeDecodeError:
-        raise click.UsageError(f"{file} holds no token or key: it is not UTF-8 text") from None
+        raise click.UsageError(f"{file} holds no token or secret: it is not UTF-8 text") from None
     if not secret:
-        raise click.UsageError(f"{file} holds no token or key: it is empty")
+        raise click.UsageError(f"{file} holds no token or secret: it is empty")
     return secret
 
 

@@ -35,15 +35,20 @@ _DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
 
 @click.command()
 @click.argument("file", type=_FILE, required=False)
-@click.option("--id", "node_id", help="Which node of FILE; it must not be running.")
-@click.option("--data-dir", type=_DIRECTORY, help="Instead: a data directory or a checkpoint (RocksDB).")
-@click.option("--json", "as_json", is_flag=True, help="The report as JSON.")
+@click.option("--id", "node_id", help="The node of FILE to check; it must be stopped.")
+@click.option("--data-dir", type=_DIRECTORY, help="A RocksDB data directory or checkpoint to check.")
+@click.option("--json", "as_json", is_flag=True, help="Print the report as JSON.")
 def verify(file: Path | None, node_id: str | None, data_dir: Path | None, as_json: bool) -> int:
-    """Check what is stored: every record's CRC, versions and positions without gaps, and the indexes
-    against a replay of the log. Of a stopped node (FILE and --id), or in a directory of a node or of a
-    repository that is not open, or a checkpoint (--data-dir). Exit status 1 if anything is wrong."""
+    """Check stored data for corruption.
+
+    Verifies every record's CRC, checks that versions and positions have no gaps, and compares the indexes
+    with a replay of the log. The exit status is 1 if anything is wrong.
+
+    Pass FILE and --id to check a stopped node. Pass --data-dir to check a checkpoint, or the directory of a
+    stopped node or a closed repository.
+    """
     if (file is None) == (data_dir is None) or (file is None) != (node_id is None):
-        raise click.UsageError("verify what? Give FILE and --id NODE, or --data-dir PATH")
+        raise click.UsageError("specify either FILE and --id NODE, or --data-dir PATH")
     if data_dir is not None:
         subject = _directory(data_dir)
     else:
@@ -109,11 +114,13 @@ def _node(file: Path, node_id: str) -> Subject:
 
 def _advice(settings: Settings, node_id: str) -> str:
     if min(settings.replication_factor, len(settings.nodes)) == 1:
-        return "no other node has a copy: keep this one as it is, and go back to a checkpoint or a backup"
+        return (
+            "no other node has a replica: leave this data unchanged, and restore a checkpoint or a backup"
+        )
     return (
-        "start the node, it fetches what is damaged from its peers; if it does not start, move its data "
-        f"away, run `{to_type('cluster', 'replace', node_id)}` and start it again "
-        "(docs/operating/troubleshooting.md)"
+        "start the node, and it fetches the corrupt partitions from its peers. If it does not start, move"
+        f" its data away, run `{to_type('cluster', 'replace', node_id)}` and start it again"
+        " (docs/operating/troubleshooting.md)"
     )
 
 
@@ -179,7 +186,7 @@ def _walk(storage: Storage, partitions: int) -> Iterator[Finding]:
             faults = list(storage.verify(partition))
             with suppress(Corrupt):  # of the node's notes, which was told before
                 if faults and (found := remembered(storage, partition)):
-                    faults.append(f"partition {partition}: given up by its node, which found: {found}")
+                    faults.append(f"partition {partition}: quarantined by its node: {found}")
             yield Finding(partition, entries, events, faults)
             progress.advance(task, entries + 1)
 

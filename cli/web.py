@@ -60,7 +60,9 @@ class Web(NamedTuple):
         answer = await send(request)
         if answer.status in _REDIRECTS:  # followed, it would have us seal whatever the other side likes
             answer.close()
-            raise aiohttp.ClientConnectionError(f"no node is at {request.url.host}: it sends us elsewhere")
+            raise aiohttp.ClientConnectionError(
+                f"{request.url.host} responded with a redirect, so it is not a node"
+            )
         return answer
 
 

@@ -248,7 +248,7 @@ async def test_data_is_an_argument_or_piped_in_and_never_made_up(one: ClusterPro
 
     nothing = append()
     assert (nothing.returncode, nothing.stdout) == (2, "")
-    assert "append what?" in nothing.stderr
+    assert "missing DATA" in nothing.stderr
     exact = '{"n": 123456789012345678901234567890.1234, "again": 1.0}'
     for number, done in enumerate(
         (
@@ -269,7 +269,7 @@ async def test_data_is_an_argument_or_piped_in_and_never_made_up(one: ClusterPro
         (["--lines"], b'{"type": "T", "data": 1}\n{"type": "T"}', "line 2"),
         (["--lines"], b'{"type": "T", "data": 1, "id": "x"}', "not a UUID"),
         (["--lines"], b"[1]", "not a JSON object"),
-        (["--lines", "--type", "X"], b"{}", "each line says its own type"),
+        (["--lines", "--type", "X"], b"{}", "cannot be combined with --type"),
         (["--metadata", "{"], b"1", "--metadata is not JSON"),
         (["NaN"], b"", "NaN"),
         (["1", "--expected-version", "9" * 30], b"", "expected_version must be"),
@@ -281,7 +281,7 @@ async def test_data_is_an_argument_or_piped_in_and_never_made_up(one: ClusterPro
     binary = append("--binary", stdin=b"\xff\x00\n")
     assert binary.returncode == 0, binary.stderr
     repeated = [append("1", "--id", "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c").stdout for _ in range(2)]
-    assert ["appended before" in line for line in repeated] == [False, True]
+    assert ["duplicate" in line for line in repeated] == [False, True]
 
 
 async def test_what_others_stored_does_nothing_to_a_terminal(one: ClusterProcess) -> None:

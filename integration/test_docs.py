@@ -116,7 +116,7 @@ SAID = {
     "allsource config client-secret config/three-nodes.yaml": "change-me-clients-of-three-nodes",
     "curl -sf localhost:8101/health/ready": '{"status":"ready"}',
     "allsource verify config/three-nodes.yaml --id n2": "n2: 32 partitions, 0 events: all is well",
-    "allsource cluster apply config/three-nodes.yaml --plan": "24 copies of partitions to make",
+    "allsource cluster apply config/three-nodes.yaml --plan": "24 replicas to create",
     "allsource cluster status": "4 members",
     "allsource import events.jsonl.zst": "0 events imported",
     "allsource drill stop-node --rounds 1": "PASSED: 1 round of stop-node on 3 nodes with rocksdb",

@@ -76,7 +76,7 @@ async def test_two_nodes_join_three_under_writers(clusters: Clusters) -> None:
     async with written_to(cluster, SEED) as writers:
         plan = await allsource(cluster, f"apply {cluster.config} --yes --no-wait")
         assert re.search(r"^n4 +joins +- +0 -> 19 ", plan, re.MULTILINE), plan
-        assert "38 copies of partitions to make" in plan
+        assert "38 replicas to create" in plan
         cluster.found("n4", "n5")
         cluster.start("n4", "n5")
         await allsource(cluster, f"apply {cluster.config} --yes")  # nothing to change: waits for the end

@@ -46,52 +46,54 @@ _T = TypeVar("_T")
     "names",
     type=click.Choice(list(WORKLOADS)),
     multiple=True,
-    help="Repeatable; all of them by default.",
+    help="A workload to run; repeatable. All by default.",
 )
-@click.option("--seconds", type=Duration(0.1, 600), default=5.0, show_default=True)
+@click.option(
+    "--seconds", type=Duration(0.1, 600), default=5.0, show_default=True, help="Duration of each workload."
+)
 @click.option(
     "--rounds",
     type=click.IntRange(1, 99),
     default=1,
     show_default=True,
-    help="Run all workloads so often, in turn; of each, the round with the median rate is shown.",
+    help="Run all workloads this many times and show each one's median round by throughput.",
 )
 @click.option(
     "--against",
     type=click.File(encoding="utf-8", errors="replace"),
-    help="What `--json` printed of an earlier run on this machine: shows how today's figures compare.",
+    help="Compare with the `--json` output of an earlier run on this machine.",
 )
 @click.option(
     "--grow",
     "grow_to",
     callback=sizes,
-    help="Instead of the workloads: fill the cluster to sizes such as 100k,1M,10M events, and measure at"
-    " each what appends, reads, a failover and a restart cost.",
+    help="Instead of the workloads, fill the cluster to these event counts, such as 100k,1M,10M, and"
+    " measure appends, reads, a failover and a restart at each size.",
 )
 @click.option(
     "--minutes",
     type=Duration(0.01),
     default=30.0,
     show_default=True,
-    help="How long --grow may take to fill it.",
+    help="Time limit for filling the cluster with --grow.",
 )
 @click.option(
     "--backend",
     type=click.Choice(sorted(BACKENDS)),
-    help="Store the events here, instead of where the file says.",
+    help="Use this storage backend instead of the config file's.",
 )
 @click.option(
     "--running",
     is_flag=True,
-    help="Use the cluster that runs from this file, instead of a new one on free ports.",
+    help="Use the cluster already running from this config file, instead of a temporary one on free ports.",
 )
 @click.option(
     "--directory",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Where the data of a new cluster goes (and is deleted); by default the system's temporary one.",
+    help="Where the temporary cluster stores its data; by default the system's temporary directory.",
 )
-@click.option("--json", "json_", is_flag=True, help="Facts and figures as JSON.")
-@click.option("--markdown", "markdown_", is_flag=True, help="Facts and figures as a table for a document.")
+@click.option("--json", "json_", is_flag=True, help="Print the setup and results as JSON.")
+@click.option("--markdown", "markdown_", is_flag=True, help="Print the setup and results as Markdown.")
 def bench(
     config: Path,
     names: tuple[str, ...],
@@ -114,7 +116,7 @@ def bench(
     if running and (grow_to or backend):
         raise click.UsageError("--grow and --backend are for a cluster that the benchmark starts")
     if grow_to and (names or against):
-        raise click.UsageError("--grow measures things of its own: leave out --workload and --against")
+        raise click.UsageError("--grow runs its own measurements: leave out --workload and --against")
     before = None if against is None else earlier_figures(against.name, against.read())
     chosen = [name for name in WORKLOADS if name in (names or WORKLOADS)]
     if running:

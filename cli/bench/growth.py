@@ -60,7 +60,7 @@ def sizes(context: click.Context, option: click.Parameter, value: str | None) ->
         digits, unit = (word[:-1], _UNITS[word[-1]]) if word[-1:] in _UNITS else (word, 1)
         found.append(int(digits) * unit if digits.isdecimal() else 0)
     if 0 in found or found != sorted(set(found)):
-        raise click.BadParameter(f"{value!r} are not sizes that grow, such as 100k,1M,10M")
+        raise click.BadParameter(f"{value!r} is not a list of increasing sizes such as 100k,1M,10M")
     return found
 
 
@@ -143,7 +143,7 @@ async def _come_to_rest(bench: Bench) -> None:
         await asyncio.sleep(1)
         if (meter.read()[0] or 0) <= _AT_REST_CORES * len(bench.nodes):
             return
-    note(f"the nodes are still busy after {_REST_S_MAX} s; measuring all the same")
+    note(f"the nodes are still busy after {_REST_S_MAX} s; measuring anyway")
 
 
 class Growth:

@@ -54,7 +54,7 @@ def as_json(measured: Measured) -> dict[str, Any]:
     }
 
 
-RATIOS_TITLE = "beside the earlier run (1 is the same; more is more)"
+RATIOS_TITLE = "ratio to the earlier run (this run / earlier run)"
 RATIOS = ("workload", "throughput", "p50", "p99", "server CPU", "client CPU")
 _COMPARED = ("per_second", "p50_ms", "p99_ms", "server_cpu_s_per_1000", "client_cpu_s_per_1000")
 

@@ -225,7 +225,7 @@ async def scan(bench: Bench) -> Measured:
 
 
 async def kill(bench: Bench) -> Measured:
-    """Kill owners with SIGKILL under 64 writers; latency of the writes around the kills, longest last."""
+    """Kill leaders with SIGKILL under 64 writers; reports the longest write latency of each kill."""
     begun, client_cpu = time.perf_counter(), time.process_time()
     longest = []
     for victim in (bench.cluster.ids * _KILLS)[:_KILLS]:

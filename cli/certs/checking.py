@@ -79,7 +79,7 @@ class Findings:
             self.blame(path, "is missing")
         except OSError as error:
             self.blame(
-                path, f"cannot be read: {error.strerror}", "the user that the node runs as has to read it"
+                path, f"cannot be read: {error.strerror}", "make it readable by the user that runs the node"
             )
         except BadFile as error:
             self.blame(path, error.trouble)
@@ -151,7 +151,7 @@ def _refusals(cert: Path, key: Path, authorities: set[Path]) -> Iterator[tuple[i
 
 def _in_words(error: ssl.SSLCertVerificationError, trusted: Path) -> str:
     if error.verify_code in _UNKNOWN:
-        return f"is signed by none of the authorities in {shown(trusted)}"
+        return f"is not signed by any CA in {shown(trusted)}"
     if error.verify_code == _PURPOSE:
-        return "is not for servers and clients both, as its extended key usage has to say"
-    return f"is refused: {error.verify_message}"
+        return "needs an extended key usage that allows both server and client authentication"
+    return f"is rejected: {error.verify_message}"

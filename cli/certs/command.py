@@ -24,7 +24,7 @@ _AUTHORITY = click.option(
     "--authority",
     "authorities",
     type=click.Path(file_okay=False, path_type=Path),
-    help="The directory of those who sign; by default authority/CLUSTER_NAME beside FILE.",
+    help="The directory with the CA keys; by default authority/CLUSTER_NAME next to FILE.",
 )
 _DAYS = click.option(
     "--days",
@@ -37,10 +37,10 @@ _DAYS = click.option(
 
 @click.group()
 def certs() -> None:
-    """Certificates of nodes and clients: make, renew and check them.
+    """Create, renew and check TLS certificates.
 
-    One authority signs for the nodes, another for the clients. Who has their private keys can be any node
-    or client: keep them off the machines that run nodes.
+    One certificate authority (CA) signs for the nodes, another for the clients. Anyone with their private
+    keys can impersonate any node or client, so keep the keys off the machines that run nodes.
     """
 
 
@@ -64,7 +64,7 @@ _NAMES = click.option(
     multiple=True,
     metavar="HOST",
     callback=_named_by_kind(Host()),
-    help="A further name or address of the node's host; repeatable.",
+    help="An additional host name or address of the node; repeatable.",
 )
 
 
@@ -74,11 +74,11 @@ _NAMES = click.option(
 @_DAYS
 @_NAMES
 def init(file: Path, authorities: Path | None, days: int, further: tuple[str, ...]) -> int:
-    """Make what FILE's nodes lack.
+    """Create the missing CAs and node certificates.
 
-    That is a certificate and a private key for each, and the authorities that sign for nodes and for
-    clients. They are put where the section `tls` of FILE names them; if it has none, this says what to
-    write there. What is there already stays as it is: run it again when there are new nodes.
+    Creates a CA for nodes, a CA for clients, and a certificate and private key for each node, at the paths
+    in the `tls` section of FILE. If FILE has no such section, prints one to add. Existing files are not
+    changed, so run the command again after you add nodes.
     """
     from allsource.cli.certs.making import Terms, make_missing
 
@@ -86,9 +86,9 @@ def init(file: Path, authorities: Path | None, days: int, further: tuple[str, ..
     show_done(make_missing(places, Terms(_now(), days, further)))
     if places.authorities.exists():
         where = shown(places.authorities)
-        say(f"Keep {where} off the machines that run nodes: who has it can be any node or client.")
+        say(f"Keep {where} off the machines that run nodes: its keys can impersonate any node or client.")
     if places.unwritten:
-        say(f"Write these lines into {file}, or its nodes will not use them:")
+        say(f"Add these lines to {file} so that its nodes use the certificates:")
         echo("\n".join(["tls:", *(f"  {key}: {path}" for key, path in places.unwritten.items())]))
     return 0
 
@@ -102,11 +102,11 @@ def init(file: Path, authorities: Path | None, days: int, further: tuple[str, ..
 def node(
     file: Path, ids: tuple[str, ...], authorities: Path | None, days: int, further: tuple[str, ...]
 ) -> int:
-    """Renew nodes' certificates and keys.
+    """Renew the certificates and keys of nodes.
 
-    The new key is put in place first, then the certificate. A running node takes them up by itself, and
-    goes on with the old ones until it finds two that fit. Without --name, the new certificate names all
-    hosts that the old one names.
+    Writes the new key first, then the certificate. A running node reloads them automatically, and keeps
+    using the old pair until the new files match. Without --name, the new certificate has the same host
+    names as the old one.
     """
     from allsource.cli.certs.making import Terms, renew
 
@@ -127,15 +127,15 @@ def node(
 @_AUTHORITY
 @_DAYS
 def client(file: Path, name: str, folder: Path, authorities: Path | None, days: int) -> int:
-    """Make a client's certificate and key.
+    """Create a client's certificate and key.
 
-    With them, the client is NAME to the cluster. Repeated, it renews them.
+    The certificate authenticates the client as the user NAME. Run the command again to renew it.
     """
     from allsource.cli.certs.making import Terms, make_client
 
     places = places_of(file, authorities)
     show_done([make_client(places, name, folder, Terms(_now(), days))])
-    say(f"{name} needs {name}.pem, {name}.key and, to know the nodes, {shown(places.trusted('nodes')[0])}.")
+    say(f"{name} needs {name}.pem, {name}.key and the nodes' CA, {shown(places.trusted('nodes')[0])}.")
     return 0
 
 
@@ -144,10 +144,10 @@ def client(file: Path, name: str, folder: Path, authorities: Path | None, days: 
 @_SIDE
 @_AUTHORITY
 def new_authority(file: Path, side: Side, authorities: Path | None) -> int:
-    """Begin to replace an authority.
+    """Start a CA rotation.
 
-    The new one signs from now on, and both are trusted. Next renew the certificates of all nodes, or of all
-    clients. When the new ones are in use, take the old authority out: allsource certs drop-authority.
+    The new CA signs from now on, and both CAs are trusted. Next, renew the certificates of all nodes or all
+    clients. When the new certificates are in use, remove the old CA with `allsource certs drop-authority`.
     """
     from allsource.cli.certs.rotation import succeed
 
@@ -155,9 +155,8 @@ def new_authority(file: Path, side: Side, authorities: Path | None) -> int:
     show_done(done)
     if not is_vouched_for:
         say(
-            "The old authority is missing or has expired, and cannot vouch for the new one. So let all"
-            " nodes and clients have the new list of trusted authorities before you make new"
-            " certificates."
+            "The old CA is missing or has expired, so it cannot cross-sign the new one. Distribute the"
+            " new list of trusted CAs to all nodes and clients before you create new certificates."
         )
     return 0
 
@@ -166,24 +165,24 @@ def new_authority(file: Path, side: Side, authorities: Path | None) -> int:
 @_FILE
 @_SIDE
 @_AUTHORITY
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def drop_authority(file: Path, side: Side, authorities: Path | None, yes: bool) -> int:
-    """Trust the newest authority alone.
+    """Finish a CA rotation: trust only the newest CA.
 
-    From then on, nodes refuse whoever shows a certificate of an older one.
+    Afterwards, nodes reject certificates signed by an older CA.
     """
     from allsource.cli.certs.rotation import drop, to_drop
 
     places = places_of(file, authorities)
     old = to_drop(places, side)
     if not old:
-        say(f"No other authority of {side} than the newest is trusted.")
+        say(f"Nothing to drop: only the newest CA of {side} is trusted.")
         return 0
     for one in old:
         say(f"To be dropped: {one.subject.rfc4514_string()}, until {one.not_valid_after_utc:%Y-%m-%d}")
     if not yes:
-        require_person("--yes does it")
-        click.confirm(f"Do all {side} show a certificate of the newest by now?", abort=True, err=True)
+        require_person("pass --yes to proceed")
+        click.confirm(f"Do all {side} now use a certificate from the newest CA?", abort=True, err=True)
     show_done(drop(places, side))
     return 0
 
@@ -191,12 +190,12 @@ def drop_authority(file: Path, side: Side, authorities: Path | None, yes: bool) 
 @certs.command()
 @_FILE
 @click.option("--id", "ids", multiple=True, metavar="ID", help="Only this node's files; repeatable.")
-@click.option("--json", "as_json", is_flag=True, help="The findings as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the findings as JSON.")
 def check(file: Path, ids: tuple[str, ...], as_json: bool) -> int:
-    """Say what is wrong, and what to do.
+    """Check certificates and suggest fixes.
 
-    Looks at all files that the section `tls` of FILE names, whoever made them. On the machine of a node,
-    give its --id: the files of the others are elsewhere. Exit status 1 if anything is wrong, or will be
+    Checks all files in the `tls` section of FILE, including files created by other tools. On a machine that
+    has only one node's files, pass that node's --id. The exit status is 1 if anything is wrong or expires
     within 30 days.
     """
     from allsource.cli.certs import checking

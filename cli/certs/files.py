@@ -40,7 +40,7 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
         for certificate in found:
             _ = certificate.extensions  # read here, so that a malformed one is found here
     except ValueError as error:
-        raise BadFile(path, "holds no certificate in PEM that can be read") from error
+        raise BadFile(path, "contains no readable PEM certificate") from error
     return found
 
 
@@ -49,16 +49,16 @@ def read_key(path: Path) -> PrivateKeyTypes:
     try:
         return load_pem_private_key(path.read_bytes(), password=None)
     except TypeError as error:
-        raise BadFile(path, "is encrypted, and a node has nobody to ask for the password") from error
+        raise BadFile(path, "is encrypted, and a node cannot prompt for the password") from error
     except ValueError as error:
-        raise BadFile(path, "holds no private key in PEM that can be read") from error
+        raise BadFile(path, "contains no readable PEM private key") from error
 
 
 def read_authority(path: Path) -> Authority:
     """An authority, as `write_authority` has written it. Raises `OSError`, `BadFile`."""
     key, (certificate, *vouched) = read_key(path), read_certificates(path)
     if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
-        raise BadFile(path, "is no authority that `allsource certs` has made")
+        raise BadFile(path, "is not a CA created by `allsource certs`")
     return Authority(key, certificate, tuple(vouched))
 
 

@@ -18,9 +18,9 @@ def trouble_with_dates(certificate: x509.Certificate, now: datetime) -> str | No
     """Why the certificate is not valid now, or will not be for long; None if all is well."""
     begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     if now < begin:
-        return f"is not valid before {begin:%Y-%m-%d %H:%M} UTC; is the clock of this machine right?"
+        return f"is not valid before {begin:%Y-%m-%d %H:%M} UTC; check this machine's clock"
     if now > end:
-        return f"has expired on {end:%Y-%m-%d}"
+        return f"expired on {end:%Y-%m-%d}"
     if end - now <= SOON:
         return f"expires on {end:%Y-%m-%d}, in {(end - now).days} days"
     return None
@@ -32,7 +32,7 @@ def trouble_with_names(certificate: x509.Certificate, whom: Certified, host: str
         yield f"does not name {whom.name}: it needs the URI {whom.uri}, and has {_listed(uris)}"
     hosts = hosts_in(certificate)
     if host is not None and not any(_is_named(host, one) for one in hosts):
-        yield f"does not name the host {host}, so clients refuse it; it names {_listed(hosts)}"
+        yield f"does not name the host {host}, so clients reject it; it names {_listed(hosts)}"
 
 
 def uris_in(certificate: x509.Certificate) -> list[str]:

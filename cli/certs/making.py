@@ -87,9 +87,8 @@ def make_client(places: Places, name: str, folder: Path, terms: Terms) -> Done:
     """A client's certificate and key, in place of an earlier one of the same name alone."""
     if "clients" not in places.sides:
         raise click.UsageError(
-            f"{places.file} has no `tls.ca`, so its nodes ask clients for no certificate. Write there in"
-            " which file the clients' authorities are to be, and run:"
-            f" {to_type('certs', 'init', places.file)}"
+            f"{places.file} has no `tls.ca`, so its nodes do not request client certificates. Set `tls.ca`"
+            f" to a path for the clients' CA, then run: {to_type('certs', 'init', places.file)}"
         )
     whom = Certified(places.settings.cluster_name, "user", name)
     pair = Pair(folder / f"{name}.pem", folder / f"{name}.key")
@@ -97,8 +96,8 @@ def make_client(places: Places, name: str, folder: Path, terms: Terms) -> Done:
     is_his = before is not None and whom.uri in uris_in(before)
     if not is_his and any(path.exists() for path in pair):
         raise click.ClickException(
-            f"{shown(pair.cert)} or its key is there already, and not of client {name}: --out names another"
-            " directory"
+            f"{shown(pair.cert)} or its key already exists and does not belong to client {name}; choose"
+            " another directory with --out"
         )
     return _make_pair(places, "clients", pair, whom, (), terms)
 
@@ -111,15 +110,15 @@ def signer_of(places: Places, side: Side) -> Authority:
         authority = read_authority(file)
     except FileNotFoundError:
         raise click.ClickException(
-            f"{shown(file)} is missing, which signs for {side}: --authority names the directory where you"
-            f" keep it. If it is lost, `{to_type('certs', 'new-authority', places.file, side)}` begins with"
-            " another one"
+            f"{shown(file)} is missing: it is the CA key for {side}. Pass its directory with --authority."
+            " If it is lost, create a new CA with"
+            f" `{to_type('certs', 'new-authority', places.file, side)}`"
         ) from None
     for path in places.trusted(side):
         if not path.exists() or authority.certificate not in read_certificates(path):
             raise click.ClickException(
-                f"what {shown(file)} signs would be refused, since {shown(path)} does not hold its"
-                " certificate; is it another cluster's?"
+                f"certificates signed by {shown(file)} would be rejected, because {shown(path)} does not"
+                " contain that CA. Check whether it belongs to another cluster"
             )
     return authority
 
@@ -172,7 +171,7 @@ def _make_pair(
     wished, last = period(terms.days, terms.now), authority.certificate.not_valid_after_utc
     if last <= terms.now:
         raise click.ClickException(
-            f"the authority of {side} has expired on {last:%Y-%m-%d}; another one begins with:"
+            f"the CA of {side} expired on {last:%Y-%m-%d}; create a new one with:"
             f" {to_type('certs', 'new-authority', places.file, side)}"
         )
     key = new_key()
@@ -187,7 +186,7 @@ def _is_there(pair: Pair, remedy: str) -> bool:
     if len(there) == 1:
         (missing,) = set(pair) - set(there)
         raise click.ClickException(
-            f"{shown(missing)} is missing, but {shown(there[0])} is there; to make both anew: {remedy}"
+            f"{shown(missing)} is missing, but {shown(there[0])} exists; to re-create both: {remedy}"
         )
     return bool(there)
 
@@ -195,8 +194,8 @@ def _is_there(pair: Pair, remedy: str) -> bool:
 def _hosts(node: NodeSettings, further: Sequence[str]) -> list[str]:
     if is_wildcard(node.host) and not further:
         raise click.UsageError(
-            f"{node.id} listens on all addresses ({node.host}), which is no name: --name says under which"
-            " name, or at which address, clients reach it"
+            f"{node.id} listens on all addresses ({node.host}); pass --name with the host name or address"
+            " that clients use to reach it"
         )
     return hosts_of(node.host, further)
 

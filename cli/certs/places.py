@@ -70,13 +70,13 @@ class Places:
         for key, path in (("cert", tls.cert), ("key", tls.key)):
             if len(self.settings.nodes) > 1 and NODE_IN_PATH not in path:
                 raise click.UsageError(
-                    f"{self.file} names one file for all nodes, tls.{key}: {path}; each has one of its own."
-                    f" Write {NODE_IN_PATH} into its name, which stands for the node's id"
+                    f"{self.file} names one file for all nodes (tls.{key}: {path}), but each node needs"
+                    f" its own. Put {NODE_IN_PATH} in the path as a placeholder for the node's id"
                 )
         if tls.ca == tls.peer_ca:
             raise click.UsageError(
-                f"{self.file} names the same file as tls.ca and tls.peer_ca, so the authority of clients"
-                " could make nodes; name two files"
+                f"{self.file} names the same file as tls.ca and tls.peer_ca, so the clients' CA could sign"
+                " node certificates; use two files"
             )
 
 
@@ -85,8 +85,8 @@ def places_of(file: Path, authorities: Path | None = None) -> Places:
     settings = load_unfinished(file)
     if not settings.tls.is_on:
         raise click.UsageError(
-            f"{file} has no section `tls`, so its nodes use no certificates;"
-            f" `{to_type('certs', 'init', file)}` makes some, and says what to write there"
+            f"{file} has no `tls` section, so its nodes use no certificates;"
+            f" `{to_type('certs', 'init', file)}` creates them and prints the section to add"
         )
     return Places(file, settings, authorities or _authorities(file, settings))
 

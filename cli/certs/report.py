@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 def show_done(done: Sequence[Done]) -> None:
     """What was made, and what was left."""
     rows = [
-        [one.of, shown(one.path), f"new, until {one.until:%Y-%m-%d}" if one.until else "as it was"]
+        [one.of, shown(one.path), f"new, until {one.until:%Y-%m-%d}" if one.until else "unchanged"]
         for one in done
     ]
     echo_table("", ("of", "file", ""), rows)

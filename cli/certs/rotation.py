@@ -79,7 +79,7 @@ def _require_renewed(places: Places, newest: x509.Certificate) -> None:
     ]
     if late:
         raise click.ClickException(
-            f"{', '.join(late)} would be refused, without a certificate of the newest authority; first run:"
+            f"{', '.join(late)} would be rejected without a certificate from the newest CA; first run:"
             f" {to_type('certs', 'node', places.file, *late)}"
         )
 

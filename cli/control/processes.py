@@ -45,7 +45,7 @@ def die_with_parent() -> bool:
     if sys.platform == "linux":
         ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != int(parent):
-        raise SystemExit(f"the process that started this one ({parent}) is gone")
+        raise SystemExit(f"the parent process ({parent}) has exited")
     return True
 
 

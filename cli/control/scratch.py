@@ -105,7 +105,7 @@ def _drop(schemas: list[Target]) -> None:
         run_loop(_drop_all(schemas))
     except AllsourceError as error:
         names = ", ".join(target.schema for target in schemas)
-        note(f"these schemas are left behind, drop them yourself: {names} ({error.message})")
+        note(f"could not drop these schemas; drop them manually: {names} ({error.message})")
 
 
 async def _drop_all(schemas: list[Target]) -> None:

@@ -38,16 +38,16 @@ class Fault(NamedTuple):
 
 KINDS = {
     "missing": "acknowledged and missing",
-    "moved": "acknowledged at another place than it is",
-    "changed": "stored with other content than was sent",
+    "moved": "stored at another position than acknowledged",
+    "changed": "stored with different content than was sent",
     "duplicated": "stored more than once",
-    "resurrected": "rejected and stored all the same",
-    "invented": "stored and never sent",
-    "torn": "stored in part",
+    "resurrected": "rejected but stored",
+    "invented": "stored but never sent",
+    "torn": "partially stored",
     "gap": "gaps in positions or versions",
     "two_winners": "two winners of one version",
     "out_of_order": "real-time order broken",
-    "false_conflict": "conflicts that were none",
+    "false_conflict": "false conflicts",
     "differ": "replicas that differ",
 }
 

@@ -49,7 +49,7 @@ class _Plan:
 
 @click.group()
 def drill() -> None:
-    """Hurt a cluster while it is written to, and check that nothing acknowledged is lost."""
+    """Inject faults under load and check for lost writes."""
 
 
 _OPTIONS = (
@@ -57,32 +57,35 @@ _OPTIONS = (
     click.option(
         "--backend",
         type=click.Choice([name for name, traits in BACKENDS.items() if not traits.in_server]),
-        help="Keep the data there, instead of where the file says (which names the server of postgres).",
+        help="Use this storage backend instead of the config file's. For postgres, configure it in"
+        " the file.",
     ),
-    click.option("--rounds", type=click.IntRange(1, 10_000), default=5, show_default=True),
+    click.option(
+        "--rounds", type=click.IntRange(1, 10_000), default=5, show_default=True, help="Number of rounds."
+    ),
     click.option(
         "--kill",
         "victims",
         type=click.IntRange(1),
         default=1,
         show_default=True,
-        help="Nodes hurt at once.",
+        help="How many nodes fail at once.",
     ),
     click.option(
         "--running",
         is_flag=True,
-        help="Take the cluster that runs from this file on this machine, instead of a new one on free"
-        " ports with its data in a temporary directory.",
+        help="Use the cluster already running from this config file on this machine, instead of a"
+        " temporary one on free ports.",
     ),
-    click.option("--seed", type=int, help="Chooses the victims; every drill prints its own."),
+    click.option("--seed", type=int, help="Seed for choosing the nodes; every drill prints its seed."),
     click.option(
         "--within",
         "within_ms",
         type=Duration(0),
         metavar="MS",
-        help="Fail if a partition is without writes longer.",
+        help="Fail if a partition accepts no writes for longer than this.",
     ),
-    click.option("--json", "as_json", is_flag=True, help="The report as JSON."),
+    click.option("--json", "as_json", is_flag=True, help="Print the report as JSON."),
 )
 
 
@@ -95,10 +98,10 @@ def _options(command: Callable[..., int]) -> Callable[..., int]:
 @drill.command("kill-node")
 @_options
 def kill_node(**options: Any) -> int:
-    """Kill owners with SIGKILL, restart them, and compare everything in the end.
+    """Kill leaders with SIGKILL and restart them.
 
-    With storage in memory a killed node has forgotten its votes, so it is not started again, and the drill
-    ends when a further loss would leave no majority.
+    At the end, the drill compares all replicas with the acknowledged writes. With in-memory storage, a
+    killed node loses its Raft votes and is not restarted; the drill ends before it would lose the quorum.
     """
     return _drill(KILL, **options)
 
@@ -106,9 +109,10 @@ def kill_node(**options: Any) -> int:
 @drill.command("stop-node")
 @_options
 def stop_node(**options: Any) -> int:
-    """Restart owners in order (SIGTERM), as an upgrade does, and compare everything in the end.
+    """Restart leaders gracefully with SIGTERM.
 
-    With storage in memory a stopped node is not started again; see kill-node.
+    This is what a rolling upgrade does. At the end, the drill compares all replicas with the acknowledged
+    writes. With in-memory storage, a stopped node is not restarted; see kill-node.
     """
     return _drill(STOP, **options)
 
@@ -116,7 +120,11 @@ def stop_node(**options: Any) -> int:
 @drill.command("pause-node")
 @_options
 def pause_node(**options: Any) -> int:
-    """Pause owners with SIGSTOP until they are replaced, wake them, and compare everything in the end."""
+    """Pause leaders with SIGSTOP, then resume them.
+
+    Each node stays paused until its partitions have failed over. At the end, the drill compares all
+    replicas with the acknowledged writes.
+    """
     return _drill(PAUSE, **options)
 
 
@@ -124,7 +132,7 @@ def _drill(injury: InjectedFault, *, as_json: bool, seed: int | None, **options:
     plan = _Plan(injury, seed=secrets.randbits(32) if seed is None else seed, **options)
     if plan.running:
         if plan.backend:
-            raise click.UsageError("--running takes the cluster as it is: leave out --backend")
+            raise click.UsageError("--running uses the cluster's own backend: leave out --backend")
         return _tell(run_loop(_perform(_feasible(plan), plan.config)), as_json=as_json)
     plan = _feasible(plan)
     with Scratch(plan.config, "drill", backend=plan.backend) as scratch:
@@ -160,7 +168,7 @@ def _feasible(plan: _Plan) -> _Plan:
         return plan
     if plan.running:
         raise click.UsageError(
-            "the running cluster keeps its data in memory, and would be without the victims for good:"
+            "the running cluster keeps its data in memory and would lose the stopped nodes permanently:"
             " leave out --running"
         )
     rounds = min(plan.rounds, spared // plan.victims)
@@ -168,9 +176,9 @@ def _feasible(plan: _Plan) -> _Plan:
         plan,
         injury=plan.injury.for_good(),
         rounds=rounds,
-        remark=f"storage in memory: a {plan.injury.past} node has forgotten its votes and its log, so it"
-        f" was not started again; {rounds} of {plan.rounds} rounds, for {spared} of"
-        f" {len(settings.nodes)} nodes may go",
+        remark=f"storage in memory: a {plan.injury.past} node loses its Raft votes and log, so it was"
+        f" not restarted; ran {rounds} of {plan.rounds} rounds, because the cluster survives the"
+        f" loss of {spared} of {len(settings.nodes)} nodes",
     )
 
 

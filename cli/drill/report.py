@@ -79,8 +79,8 @@ def round_line(round_: Round, rounds: int, past: str) -> str:
 
 def verdict_lines(report: Report) -> list[str]:
     """The report for people."""
-    lines = [_silence_line("time without writes, owner hurt", report.takeovers())]
-    lines.append(_silence_line("time without writes, given back", report.returns()))
+    lines = [_silence_line("time without writes, leader failed", report.takeovers())]
+    lines.append(_silence_line("time without writes, leader returned", report.returns()))
     lines.append(_silence_line("time without writes, other partitions", report.bystanders()))
     outcomes = ", ".join(f"{number:,} {name}" for name, number in report.attempts.items())
     lines.append(f"writes: {outcomes}")

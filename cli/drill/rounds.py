@@ -135,7 +135,7 @@ async def _owned_by(cluster: ClusterProcess, node_ids: Sequence[str]) -> tuple[i
     asked = cluster.present[0]
     picture = await cluster.picture(asked)
     if picture is None:
-        raise ClusterFault(f"{asked} does not describe the cluster")
+        raise ClusterFault(f"{asked} did not return the cluster status")
     return tuple(sorted(p for node_id in node_ids for p in picture.owned_by(node_id)))
 
 

@@ -27,15 +27,15 @@ from allsource.config.schema import Settings
 from allsource.config.values import written_address
 
 RESTART_HELP = (
-    "Start a node again that ended, after a wait that grows from 0.5 to 10 s; one that ends itself with an"
-    f" error {FAILURES_MAX} times in a row is given up."
+    "Restart a node that exits, with a backoff of 0.5 to 10 s. Gives up on a node that exits with an"
+    f" error {FAILURES_MAX} times in a row."
 )
 
 
 @click.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--restart", is_flag=True, help=RESTART_HELP)
-@click.option("--json", "as_json", is_flag=True, help="One JSON object a line for everything that happens.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line for each occurrence.")
 def launch(file: Path, restart: bool, as_json: bool) -> int:
     """Run every node of FILE on this machine until Ctrl-C."""
     settings = load_settings(file)

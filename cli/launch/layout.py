@@ -195,10 +195,10 @@ def _map(overview: Overview, picture: ClusterStatus, width: int) -> list[Line]:
     ]
     short = sum(cell.endswith("!") for cell in marked)
     legend = (
-        f"; !: fewer copies than {max(len(one.replicas) for one in picture.partitions)}" if short else ""
+        f"; !: fewer replicas than {max(len(one.replicas) for one in picture.partitions)}" if short else ""
     )
     if picture.moves:
-        legend += f"; {len(picture.moves)} move, {picture.lacking:,} entries missing"
+        legend += f"; {len(picture.moves)} moving, {picture.lacking:,} entries missing"
     total = f", {show_rate(sum(overview.rates.values()))} events/s" if overview.rates else ""
     head = [Span(f"owners by partition{legend}", HEAD), Span(total, FAINT)]
     return [

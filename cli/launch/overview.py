@@ -118,17 +118,19 @@ class Overview:
         if lost:
             who = ", ".join(sorted({node for one in lost for node in one.replicas} & missing))
             told.append(
-                f"NO MAJORITY of the copies of {_partitions([one.partition for one in lost])}:"
-                f" no appends there until {who} {'is' if ',' not in who else 'or enough of them are'} back"
+                f"NO MAJORITY of the replicas of {_partitions([one.partition for one in lost])}: appends"
+                f" fail until {who} {'is' if ',' not in who else 'or enough of them are'} back"
             )
         for node in picture.nodes:
             if node.damaged:
                 told.append(
-                    f"DAMAGED on {node.id}: its copies of {_partitions(node.damaged)}; its log says more"
+                    f"DAMAGED on {node.id}: its replicas of {_partitions(node.damaged)}; see its log"
                 )
         ownerless = [one.partition for one in picture.partitions if one.owner is None and one not in lost]
         if ownerless:
-            told.append(f"NO OWNER of {_partitions(ownerless)}: an election is under way, or cannot be won")
+            told.append(
+                f"NO OWNER of {_partitions(ownerless)}: an election is in progress or cannot be won"
+            )
         return told
 
 

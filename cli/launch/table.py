@@ -71,7 +71,7 @@ class TableDisplay:
         self._news(line, "yellow")
 
     def stopping(self) -> None:
-        self._news("stopping all nodes (Ctrl-C again: at once)", "yellow")
+        self._news("stopping all nodes (press Ctrl-C again to kill them)", "yellow")
 
     def _news(self, line: str, style: str) -> None:
         self._live.console.print(Text(printable(line), style=style), soft_wrap=True)

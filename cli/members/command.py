@@ -30,18 +30,18 @@ INTERRUPTED = 130
 
 @click.group()
 def cluster() -> None:
-    """Who belongs to the cluster: let nodes join, leave and be replaced."""
+    """Add, remove and replace cluster members."""
 
 
 def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """What every change can be told."""
     for option in (
         click.option(
-            "--json", "as_json", is_flag=True, help="The plan as JSON. Changes nothing without --yes."
+            "--json", "as_json", is_flag=True, help="Print the plan as JSON. Changes nothing without --yes."
         ),
-        click.option("--no-wait", is_flag=True, help="End as soon as the change is agreed on."),
-        click.option("--yes", is_flag=True, help="Do not ask."),
-        click.option("--plan", "only_plan", is_flag=True, help="Only show what it would mean."),
+        click.option("--no-wait", is_flag=True, help="Exit as soon as the change is committed."),
+        click.option("--yes", is_flag=True, help="Do not ask for confirmation."),
+        click.option("--plan", "only_plan", is_flag=True, help="Show the plan and change nothing."),
     ):
         command = option(command)
     return command
@@ -51,12 +51,14 @@ def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.argument("file", type=_FILE)
 @_change_options
 def apply(file: Path, **how: bool) -> int:
-    """Make the members those of FILE.
+    """Change the membership to match FILE.
 
-    Shows who joins, who leaves, which addresses change and what is copied, asks, and ends with status 0
-    when everything is copied, caught up and led as planned. Ctrl-C stops watching, not moving. Start new
-    nodes before or after: `allsource node FILE --id n4`. Addresses that would cut off a majority are
-    refused.
+    Shows which nodes join or leave, which addresses change and how much data moves, then asks for
+    confirmation. Exits with status 0 when all replicas have caught up and all partitions have their
+    preferred leaders. Ctrl-C stops the display; the change continues.
+
+    Start new nodes before or after this command: `allsource node FILE --id n4`. Address changes that would
+    cut off a majority are rejected.
     """
     settings = load_settings(file, as_client=True)
 
@@ -80,11 +82,13 @@ def apply(file: Path, **how: bool) -> int:
 @cluster.command()
 @click.argument("node")
 @config_option
-@click.option("--dead", is_flag=True, help="It is gone for good: take it out without draining it.")
+@click.option("--dead", is_flag=True, help="NODE is permanently lost: remove it without draining it.")
 @_change_options
 def remove(node: str, config: Path, dead: bool, **how: bool) -> int:
-    """Have member NODE leave the cluster. The others take over all that it keeps; then it is out, and its
-    process ends."""
+    """Remove NODE from the cluster.
+
+    The other members take over its replicas. Then NODE leaves the cluster and its process exits.
+    """
 
     def make(now: ClusterMap, pictures: Sequence[ClusterStatus]) -> ClusterMap:
         return (
@@ -101,9 +105,11 @@ def remove(node: str, config: Path, dead: bool, **how: bool) -> int:
 @config_option
 @_change_options
 def replace(node: str, config: Path, **how: bool) -> int:
-    """The data directory of member NODE is gone for good: let a new one take its name.
+    """Replace a member whose data directory is lost.
 
-    Start the node with an empty directory, before or after: it gets everything from the others."""
+    Start NODE with an empty directory, before or after this command. It keeps its name and fetches its data
+    from the other members.
+    """
 
     def make(now: ClusterMap, pictures: Sequence[ClusterStatus]) -> ClusterMap:
         return changes.replace(now, node, living(pictures), voters(pictures))
@@ -113,10 +119,10 @@ def replace(node: str, config: Path, **how: bool) -> int:
 
 @cluster.command()
 @config_option
-@click.option("--watch", "keeps_on", is_flag=True, help="Keep it on the screen until Ctrl-C.")
-@click.option("--json", "as_json", is_flag=True, help="JSON instead of text.")
+@click.option("--watch", "keeps_on", is_flag=True, help="Keep updating the display until Ctrl-C.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 def status(config: Path, keeps_on: bool, as_json: bool) -> int:
-    """The members, what is being copied, and what lacks a copy."""
+    """Show members, replica moves and missing replicas."""
     return run_loop(_status(load_settings(config, as_client=True), keeps_on=keeps_on, as_json=as_json))
 
 
@@ -128,7 +134,7 @@ async def _status(settings: Settings, *, keeps_on: bool, as_json: bool) -> int:
         pictures = await door.pictures()
     now = progress(pictures)
     if now is None:
-        raise click.ClickException("no node of the cluster answers any more")
+        raise click.ClickException("the nodes of the cluster stopped responding")
     if as_json:
         echo_json(status_json(now))
     else:
@@ -178,7 +184,7 @@ def _run(change: _Change) -> int:
         run_loop(_wait(change, version))
     except KeyboardInterrupt:
         again = to_type("cluster", "status", "--watch", "--config", change.file)
-        note(f"the cluster goes on by itself; to watch it again: {again}")
+        note(f"the change continues in the background; to watch it again: {again}")
         return INTERRUPTED
     return 0
 
@@ -229,7 +235,7 @@ async def _make(change: _Change, before: ClusterMap) -> int:
 
 def _show(planned: Planned, *, is_news: bool) -> None:
     if not is_news:
-        say("that is what the cluster map says already")
+        say("the cluster map already matches; nothing to change")
         return
     echo_table("", PLAN_COLUMNS, planned.rows())
     if planned.plan.addresses:
@@ -238,8 +244,8 @@ def _show(planned: Planned, *, is_news: bool) -> None:
 
 
 def _ask() -> None:
-    require_person("--yes does it, --plan only shows it")
-    click.confirm("Do it?", abort=True, err=True)
+    require_person("pass --yes to apply the change, or --plan to only show it")
+    click.confirm("Apply this change?", abort=True, err=True)
 
 
 async def _wait(change: _Change, version: int) -> None:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from allsource.cli.control.status import ClusterStatus, MoveStatus
 from allsource.cli.members.progress import Progress, listening
 from allsource.cli.numbers import duration, ranges, size
+from allsource.cli.output import to_type
 from allsource.cluster.membership.addresses import Endpoint
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.liveness import DOWN
@@ -63,14 +64,14 @@ class Planned(NamedTuple):
     def summary(self) -> str:
         """What is copied, and how long it will take."""
         count, fewest = len(self.plan.moves), min(map(len, self.after.replicas[:-1]))
-        told = f"{count} {'copy' if count == 1 else 'copies'} of partitions to make" if count else ""
+        told = f"{count} {'replica' if count == 1 else 'replicas'} to create" if count else ""
         if count and self.bytes:
             told += (
-                f", about {size(self.bytes)}: some {duration(max(1.0, self.seconds))} at up to"
+                f", about {size(self.bytes)}: roughly {duration(max(1.0, self.seconds))} at up to"
                 f" {size(self.bytes_per_s)}/s from each node"
             )
         if fewest < self.after.replication_factor:
-            told += f"{'; ' if told else ''}then there are {fewest} copies of each partition, not"
+            told += f"{'; ' if told else ''}each partition will have {fewest} replicas, not"
             told += f" {self.after.replication_factor}"
         return told or "nothing has to be copied"
 
@@ -117,8 +118,8 @@ def elsewhere(cluster: ClusterMap, pictures: Sequence[ClusterStatus]) -> list[st
     found = listening(pictures)
     return [
         f"{one.id} listens at {' and '.join(_addresses(found[one.id]))}, not at the map's"
-        f" {' and '.join(_addresses(Endpoint.of(one)))}: start it with a file that has its right address,"
-        " and apply the same file"
+        f" {' and '.join(_addresses(Endpoint.of(one)))}: start it with a config file that has the correct"
+        " address, and apply the same file"
         for one in cluster.members
         if found.get(one.id, Endpoint.of(one)) != Endpoint.of(one)
     ]
@@ -127,7 +128,7 @@ def elsewhere(cluster: ClusterMap, pictures: Sequence[ClusterStatus]) -> list[st
 def head(now: Progress) -> str:
     """The cluster in a line."""
     one = now.newest
-    changes = "all is as it should be" if now.is_done else "changes are under way"
+    changes = "healthy" if now.is_done else "changes are in progress"
     who = f"cluster {one.cluster!r}: {len(one.nodes)} members, version {one.map_version} of the map"
     return f"{who}; {'; '.join(troubles(now)) or changes}"
 
@@ -189,13 +190,14 @@ def short_of_copies(now: Progress) -> list[str]:
     for node in now.newest.nodes:
         missed = [one.partition for one in now.newest.partitions if node.id in one.replicas]
         if node.state == DOWN and missed:
-            since = f"{node.id} is down for {duration(node.silent_s)}"
-            lines.append(f"{since}: a copy less of {len(missed)} partitions ({ranges(missed)})")
+            since = f"{node.id} has been down for {duration(node.silent_s)}"
+            lines.append(f"{since}: {len(missed)} partitions ({ranges(missed)}) lack a replica")
         awaiting = [move.partition for move in now.newest.moves if node.id in move.catching_up]
         if node.state == DOWN and awaiting and node.id not in now.awaited:
             lines.append(
                 f"{partitions(awaiting)} cannot add a replica on {node.id}. If its data is lost:"
-                f" allsource cluster replace {node.id}, or allsource cluster remove {node.id} --dead"
+                f" {to_type('cluster', 'replace', node.id)}, or"
+                f" {to_type('cluster', 'remove', node.id, '--dead')}"
             )
     if now.without_copy:
         lines.append(
@@ -208,24 +210,24 @@ def short_of_copies(now: Progress) -> list[str]:
 def going(now: Progress, left_s: float | None) -> str:
     """How far a change is, in a line."""
     if now.is_done:
-        return "all is moved, caught up and led as planned"
+        return "done: all replicas have caught up and leaders are in place"
     told = []
     if ownerless := now.newest.ownerless():
         told.append(f"{len(ownerless)} partitions have no owner")
     if now.awaited:
-        told.append(f"waits for {', '.join(now.awaited)} to be started")
+        told.append(f"waiting for {', '.join(now.awaited)} to be started")
     if now.newest.moves:
         entries = f", {now.newest.lacking:,} entries missing" if now.newest.lacking else ""
-        told.append(f"{len(now.newest.moves)} partitions move{entries}")
+        told.append(f"{len(now.newest.moves)} partitions are moving{entries}")
     if left_s is not None:
         told.append(f"about {duration(left_s)} left")
     if not now.newest.moves and now.strayed:
-        told.append(f"{len(now.strayed)} partitions go to their owners")
+        told.append(f"{len(now.strayed)} partitions are returning to their preferred leaders")
     if now.late:
-        told.append(f"{', '.join(now.late)} learns of it")
+        told.append(f"waiting for {', '.join(now.late)} to apply the new map")
     leaving = [node.id for node in now.under_way if node.membership == "leaving"]
     if not told and leaving:
-        told.append(f"{', '.join(leaving)} is about to be out")
+        told.append(f"{', '.join(leaving)} is about to leave")
     return "; ".join(told) or "nearly done"
 
 

@@ -49,10 +49,10 @@ SECTION_S = 5.0
 @click.command()
 @target_options
 @click.argument("file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path))
-@click.option("--prefix", help="Only events of the streams whose names begin so.")
+@click.option("--prefix", help="Only events of streams whose names start with this prefix.")
 @click.option("--tag", help="Only events of the streams with this {tag}.")
 @type_options
-@click.option("--from", "from_", metavar="TIME", help="Only events since then.")
+@click.option("--from", "from_", metavar="TIME", help="Only events from this time on.")
 def export(
     target: Target,
     file: Path,
@@ -62,19 +62,21 @@ def export(
     not_types: tuple[str, ...],
     from_: str | None,
 ) -> int:
-    """Write all events to FILE, one JSON object a line; `-` is standard output. A FILE.zst is compressed.
+    """Export events to FILE as JSON lines.
 
-    JSON data stands there byte for byte as it was written; ids, types, metadata, versions and times are
-    there too. Events of a partition, so of a stream or tag, are in their order. Events that were appended
-    to several streams at once come out one by one.
+    `-` is standard output. A FILE that ends in .zst is compressed.
 
-    With a FILE that has an export already, it goes on where that one has ended or was interrupted: run it
-    again to add what is new. Give it the same options.
+    JSON data is copied byte for byte, with each event's id, type, metadata, version and time. The events of
+    a partition, and so of a stream or tag, keep their order. An atomic append to several streams is
+    exported as separate events.
+
+    If FILE already contains an export, the command resumes where that export ended or was interrupted. Run
+    it again with the same options to add new events.
     """
     if is_misnamed(file):
         raise click.UsageError(
-            f"{file} would not be compressed: only a name that ends in {COMPRESSED} does that. For another"
-            " compression: allsource export - | gzip > FILE.gz"
+            f"{file} would not be compressed: only names that end in {COMPRESSED} are. For other formats,"
+            " use a pipe: allsource export - | gzip > FILE.gz"
         )
     given = {"prefix": prefix, "tag": tag, "type": types, "not_type": not_types, "from": from_}
     what = {name: value for name, value in given.items() if value}
@@ -93,7 +95,7 @@ def export(
         except KeyboardInterrupt:
             note(f"interrupted after {command.pace.events:,} events")
             if str(file) != "-":
-                note(f"{place} is whole up to there, and the same command goes on")
+                note(f"{place} is intact up to that point; run the same command to resume")
             raise
     note(f"{command.pace.events:,} events exported to {place}")
     return 0
@@ -108,7 +110,9 @@ def _opened(file: Path) -> Iterator[BinaryIO]:
             yield opened
         return
     if sys.stdout.isatty():
-        raise click.UsageError("export - writes to a file or a pipe; `allsource tail` shows events")
+        raise click.UsageError(
+            "cannot export to a terminal: redirect the output, or view events with `allsource tail`"
+        )
     yield sys.stdout.buffer
 
 
@@ -161,8 +165,8 @@ class Export:
             raise InvalidRequest(f"{path} has events of another cluster; name another file")
         if found.header.events != msgspec.to_builtins(self._what):
             raise InvalidRequest(
-                f"{path} was begun with {_options(found.header.events)}, and now it is "
-                f"{_options(self._what)}: give the same, or another file"
+                f"{path} was exported with {_options(found.header.events)}, but this command has"
+                f" {_options(self._what)}: use the same options or another file"
             )
         file.truncate(found.size)
         file.seek(found.size)

@@ -71,7 +71,9 @@ class LineReader:
         lines = b"".join([self._rest, *blocks]).split(b"\n")
         self._rest = lines.pop()
         if len(self._rest) > LINE_BYTES_MAX:
-            raise InvalidRequest(f"a line has more than {LINE_BYTES_MAX} bytes: this is no export")
+            raise InvalidRequest(
+                f"a line is longer than {LINE_BYTES_MAX} bytes: the input is not an export"
+            )
         if lines or not ended:
             return lines
         if error is not None:
@@ -89,7 +91,7 @@ class LineReader:
                     while self._held > AHEAD_BYTES_MAX:
                         self._change.wait()
         except zstandard.ZstdError as error:
-            self._error = InvalidRequest(f"the file is damaged: {error}")
+            self._error = InvalidRequest(f"the file is corrupt: {error}")
         except Exception as error:
             self._error = error
         with self._change:

@@ -180,8 +180,8 @@ def header_in(line: bytes) -> Header | None:
         raise InvalidRequest(f"the export's first line cannot be read: {error}") from None
     if header.allsource_export != FORMAT:
         raise InvalidRequest(
-            f"the export has format {header.allsource_export}, of another version of allsource; this one "
-            f"reads {FORMAT}"
+            f"the export has format {header.allsource_export}, but this version of allsource reads only"
+            f" format {FORMAT}"
         )
     return header
 
@@ -243,7 +243,7 @@ def _bytes(raw: msgspec.Raw, what: str) -> bytes:
     try:
         return base64.b64decode(_text.decode(raw), validate=True)
     except (msgspec.DecodeError, binascii.Error, ValueError):
-        raise InvalidRequest(f"{what} is not a string of base64, as its encoding says") from None
+        raise InvalidRequest(f"{what} is not a base64 string, although its encoding is base64") from None
 
 
 def _beginning(line: bytes) -> str:

@@ -37,18 +37,20 @@ from allsource.storage.model.partition import partition_of
 @target_options
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path))
 @click.option(
-    "--behind", is_flag=True, help="Where a stream has other events, store the file's behind them."
+    "--behind",
+    is_flag=True,
+    help="If a stream already has other events, append the file's events after them.",
 )
-@click.option("--again", is_flag=True, help="Look at every event, not only at what is new.")
+@click.option("--again", is_flag=True, help="Check every event, even in parts imported earlier.")
 def load(target: Target, file: Path, behind: bool, again: bool) -> int:
-    """Append the events of FILE, written by `allsource export`, to their streams; `-` is standard input.
+    """Import events written by `allsource export`.
 
-    Events keep their ids, types, data, metadata and order. They get their old versions where the cluster
-    had nothing in their stream, and new times. An event that is there already is not stored again: an
-    import that was interrupted, or whose file has grown, is simply repeated.
+    `-` is standard input. Events keep their ids, types, data, metadata and order, and get new timestamps.
+    They keep their versions if their stream was empty. The import is idempotent: if it was interrupted or
+    the file has grown, run it again.
 
-    A stream that has other events than the file ends the import, unless --behind is given. An export of
-    some types only, or since some time, is always stored behind what is there.
+    The import stops at a stream that has other events than the file, unless you pass --behind. An export
+    that was filtered by type or time is always appended after the existing events.
     """
     command = Import(behind=behind, again=again)
     with _opened(file) as opened:
@@ -69,7 +71,7 @@ def _opened(file: Path) -> Iterator[BufferedReader]:
             yield opened
         return
     if sys.stdin is None or sys.stdin.isatty():
-        raise click.UsageError("import what? Name a FILE, or pipe an export in")
+        raise click.UsageError("no input: pass a FILE, or pipe in an export")
     # Not `sys.stdin`: a thread may still wait for it when the process ends.
     yield open(0, "rb", closefd=False)  # noqa: SIM115
 
@@ -214,6 +216,6 @@ _SIZES = 1 << 44
 
 def _other_text() -> InvalidRequest:
     return InvalidRequest(
-        "an import has stored more, or other text, of this export: the file is an older copy, or one that "
-        "has grown anew. Give --again, which looks at every event and stores what is missing"
+        "this file does not match what was already imported from the same export: it is an older copy, or"
+        " it was continued separately. Pass --again to check every event and store the missing ones"
     )

@@ -67,7 +67,7 @@ async def telling_trouble(events: Subscription) -> AsyncIterator[None]:
                 told = False
             elif before is not None and not told:
                 told = True
-                note(f"allsource: nothing comes just now: {events.trouble.message}")
+                note(f"allsource: not receiving events, retrying: {events.trouble.message}")
 
     watching = asyncio.create_task(watch())
     try:

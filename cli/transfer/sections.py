@@ -114,7 +114,7 @@ def what_is_in(path: Path, file: BinaryIO) -> Found | None:
     except zstandard.ZstdError:
         found = None
     if found is None:
-        raise InvalidRequest(f"{path} holds something else than an export; name another file")
+        raise InvalidRequest(f"{path} is not an export; name another file")
     return found
 
 

@@ -63,8 +63,8 @@ class EndPositions:
 def type_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """`--type` and `--not-type`, which arrive as `types` and `not_types`."""
 
-    @click.option("--type", "types", multiple=True, help="Only events of this type; may be repeated.")
-    @click.option("--not-type", "not_types", multiple=True, help="No events of this type; may be repeated.")
+    @click.option("--type", "types", multiple=True, help="Only events of this type; repeatable.")
+    @click.option("--not-type", "not_types", multiple=True, help="Exclude events of this type; repeatable.")
     @wraps(command)
     def with_types(**options: Any) -> Any:
         return command(**options)
@@ -83,6 +83,6 @@ def start_of(text: str | None) -> Start:
         as_microseconds(moment)
     except (ValueError, InvalidRequest):
         raise InvalidRequest(
-            f"--from is start, end, or a time with its zone like 2026-01-31T12:00:00Z, not {text!r}"
+            f"--from must be start, end, or a time with a zone such as 2026-01-31T12:00:00Z, not {text!r}"
         ) from None
     return moment

@@ -190,8 +190,9 @@ class Storing:
                 return found
             if not self._behind:
                 raise Occupied(
-                    f"stream {events[0].stream!r} has other events in the cluster than in the file, at "
-                    f"version {events[0].version} or before; --behind stores the file's behind them"
+                    f"stream {events[0].stream!r} has other events in the cluster than in the file, at"
+                    f" version {events[0].version} or before; pass --behind to append the file's events"
+                    " after them"
                 )
         return await self._anywhere(events)
 
@@ -247,7 +248,7 @@ class Storing:
             except (Unavailable, OutcomeUnknown) as error:
                 if not self._waits:
                     self._waits = True
-                    note(f"allsource: the cluster takes nothing just now, trying again: {error.message}")
+                    note(f"allsource: the cluster is unavailable, retrying: {error.message}")
                 await asyncio.sleep(_PAUSE_S)
                 continue
             self._waits = False

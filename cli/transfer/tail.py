@@ -42,15 +42,15 @@ Examples:
 @click.argument("stream", required=False)
 @click.option("--tag", help="Events of all streams with this {tag}.")
 @click.option("--partition", type=click.IntRange(0), help="Events of this partition.")
-@click.option("--prefix", help="Events of the streams whose names begin so.")
+@click.option("--prefix", help="Events of streams whose names start with this prefix.")
 @type_options
 @click.option(
-    "-n", "last", type=click.IntRange(0, LAST_MAX), help=f"Begin with the last N. [default: {LAST}]"
+    "-n", "last", type=click.IntRange(0, LAST_MAX), help=f"Start with the last N events. [default: {LAST}]"
 )
-@click.option("--from", "from_", metavar="start|end|TIME", help="Begin there instead.")
-@click.option("--after", metavar="CURSOR", help="Begin where an earlier `tail` has ended.")
-@click.option("-f", "--follow", is_flag=True, help="Go on with new events until Ctrl-C.")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+@click.option("--from", "from_", metavar="start|end|TIME", help="Start at this point instead.")
+@click.option("--after", metavar="CURSOR", help="Resume where an earlier `tail` stopped.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
 def tail(
     target: Target,
     stream: str | None,
@@ -65,17 +65,17 @@ def tail(
     follow: bool,
     as_json: bool,
 ) -> int:
-    """Print the last events of STREAM, or of a tag, a partition, the streams with a prefix, or all; with -f
-    also those that come.
+    """Print the latest events, or follow new ones.
 
-    Events of one partition, so of one stream or tag, come in their order; those of several mix. When a node
-    dies, it goes on at another one: no event is missing, none comes twice.
+    Select a STREAM, a tag, a partition or a prefix; the default is all events. The events of one partition,
+    and so of one stream or tag, are printed in order. Different partitions are interleaved. If a node
+    fails, the command continues on another node without missing or repeating an event.
 
-    At its end it says on standard error the cursor with which `--after` goes on, if it was to follow, or
-    was told where to begin.
+    With -f, --from or --after, the command prints a cursor to standard error when it exits. Pass that
+    cursor to --after to resume.
     """
     if [last, from_, after].count(None) < 2:
-        raise click.UsageError("begin where? Give one of -n, --from and --after")
+        raise click.UsageError("pass only one of -n, --from and --after")
     if last is None and from_ is None and after is None:
         last = LAST
     begin = Begin(last, start_of(from_), after or "")

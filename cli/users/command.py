@@ -25,27 +25,33 @@ from allsource.node.admission.grants import ROLES, Role
 from allsource.node.admission.users import User
 
 _FILE = click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-_JSON = click.option("--json", "as_json", is_flag=True, help="JSON instead of text.")
-_PATTERN = "A name, or its beginning and '*'; repeatable."
+_JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
+_PATTERN = "A name, or a prefix followed by '*'; repeatable."
 
 
 @click.group()
 def users() -> None:
-    """Who may do what: users, their tokens and grants.
+    """Manage users, their access tokens and grants.
 
-    They are in the file that `auth.users_file` of FILE names. Running nodes take up a change by themselves,
-    within a second or two; where they are on other machines, copy the file there.
+    Users are stored in the file that `auth.users_file` of FILE names. Running nodes reload that file within
+    a second or two. If they run on other machines, copy the file there.
     """
 
 
 @users.command()
 @_FILE
 @click.argument("name")
-@click.option("--role", "roles", type=click.Choice(ROLES), multiple=True, help="What it may; repeatable.")
-@click.option("--stream", "streams", multiple=True, metavar="PATTERN", help=f"Only on these. {_PATTERN}")
-@click.option("--tag", "tags", multiple=True, metavar="PATTERN", help="The same for tags.")
-@click.option("--group", "groups", multiple=True, metavar="PATTERN", help="The same for consumer groups.")
-@click.option("--certificate", is_flag=True, help="Its client certificate speaks for it: makes no token.")
+@click.option(
+    "--role", "roles", type=click.Choice(ROLES), multiple=True, help="A role to grant; repeatable."
+)
+@click.option(
+    "--stream", "streams", multiple=True, metavar="PATTERN", help=f"Only these streams. {_PATTERN}"
+)
+@click.option("--tag", "tags", multiple=True, metavar="PATTERN", help="Only these tags; see --stream.")
+@click.option(
+    "--group", "groups", multiple=True, metavar="PATTERN", help="Only these groups; see --stream."
+)
+@click.option("--certificate", is_flag=True, help="Authenticate by client certificate; create no token.")
 def add(
     file: Path,
     name: str,
@@ -55,10 +61,10 @@ def add(
     groups: tuple[str, ...],
     certificate: bool,
 ) -> int:
-    """Add a user, and print its token.
+    """Add a user and print its access token.
 
-    The token is shown this once: FILE's nodes keep no more than its digest. Without --stream, --tag and
-    --group, the roles are granted on everything. To change grants later, edit the file of users.
+    The token is shown only once; the nodes store only its digest. Without --stream, --tag or --group, the
+    roles apply to everything. To change grants later, edit the users file.
     """
     grants = grants_of(roles, {"streams": streams, "tags": tags, "groups": groups})
     token = None if certificate else _new_token(name)
@@ -69,15 +75,15 @@ def add(
     def added(book: UsersDocument) -> UsersDocument:
         if any(one.name == name for one in book.users):
             raise click.UsageError(
-                f"{shown(place.paths[0])} has a user {name} already: `allsource users rotate` makes another"
-                " token for it, and its grants can be changed in the file"
+                f"{shown(place.paths[0])} already has a user {name}. Run `allsource users rotate` for a"
+                " new token, or edit the file to change the grants"
             )
         return book.with_user(user)
 
     place.change(added)
-    note(f"{name} may: {in_words(grants)}")
+    note(f"Grants of {name}: {in_words(grants)}")
     if token is None:
-        note(f"Its certificate: {to_type('certs', 'client', file, name)}")
+        note(f"To create the certificate: {to_type('certs', 'client', file, name)}")
     _hand_out(token, place)
     return 0
 
@@ -85,11 +91,12 @@ def add(
 @users.command()
 @_FILE
 @click.argument("name")
-@click.option("--drop-old", is_flag=True, help="Make none, but take the older of two tokens out.")
+@click.option("--drop-old", is_flag=True, help="Revoke the older of two tokens instead of creating one.")
 def rotate(file: Path, name: str, drop_old: bool) -> int:
-    """Give a user another token, beside the one that it has.
+    """Create a second access token for a user.
 
-    Both work until the older one is taken out with --drop-old. Who has come with that is cut off then.
+    Both tokens work until you revoke the older one with --drop-old, which also closes the connections that
+    use it.
     """
     place = users_files_of(file)
     token = None if drop_old else _new_token(name)
@@ -98,17 +105,19 @@ def rotate(file: Path, name: str, drop_old: bool) -> int:
         user = place.named(book, name)
         if token is None:
             if len(user.tokens) < TOKENS_MAX:
-                raise click.UsageError(f"{name} has no older token: without --drop-old it gets another one")
+                raise click.UsageError(
+                    f"{name} has no older token to revoke; omit --drop-old to create a new one"
+                )
             return book.with_tokens(user, user.tokens[1:])
         if len(user.tokens) >= TOKENS_MAX:
             raise click.UsageError(
-                f"{name} has {TOKENS_MAX} tokens; first take the older one out: --drop-old"
+                f"{name} already has {TOKENS_MAX} tokens; first revoke the older one with --drop-old"
             )
         return book.with_tokens(user, (*user.tokens, token.digest))
 
     place.change(rotated)
     if token is None:
-        note(f"The older token of {name} counts no more.")
+        note(f"The older token of {name} is revoked.")
     _hand_out(token, place)
     return 0
 
@@ -117,7 +126,7 @@ def rotate(file: Path, name: str, drop_old: bool) -> int:
 @_FILE
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 def remove(file: Path, names: tuple[str, ...]) -> int:
-    """Take users out. Who has come with their tokens or certificates is cut off."""
+    """Remove users and close their connections."""
     place = users_files_of(file)
 
     def removed(book: UsersDocument) -> UsersDocument:
@@ -134,7 +143,7 @@ def remove(file: Path, names: tuple[str, ...]) -> int:
 @_FILE
 @_JSON
 def list_(file: Path, as_json: bool) -> int:
-    """Who there is, and what they may."""
+    """List the users and their grants."""
     found = _existing(file).read().users
     if as_json:
         echo_json([_as_json(user) for user in found])
@@ -151,10 +160,10 @@ def list_(file: Path, as_json: bool) -> int:
 @_FILE
 @_JSON
 def check(file: Path, as_json: bool) -> int:
-    """Say everything that is wrong with the file of users.
+    """Validate the users file.
 
-    Exit status 1 if nodes would not take it. Warns where others may read it, and of users for whom nobody
-    can speak.
+    The exit status is 1 if nodes would reject the file. Warns if other system users can read the file, and
+    about users without credentials.
     """
     place = _existing(file)
     where = shown(place.there[0])
@@ -166,7 +175,7 @@ def check(file: Path, as_json: bool) -> int:
         faults = fault.faults
     warnings = [one for path in place.there if (one := exposure(path, "who may do what"))]
     warnings += [
-        f"{user.name} has no token and no certificate, so nobody can speak for it"
+        f"{user.name} has no token and no certificate, and cannot authenticate"
         for user in found
         if not user.credentials
     ]
@@ -179,7 +188,7 @@ def check(file: Path, as_json: bool) -> int:
     for sentence in warnings:
         note(f"warning: {sentence}")
     if not faults:
-        say(f"{where} is as it should be; users: {len(found)}")
+        say(f"{where} is valid; users: {len(found)}")
     return int(bool(faults))
 
 
@@ -199,11 +208,11 @@ def _hand_out(token: AccessToken | None, place: UsersFiles) -> None:
     """Print the token, if there is a new one, and what is left to be done."""
     if place.unwritten:
         note(
-            f"Write these lines into {place.cluster} and restart its nodes, one after the other. Until then"
-            f" they know no users:\nauth:\n  users_file: {place.unwritten}"
+            f"Add these lines to {place.cluster} and restart its nodes one at a time. Until then, the"
+            f" nodes ignore the users file:\nauth:\n  users_file: {place.unwritten}"
         )
     if token is not None:
-        note("Its token, which is shown this once:")
+        note("Access token (shown only once):")
         echo(token.text)
 
 
@@ -212,8 +221,8 @@ def _existing(file: Path) -> UsersFiles:
     place = users_files_of(file)
     if not place.there:
         raise click.UsageError(
-            f"there is no {shown(place.paths[0])}, so {file} has no users yet; `allsource users add`"
-            " makes it"
+            f"{shown(place.paths[0])} does not exist, so {file} has no users yet; create it with"
+            " `allsource users add`"
         )
     return place
 

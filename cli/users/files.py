@@ -26,7 +26,7 @@ from allsource.node.admission.file import users_in
 from allsource.node.admission.users import User
 from allsource.storage.files.durable import FILE_MODE
 
-_HEAD = "# Who may do what in the cluster {name}. Nodes take up a change by themselves.\n"
+_HEAD = "# Users and grants of the cluster {name}. Nodes reload this file automatically.\n"
 
 
 class UsersFiles(NamedTuple):
@@ -51,7 +51,7 @@ class UsersFiles(NamedTuple):
         texts = {path: read_text(path, faults) or "" for path in self.there}
         if len(set(texts.values())) > 1:
             raise click.ClickException(
-                f"{' and '.join(map(shown, texts))} differ; copy the one that counts over the others"
+                f"{' and '.join(map(shown, texts))} differ; copy the correct one over the others"
             )
         for path, text in texts.items():
             users = tuple(users_in(text, faults))
@@ -69,8 +69,8 @@ class UsersFiles(NamedTuple):
             after = make(self.read())
             if not _says(after):
                 raise click.ClickException(
-                    f"{shown(self.paths[0])} is written in a way that this command cannot change. Let"
-                    " each user stand behind a dash of its own (`- name: ...`), or change it by hand"
+                    f"{shown(self.paths[0])} uses a YAML style that this command cannot edit. Start each"
+                    " user with a dash (`- name: ...`), or edit the file by hand"
                 )
             put(*[NewFile(path.resolve(), after.text.encode(), _mode_of(path)) for path in self.paths])
 

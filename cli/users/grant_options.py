@@ -21,13 +21,15 @@ def grants_of(roles: Sequence[Role], names: Mapping[Names, tuple[str, ...]]) -> 
     for kind in sorted(narrowed):
         if not any(kind in NAMES_OF[role] for role in roles):
             takes = " or ".join(f"--role {role}" for role in ROLES if kind in NAMES_OF[role])
-            raise click.UsageError(f"{OPTIONS[kind]} narrows down a role that is not given: {takes}")
+            raise click.UsageError(f"{OPTIONS[kind]} restricts a role that was not given; add {takes}")
     together: dict[tuple[Names, ...], set[Role]] = {}
     for role in roles:
         kinds = NAMES_OF[role]
         if narrowed and kinds and not narrowed & set(kinds):
             options = " or ".join(OPTIONS[kind] for kind in kinds)
-            raise click.UsageError(f"--role {role} needs {options} beside the others ('*' is all of them)")
+            raise click.UsageError(
+                f"--role {role} needs {options} when other roles are restricted ('*' matches all)"
+            )
         together.setdefault(kinds, set()).add(role)
     return tuple(
         Grant(frozenset(some), **{kind: names.get(kind, ()) for kind in kinds})

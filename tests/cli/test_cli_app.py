@@ -171,7 +171,7 @@ def test_config_check_reads_users_and_certificates_too(
     file.write_text(f"{head}auth: {{users_file: users.yaml}}\n{tls}")
     assert app.run(["config", "check", str(file)]) == 0
     told = capsys.readouterr().err
-    assert f"cannot be read here, and was not checked: auth.users_file ({users}), tls." in told
+    assert f"cannot be read on this machine: auth.users_file ({users}), tls." in told
     assert f" ({cert})\n" in told
     users.write_text("- nme: orders\n")
     cert.write_text("no certificate")
@@ -256,7 +256,7 @@ def test_what_is_advised_about_json_helps(capsys: pytest.CaptureFixture[str]) ->
     for given, helps in ((["x"], True), (["1", "--metadata", "x"], False)):
         assert app.run(["append", "s", *given, "--config", str(CONFIG)]) == app.USAGE
         told = capsys.readouterr().err
-        assert 'text is written "text"' in told
+        assert 'needs quotes: "text"' in told
         assert ("--binary" in told) is helps
 
 
@@ -266,7 +266,7 @@ def test_without_a_word_the_example_in_the_current_directory_is_meant(
     monkeypatch.chdir(CONFIG.parents[1])
     assert len(find_target(None, (), None, 1.0).addresses) == 3
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(click.UsageError, match="which cluster"):
+    with pytest.raises(click.UsageError, match="--config FILE"):
         find_target(None, (), None, 1.0)
 
 

@@ -194,7 +194,7 @@ def test_sizes_to_grow_to_are_read() -> None:
     assert read(None) == []
     assert read("500,100k,1M") == [500, 100_000, 1_000_000]
     for wrong in ("", "0", "1M,100k", "1M,1m", "1.5M", "-1", "k"):
-        with pytest.raises(click.BadParameter, match="sizes that grow"):
+        with pytest.raises(click.BadParameter, match="increasing sizes"):
             read(wrong)
 
 

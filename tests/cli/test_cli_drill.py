@@ -192,7 +192,7 @@ def test_silences_are_told_apart_by_whose_owner_was_hurt() -> None:
 
 def test_a_good_report_passes_and_names_its_seed() -> None:
     lines = verdict_lines(a_report())
-    assert lines[0] == "time without writes, owner hurt: p50 100 ms, p99 300 ms, max 300 ms"
+    assert lines[0] == "time without writes, leader failed: p50 100 ms, p99 300 ms, max 300 ms"
     assert lines[-1] == "PASSED: 2 rounds of kill-node on 3 nodes with rocksdb, seed 5"
     assert not any("FAULT" in line for line in lines)
     found = report_json(a_report())
@@ -228,7 +228,7 @@ def test_a_drill_without_healing_has_nothing_to_give_back_and_says_why() -> None
     round_ = replace(a_round(1, "n1", (0, 1), 0.1), return_={}, back_s=None)
     report = a_report(rounds=[round_], storage="memory", remark="1 of 5 rounds")
     lines = verdict_lines(report)
-    assert lines[1] == "time without writes, given back: nothing measured"
+    assert lines[1] == "time without writes, leader returned: nothing measured"
     assert lines[-2:] == [
         "NOTE: 1 of 5 rounds",
         "PASSED: 1 round of kill-node on 3 nodes with memory, seed 5",

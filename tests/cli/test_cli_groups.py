@@ -64,14 +64,14 @@ def test_a_group_from_its_first_event_to_its_end(node: MemoryNode, groups: Run) 
             assert json.loads(groups("parked", "billing", "--json"))[1]["version"] == 4
             assert groups("list").splitlines()[1].split()[:3] == ["billing", "works", "1"]
             broken = False
-            assert "2 events are handled again" in groups("replay", "billing")
+            assert "2 parked events" in groups("replay", "billing")
             assert _until(lambda: handled == [0, 1, 2, 3])
-            assert "nothing is set aside" in groups("replay", "billing")
-            assert "rests" in groups("pause", "billing")
+            assert "no parked events" in groups("replay", "billing")
+            assert "is paused" in groups("pause", "billing")
             assert _until(lambda: bill.partitions == ())
             assert groups("list").splitlines()[1].split()[1] == "paused"
             groups("reset", "billing", "--yes")
-            assert "works" in groups("resume", "billing")
+            assert "resumed" in groups("resume", "billing")
             assert _until(lambda: handled == [0, 1, 2, 3] * 2)
         finally:
             bill.stop()
@@ -81,7 +81,7 @@ def test_a_group_from_its_first_event_to_its_end(node: MemoryNode, groups: Run) 
     assert len(shown) == 2 + 4
     state = json.loads(groups("show", "billing", "--json"))
     assert [one["partition"] for one in state["partitions"]] == [0, 1, 2, 3]
-    assert "goes on behind position 2 of partition 3" in groups("skip", "billing", "3", "2")
+    assert "after position 2 of partition 3" in groups("skip", "billing", "3", "2")
     groups("delete", "billing", "--yes")
     assert groups("list", "--json") == "[]\n"
 
@@ -138,7 +138,7 @@ def test_the_status_tells_how_far_groups_are(
     assert int(behind) >= 3
     assert json.loads(status("--json"))["groups_behind"] == {"shipping": int(behind)}
     monkeypatch.setattr(ask, "GROUPS_S", 0.0)
-    assert status().splitlines()[-1] == "consumer groups: they cannot be read now"
+    assert status().splitlines()[-1] == "consumer groups: currently unavailable"
     assert json.loads(status("--json"))["groups_behind"] is None
     assert run(["groups", "delete", "shipping", "--yes", "--node", node.address]) == 0
 
@@ -151,7 +151,7 @@ def _until(condition: Callable[[], bool]) -> bool:
 
 def test_what_is_not_there_or_not_understood(groups: Run) -> None:
     assert "no consumer group 'bilking'" in groups("show", "bilking", status=1)
-    assert "like 2026-01-31T12:00:00Z" in groups("reset", "billing", "--to", "monday", status=2)
+    assert "2026-01-31T12:00:00Z" in groups("reset", "billing", "--to", "monday", status=2)
     assert "no slash" in groups("pause", "a/b", status=2)
 
 
@@ -159,4 +159,4 @@ def test_nothing_is_changed_where_nobody_can_be_asked(groups: Run, monkeypatch: 
     """A job without a terminal was ended with status 130 and without a word."""
     monkeypatch.setattr("sys.stdin", StringIO())
     for change in ("reset", "delete"):
-        assert "nobody is there to be asked: --yes does it" in groups(change, "any", status=2)
+        assert "pass --yes" in groups(change, "any", status=2)

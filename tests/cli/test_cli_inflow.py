@@ -57,11 +57,11 @@ def test_compressed_text_is_known_by_its_beginning() -> None:
     for text in (packed, b"a\nb\nc\n"):
         assert lines_of(unpacked(io.BufferedReader(io.BytesIO(text)))) == [b"a", b"b", b"c"]
     broken = packed[:-1] + bytes([packed[-1] ^ 1])
-    with pytest.raises(InvalidRequest, match="damaged"):
+    with pytest.raises(InvalidRequest, match="corrupt"):
         lines_of(unpacked(io.BufferedReader(io.BytesIO(broken))))
 
 
 def test_a_line_without_an_end_is_no_export(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inflow, "LINE_BYTES_MAX", 100)
-    with pytest.raises(InvalidRequest, match="no export"):
+    with pytest.raises(InvalidRequest, match="not an export"):
         lines_of(Dripping(b"x" * 1000, 50))

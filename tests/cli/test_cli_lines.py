@@ -72,8 +72,8 @@ def test_what_tail_and_read_show_can_be_imported() -> None:
         ({"id": "7"}, "id '7' is not a UUID"),
         ({"stream": ""}, "must not be empty"),
         ({"type": None}, "type"),
-        ({"data": 1, "encoding": "base64"}, "data is not a string of base64"),
-        ({"data": "?", "encoding": "base64"}, "data is not a string of base64"),
+        ({"data": 1, "encoding": "base64"}, "data is not a base64 string"),
+        ({"data": "?", "encoding": "base64"}, "data is not a base64 string"),
         ({"encoding": "rot13"}, "rot13"),
     ],
 )
@@ -84,7 +84,7 @@ def test_a_line_that_is_no_event_says_why(change: dict[str, object], says: str) 
 
 
 def test_a_later_format_is_refused() -> None:
-    with pytest.raises(InvalidRequest, match="another version"):
+    with pytest.raises(InvalidRequest, match="reads only format 1"):
         header_in(other_bytes(header(2)))
 
 
@@ -133,7 +133,7 @@ def test_the_last_section_is_found_however_long_it_was(
 @pytest.mark.parametrize("name", ["x.jsonl", "x.jsonl.zst"])
 def test_nothing_else_is_written_over(tmp_path: Path, name: str) -> None:
     for text in (b"notes", b'{"id": 1}\n', other_bytes(header())):
-        with pytest.raises(InvalidRequest, match="something else"):
+        with pytest.raises(InvalidRequest, match="not an export"):
             what_is_in(tmp_path / name, io.BytesIO(text))
 
 

@@ -209,7 +209,7 @@ def test_the_plan_counts_with_the_files_rate(
     five = Path(grown(file, 1, 2, 3, 4, 5))
     five.write_text(five.read_text() + "\nstorage: {catch_up_bytes_per_s: 1MiB}\n")
     assert run(["cluster", "apply", str(five), "--plan"]) == 0
-    assert re.search(r"some 1\ds at up to 1(\.0)?M/s from each node", capsys.readouterr().out)
+    assert re.search(r"roughly 1\ds at up to 1(\.0)?M/s from each node", capsys.readouterr().out)
 
 
 def test_apply_shows_asks_waits_and_ends_when_all_is_moved(
@@ -220,21 +220,21 @@ def test_apply_shows_asks_waits_and_ends_when_all_is_moved(
     plan = capsys.readouterr().out
     assert plan.startswith("cluster 'demo', version 0 of the map\n")
     assert re.search("^n4 +joins +- +0 -> 19 +0 -> [67]$", plan, re.MULTILINE)
-    assert "38 copies of partitions to make, about 38M: some 1s at up to 32M/s from each node" in plan
+    assert "38 replicas to create, about 38M: roughly 1s at up to 32M/s from each node" in plan
     assert toy.map.version == 0
 
     assert run(["cluster", "apply", five]) == 2
-    assert "nobody is there to be asked: --yes does it" in capsys.readouterr().err
+    assert "pass --yes" in capsys.readouterr().err
     assert toy.map.version == 0
 
     assert run(["cluster", "apply", five, "--yes"]) == 0
     told = capsys.readouterr().err
-    assert "waits for n4, n5 to be started" in told
-    assert told.endswith("all is moved, caught up and led as planned\n")
+    assert "waiting for n4, n5 to be started" in told
+    assert told.endswith("done: all replicas have caught up and leaders are in place\n")
     assert {member.state for member in toy.map.members} == {MemberState.MEMBER}
 
     assert run(["cluster", "apply", five, "--yes"]) == 0
-    assert "that is what the cluster map says already" in capsys.readouterr().out
+    assert "nothing to change" in capsys.readouterr().out
 
 
 def test_a_signal_at_the_question_ends_the_command_and_changes_nothing(
@@ -280,7 +280,7 @@ def test_a_member_is_removed(toy: ToyCluster, file: Path, capsys: pytest.Capture
     assert run(["cluster", "remove", "n3", "--config", str(file), "--yes", "--no-wait"]) == 0
     shown = capsys.readouterr().out
     assert "n3    leaves  -     32 -> 0  10 -> 0" in shown
-    assert "then there are 2 copies of each partition, not 3" in shown
+    assert "2 replicas, not 3" in shown
     left = toy.map.member("n3")
     assert left is not None
     assert left.state is MemberState.LEAVING
@@ -310,14 +310,14 @@ def test_status_for_people_and_programs(
     assert run(["cluster", "status", "--config", str(file)]) == 0
     shown = capsys.readouterr().out
     assert shown.startswith("cluster 'demo': 3 members, version 0 of the map; n3 is down\n")
-    assert "n3 is down for 3m10s: a copy less of 32 partitions (0-31)" in shown
+    assert "n3 has been down for 3m10s: 32 partitions (0-31) lack a replica" in shown
     assert run(["cluster", "status", "--config", str(file), "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     assert found["settled"] is False
     assert [one["node"] for one in found["members"]] == ["n1", "n2", "n3"]
     toy.down = set()
     assert run(["cluster", "status", "--config", str(file)]) == 0
-    assert "; all is as it should be\n" in capsys.readouterr().out
+    assert "; healthy\n" in capsys.readouterr().out
     assert run(["cluster", "status", "--config", str(file), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["settled"] is True
 
@@ -360,7 +360,7 @@ async def test_watching_outlasts_an_outage(
     await screen.watch(Door(load_settings(EXAMPLE)), three.version, until_done=True)
     outage, end = capsys.readouterr().err.splitlines()
     assert outage.startswith("no node of the cluster answers; asked 127.0.0.1:8101")
-    assert end == "all is moved, caught up and led as planned"
+    assert end == "done: all replicas have caught up and leaders are in place"
 
 
 # -- what follows from pictures
@@ -389,13 +389,13 @@ def test_a_change_is_done_when_all_know_it_and_lead_as_planned(three: ClusterMap
     assert late is not None
     assert late.late == ("n2",)
     assert not late.is_done
-    assert going(late, None) == "n2 learns of it"
+    assert going(late, None) == "waiting for n2 to apply the new map"
 
     strayed = describe(three)
     strayed["partitions"][7]["owner"] = "n3"
     found = progress([ClusterStatus.read(strayed)])
     assert found is not None
-    assert going(found, None) == "1 partitions go to their owners"
+    assert going(found, None) == "1 partitions are returning to their preferred leaders"
     strayed["nodes"][1]["state"] = "suspect"  # for a moment: it will lead
     found = progress([ClusterStatus.read(strayed)])
     assert found is not None
@@ -403,7 +403,7 @@ def test_a_change_is_done_when_all_know_it_and_lead_as_planned(three: ClusterMap
     found = progress([ClusterStatus.read(describe(three, {"n2"}))])  # which cannot lead what it should
     assert found is not None
     assert found.is_done
-    assert short_of_copies(found) == ["n2 is down for 3m10s: a copy less of 32 partitions (0-31)"]
+    assert short_of_copies(found) == ["n2 has been down for 3m10s: 32 partitions (0-31) lack a replica"]
 
 
 def test_an_outage_comes_before_all_else(three: ClusterMap) -> None:
@@ -447,7 +447,7 @@ def test_plain_status_counts_partitions_without_an_owner(
 
     monkeypatch.setattr(ask, "_status", seen)
     assert run(["status", "--config", str(tmp_path / "three.yaml")]) == 0
-    assert "32 of 32 partitions have no owner: no writes to them\n" in capsys.readouterr().out
+    assert "32 of 32 partitions have no owner" in capsys.readouterr().out
 
 
 def test_how_long_it_takes_is_told_from_what_was_done() -> None:

@@ -137,7 +137,7 @@ def test_dead_nodes_among_the_replicas_are_marked() -> None:
     overview = Overview([seen(1), seen(2, picture=None, state=ChildState.ENDED), seen(3)])
     assert "32 off" in row(overview, "n2")
     text = text_of(overview)
-    assert any(line.startswith("owners by partition; !: fewer copies than 3") for line in text)
+    assert any(line.startswith("owners by partition; !: fewer replicas than 3") for line in text)
     assert any(" 0 n1!" in line for line in text)
     assert overview.alarms() == []
 
@@ -146,7 +146,7 @@ def test_no_majority_is_an_alarm_that_names_whom_to_bring_back() -> None:
     overview = Overview([seen(1), seen(2, picture=None), seen(3, picture=None)])
     (alarm,) = overview.alarms()
     assert alarm.startswith(
-        "NO MAJORITY of the copies of 32 partitions (0-31): no appends there until n2, n3"
+        "NO MAJORITY of the replicas of 32 partitions (0-31): appends fail until n2, n3"
     )
     assert text_of(overview, 80)[0] == f"ALARM: {alarm}"
 
@@ -155,7 +155,7 @@ def test_a_damaged_copy_is_an_alarm() -> None:
     drawn = picture("n1", ["n1"] * 4, damaged={"n2": (1, 2)})
     overview = Overview([seen(n, picture=drawn) for n in (1, 2, 3)])
     assert "ready, damaged" in row(overview, "n2")
-    assert overview.alarms() == ["DAMAGED on n2: its copies of 2 partitions (1-2); its log says more"]
+    assert overview.alarms() == ["DAMAGED on n2: its replicas of 2 partitions (1-2); see its log"]
 
 
 def test_no_owner_is_an_alarm() -> None:
@@ -295,7 +295,7 @@ def test_moves_and_who_joins_are_shown() -> None:
     overview = Overview([seen(1, picture=newest), seen(2), seen(3), seen(4)])
     assert "ready, joining" in row(overview, "n3")
     assert "ready, asks to join" in row(overview, "n4")
-    assert any("; 1 move, 1,234 entries missing" in line for line in text_of(overview))
+    assert any("; 1 moving, 1,234 entries missing" in line for line in text_of(overview))
 
 
 def test_copies_are_what_each_owner_says() -> None:

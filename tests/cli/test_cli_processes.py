@@ -109,7 +109,7 @@ def test_a_child_whose_parent_is_gone_already_does_not_begin(monkeypatch: pytest
         [sys.executable, "-c", CHILD], env=os.environ, capture_output=True, timeout=TIMEOUT_S, check=False
     )
     assert done.returncode == 1
-    assert b"is gone" in done.stderr
+    assert b"has exited" in done.stderr
     assert done.stdout == b""
 
 

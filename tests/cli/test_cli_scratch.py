@@ -48,7 +48,7 @@ def test_schemas_that_cannot_be_dropped_are_named(
         schemas = load_settings(scratch.config).storage.dsn.partition("schema=")[2]
         assert schemas.startswith("drill_")
     said = capsys.readouterr().err
-    assert f"left behind, drop them yourself: {schemas}_n1, {schemas}_n2" in said
+    assert f"drop them manually: {schemas}_n1, {schemas}_n2" in said
     assert "hunter2" not in said
     assert not scratch.directory.exists()
 

@@ -101,7 +101,7 @@ def test_where_to_begin_is_a_word_or_a_time_with_its_zone() -> None:
     assert [start_of(None), start_of("start"), start_of("end")] == ["beginning", "beginning", "end"]
     assert start_of("2026-01-31T12:00:00Z") == datetime(2026, 1, 31, 12, tzinfo=UTC)
     for text in ("yesterday", "2026-01-31T12:00:00", ""):
-        with pytest.raises(InvalidRequest, match="--from is start, end, or a time with its zone"):
+        with pytest.raises(InvalidRequest, match="--from must be start, end, or a time with a zone"):
             start_of(text)
 
 
@@ -190,7 +190,7 @@ async def test_an_export_goes_on_only_as_it_was_begun(
     file = tmp_path / "some.jsonl"
     await append(target, 0, 10)
     assert await exported(target, file, type=("T1",)) == 5
-    with pytest.raises(InvalidRequest, match=r"was begun with --type \['T1'\], and now it is no options"):
+    with pytest.raises(InvalidRequest, match=r"--type \['T1'\], but this command has no options"):
         await exported(target, file)
     with pytest.raises(InvalidRequest, match="another cluster"):
         await exported(other, file, type=("T1",))

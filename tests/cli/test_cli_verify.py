@@ -197,7 +197,7 @@ def test_only_a_node_with_peers_is_told_to_begin_anew(
 ) -> None:
     damage_notes(file, "b")
     assert run(["verify", str(file), "--id", "n1"]) == 1
-    assert "no other node has a copy: keep this one" in capsys.readouterr().out
+    assert "no other node has a replica" in capsys.readouterr().out
     with file.open("a") as nodes:
         for n in (2, 3):
             nodes.write(

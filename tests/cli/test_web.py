@@ -22,7 +22,7 @@ async def test_nobody_has_us_seal_what_we_did_not_ask() -> None:
     app = web.Application()
     app.router.add_get("/{tail:.*}", anything)
     async with TestServer(app) as server, Web(secret="k").session() as http:
-        with pytest.raises(aiohttp.ClientError, match="elsewhere"):
+        with pytest.raises(aiohttp.ClientError, match="redirect"):
             await http.get(server.make_url("/v1/cluster?a=%26"))
     [(target, seal)] = seals
     assert target == "/v1/cluster?a=%26"

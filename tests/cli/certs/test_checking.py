@@ -80,12 +80,12 @@ FAULTS: dict[str, tuple[Hurt, str, str]] = {
     "unreadable": (unreadable, "n1.pem cannot be read: Is a directory", "the user"),
     "another text": (
         lambda c: c.places.pair("n1").cert.write_text("x"),
-        "n1.pem holds no certificate in PEM",
+        "n1.pem contains no readable PEM certificate",
         RENEW,
     ),
     "another text as key": (
         lambda c: c.places.pair("n1").key.write_text("x"),
-        "n1.key holds no private key in PEM",
+        "n1.key contains no readable PEM private key",
         RENEW,
     ),
     "encrypted": (encrypted, "n1.key is encrypted", RENEW),
@@ -95,16 +95,16 @@ FAULTS: dict[str, tuple[Hurt, str, str]] = {
         "n1.pem does not name n1: it needs the URI allsource://shop/node/n1, and has allsource://shop/node/n2",
         RENEW,
     ),
-    "expired": (lambda c: lasting(c, -10, -1), "n1.pem has expired on", RENEW),
+    "expired": (lambda c: lasting(c, -10, -1), "n1.pem expired on", RENEW),
     "not yet valid": (lambda c: lasting(c, 1, 90), "n1.pem is not valid before", RENEW),
     "expires soon": (lambda c: lasting(c, -10, 20), "n1.pem expires on", RENEW),
     "another host": (
         lambda c: c.write("10.0.0.1", "127.0.0.1", "127.0.0.1"),
-        "n1.pem does not name the host 10.0.0.1, so clients refuse it; it names localhost",
+        "n1.pem does not name the host 10.0.0.1, so clients reject it; it names localhost",
         RENEW,
     ),
-    "a stranger's": (lambda c: lasting(c, -1, 90, authority_lasting(90)), "signed by none of", RENEW),
-    "not for servers": (for_clients_alone, "n1.pem is not for servers and clients both", RENEW),
+    "a stranger's": (lambda c: lasting(c, -1, 90, authority_lasting(90)), "not signed by any CA", RENEW),
+    "not for servers": (for_clients_alone, "n1.pem needs an extended key usage", RENEW),
     "open to others": (
         lambda c: c.places.pair("n1").key.chmod(0o640),
         "n1.key can be read by others (mode 0640)",
@@ -192,5 +192,5 @@ def test_an_authority_that_has_expired_signs_nothing(cluster: Cluster) -> None:
     before = cluster.files()
     assert f"new-authority {cluster.file} nodes" in cluster.certs("node", "n1", status=1)
     assert cluster.files() == before
-    assert "cannot vouch" in cluster.certs("new-authority", "nodes")
+    assert "cannot cross-sign" in cluster.certs("new-authority", "nodes")
     cluster.certs("node", "n1")

@@ -89,20 +89,20 @@ def test_it_is_accepted(cluster: Cluster, company: list[Holder]) -> None:
     assert "CN=Company's event stores" in cluster.certs("check")
     shows(cluster, node, root, below)
     cluster.certs("check")
-    assert "as it was" in cluster.certs("init")
+    assert "unchanged" in cluster.certs("init")
 
 
 def test_what_lies_between_may_not_be_left_out(cluster: Cluster, company: list[Holder]) -> None:
     root, below = company
     shows(cluster, holder("n1", below, *NODE), root)
-    assert "signed by none of the authorities in" in cluster.certs("check", status=1)
+    assert "not signed by any CA in" in cluster.certs("check", status=1)
 
 
 def test_python_refuses_what_rfc_5280_does_not_allow(cluster: Cluster, company: list[Holder]) -> None:
     """Since 3.13; earlier versions would let it pass, until a client is upgraded."""
     _, below = company
     shows(cluster, holder("n1", below, *NODE, linked=False), below)
-    assert "is refused: Missing Authority Key Identifier" in cluster.certs("check", status=1)
+    assert "is rejected: Missing Authority Key Identifier" in cluster.certs("check", status=1)
 
 
 def test_a_star_stands_for_one_name(cluster: Cluster, company: list[Holder]) -> None:

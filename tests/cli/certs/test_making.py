@@ -75,7 +75,7 @@ def test_a_second_run_replaces_nothing(cluster: Cluster) -> None:
     before = cluster.files()
     said = cluster.certs("init")
     assert cluster.files() == before
-    assert said.count("as it was") == 7
+    assert said.count("unchanged") == 7
     assert "new" not in said
 
 
@@ -117,9 +117,9 @@ def test_without_a_section_tls_it_says_what_to_write(cluster: Cluster) -> None:
 
 def test_each_node_needs_files_of_its_own(cluster: Cluster) -> None:
     cluster.write("10.0.0.1", "10.0.0.2", "10.0.0.3", tls=TLS.replace("certs/{node}.key", "node.key"))
-    assert "Write {node} into its name" in cluster.certs("init", status=2)
+    assert "Put {node} in the path" in cluster.certs("init", status=2)
     cluster.write("10.0.0.1", tls=TLS.replace("clients-ca", "nodes-ca"))
-    assert "name two files" in cluster.certs("init", status=2)
+    assert "tls.ca and tls.peer_ca" in cluster.certs("init", status=2)
     assert cluster.files().keys() == {"cluster.yaml"}
 
 
@@ -144,7 +144,7 @@ def test_the_authority_of_another_cluster_signs_nothing(cluster: Cluster, tmp_pa
     before = cluster.files()
     wrong = ("--authority", str(other.places.authorities))
     for command, *arguments in (["node", "n1"], ["client", "orders"], ["drop-authority", "nodes"]):
-        assert "another cluster's" in cluster.certs(command, *arguments, *wrong, status=1)
+        assert "another cluster" in cluster.certs(command, *arguments, *wrong, status=1)
     assert cluster.files() == before
 
 

@@ -62,7 +62,7 @@ def test_at_no_step_does_a_node_refuse_another(cluster: Cluster, steps: Path) ->
     begin = after(cluster, steps, "init")
     both = after(cluster, steps, "new-authority", "nodes")
     some = after(cluster, steps, "node", "n1")
-    assert "n2, n3 would be refused" in cluster.certs("drop-authority", "nodes", "--yes", status=1)
+    assert "n2, n3 would be rejected" in cluster.certs("drop-authority", "nodes", "--yes", status=1)
     renewed = after(cluster, steps, "node", "n2", "n3")
     # Whatever reached which machine so far, certificates before lists of authorities included.
     all_accept_each_other([begin, both, some, renewed], [begin, both])
@@ -114,7 +114,7 @@ def test_a_lost_authority_cannot_vouch(cluster: Cluster, steps: Path) -> None:
     """Then the order counts, and the command says so."""
     begin = after(cluster, steps, "init")
     cluster.places.authority("nodes").unlink()
-    assert "cannot vouch" in cluster.certs("new-authority", "nodes")
+    assert "cannot cross-sign" in cluster.certs("new-authority", "nodes")
     renewed = after(cluster, steps, "node", *NODES)
     all_accept_each_other([begin, renewed], [renewed])
     with pytest.raises(ssl.SSLCertVerificationError):
@@ -123,7 +123,7 @@ def test_a_lost_authority_cannot_vouch(cluster: Cluster, steps: Path) -> None:
 
 def test_nothing_is_dropped_unasked(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.certs("init")
-    assert "No other" in cluster.certs("drop-authority", "nodes")
+    assert "Nothing to drop" in cluster.certs("drop-authority", "nodes")
     cluster.certs("new-authority", "nodes")
     cluster.certs("node", *NODES)
     before = cluster.files()

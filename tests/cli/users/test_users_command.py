@@ -77,8 +77,8 @@ def test_roles_on_different_things_are_grants_of_their_own(shop: Shop) -> None:
 
 
 REFUSED = {
-    "--role read --role consume --stream a": "--role consume needs --group beside the others",
-    "--role read --group a": "--group narrows down a role that is not given: --role consume",
+    "--role read --role consume --stream a": "--role consume needs --group",
+    "--role read --group a": "--group restricts a role that was not given; add --role consume",
     "--role read --stream a*b": "found 'a*b'; allowed: a name, or a prefix followed by *",
     "--role read --stream $cluster": "found '$cluster'",
     "--role write": "'write' is not one of",
@@ -95,7 +95,7 @@ def test_a_name_is_a_name_and_given_once(shop: Shop) -> None:
     assert "allowed: 1 to 64 letters" in shop.users("add", "a b", status=2)[1]
     shop.users("add", "a")
     before = shop.known()
-    assert "has a user a already" in shop.users("add", "a", status=2)[1]
+    assert "already has a user a" in shop.users("add", "a", status=2)[1]
     assert shop.known() == before
 
 
@@ -111,7 +111,7 @@ def test_a_token_is_rotated(shop: Shop) -> None:
     digests = tuple(token.digest for text in (old, new) if (token := read_access_token(text)))
     assert len(set(digests)) == 2
     assert shop.known()[0].tokens == digests
-    assert "has 2 tokens; first take the older one out" in shop.users("rotate", "orders", status=2)[1]
+    assert "has 2 tokens; first revoke the older one" in shop.users("rotate", "orders", status=2)[1]
     assert shop.users("rotate", "orders", "--drop-old")[0] == ""
     assert shop.known()[0].tokens == digests[1:]
     assert "no older token" in shop.users("rotate", "orders", "--drop-old", status=2)[1]
@@ -128,7 +128,7 @@ def test_users_are_removed_all_or_none(shop: Shop) -> None:
 
 
 def test_who_there_is(shop: Shop) -> None:
-    assert "`allsource users add` makes it" in shop.users("list", status=2)[1]
+    assert "`allsource users add`" in shop.users("list", status=2)[1]
     shop.users("add", "orders", "--role", "append", "--stream", "order-*")
     shop.users("add", "watch", "--role", "ops", "--certificate")
     assert [line.split() for line in shop.users("list")[0].splitlines()[1:]] == [
@@ -192,7 +192,7 @@ def test_a_file_for_each_node(shop: Shop) -> None:
     shop.users("add", "b")
     assert [user.name for user in shop.known("n2/users.yaml")] == ["a", "b"]
     (shop.folder / "n2/users.yaml").write_text("")
-    assert "differ; copy the one that counts" in shop.users("add", "c", status=1)[1]
+    assert "differ; copy the correct one" in shop.users("add", "c", status=1)[1]
 
 
 def test_a_cluster_without_users_is_told_what_to_write(shop: Shop) -> None:
@@ -209,7 +209,7 @@ def test_a_cluster_without_users_is_told_what_to_write(shop: Shop) -> None:
 def test_a_text_that_cannot_be_changed_is_left_alone(shop: Shop) -> None:
     file = shop.folder / "users.yaml"
     file.write_text("[{name: a}]\n")
-    assert "behind a dash of its own" in shop.users("add", "b", status=1)[1]
+    assert "`- name: ...`" in shop.users("add", "b", status=1)[1]
     assert file.read_text() == "[{name: a}]\n"
 
 

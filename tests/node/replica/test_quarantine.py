@@ -301,7 +301,7 @@ async def test_a_damaged_record_on_a_disk(tmp_path: Path, capsys: pytest.Capture
     assert f"partition {P}: index {index}: log record {P}/{index} of " in told
     assert f"a chunk of {stream!r} fails its CRC" in told
     found = f"log record {P}/{index}: a chunk fails its CRC"
-    assert f"partition {P}: given up by its node, which found: {found}" in told
+    assert f"partition {P}: quarantined by its node: {found}" in told
 
 
 def flip_a_bit(data_dir: Path, stream: str) -> int:
