@@ -24,12 +24,13 @@ import asyncio
 import contextlib
 import ctypes
 import gc
+import os
 import resource
 import shlex
 import signal
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 import uvloop
@@ -134,6 +135,7 @@ async def _live(
             refused=refused,
             obsolete=obsolete,
             listen_first_s=LISTEN_FIRST_S,
+            while_opening=_exit_at_signal,
         )
     except TakenOut as error:
         return _refuse(node_id, error.message, EXIT_LEFT)
@@ -204,16 +206,19 @@ async def start_node(
     refused: Callable[[str], None] = lambda reason: None,
     obsolete: str = "",
     listen_first_s: float = 0.0,
+    while_opening: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> Node:
     """Boot. `left` is told when the cluster has taken this node out, and `refused` when the node must stop
     because of another cluster or another founder. `join` and `obsolete` as for `run_node`.
     `listen_first_s`: how long a founder gives the members of an existing cluster to dial it.
+    `while_opening`: entered while the store opens, which blocks the event loop.
 
     Raises `AllsourceError` with one clear sentence, and has then undone what it did."""
     async with AsyncExitStack() as undo:
         # Open. The data directory comes first: it is locked, it says who we are, and a node that cannot
         # remember anything may promise nothing to anybody.
-        storage = open_node_storage(settings, node_id)
+        with while_opening():
+            storage = open_node_storage(settings, node_id)
         undo.callback(storage.close)
         settings = _settings_for(storage, settings, log)
         # Look for damage now, while nobody waits for us: it may take a while, and is seldom needed.
@@ -359,6 +364,19 @@ def _place(settings: Settings, node_id: str) -> str:
     if not settings.storage.traits.in_data_dir:
         return ""
     return str(settings.node(node_id).data_dir.resolve())
+
+
+@contextmanager
+def _exit_at_signal() -> Iterator[None]:
+    """Exit at once on SIGTERM or SIGINT. A migration can take hours, and is safe to interrupt."""
+    numbers = (signal.SIGTERM, signal.SIGINT)
+    before = [signal.signal(number, lambda *_: os._exit(EXIT_OK)) for number in numbers]
+    try:
+        yield
+    finally:
+        for number, handler in zip(numbers, before, strict=True):
+            signal.signal(number, handler)
+            signal.siginterrupt(number, False)  # as the event loop had set it
 
 
 class _Signals:

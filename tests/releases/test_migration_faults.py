@@ -6,6 +6,8 @@ import errno
 import json
 import os
 import shutil
+import subprocess
+import sys
 import tempfile
 from contextlib import closing, contextmanager
 from itertools import count
@@ -21,7 +23,7 @@ from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.rocksdb import keys, pressure
 from allsource.storage.rocksdb.database import Database
 from tests.releases.builds import FORMAT_1
-from tests.releases.stores import SETTINGS, Recorded, check_log, contents, open_node, unpack
+from tests.releases.stores import CLUSTERS, SETTINGS, Recorded, check_log, contents, open_node, unpack
 
 
 @pytest.fixture
@@ -190,3 +192,16 @@ def test_restore_takes_a_corrupt_partition_from_another_checkpoint(
     assert run(["restore", *checkpoints, "--into", str(config), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["events"] == len(Recorded(FORMAT_1, "cluster-3").events)
     assert list((tmp_path / "temporary").iterdir()) == []
+
+
+def test_sigterm_interrupts_the_migration_of_a_node(directory, recorded):
+    program = (
+        "import os, signal, sys; from allsource.cli.app import run\n"
+        "from allsource.storage.migration.progress import Progress\n"
+        "Progress.advance = lambda *_: os.kill(os.getpid(), signal.SIGTERM)\n"
+        "sys.exit(run(['node', sys.argv[1], '--id', 'c']))"
+    )
+    config = write_config(directory.parent, CLUSTERS[3], **SETTINGS)
+    subprocess.run([sys.executable, "-c", program, config], capture_output=True, check=True, timeout=120)
+    assert json.loads((directory / "FORMAT").read_text())["format"] == 1
+    check_opens(directory, recorded)
