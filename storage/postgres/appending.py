@@ -12,11 +12,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import groupby
 from typing import Any
 from uuid import UUID
 
 from allsource.storage.model.answers import AppendResult
-from allsource.storage.model.append import AppendRequest, Known, Unmet, answer_again, decide, result_of
+from allsource.storage.model.append import (
+    STREAMS_MAX,
+    AppendRequest,
+    Known,
+    Unmet,
+    answer_again,
+    decide,
+    result_of,
+)
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events, unpack_chunks
 from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend
 from allsource.storage.model.errors import EventIdConflict
@@ -154,18 +163,18 @@ class Appending:
             raise LostRace
 
     async def _stored(self, connection: Any, position: int) -> tuple[StoredAppend, list[tuple[Chunk, ...]]]:
-        """The stored append at this position, and its content. Reads at most one event more than this
-        append has. An append of marks alone has no content."""
+        """The append at this position, and its content. A long one is cut off after more events than this
+        request or a batch handler's append has. An append of marks alone has no content."""
         count = sum(part.count for part in self.checked)
-        streams: dict[str, list[Event]] = {}
+        runs: list[list[Event]] = []
         if count:
-            for event in events_of(await connection.fetch(_APPENDED, self.partition, position, count)):
-                streams.setdefault(event.stream, []).append(event)
+            rows = await connection.fetch(_APPENDED, self.partition, position, max(count, STREAMS_MAX))
+            runs = [list(run) for _, run in groupby(events_of(rows), lambda event: event.stream)]
         parts = [
-            Part(stream, events[0].version, len(events), events[0].id, events[0].tag_number, (), ())
-            for stream, events in streams.items()
+            Part(run[0].stream, run[0].version, len(run), run[0].id, run[0].tag_number, (), ())
+            for run in runs
         ]
-        content = [pack_events(events, compress=False) for events in streams.values()]
+        content = [pack_events(run, compress=False) for run in runs]
         return StoredAppend(self.partition, 0, position, tuple(parts)), content
 
 
