@@ -57,7 +57,7 @@ def test_what_to_alert_on_exists() -> None:
 def statuses_in_the_code() -> set[int]:
     """Every constant that names an exit status, wherever it stands."""
     found = {0}
-    for path in [*(ROOT / "node").rglob("*.py"), *(ROOT / "cluster").rglob("*.py")]:
+    for path in [path for package in ("cli", "node", "cluster") for path in (ROOT / package).rglob("*.py")]:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name | ast.Tuple):
                 names, values = [ast.unparse(one).strip("()") for one in (node.targets[0], node.value)]
