@@ -17,11 +17,11 @@ import time
 from collections.abc import Iterable
 
 SIGNATURE_HEADER = "X-Allsource-Signature"
-COUNTS_S = 300
+CLOCK_SKEW_MAX_S = 300
 """The largest allowed difference between a request's time and the node's clock, in seconds."""
 
 _LABEL = b"allsource admin key"
-_SEAL = re.compile("([0-9]{1,12})-[0-9a-f]{64}")
+_SIGNATURE = re.compile("([0-9]{1,12})-[0-9a-f]{64}")
 
 
 def signature(secret: str, method: str, target: str, body: bytes, at_s: int | None = None) -> str:
@@ -31,25 +31,25 @@ def signature(secret: str, method: str, target: str, body: bytes, at_s: int | No
     """
     moment = str(int(time.time()) if at_s is None else at_s)
     key = hmac.digest(secret.encode(), _LABEL + b"\x01", "sha256")
-    sealed = b"\n".join((method.encode(), target.encode(errors="replace"), moment.encode(), body))
-    return f"{moment}-{hmac.digest(key, sealed, 'sha256').hex()}"
+    signed = b"\n".join((method.encode(), target.encode(errors="replace"), moment.encode(), body))
+    return f"{moment}-{hmac.digest(key, signed, 'sha256').hex()}"
 
 
 def fault_of(given: str, secrets: Iterable[str], method: str, target: str, body: bytes) -> str | None:
     """Return why the signature is invalid for this request, or None if one of the secrets verifies it."""
-    found = _SEAL.fullmatch(given)
+    found = _SIGNATURE.fullmatch(given)
     if found is None:
         return "the signature is missing or malformed"
     at_s = int(found[1])
-    seals = [signature(secret, method, target, body, at_s) for secret in secrets if secret]
-    if not any(hmac.compare_digest(seal, given) for seal in seals):
+    candidates = [signature(secret, method, target, body, at_s) for secret in secrets if secret]
+    if not any(hmac.compare_digest(candidate, given) for candidate in candidates):
         return "the signature was made with another key, or for another request"
     off_s = round(time.time()) - at_s
-    if abs(off_s) > COUNTS_S:
+    if abs(off_s) > CLOCK_SKEW_MAX_S:
         return (
             f"by this node's clock the request was signed {abs(off_s)} s "
-            f"{'ago' if off_s > 0 else 'ahead'}, and at most {COUNTS_S} s are allowed: set the clocks, "
-            "then retry"
+            f"{'ago' if off_s > 0 else 'ahead'}, and at most {CLOCK_SKEW_MAX_S} s are allowed: "
+            "set the clocks, then retry"
         )
     return None
 

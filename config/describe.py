@@ -33,8 +33,8 @@ def _shown(part: Any) -> dict[str, Any]:
     """The scalar settings of one object, in config file syntax. Unset ones are omitted."""
     shown: dict[str, Any] = {}
     cls: type = type(part)
-    for key, knob in fields_of(cls).items():
-        text = knob.kind.show(getattr(part, knob.field))
+    for key, setting in fields_of(cls).items():
+        text = setting.kind.show(getattr(part, setting.field))
         if text:
-            shown[key] = int(text) if isinstance(knob.kind, Count) else text
+            shown[key] = int(text) if isinstance(setting.kind, Count) else text
     return shown

@@ -61,11 +61,11 @@ def fields_of(cls: type) -> dict[str, SettingField]:
 
 def all_knobs() -> Iterator[tuple[str, SettingField]]:
     """Every setting with its dotted key (`limits.event_bytes_max`), except the per-node settings."""
-    for key, knob in fields_of(Settings).items():
-        yield key, knob
+    for key, setting in fields_of(Settings).items():
+        yield key, setting
     for section, cls in SECTIONS.items():
-        for key, knob in fields_of(cls).items():
-            yield f"{section}.{key}", knob
+        for key, setting in fields_of(cls).items():
+            yield f"{section}.{key}", setting
 
 
 def keys_of(cls: type) -> list[str]:

@@ -76,11 +76,11 @@ def _nodes_of(top: Keys) -> Iterator[str]:
 
 
 def _secrets_in(keys: Keys, cls: type, prefix: str, file: Path) -> Iterator[tuple[str, Path]]:
-    for key, knob in fields_of(cls).items():
-        if not isinstance(knob.kind, Secret):
+    for key, setting in fields_of(cls).items():
+        if not isinstance(setting.kind, Secret):
             continue
         match keys.values.get(key):
-            case Text(_, str() as text) if knob.kind.is_confidential(text):
+            case Text(_, str() as text) if setting.kind.is_confidential(text):
                 yield prefix + key, file
             case Keys(values={"file": Text(_, str() as name)}):
                 yield prefix + key, _path(name, file)

@@ -97,10 +97,10 @@ class _Reader:
 
     def settings(self, top: Keys) -> Settings:
         """The settings, with placeholders for invalid values."""
-        values = self._knobs(Settings, top, "")
+        values = self._settings_of(Settings, top, "")
         for section, cls in SECTIONS.items():
             keys = self._section(top, section)
-            values[section] = cls(**self._knobs(cls, keys, section))
+            values[section] = cls(**self._settings_of(cls, keys, section))
         values["cluster_id"] = values["cluster_id"] or default_cluster_id(values["cluster_name"])
         values["nodes"] = self._nodes(top, values["cluster_name"], values["cluster_id"])
         values["left_out"] = frozenset(key for key, _ in all_knobs()) - {*self._lines, *self._outside}
@@ -146,7 +146,7 @@ class _Reader:
             self._fault(item.line, key, f"found {item}; allowed: a mapping of {_listed(NodeSettings)}")
             self._faulty.update(f"{key}.{name}" for name in fields_of(NodeSettings))
             return NodeSettings(id="", host="", port=0, http_port=0, data_dir=Path())
-        values = self._knobs(NodeSettings, item, key)
+        values = self._settings_of(NodeSettings, item, key)
         if f"{key}.id" in self._faulty or "cluster_name" in self._faulty:
             self._faulty.add(f"{key}.data_dir")
         if values["data_dir"] is None:
@@ -157,48 +157,49 @@ class _Reader:
             self._waived.append(Waiver("data_dir"))
         return NodeSettings(**values)
 
-    def _knobs(self, cls: type, keys: Keys, prefix: str) -> dict[str, Any]:
+    def _settings_of(self, cls: type, keys: Keys, prefix: str) -> dict[str, Any]:
         """The scalar settings of a mapping by field name. Reports unknown keys."""
         for name, line in keys.lines.items():
             if name not in keys_of(cls):
                 self._fault(line, _join(prefix, name), _unknown(name, cls))
         return {
-            knob.field: self._knob(knob, keys, _join(prefix, knob.key)) for knob in fields_of(cls).values()
+            setting.field: self._setting(setting, keys, _join(prefix, setting.key))
+            for setting in fields_of(cls).values()
         }
 
-    def _knob(self, knob: SettingField, keys: Keys, key: str) -> Any:
-        value = knob.default
-        line = keys.lines.get(knob.key, keys.line)
-        if knob.key in keys.values:
+    def _setting(self, setting: SettingField, keys: Keys, key: str) -> Any:
+        value = setting.default
+        line = keys.lines.get(setting.key, keys.line)
+        if setting.key in keys.values:
             self._lines[key] = line
-            value = self._value(knob, keys.values[knob.key], line, key)
+            value = self._value(setting, keys.values[setting.key], line, key)
         if key in self._outside:
             text, origin = self._outside[key]
-            value = self._parsed(knob, text, 0, key, f"{origin}: ")
-        elif value is None and knob.key not in keys.values and knob.key not in _COMPUTED:
-            self._fault(line, key, f"missing; allowed: {knob.kind.allowed}")
-        return _stand_in(knob) if value is None else value
+            value = self._parsed(setting, text, 0, key, f"{origin}: ")
+        elif value is None and setting.key not in keys.values and setting.key not in _COMPUTED:
+            self._fault(line, key, f"missing; allowed: {setting.kind.allowed}")
+        return _placeholder(setting) if value is None else value
 
     # -- values
 
-    def _value(self, knob: SettingField, item: Item, line: int, key: str) -> Any:
-        if isinstance(knob.kind, Secret) and isinstance(item, Keys):
+    def _value(self, setting: SettingField, item: Item, line: int, key: str) -> Any:
+        if isinstance(setting.kind, Secret) and isinstance(item, Keys):
             text = self._secret_from(item, key)
-            return None if text is None else self._parsed(knob, text, line, key, "")
+            return None if text is None else self._parsed(setting, text, line, key, "")
         if not isinstance(item, Text) or item.text is None:
-            self._fault(line, key, f"found {item}; allowed: {knob.kind.allowed}")
+            self._fault(line, key, f"found {item}; allowed: {setting.kind.allowed}")
             return None
-        return self._parsed(knob, item.text, line, key, "")
+        return self._parsed(setting, item.text, line, key, "")
 
-    def _parsed(self, knob: SettingField, text: str, line: int, key: str, origin: str) -> Any:
+    def _parsed(self, setting: SettingField, text: str, line: int, key: str, origin: str) -> Any:
         """Parse the text. On failure, report an error and return None."""
         try:
-            value = knob.kind.parse(text)
-            return str(self._folder / value) if isinstance(knob.kind, File) else value
+            value = setting.kind.parse(text)
+            return str(self._folder / value) if isinstance(setting.kind, File) else value
         except ValueError:
             # Never echo a secret: the message may end up in a log.
-            found = f"{len(text)} characters" if isinstance(knob.kind, Secret) else repr(text)
-            self._fault(line, key, f"{origin}found {found}; allowed: {knob.kind.allowed}")
+            found = f"{len(text)} characters" if isinstance(setting.kind, Secret) else repr(text)
+            self._fault(line, key, f"{origin}found {found}; allowed: {setting.kind.allowed}")
             return None
 
     def _secret_from(self, keys: Keys, key: str) -> str | None:
@@ -265,11 +266,11 @@ class _Reader:
         self._faulty.add(key)
 
 
-def _stand_in(knob: SettingField) -> Any:
+def _placeholder(setting: SettingField) -> Any:
     """The placeholder for an invalid value; None for a value that is computed later."""
-    if knob.default is not None:
-        return knob.default
-    return None if knob.key in _COMPUTED else ""
+    if setting.default is not None:
+        return setting.default
+    return None if setting.key in _COMPUTED else ""
 
 
 def _join(prefix: str, key: str) -> str:
@@ -282,7 +283,7 @@ def _listed(cls: type) -> str:
 
 def _unknown(name: str, cls: type) -> str:
     """The message for a key that `cls` does not have: the section it belongs in, or a similar key."""
-    homes = [key for key, knob in all_knobs() if knob.key == name]
+    homes = [key for key, setting in all_knobs() if setting.key == name]
     if homes:
         return f"unknown key here; did you mean {homes[0]}?"
     if cls is not NodeSettings and name in fields_of(NodeSettings):

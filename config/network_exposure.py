@@ -11,7 +11,9 @@ from allsource.config.schema import NodeSettings, Settings
 from allsource.config.values import is_loopback
 
 _NOT_ENCRYPTED = "nothing is encrypted, so others on the network can read and change what is sent"
-_NOBODY_IS_ASKED = "the HTTP API requires no authentication, so anyone who can reach it can read and append"
+_NOT_AUTHENTICATED = (
+    "the HTTP API requires no authentication, so anyone who can reach it can read and append"
+)
 
 
 def reachable_nodes(settings: Settings) -> list[NodeSettings]:
@@ -25,5 +27,5 @@ def openness_of(settings: Settings) -> str:
         return ""
     told = [] if settings.tls.is_on else [_NOT_ENCRYPTED]
     if not settings.auth.users_file:
-        told.append(_NOBODY_IS_ASKED)
+        told.append(_NOT_AUTHENTICATED)
     return "; ".join(told)

@@ -134,8 +134,8 @@ def _storage(settings: Settings) -> Iterator[Contradiction]:
 def _secrets(settings: Settings) -> Iterator[Contradiction]:
     """The example secrets are public, so they are allowed only if no other machine can connect."""
     reachable = reachable_nodes(settings)
-    for key, knob in fields_of(Settings).items():
-        is_example = isinstance(knob.kind, Secret) and getattr(settings, knob.field).startswith(
+    for key, setting in fields_of(Settings).items():
+        is_example = isinstance(setting.kind, Secret) and getattr(settings, setting.field).startswith(
             EXAMPLE_SECRET
         )
         if is_example and reachable:

@@ -75,7 +75,7 @@ class Accounts:
         self._of_connection[connection] = name
         return None
 
-    def user_behind(self, connection: Hashable) -> str | None:
+    def user_of_connection(self, connection: Hashable) -> str | None:
         """The user for whom the connection is counted."""
         return self._of_connection.get(connection)
 
@@ -99,7 +99,7 @@ class Accounts:
         if not events and not isinstance(request, PageRead):
             return reply
         account = self._accounts.setdefault(name, _Account())
-        account.go_by(limits, self._now_us())
+        account.apply_limits(limits, self._now_us())
         self._check(name, account, events, size)
         if events:
             account.charge(events, size, self._now_us())
@@ -144,7 +144,7 @@ class _Account:
         self.rates: dict[LimitName, TokenBucket] = {}
         self._limits = NO_LIMITS
 
-    def go_by(self, limits: Limits, now_us: int) -> None:
+    def apply_limits(self, limits: Limits, now_us: int) -> None:
         """Apply these limits. A limit that changed starts without debt."""
         if limits is self._limits:
             return

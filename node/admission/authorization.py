@@ -53,7 +53,7 @@ def refusal(user: User, request: Request) -> AccessDenied | None:
     """The error if the user may not make this request, else None."""
     if user.has_key:
         return None
-    lack = LACKS[type(request)](user.rights, request)
+    lack = CHECKS[type(request)](user.rights, request)
     return None if lack is None else denied(user, lack)
 
 
@@ -165,7 +165,7 @@ def _beat(rights: Rights, request: MemberBeat) -> MissingGrant | None:
 def _for_nodes(rights: Rights, request: PassOn | OnBehalf) -> MissingGrant | None:
     """Check the wrapped request. If that is allowed, the service still rejects the wrapper from a
     client."""
-    return LACKS[type(request.request)](rights, request.request)
+    return CHECKS[type(request.request)](rights, request.request)
 
 
 def _anybody(rights: Rights, request: DescribeCluster | Ping) -> MissingGrant | None:
@@ -173,7 +173,7 @@ def _anybody(rights: Rights, request: DescribeCluster | Ping) -> MissingGrant | 
     return None
 
 
-LACKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
+CHECKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     AppendRequest: _append,
     ReadStream: _read_stream,
     ReadPartition: _read_partition,

@@ -41,7 +41,7 @@ class Grant(NamedTuple):
         return not (self.streams or self.tags or self.groups)
 
 
-class Reach(NamedTuple):
+class Coverage(NamedTuple):
     """The names of one kind that a user's grants cover for one role."""
 
     whole: frozenset[str]
@@ -55,7 +55,7 @@ class Reach(NamedTuple):
         """Whether every name with this prefix is covered."""
         return beginning.startswith(self.beginnings)
 
-    def includes(self, other: Reach) -> bool:
+    def includes(self, other: Coverage) -> bool:
         """Whether this covers everything that `other` covers."""
         return all(map(self.covers, other.whole)) and all(map(self.covers_all, other.beginnings))
 
@@ -70,11 +70,11 @@ class Rights(NamedTuple):
 
     roles: frozenset[Role]
     """The roles that the user has on at least one name."""
-    read_streams: Reach
-    read_tags: Reach
-    append_streams: Reach
-    append_tags: Reach
-    consume: Reach
+    read_streams: Coverage
+    read_tags: Coverage
+    append_streams: Coverage
+    append_tags: Coverage
+    consume: Coverage
 
     @classmethod
     def of(cls, grants: Iterable[Grant]) -> Rights:
@@ -96,10 +96,10 @@ class Rights(NamedTuple):
         )
 
 
-def _reach(grants: tuple[Grant, ...], role: Role, names: Names) -> Reach:
+def _reach(grants: tuple[Grant, ...], role: Role, names: Names) -> Coverage:
     patterns: set[str] = set()
     for grant in grants:
         if role in grant.roles:
             patterns |= {"*"} if grant.is_unscoped else set(getattr(grant, names))
     beginnings = sorted(pattern[:-1] for pattern in patterns if pattern.endswith("*"))
-    return Reach(frozenset(one for one in patterns if not one.endswith("*")), tuple(beginnings))
+    return Coverage(frozenset(one for one in patterns if not one.endswith("*")), tuple(beginnings))

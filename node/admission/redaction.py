@@ -30,7 +30,7 @@ from allsource.storage.model.partition import OWN
 
 HIDDEN_STREAM, HIDDEN_TYPE = "$hidden", "Hidden"
 """The placeholders for a hidden stream's name and its event types."""
-_BEHIND_OWN = f"{OWN}\U0010ffff"
+_AFTER_SYSTEM_STREAMS = f"{OWN}\U0010ffff"
 """Sorts after the name of every system stream."""
 _INSTRUMENTS = {"stored_bytes": 0}
 _OF_PARTITION = {"commit_index": 0, "last_position": 0, "damaged": None}
@@ -38,22 +38,22 @@ _OF_PARTITION = {"commit_index": 0, "last_position": 0, "damaged": None}
 Reply = Callable[[Result | AllsourceError], None]
 
 
-def veiled(user: User, request: Request, reply: Reply) -> Reply:
+def redacting(user: User, request: Request, reply: Reply) -> Reply:
     """Wrap `reply` to redact the response, or return it unchanged if nothing needs hiding."""
-    if type(request) not in _VEILED or user.has_key or user.has("ops"):
+    if type(request) not in _REDACTED or user.has_key or user.has("ops"):
         return reply
     if isinstance(request, DescribeCluster) and user.has("admin"):
         return reply  # an admin needs to see the progress of moves
     if isinstance(request, ReadPartition | ListStreams) and request.prefix[:1] == OWN:
         return reply  # the user asked for system streams and was authorized
 
-    return lambda outcome: reply(veil(outcome))
+    return lambda outcome: reply(redact(outcome))
 
 
-_VEILED = (ReadPartition, ListStreams, DescribeCluster)
+_REDACTED = (ReadPartition, ListStreams, DescribeCluster)
 
 
-def veil(outcome: Result | AllsourceError) -> Result | AllsourceError:
+def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
     """The response without its privileged parts."""
     if isinstance(outcome, PartitionPage):
         runs = outcome.runs
@@ -61,7 +61,7 @@ def veil(outcome: Result | AllsourceError) -> Result | AllsourceError:
             return outcome._replace(runs=tuple(map(_blank, runs)))
     elif isinstance(outcome, StreamsPage):
         shown = tuple(info for info in outcome.streams if info.stream[:1] != OWN)
-        next_after = _BEHIND_OWN if outcome.next_after[:1] == OWN else outcome.next_after
+        next_after = _AFTER_SYSTEM_STREAMS if outcome.next_after[:1] == OWN else outcome.next_after
         return outcome._replace(streams=shown, next_after=next_after)
     elif isinstance(outcome, ClusterView):
         return ClusterView(_for_everybody(outcome.value))

@@ -41,8 +41,8 @@ class User:
         return (*self.tokens, CERTIFICATE) if self.certificate else self.tokens
 
 
-WITH_CLIENTS_KEY = User("(the clients' key)", has_key=True)
-WITH_NODES_KEY = User("(the nodes' key)", grants=(Grant(frozenset(("ops", "admin"))),), has_key=True)
+WITH_CLIENT_SECRET = User("(the clients' key)", has_key=True)
+WITH_CLUSTER_SECRET = User("(the nodes' key)", grants=(Grant(frozenset(("ops", "admin"))),), has_key=True)
 """The caller of a signed request (`config.admin_key`). No real user can have either name."""
 
 

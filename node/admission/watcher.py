@@ -64,7 +64,7 @@ class UsersWatcher:
 
     def start(self) -> None:
         """Start polling the file."""
-        self._task = asyncio.get_running_loop().create_task(self._look_for_ever(), name="users")
+        self._task = asyncio.get_running_loop().create_task(self._poll_forever(), name="users")
 
     async def stop(self) -> None:
         """Stop polling."""
@@ -86,7 +86,7 @@ class UsersWatcher:
     def is_certified(self, user: str) -> bool:
         return self.now.is_certified(user)
 
-    async def _look_for_ever(self) -> None:
+    async def _poll_forever(self) -> None:
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOOK_S):
@@ -95,16 +95,16 @@ class UsersWatcher:
                 self._hurry.clear()
                 self._seen = _UNREAD
             try:
-                after = await asyncio.to_thread(self._read_anew)  # parsing many users is slow
+                after = await asyncio.to_thread(self._read_if_changed)  # parsing many users is slow
             except (ConfigFault, RuntimeError) as fault:  # or no thread could be started; keep polling
                 self._audit.acted(
                     "", "", "reload users", "faulty: they stay as they were", fault=str(fault)
                 )
             else:
                 if after is not None:
-                    self._go_by(after)
+                    self._apply(after)
 
-    def _read_anew(self) -> Users | None:
+    def _read_if_changed(self) -> Users | None:
         """The users if the file has changed since the last read, else None. Raises `ConfigFault`."""
         stamp = _Stamp.of(self._path)
         if stamp == self._seen:
@@ -122,7 +122,7 @@ class UsersWatcher:
             raise found
         return found
 
-    def _go_by(self, after: Users) -> None:
+    def _apply(self, after: Users) -> None:
         before, self.now = self.now, after
         self._audit.acted("", "", "reload users", "done", users=changes(before, after) or "as before")
         for told in self.on_change:

@@ -29,7 +29,7 @@ WAITING_MAX = 500
 """The queue's capacity: at most 2 MB, at 4 KiB per record."""
 PAUSE_S = 0.5
 """The delay between two attempts."""
-TIMEOUTS_US = 10_000_000
+WARN_AFTER_US = 10_000_000
 """Records that have waited this long are reported in the log."""
 
 
@@ -51,7 +51,7 @@ class AuditTrail:
         self._log = log
         self._steady_us = steady_us
         self._wall_us = wall_us
-        self._allowances = {kind: RecordLimiter() for kind in KINDS}
+        self._limiters = {kind: RecordLimiter() for kind in KINDS}
         self._waiting: asyncio.Queue[Record] = asyncio.Queue(WAITING_MAX)
         self._missing = 0
         """Dropped records that no queued record reports yet."""
@@ -63,7 +63,7 @@ class AuditTrail:
     def take(self, kind: str, facts: Mapping[str, object]) -> None:
         """Queue a record, or drop it if it exceeds a limit. Never blocks or raises."""
         self._untold += 1
-        if self._waiting.full() or not self._allowances[kind].takes(self._steady_us() / 1_000_000):
+        if self._waiting.full() or not self._limiters[kind].takes(self._steady_us() / 1_000_000):
             self._leave_out(1)
             return
         record = Record(kind, self._node_id, self._wall_us(), fitting(facts), self._missing)
@@ -82,7 +82,7 @@ class AuditTrail:
 
     def start(self) -> None:
         """Start storing queued records."""
-        self._task = asyncio.get_running_loop().create_task(self._store_for_ever(), name="audit")
+        self._task = asyncio.get_running_loop().create_task(self._store_forever(), name="audit")
 
     async def flush(self, timeout_s: float) -> None:
         """Wait until every queued record is stored, or until the timeout."""
@@ -104,7 +104,7 @@ class AuditTrail:
 
     # -- the task
 
-    async def _store_for_ever(self) -> None:
+    async def _store_forever(self) -> None:
         while True:
             record = await self._waiting.get()
             if await self._is_stored(record):
@@ -122,7 +122,7 @@ class AuditTrail:
             try:
                 await self._append(request)
             except (Unavailable, OutcomeUnknown) as error:
-                self._tell_of_waiting(since_us, error)
+                self._warn_of_delay(since_us, error)
                 await asyncio.sleep(PAUSE_S)
             except AllsourceError as error:  # for example, the record exceeds the event size limit
                 self._log.error(f"a record cannot be stored in {AUDIT_STREAM}", reason=error.message)
@@ -136,8 +136,8 @@ class AuditTrail:
             raise NoOwner("this node has not joined the cluster yet")
         await asked(submit, request, AppendResult)
 
-    def _tell_of_waiting(self, since_us: int, error: AllsourceError) -> None:
-        if self._steady_us() - since_us >= TIMEOUTS_US and self._held_up.holds():
+    def _warn_of_delay(self, since_us: int, error: AllsourceError) -> None:
+        if self._steady_us() - since_us >= WARN_AFTER_US and self._held_up.holds():
             self._log.warning(
                 f"records for {AUDIT_STREAM} wait in memory until they can be stored",
                 records=1 + self._waiting.qsize(),

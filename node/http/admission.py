@@ -16,7 +16,7 @@ from allsource.cluster.budgets.fair_share import FairShares, UserWindow
 from allsource.cluster.protocol.requests import Request, Result
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import refusal
-from allsource.node.admission.redaction import Reply, veiled
+from allsource.node.admission.redaction import Reply, redacting
 from allsource.node.admission.users import User
 from allsource.storage.model.errors import AllsourceError, Overloaded
 
@@ -80,7 +80,7 @@ class UserAdmission:
         Raises `AccessDenied`, or `Overloaded` if the user is over a limit or no slot is free in time.
         """
         self.check(request)
-        reply = veiled(self._user, request, reply)
+        reply = redacting(self._user, request, reply)
         admission, queue = self._admission, self._queue
         if admission is None or queue is None:
             return Entry(timeout_ms, reply, self._name)

@@ -19,7 +19,7 @@ from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import Checkpoints, checkpoint_routes
 from allsource.node.http.cluster import Controller, cluster_routes
 from allsource.node.http.connection_context import connection_context_of
-from allsource.node.http.error_log import ClientErrorLog, default_complaints
+from allsource.node.http.error_log import ClientErrorLog, default_error_log
 from allsource.node.http.errors import RETRY_AFTER_S, error_response, http_error, internal_error
 from allsource.node.http.guards import Hosts, check_founding, check_source
 from allsource.node.http.openapi import asyncapi
@@ -71,7 +71,7 @@ def make_app(
     - `admission` applies per-user limits and fair queueing.
     - `founding_id` returns the cluster's founding id, or an empty string while this node has none.
     """
-    every_answer = _every_answer(answered, default_complaints(), hosts or Hosts(), callers, founding_id)
+    every_answer = _every_answer(answered, default_error_log(), hosts or Hosts(), callers, founding_id)
     audit = audit or default_audit()
     app = web.Application(middlewares=[every_answer], client_max_size=0)
     subscriptions = Subscriptions(service, partitions, callers, admission)
@@ -83,7 +83,7 @@ def make_app(
         routes += cluster_routes(secrets, controller, audit)
     routes += _own_routes(metrics_render, readiness)
     told = [f"{route.method} {_PATTERN.sub('}', route.path)}" for route in routes]
-    routes += _described(told, limits, partitions, asks_who=callers is not None)
+    routes += _described(told, limits, partitions, requires_auth=callers is not None)
     app.add_routes(routes)
     return app
 
@@ -116,11 +116,11 @@ def _own_routes(
 
 
 def _described(
-    others: Sequence[str], limits: Limits, partitions: int, *, asks_who: bool
+    others: Sequence[str], limits: Limits, partitions: int, *, requires_auth: bool
 ) -> list[web.RouteDef]:
     """The routes that describe the API: the index, OpenAPI and AsyncAPI. `others` are all other routes."""
     routes = [*others, "GET /v1", f"GET {OPENAPI}", f"GET {ASYNCAPI}"]
-    description = msgspec.json.encode(document(routes, limits, partitions, asks_who=asks_who))
+    description = msgspec.json.encode(document(routes, limits, partitions, requires_auth=requires_auth))
     of_subscriptions = msgspec.json.encode(asyncapi.document(partitions))
 
     async def index(request: web.Request) -> web.Response:
@@ -147,7 +147,7 @@ def _described(
 
 def _every_answer(
     answered: Callable[[int], None],
-    complaints: ClientErrorLog,
+    error_log: ClientErrorLog,
     hosts: Hosts,
     callers: Callers | None,
     founding_id: Callable[[], str],
@@ -167,7 +167,7 @@ def _every_answer(
         except web.HTTPException as error:
             return http_error(request, error)
         except Exception as error:  # the last line of defence
-            complaints.defect("unexpected error in the HTTP API", error, path=request.path[:200])
+            error_log.defect("unexpected error in the HTTP API", error, path=request.path[:200])
             return internal_error(request)
 
     @web.middleware

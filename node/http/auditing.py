@@ -15,7 +15,7 @@ from allsource.storage.model.errors import AllsourceError
 _T = TypeVar("_T")
 
 
-async def written_down(
+async def audited(
     audit: Audit,
     request: web.Request,
     what: str,

@@ -78,8 +78,8 @@ async def read_bytes(request: web.Request, most: int) -> bytes:
     length = request.content_length or 0
     if length > most:
         raise _too_large(most, length)
-    holder = connection_context_of(request)
-    if not holder.room_for(length):
+    context = connection_context_of(request)
+    if not context.room_for(length):
         raise Overloaded("this node has reached its memory limit for HTTP requests; try again later")
     chunks, size = [], 0
     try:
@@ -91,7 +91,7 @@ async def read_bytes(request: web.Request, most: int) -> bytes:
     except (web.RequestPayloadError, ConnectionError):
         # The client disconnected mid-body or sent invalid chunks. It rarely sees this response.
         raise InvalidRequest("the body ended early, or its HTTP framing is invalid") from None
-    holder.received()
+    context.received()
     return b"".join(chunks)
 
 

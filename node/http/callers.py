@@ -26,14 +26,14 @@ from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import MissingGrant, denied
 from allsource.node.admission.grants import Grant, Role
-from allsource.node.admission.users import WITH_CLIENTS_KEY, WITH_NODES_KEY, User, Users
+from allsource.node.admission.users import WITH_CLIENT_SECRET, WITH_CLUSTER_SECRET, User, Users
 from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.http.bodies import read_ahead
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.observe.audit import Audit
 from allsource.storage.model.errors import Rejected
 
-SEALED_BYTES_MAX = 64 << 10
+SIGNED_BYTES_MAX = 64 << 10
 """The limit for a signed body, which has to be read before the caller is authenticated."""
 
 PROBES = frozenset(("GET /health/live", "GET /health/ready"))
@@ -132,7 +132,7 @@ class Callers:
             return
         caller = await self._find(request)
         if caller is None:
-            self._turn_away(request)
+            self._reject(request)
         role = ROLE_OF[route] if route else None
         if role is not None and not caller.user.has(role):
             origin = origin_of((request.remote,))
@@ -144,23 +144,21 @@ class Callers:
 
     def _count(self, request: web.Request, user: str, accounts: Accounts) -> None:
         """Count the connection for this user. Raises `Overloaded` at the user's connection limit."""
-        holder = connection_context_of(request)
-        is_new = accounts.user_behind(holder) is None
-        if (refused := accounts.connected(holder, user)) is not None:
+        context = connection_context_of(request)
+        is_new = accounts.user_of_connection(context) is None
+        if (refused := accounts.connected(context, user)) is not None:
             raise refused
         if is_new:
-            holder.at_end(lambda: accounts.parted(holder))
+            context.at_end(lambda: accounts.parted(context))
 
     async def _find(self, request: web.Request) -> Caller | None:
         if SIGNATURE_HEADER in request.headers:
-            body = await read_ahead(request, SEALED_BYTES_MAX)
+            body = await read_ahead(request, SIGNED_BYTES_MAX)
             given = request.headers[SIGNATURE_HEADER]
             fault = fault_of(given, self._secrets, request.method, request.raw_path, body)
             if fault is not None:
-                self._turn_away(
-                    request, f"the request is not validly signed with the cluster secret: {fault}"
-                )
-            return Caller(WITH_NODES_KEY)
+                self._reject(request, f"the request is not validly signed with the cluster secret: {fault}")
+            return Caller(WITH_CLUSTER_SECRET)
         if "Authorization" in request.headers:
             return self._with_token(_bearer_in(request))
         certified = connection_context_of(request).certified
@@ -171,11 +169,11 @@ class Callers:
     def _with_token(self, text: str) -> Caller | None:
         given = text.encode(errors="replace")
         if any(hmac.compare_digest(given, secret) for secret in self._client_secrets):
-            return Caller(WITH_CLIENTS_KEY)
+            return Caller(WITH_CLIENT_SECRET)
         user = self.users.now.with_token(text)
         return None if user is None else Caller(user, digest_of(text), self.users)
 
-    def _turn_away(self, request: web.Request, why: str = "") -> NoReturn:
+    def _reject(self, request: web.Request, why: str = "") -> NoReturn:
         """Audit the failed authentication and raise `Unauthorized`."""
         token = read_access_token(_bearer_in(request))
         is_given = bool({SIGNATURE_HEADER, "Authorization"} & request.headers.keys())

@@ -27,7 +27,7 @@ import msgspec
 from aiohttp import web
 
 from allsource.node.http import schemas
-from allsource.node.http.auditing import written_down
+from allsource.node.http.auditing import audited
 from allsource.node.http.bodies import read_body
 from allsource.node.http.callers import caller_of
 from allsource.node.http.queries import Query
@@ -90,7 +90,7 @@ def checkpoint_routes(checkpoints: Checkpoints, audit: Audit) -> list[web.RouteD
         caller_of(request).check_again()
         asked = body.decoded(CheckpointName)
         making = checkpoints.make(asked.name, None if asked.cut is msgspec.UNSET else asked.cut)
-        made = written_down(audit, request, f"make checkpoint {asked.name[:80]}", making)
+        made = audited(audit, request, f"make checkpoint {asked.name[:80]}", making)
         return respond(request, await made, 201)
 
     async def listed(request: web.Request) -> web.Response:
@@ -100,7 +100,7 @@ def checkpoint_routes(checkpoints: Checkpoints, audit: Audit) -> list[web.RouteD
     async def remove(request: web.Request) -> web.Response:
         Query(request)
         name = request.match_info["name"]
-        removed = written_down(audit, request, f"remove checkpoint {name}", checkpoints.remove(name))
+        removed = audited(audit, request, f"remove checkpoint {name}", checkpoints.remove(name))
         return respond(request, await removed)
 
     return [

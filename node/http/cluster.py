@@ -31,8 +31,8 @@ from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.config.fields import fields_of
 from allsource.config.schema import NODES_MAX, NodeSettings
-from allsource.node.admission.users import WITH_NODES_KEY
-from allsource.node.http.auditing import written_down
+from allsource.node.admission.users import WITH_CLUSTER_SECRET
+from allsource.node.http.auditing import audited
 from allsource.node.http.bodies import read_body
 from allsource.node.http.callers import caller_of
 from allsource.node.http.guards import NotSigned, check_signed
@@ -120,7 +120,7 @@ class ReplaceMember(_Change, forbid_unknown_fields=True, kw_only=True):
     node: str
 
 
-_Wish = TypeVar("_Wish", bound=msgspec.Struct)
+_Body = TypeVar("_Body", bound=msgspec.Struct)
 
 
 def cluster_routes(
@@ -140,7 +140,7 @@ def cluster_routes(
         return _answer(request, present().map)
 
     def post(
-        name: str, kind: type[_Wish], act: Callable[[Controller, _Wish], Awaitable[ClusterMap]]
+        name: str, kind: type[_Body], act: Callable[[Controller, _Body], Awaitable[ClusterMap]]
     ) -> Any:
         async def handle(request: web.Request) -> web.Response:
             Query(request)
@@ -153,11 +153,11 @@ def cluster_routes(
                 except NotSigned as error:
                     audit.turned_away(user.name, request.remote or "", name, error.code)
                     raise
-                user = WITH_NODES_KEY
-            wish = body.decoded(kind)
-            what = f"{name} {_whom(wish)}"
-            done = act(present(), wish)
-            found = await written_down(audit, request, what, done, user=user, repeats=name == "join")
+                user = WITH_CLUSTER_SECRET
+            asked = body.decoded(kind)
+            what = f"{name} {_whom(asked)}"
+            done = act(present(), asked)
+            found = await audited(audit, request, what, done, user=user, repeats=name == "join")
             return _answer(request, found)
 
         return web.post(f"/v1/cluster/{name}", handle)
@@ -171,56 +171,58 @@ def cluster_routes(
     ]
 
 
-async def _apply(controller: Controller, wish: ApplyMembers) -> ClusterMap:
-    members = [_member(one) for one in wish.members]
-    make = partial(changes.apply, wanted=members, replication_factor=wish.replication_factor)
-    return await controller.change(make, wish.map_version)
+async def _apply(controller: Controller, asked: ApplyMembers) -> ClusterMap:
+    members = [_member(one) for one in asked.members]
+    make = partial(changes.apply, wanted=members, replication_factor=asked.replication_factor)
+    return await controller.change(make, asked.map_version)
 
 
 _ASKED: changes.Voters = {}
 """No partition is left to check: `do_without` has had an answer from a quorum of each one's real voters."""
 
 
-async def _remove(controller: Controller, wish: RemoveMember) -> ClusterMap:
-    make: Change = partial(changes.leave, node=wish.node)
-    if wish.dead:
-        await controller.do_without(wish.node)
-        make = partial(changes.take_out, node=wish.node, living=controller.living(), voters=_ASKED)
-    return await controller.change(make, wish.map_version)
+async def _remove(controller: Controller, asked: RemoveMember) -> ClusterMap:
+    make: Change = partial(changes.leave, node=asked.node)
+    if asked.dead:
+        await controller.do_without(asked.node)
+        make = partial(changes.take_out, node=asked.node, living=controller.living(), voters=_ASKED)
+    return await controller.change(make, asked.map_version)
 
 
-async def _replace(controller: Controller, wish: ReplaceMember) -> ClusterMap:
-    await controller.do_without(wish.node)
-    make = partial(changes.replace, node=wish.node, living=controller.living(), voters=_ASKED)
-    return await controller.change(make, wish.map_version)
+async def _replace(controller: Controller, asked: ReplaceMember) -> ClusterMap:
+    await controller.do_without(asked.node)
+    make = partial(changes.replace, node=asked.node, living=controller.living(), voters=_ASKED)
+    return await controller.change(make, asked.map_version)
 
 
-async def _join(controller: Controller, wish: Newcomer) -> ClusterMap:
-    if wish.partitions != controller.map.partitions:
+async def _join(controller: Controller, asked: Newcomer) -> ClusterMap:
+    if asked.partitions != controller.map.partitions:
         raise InvalidRequest(
-            f"this cluster has {controller.map.partitions} partitions, not {wish.partitions}, and the "
-            f"number cannot change: correct the config file of {wish.id}"
+            f"this cluster has {controller.map.partitions} partitions, not {asked.partitions}, and the "
+            f"number cannot change: correct the config file of {asked.id}"
         )
-    newcomer = _member(wish, wish.replica_id)
+    newcomer = _member(asked, asked.replica_id)
     return await controller.change(
-        partial(changes.join, node=newcomer, replication_factor=wish.replication_factor)
+        partial(changes.join, node=newcomer, replication_factor=asked.replication_factor)
     )
 
 
-def _whom(wish: msgspec.Struct) -> str:
+def _whom(asked: msgspec.Struct) -> str:
     """The members that a change is about."""
-    listed = [one.id for one in wish.members] if isinstance(wish, ApplyMembers) else []
-    return ", ".join(listed) or getattr(wish, "node", "") or getattr(wish, "id", "")
+    listed = [one.id for one in asked.members] if isinstance(asked, ApplyMembers) else []
+    return ", ".join(listed) or getattr(asked, "node", "") or getattr(asked, "id", "")
 
 
 def _member(one: ListedMember, replica_id: str = "") -> Member:
     """The member that a body describes, validated like a node in the config file."""
-    for key, knob in fields_of(NodeSettings).items():
+    for key, setting in fields_of(NodeSettings).items():
         if text := str(getattr(one, key, "")):
             try:
-                knob.kind.parse(text)
+                setting.kind.parse(text)
             except ValueError:
-                raise InvalidRequest(f"{key}: found {text[:100]!r}; allowed: {knob.kind.allowed}") from None
+                raise InvalidRequest(
+                    f"{key}: found {text[:100]!r}; allowed: {setting.kind.allowed}"
+                ) from None
     return Member(one.id, one.host, one.port, one.http_port, one.zone, replica_id)
 
 

@@ -40,7 +40,7 @@ AHEAD_MAX = 64 << 10
 UNSENT_BYTES = 128 << 10
 """The kernel's limit for unsent response bytes. By default it takes megabytes and asks for more only when
 half is sent, so a slow but steady reader would appear stalled for a minute."""
-UNTAKEN_BYTES = 64 << 10
+WRITE_BUFFER_BYTES = 64 << 10
 """Response bytes that a transport may buffer before writers wait."""
 TAKEN_S = 0.001
 """The first delay in polling whether a response was read. Each delay is a quarter longer, so the next
@@ -66,23 +66,23 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
     def __init__(
         self,
         server: web.Server,
-        door: HttpListener,
+        listener: HttpListener,
         loop: asyncio.AbstractEventLoop,
         certificates: NodeCertificates | None = None,
     ) -> None:
         super().__init__(
             server,
             loop=loop,
-            logger=door.logger,
+            logger=listener.logger,
             access_log=None,  # type: ignore[arg-type]  # None turns it off; aiohttp's annotation forgets that
-            keepalive_timeout=10 * door.timeouts.idle_s,  # ours is shorter
+            keepalive_timeout=10 * listener.timeouts.idle_s,  # ours is shorter
             lingering_time=LINGER_S,
             auto_decompress=False,  # 16 KiB can become 16 MiB: `bodies` rejects compression
         )
-        self._door = door
+        self._listener = listener
         self._certificates = certificates
         self._clock = loop.time
-        self._watch = TimeoutWatch(door.timeouts, loop.time())
+        self._watch = TimeoutWatch(listener.timeouts, loop.time())
         self._held = 0
         self._ahead = 0
         self._unsent = 0
@@ -95,7 +95,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
     # -- from the transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._door.opened(self)
+        self._listener.opened(self)
         if self._certificates is not None:
             self.certified = self._certificates.shown_by(transport).user
         if hasattr(socket, "TCP_NOTSENT_LOWAT"):
@@ -107,11 +107,11 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         self._queued.clear()
         self._hold(0)
         if self._end is not None:
-            self._door.followers -= 1
+            self._listener.streaming -= 1
             self._end()
         for end in self._at_end:
             end()
-        self._door.ended(self)
+        self._listener.ended(self)
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
@@ -119,7 +119,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
             self._feed(data)
         elif self._account_for(len(data)):
             for packet in [data] if self._end is None else _pieces(data):
-                if self._queued or not self._door.packets.take(self._cost(packet)):
+                if self._queued or not self._listener.packets.take(self._cost(packet)):
                     self._queued.append(packet)
                     self._ask_for_turns([packet])
                 else:
@@ -144,7 +144,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         if queued and self.transport is not None:
             self.transport.pause_reading()
         for packet in queued:
-            self._door.packets.call(self._cost(packet), self._feed_queued)
+            self._listener.packets.call(self._cost(packet), self._feed_queued)
 
     def _feed_queued(self) -> None:
         if not self._queued:
@@ -157,7 +157,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         try:
             super().data_received(data)
         except Exception as error:  # else the loop would print a traceback for each such packet
-            self._door.complaints.defect("HTTP: a packet could not be handled", error)
+            self._listener.error_log.defect("HTTP: a packet could not be handled", error)
             self.force_close()
 
     def pause_reading(self) -> None:
@@ -185,15 +185,15 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
                 self.drop("HTTP: a client pipelined too many bytes; connection closed")
                 return False
         self._watch.moved(size)
-        if size > self._door.budget.room():
-            self._refuse_for_want_of_room()
+        if size > self._listener.budget.room():
+            self._reject_over_budget()
             return False
         self._hold(self._held + size)
         return True
 
-    def _refuse_for_want_of_room(self) -> None:
-        self._door.complaints.client(
-            "HTTP: memory limit reached; connection closed", held=self._door.budget.held
+    def _reject_over_budget(self) -> None:
+        self._listener.error_log.client(
+            "HTTP: memory limit reached; connection closed", held=self._listener.budget.held
         )
         if self._watch.phase in (Phase.HEAD, Phase.BODY) and self.transport is not None:
             self.transport.write(_NO_ROOM)  # no response has started
@@ -203,7 +203,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
             self.drop("HTTP: memory limit reached; connection closed")
 
     def _hold(self, size: int) -> None:
-        self._door.budget.change(size - self._held)
+        self._listener.budget.change(size - self._held)
         self._held = size
 
     def _enter(self, phase: Phase) -> None:
@@ -211,7 +211,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         makes_room = phase in (Phase.IDLE, Phase.HEAD)
         if phase is Phase.CLOSING and self.transport is not None:
             makes_room = not self.transport.get_write_buffer_size()  # TLS waits for close_notify
-        self._door.is_waiting(self, makes_room)
+        self._listener.is_waiting(self, makes_room)
 
     def look(self, now: float) -> None:
         """Called once a second. Drops the connection if it has timed out."""
@@ -229,7 +229,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
 
     def drop(self, why: str) -> None:
         """Abort the connection, whatever its phase."""
-        self._door.complaints.client(why, phase=self._watch.phase.value)
+        self._listener.error_log.client(why, phase=self._watch.phase.value)
         if self.transport is not None:
             self.transport.abort()
 
@@ -240,25 +240,25 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         self._enter(Phase.BODY if has_body else Phase.WORKING)
 
     def room_for(self, size: int) -> bool:
-        return size <= self._door.budget.room() + self._held  # part of it has already arrived
+        return size <= self._listener.budget.room() + self._held  # part of it has already arrived
 
     def received(self) -> None:
         self._enter(Phase.WORKING)
 
     async def turn(self, size: int) -> None:
-        await self._door.bytes.turn(size)
+        await self._listener.bytes.turn(size)
 
     async def work(self, size: int, run: Callable[[], _T]) -> _T:
-        return await self._door.work(size, run)
+        return await self._listener.work(size, run)
 
     def hold_page(self, size: int) -> bool:
-        if self.transport is None or size > self._door.budget.room():
+        if self.transport is None or size > self._listener.budget.room():
             return False
         self._hold(self._held + size)
         return True
 
     def has_room_ahead(self) -> bool:
-        budget = self._door.budget
+        budget = self._listener.budget
         return budget.held < budget.most // 2  # the rest is for requests; any one page is admitted
 
     def hold_ahead(self, more: int) -> None:
@@ -266,9 +266,9 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
             self._hold(self._held + more)
 
     def follows(self, end: Callable[[], object]) -> bool:
-        if self.transport is None or self._door.followers >= self._door.followers_max:
+        if self.transport is None or self._listener.streaming >= self._listener.streaming_max:
             return False
-        self._door.followers += 1
+        self._listener.streaming += 1
         self._end = end
         return True
 
@@ -292,9 +292,9 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         wait the closing timeout could cut off a slow reader in the middle of its last response.
         """
         wait_s = TAKEN_S
-        while self.transport is not None and self.transport.get_write_buffer_size() > UNTAKEN_BYTES:
+        while self.transport is not None and self.transport.get_write_buffer_size() > WRITE_BUFFER_BYTES:
             await asyncio.sleep(wait_s)
-            wait_s = min(1.25 * wait_s, self._door.timeouts.look_s)
+            wait_s = min(1.25 * wait_s, self._listener.timeouts.look_s)
 
     def answered(self, *, is_last: bool) -> None:
         if self.transport is None:
@@ -313,7 +313,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
             await super().start()
         except Exception as error:
             if self.transport is not None:  # else the client disconnected just as a request arrived
-                self._door.complaints.defect("HTTP: a connection failed", error)
+                self._listener.error_log.defect("HTTP: a connection failed", error)
                 self.force_close()
 
     async def finish_response(
@@ -335,7 +335,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         if request.writer.output_size > 0:
             raise ConnectionError("the response has already started; closing the connection")
         if status < 500:
-            self._door.complaints.client(
+            self._listener.error_log.client(
                 "HTTP: a client sent a request that is not HTTP", peer=request.remote
             )
             body = {
@@ -347,7 +347,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
             response = respond(request, body, status)
         else:
             if exc is not None:
-                self._door.complaints.defect("HTTP: a request failed outside the application", exc)
+                self._listener.error_log.defect("HTTP: a request failed outside the application", exc)
             response = internal_error(request)
         response.force_close()
         return response

@@ -30,16 +30,16 @@ class ClientErrorLog:
         self._log = log
         self._clock = clock
         self._next: dict[str, float] = {}
-        self._unsaid: dict[str, int] = {}
+        self._suppressed: dict[str, int] = {}
 
     def client(self, event: str, **facts: object) -> None:
         """Log a client's misbehaviour. `event` must be one of a few fixed strings."""
-        if self._may_say(event):
+        if self._may_log(event):
             self._log.warning(event, **facts, **self._since(event))
 
     def defect(self, event: str, error: BaseException, **facts: object) -> None:
         """Log an unexpected exception with its type and location, but no values of variables."""
-        if self._may_say(event):
+        if self._may_log(event):
             self._log.error(
                 event,
                 error=type(error).__name__,
@@ -49,16 +49,16 @@ class ClientErrorLog:
                 **self._since(event),
             )
 
-    def _may_say(self, event: str) -> bool:
+    def _may_log(self, event: str) -> bool:
         now = self._clock()
         if now < self._next.get(event, now):
-            self._unsaid[event] = self._unsaid.get(event, 0) + 1
+            self._suppressed[event] = self._suppressed.get(event, 0) + 1
             return False
         self._next[event] = now + QUIET_S
         return True
 
     def _since(self, event: str) -> dict[str, object]:
-        unsaid = self._unsaid.pop(event, 0)
+        unsaid = self._suppressed.pop(event, 0)
         return {"more_since_the_last_line": unsaid} if unsaid else {}
 
 
@@ -72,25 +72,25 @@ class _Handler(logging.Handler):
     """Receives aiohttp's log records. They hold the request's repr and a traceback, both of which a client
     can make long."""
 
-    def __init__(self, complaints: ClientErrorLog) -> None:
+    def __init__(self, error_log: ClientErrorLog) -> None:
         super().__init__()
-        self._complaints = complaints
+        self._error_log = error_log
 
     def emit(self, record: logging.LogRecord) -> None:
         error = record.exc_info[1] if record.exc_info else None
         if error is None:
-            self._complaints.client("HTTP: a connection failed")
+            self._error_log.client("HTTP: a connection failed")
         else:
-            self._complaints.defect("HTTP: a connection failed", error)
+            self._error_log.defect("HTTP: a connection failed", error)
 
 
-def aiohttp_logger(complaints: ClientErrorLog) -> logging.Logger:
+def aiohttp_logger(error_log: ClientErrorLog) -> logging.Logger:
     """A standalone logger for aiohttp that writes only to the `ClientErrorLog`."""
     logger = logging.Logger("allsource.http", logging.WARNING)
-    logger.addHandler(_Handler(complaints))
+    logger.addHandler(_Handler(error_log))
     return logger
 
 
-def default_complaints() -> ClientErrorLog:
+def default_error_log() -> ClientErrorLog:
     """A `ClientErrorLog` that writes to the process's log."""
     return ClientErrorLog(structlog.get_logger("allsource.http"))

@@ -42,7 +42,7 @@ class ListenerLimits(NamedTuple):
     timeouts: Timeouts = Timeouts()
 
 
-class Occupant(Protocol):
+class ListenerConnection(Protocol):
     """What the listener needs from a connection."""
 
     def look(self, now: float) -> None:
@@ -55,22 +55,22 @@ class Occupant(Protocol):
 class HttpListener:
     """The open HTTP connections and their shared budgets."""
 
-    def __init__(self, limits: ListenerLimits, complaints: ClientErrorLog, loop: AbstractEventLoop) -> None:
+    def __init__(self, limits: ListenerLimits, error_log: ClientErrorLog, loop: AbstractEventLoop) -> None:
         self.connections_max = limits.connections_max
         self.timeouts = limits.timeouts
         self.budget = ByteBudget(limits.held_bytes_max)
         self.packets = AcceptBudget(PACKETS_PER_TURN, loop)
         self.bytes = AcceptBudget(BYTES_PER_TURN, loop)
-        self.complaints = complaints
-        self.logger: logging.Logger = aiohttp_logger(complaints)
-        self.connections: set[Occupant] = set()
-        self.followers = 0
+        self.error_log = error_log
+        self.logger: logging.Logger = aiohttp_logger(error_log)
+        self.connections: set[ListenerConnection] = set()
+        self.streaming = 0
         """Connections with a streaming response."""
-        self.followers_max = limits.connections_max // 2
+        self.streaming_max = limits.connections_max // 2
         """Leaves slots for other requests, such as probes."""
         self.on_place: Callable[[], None] = lambda: None
         """Called when a connection has ended."""
-        self._waiting: OrderedDict[Occupant, None] = OrderedDict()
+        self._waiting: OrderedDict[ListenerConnection, None] = OrderedDict()
         self._places_taken = 0
         self._loop = loop
         self._thread = ThreadPoolExecutor(1, "http-parser")
@@ -117,32 +117,34 @@ class HttpListener:
 
     def cannot_accept(self, error: OSError) -> None:
         """The system refused to accept a connection."""
-        self.complaints.defect("HTTP: a connection could not be accepted", error)
+        self.error_log.defect("HTTP: a connection could not be accepted", error)
 
-    def greet(self, guest: PendingHandshake) -> None:
+    def greet(self, handshake: PendingHandshake) -> None:
         """A TLS handshake starts. It can be evicted like a connection that waits for a request."""
-        self.opened(guest)
+        self.opened(handshake)
 
-    def greeted(self, guest: PendingHandshake, refusal: str) -> None:
+    def greeted(self, handshake: PendingHandshake, refusal: str) -> None:
         """A TLS handshake has ended; `refusal` is empty on success."""
-        self.connections.discard(guest)
-        self._waiting.pop(guest, None)
+        self.connections.discard(handshake)
+        self._waiting.pop(handshake, None)
         if refusal:
-            self.complaints.client("HTTP: no TLS connection", peer=origin_of(guest.peername), why=refusal)
+            self.error_log.client(
+                "HTTP: no TLS connection", peer=origin_of(handshake.peername), why=refusal
+            )
 
     # -- called by connections
 
-    def opened(self, connection: Occupant) -> None:
+    def opened(self, connection: ListenerConnection) -> None:
         self.connections.add(connection)
         self._waiting[connection] = None
 
-    def is_waiting(self, connection: Occupant, waiting: bool) -> None:
+    def is_waiting(self, connection: ListenerConnection, waiting: bool) -> None:
         """Mark the connection as evictable from now on, or as busy."""
         self._waiting.pop(connection, None)
         if waiting and connection in self.connections:
             self._waiting[connection] = None
 
-    def ended(self, connection: Occupant) -> None:
+    def ended(self, connection: ListenerConnection) -> None:
         self.connections.discard(connection)
         self._waiting.pop(connection, None)
         self.give_place()

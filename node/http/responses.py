@@ -59,16 +59,16 @@ class Answer(web.Response):
     """A response that reports the start and end of its writing to the connection."""
 
     async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
-        self._holder = connection_context_of(request)
-        self._holder.answering(self.content_length or 0)
+        self._context = connection_context_of(request)
+        self._context.answering(self.content_length or 0)
         return await super().prepare(request)
 
     async def write_eof(self, data: bytes = b"") -> None:
         try:
             await super().write_eof(data)
-            await self._holder.taken()
+            await self._context.taken()
         finally:
-            self._holder.answered(is_last=not self.keep_alive)
+            self._context.answered(is_last=not self.keep_alive)
 
 
 def respond(
@@ -99,7 +99,7 @@ def form_of(request: web.Request) -> str:
     return CLOUD_EVENTS if CLOUD_EVENTS in request.headers.get("Accept", "") else JSON_TYPE
 
 
-def facts_beside(request: web.BaseRequest, form: str, next_from: int) -> dict[str, str]:
+def link_header(request: web.BaseRequest, form: str, next_from: int) -> dict[str, str]:
     """The `Link` header to the next page (RFC 8288), for which a CloudEvents batch has no field."""
     if form != CLOUD_EVENTS or not next_from:
         return {}

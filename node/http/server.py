@@ -10,7 +10,7 @@ from aiohttp import web
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.cluster.transport.listener import Encryption, Listener
 from allsource.node.http.connection import HttpConnection
-from allsource.node.http.error_log import ClientErrorLog, default_complaints
+from allsource.node.http.error_log import ClientErrorLog, default_error_log
 from allsource.node.http.listener import HttpListener, ListenerLimits
 from allsource.storage.model.errors import AllsourceError
 
@@ -37,7 +37,7 @@ class HttpServer:
         port: int,
         *,
         limits: ListenerLimits | None = None,
-        complaints: ClientErrorLog | None = None,
+        error_log: ClientErrorLog | None = None,
         certificates: NodeCertificates | None = None,
     ) -> None:
         """`port` 0 lets the system choose. Without `certificates` nothing is encrypted."""
@@ -45,9 +45,9 @@ class HttpServer:
         self._host = host
         self._port = port
         self._limits = limits or ListenerLimits()
-        self._complaints = complaints or default_complaints()
+        self._error_log = error_log or default_error_log()
         self._certificates = certificates
-        self._door: HttpListener | None = None
+        self._http_listener: HttpListener | None = None
         self._listener: Listener | None = None
 
     @property
@@ -59,26 +59,26 @@ class HttpServer:
     @property
     def connections(self) -> Sequence[HttpConnection]:
         """The open connections."""
-        open_ones = self._door.connections if self._door is not None else ()
+        open_ones = self._http_listener.connections if self._http_listener is not None else ()
         return tuple(one for one in open_ones if isinstance(one, HttpConnection))
 
     @property
     def held_bytes(self) -> int:
         """Bytes held for pending requests and unread responses."""
-        return self._door.budget.held if self._door is not None else 0
+        return self._http_listener.budget.held if self._http_listener is not None else 0
 
     async def start(self) -> None:
         """Start listening. Raises `AllsourceError` with advice if the address cannot be bound."""
         await self._runner.setup()
         loop, server = asyncio.get_running_loop(), self._runner.server
         assert server is not None
-        door = self._door = HttpListener(self._limits, self._complaints, loop)
+        http_listener = self._http_listener = HttpListener(self._limits, self._error_log, loop)
         certificates, encryption = self._certificates, None
         if certificates is not None:
             encryption = Encryption(lambda: certificates.now.http, _PLAIN_ANSWER)
         self._listener = Listener(
-            door,
-            lambda: HttpConnection(server, door, loop, certificates),
+            http_listener,
+            lambda: HttpConnection(server, http_listener, loop, certificates),
             backlog=BACKLOG,
             encryption=encryption,
         )
@@ -97,5 +97,5 @@ class HttpServer:
             self._listener.close()
             await self._listener.wait_closed()
         await self._runner.cleanup()
-        if self._door is not None:
-            self._door.close()
+        if self._http_listener is not None:
+            self._http_listener.close()

@@ -301,10 +301,10 @@ class Streams:
         caller = caller_of(request)
         answer: asyncio.Future[Result | AllsourceError] = asyncio.get_running_loop().create_future()
 
-        holder = connection_context_of(request)
+        context = connection_context_of(request)
 
         def reply(outcome: Result | AllsourceError) -> None:
-            if isinstance(outcome, Page) and not holder.hold_page(size_of(outcome)):
+            if isinstance(outcome, Page) and not context.hold_page(size_of(outcome)):
                 outcome = Overloaded(
                     "too many responses are waiting to be read by clients; try again later"
                 )
@@ -312,8 +312,8 @@ class Streams:
                 answer.set_result(outcome)
 
         timeout_ms = within_ms or query.timeout_ms(self._limits)
-        gate = UserAdmission(caller.user, self._admission)
-        entry = await gate.enter(asked, timeout_ms, reply)
+        user_admission = UserAdmission(caller.user, self._admission)
+        entry = await user_admission.enter(asked, timeout_ms, reply)
         try:
             caller.check_again()  # waiting for the body and a slot may have taken minutes
         except Unauthorized as error:
@@ -337,7 +337,7 @@ async def _shown(request: web.Request, page: _P, make: Callable[[str, _P], bytes
     """The response for a page, which `make` renders in the format that the caller accepts."""
     form = answers.form_of(request)
     body = await connection_context_of(request).work(_effort(page), partial(make, form, page))
-    return answers.answer(body, form, headers=answers.facts_beside(request, form, page.next_from))
+    return answers.answer(body, form, headers=answers.link_header(request, form, page.next_from))
 
 
 def _status(result: AppendResult) -> int:

@@ -11,7 +11,7 @@ from allsource.cluster.protocol.handshake import Hello
 from allsource.cluster.protocol.requests import Request, Result
 from allsource.node.admission.accounts import Accounts
 from allsource.node.admission.authorization import refusal
-from allsource.node.admission.redaction import Reply, veiled
+from allsource.node.admission.redaction import Reply, redacting
 from allsource.node.admission.users import User, Users
 from allsource.node.participation import Participation
 from allsource.storage.model.errors import AllsourceError, Overloaded
@@ -73,7 +73,7 @@ class NativeHandler:
                 self._refused(refused)
                 reply(refused)
                 return
-            reply = veiled(user, request, reply)
+            reply = redacting(user, request, reply)
             if self._accounts is not None:
                 try:
                     reply = self._accounts.admit(user.name, request, reply)

@@ -27,7 +27,7 @@ DONE, FAILED, TURNED_AWAY = KINDS = ("ActDone", "ActFailed", "TurnedAway")
 """The event types of audit records."""
 
 
-class _Told(NamedTuple):
+class _LastLogged(NamedTuple):
     """When an address was last logged, and how often it was rejected since."""
 
     at_s: float
@@ -50,7 +50,7 @@ class Audit:
         self._log = log
         self._keep = keep
         self._clock = clock
-        self._told: dict[str, _Told] = {}
+        self._told: dict[str, _LastLogged] = {}
 
     def acted(self, who: str, address: str, what: str, result: str, **facts: object) -> None:
         """Record an administrative action or an attempt at one. `result` is `done` or the failure."""
@@ -66,7 +66,7 @@ class Audit:
         now = self._clock()
         if address not in self._told and not self._has_room(now):
             address = OTHERS
-        at_s, times = self._told.get(address, _Told(now - QUIET_S, 0))
+        at_s, times = self._told.get(address, _LastLogged(now - QUIET_S, 0))
         times += 1
         if now - at_s >= QUIET_S:
             told = {
@@ -79,7 +79,7 @@ class Audit:
             self._log.warning("audit", **told)
             self._keep(TURNED_AWAY, told)
             at_s, times = now, 0
-        self._told[address] = _Told(at_s, times)
+        self._told[address] = _LastLogged(at_s, times)
 
     def _has_room(self, now: float) -> bool:
         if len(self._told) >= ADDRESSES_MAX:

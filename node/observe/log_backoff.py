@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 FIRST_US = 1_000_000
 LONGEST_US = 600_000_000
-CALM_US = 60_000_000
+RESET_AFTER_US = 60_000_000
 """After a condition has been absent for this long, its next occurrence is logged at once."""
 
 
@@ -26,7 +26,7 @@ class LogBackoff:
     def holds(self) -> bool:
         """Note that the condition holds. Returns whether to log it now."""
         now = self._now_us()
-        if self._due_us is None or now - self._held_us >= CALM_US:
+        if self._due_us is None or now - self._held_us >= RESET_AFTER_US:
             self._wait_us, self._due_us = FIRST_US, now
         self._held_us = now
         if now < self._due_us:

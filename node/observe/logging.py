@@ -27,9 +27,9 @@ from allsource.storage.model.printable import printable, printable_lines
 
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
-LAST_WORD_S = 0.1
+CRITICAL_DRAIN_S = 0.1
 """How long a `critical` line waits to be written. It may be the only record of why the process exits."""
-FAREWELL_S = 0.5
+SHUTDOWN_DRAIN_S = 0.5
 """How long a graceful shutdown waits for the remaining lines."""
 
 
@@ -63,7 +63,7 @@ def node_log(settings: LogSettings, node_id: str) -> Iterator[FilteringBoundLogg
         sys.stderr.flush()
         sys.stderr = stderr
         root.removeHandler(handler)
-        sink.drain(FAREWELL_S)
+        sink.drain(SHUTDOWN_DRAIN_S)
 
 
 def _processors(settings: LogSettings, *, colors: bool) -> list[Processor]:
@@ -124,7 +124,7 @@ class _SinkLogger:
     def critical(self, line: str) -> None:
         """Write the process's last line, and wait briefly for it."""
         self._sink.write(line)
-        self._sink.drain(LAST_WORD_S)
+        self._sink.drain(CRITICAL_DRAIN_S)
 
     fatal = critical
 

@@ -7,7 +7,7 @@ from typing import Any
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.node.http import checkpoints, cluster, shapes
 from allsource.node.http.guards import NotSigned
-from allsource.node.http.openapi.operation import ASKS, WITH_BODY, Answer, Errors, Operation
+from allsource.node.http.openapi.operation import NEEDS_LEADER, WITH_BODY, Answer, Errors, Operation
 from allsource.node.http.openapi.parameters import CHECKPOINT_NAME, NO_TIMEOUT
 from allsource.storage.files.checkpoint import CheckpointExists, CheckpointFailed, TooManyCheckpoints
 from allsource.storage.model.errors import (
@@ -18,7 +18,7 @@ from allsource.storage.model.errors import (
     OutcomeUnknown,
 )
 
-_CHANGES: Errors = (*ASKS, *WITH_BODY, DiskFull, NotSigned, MapChanged, OutcomeUnknown)
+_CHANGES: Errors = (*NEEDS_LEADER, *WITH_BODY, DiskFull, NotSigned, MapChanged, OutcomeUnknown)
 
 
 def _change(name: str, summary: str, body: Any, example: dict[str, Any], about: str = "") -> Operation:
@@ -36,7 +36,7 @@ MEMBERS = {
         "readClusterMap",
         "Read the cluster map: the members, and the replicas of each partition",
         {200: Answer("The map as this node knows it.", ClusterMap)},
-        ASKS,
+        NEEDS_LEADER,
         (NO_TIMEOUT,),
         about=(
             "`replicas` has one row per partition, with the preferred leader first. The last row is for "

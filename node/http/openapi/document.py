@@ -17,7 +17,7 @@ from allsource.node.http.callers import PROBES, ROLE_OF
 from allsource.node.http.cloudevents.attributes import BATCH, STRUCTURED
 from allsource.node.http.cloudevents.attributes import SCHEMA as CLOUD_EVENT
 from allsource.node.http.openapi.administration import CHECKPOINTS, MEMBERS
-from allsource.node.http.openapi.errors import common_refusals, error_schemas, refusals
+from allsource.node.http.openapi.errors import common_error_responses, error_schemas, refusals
 from allsource.node.http.openapi.operation import Answer, Operation, Parameter
 from allsource.node.http.openapi.operations import NODE, STREAMS
 from allsource.node.http.openapi.parameters import OWN_STREAM
@@ -42,11 +42,11 @@ _LINK = {
 
 
 def document(
-    routes: Iterable[str], limits: Limits, partitions: int, *, asks_who: bool = False
+    routes: Iterable[str], limits: Limits, partitions: int, *, requires_auth: bool = False
 ) -> dict[str, Any]:
     """The document for these routes (`METHOD /path`). Routes missing from the table are omitted.
 
-    `asks_who` says that the cluster requires authentication.
+    `requires_auth` says that the cluster requires authentication.
     """
     told = {route: OPERATIONS[route] for route in routes if route in OPERATIONS}
     schemas = _Schemas(told.values())
@@ -54,7 +54,7 @@ def document(
     for route, operation in told.items():
         method, _, path = route.partition(" ")
         found = _operation(operation, schemas, partitions)
-        paths[path][method.lower()] = found | _access(route, operation, asks_who=asks_who)
+        paths[path][method.lower()] = found | _access(route, operation, requires_auth=requires_auth)
     return {
         "openapi": "3.1.0",
         "info": {
@@ -69,7 +69,7 @@ def document(
         "components": {
             "schemas": _in_force(schemas.components, limits, partitions)
             | error_schemas((one.errors for one in told.values()), schemas.components[Error.__name__]),
-            "responses": common_refusals(_PACKED),
+            "responses": common_error_responses(_PACKED),
             "securitySchemes": {
                 _SIGNED: {
                     "type": "apiKey",
@@ -159,11 +159,11 @@ def _operation(operation: Operation, schemas: _Schemas, partitions: int) -> dict
     return found
 
 
-def _access(route: str, operation: Operation, *, asks_who: bool) -> dict[str, Any]:
+def _access(route: str, operation: Operation, *, requires_auth: bool) -> dict[str, Any]:
     """The security requirement of a route."""
     found: dict[str, Any] = {}
-    if operation.is_signed or asks_who:
-        schemes = [_SIGNED] * operation.is_signed + [_TOKEN] * (asks_who and route not in PROBES)
+    if operation.is_signed or requires_auth:
+        schemes = [_SIGNED] * operation.is_signed + [_TOKEN] * (requires_auth and route not in PROBES)
         found["security"] = [{scheme: []} for scheme in schemes]
     if role := ROLE_OF.get(route):
         about = f"{operation.about}\n\n" if operation.about else ""

@@ -38,7 +38,7 @@ def refusals(errors: Errors, packed: Schema) -> dict[str, Any]:
     }
 
 
-def common_refusals(packed: Schema) -> dict[str, Any]:
+def common_error_responses(packed: Schema) -> dict[str, Any]:
     """The error responses that any route can return, by their names in `components`."""
     return {_name(status): _response(status, codes, packed) for status, codes in _by_status(ALWAYS).items()}
 

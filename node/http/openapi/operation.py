@@ -36,9 +36,9 @@ ALWAYS: Errors = (
 )
 """The errors that any request can get, besides `internal`."""
 WITH_BODY: Errors = (TooLarge, UnsupportedBody)
-ASKS: Errors = (Unavailable, NoOwner, NoMajority, ShuttingDown)
+NEEDS_LEADER: Errors = (Unavailable, NoOwner, NoMajority, ShuttingDown)
 """The errors of a request that needs a partition's leader."""
-APPENDS: Errors = (*ASKS, QueueFull, DiskFull)
+APPENDS: Errors = (*NEEDS_LEADER, QueueFull, DiskFull)
 
 
 class Parameter(NamedTuple):

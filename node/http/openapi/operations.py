@@ -10,7 +10,7 @@ from typing import Any
 from allsource.node.http import json_bodies, shapes
 from allsource.node.http.openapi.operation import (
     APPENDS,
-    ASKS,
+    NEEDS_LEADER,
     WITH_BODY,
     Answer,
     Operation,
@@ -177,7 +177,7 @@ STREAMS = {
                 is_page=True,
             )
         },
-        (*ASKS, NotFound, HistoryChanged),
+        (*NEEDS_LEADER, NotFound, HistoryChanged),
         (
             STREAM,
             first("version", "the first event (the newest, if reading backward)"),
@@ -207,7 +207,7 @@ STREAMS = {
                 },
             )
         },
-        (*ASKS, NotFound, HistoryChanged),
+        (*NEEDS_LEADER, NotFound, HistoryChanged),
         (STREAM, *CONSISTENCY, *TIMEOUTS),
     ),
     "GET /v1/streams": Operation(
@@ -231,7 +231,7 @@ STREAMS = {
                 },
             )
         },
-        ASKS,
+        NEEDS_LEADER,
         (*LISTED, CONSISTENCY[0], *TIMEOUTS),
     ),
     "GET /v1/partitions/{partition}/events": Operation(
@@ -250,7 +250,7 @@ STREAMS = {
                 is_page=True,
             )
         },
-        (*ASKS, HistoryChanged),
+        (*NEEDS_LEADER, HistoryChanged),
         (
             PARTITION,
             first("position", "the first event (the newest, if reading backward)")._replace(example=2),
@@ -287,7 +287,7 @@ STREAMS = {
                 is_page=True,
             )
         },
-        (*ASKS, HistoryChanged),
+        (*NEEDS_LEADER, HistoryChanged),
         (
             TAG_NAME,
             first("number", "the first event (the newest, if reading backward)"),
@@ -309,7 +309,7 @@ STREAMS = {
                 "text/event-stream",
             )
         },
-        ASKS,
+        NEEDS_LEADER,
         (*SELECTION, *START, NO_TIMEOUT),
         about=(
             "Subscribes to one stream, one tag, one partition or a stream prefix. Without any of these, "
@@ -326,14 +326,14 @@ STREAMS = {
                 {"partition": 8, "name": "payments", "position": 17, "generation": 1, "token": "8:4"},
             )
         },
-        (*ASKS, HistoryChanged),
+        (*NEEDS_LEADER, HistoryChanged),
         (PARTITION, MARK, *CONSISTENCY, *TIMEOUTS),
     ),
     "GET /v1/cluster": Operation(
         "describeCluster",
         "Read the status of nodes and partitions, as this node sees it",
         {200: Answer("The status. A node that has not joined yet also responds.", shapes.ClusterView)},
-        ASKS,
+        NEEDS_LEADER,
         TIMEOUTS,
     ),
 }

@@ -71,17 +71,17 @@ class ServiceFeed:
         self,
         service: Service,
         partitions: int,
-        holder: ConnectionContext,
-        gate: UserAdmission,
+        context: ConnectionContext,
+        user_admission: UserAdmission,
         prefix: str = "",
     ) -> None:
-        """`gate` admits the subscriber's reads. `prefix` is the prefix of the subscribed streams."""
+        """`user_admission` admits the subscriber's reads. `prefix` selects the subscribed streams."""
         self.partition_count = partitions
         self.is_closed = False
         self.closing = False
         self._service = service
-        self._holder = holder
-        self._gate = gate
+        self._context = context
+        self._user_admission = user_admission
         self._prefix = prefix
         self._sizes: dict[_Place, int] = {}
         """The sizes of the pages that were read but not yet sent."""
@@ -95,7 +95,7 @@ class ServiceFeed:
         return True
 
     def rests(self, more: int) -> None:
-        self._gate.rests(more)
+        self._user_admission.rests(more)
 
     def close(self) -> None:
         """The client has gone."""
@@ -118,7 +118,7 @@ class ServiceFeed:
                     page = await self._ask(asked, WAIT_MS, place)
         assert isinstance(page, Page)
         size = sum([run.chunk.raw_size for run in page.runs])
-        return span_of(page, await self._holder.work(size, page.events), first, selection)
+        return span_of(page, await self._context.work(size, page.events), first, selection)
 
     def sent(self, track: Track, first: int) -> None:
         """Release the memory of the span that starts at `first`."""
@@ -138,10 +138,10 @@ class ServiceFeed:
         if size:
             self._sizes[place] = size
         self._held += more
-        self._holder.hold_ahead(more)
+        self._context.hold_ahead(more)
 
     def _has_room(self) -> bool:
-        return self._held < AHEAD_BYTES and self._holder.has_room_ahead()
+        return self._held < AHEAD_BYTES and self._context.has_room_ahead()
 
     async def _room(self) -> None:
         """Wait until another page may be buffered."""
@@ -174,7 +174,7 @@ class ServiceFeed:
     async def _look(self, track: Track, number: int, token: str = "") -> Page:
         """The event of this number, or the next one that the user may see."""
         asked = read_of(track, number, Selection(), 1)
-        if not self._gate.allows(asked):
+        if not self._user_admission.allows(asked):
             asked = read_of(track, number, Selection(prefix=self._prefix), 1)
         page = await self._ask(asked._replace(local=False, token=token, waits=False), FIND_MS)
         assert isinstance(page, Page)
@@ -196,7 +196,7 @@ class ServiceFeed:
                 self._hold(place, size_of(outcome))
             answer.set_result(outcome)
 
-        entry = await self._gate.enter(asked, timeout_ms, reply)
+        entry = await self._user_admission.enter(asked, timeout_ms, reply)
         self._service.submit(
             asked,
             timeout_ms=entry.timeout_ms,

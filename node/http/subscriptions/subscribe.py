@@ -73,13 +73,13 @@ class Subscriptions:
             "grant",
             repeated=["type", "not_type"],
         )
-        holder, caller = connection_context_of(request), caller_of(request)
+        context, caller = connection_context_of(request), caller_of(request)
         selection = _selection_in(query)
         first, *_ = selection.tracks(self._partitions)
-        gate = UserAdmission(caller.user, self._admission)
-        gate.check(read_of(first, 1, selection, PAGE_EVENTS))
+        user_admission = UserAdmission(caller.user, self._admission)
+        user_admission.check(read_of(first, 1, selection, PAGE_EVENTS))
         after = request.headers.get("Last-Event-ID") or query.text("after")
-        feed = ServiceFeed(self._service, self._partitions, holder, gate, selection.prefix)
+        feed = ServiceFeed(self._service, self._partitions, context, user_admission, selection.prefix)
         events = Subscription(
             feed,
             selection,
@@ -87,23 +87,23 @@ class Subscriptions:
             start="beginning" if after else _start_in(query),
             page=PAGE_EVENTS,
         )
-        outlet = _outlet_for(request, query)
+        transport = _transport_for(request, query)
         try:
             async with events:  # an invalid request gets a normal error response
                 caller.check_again()  # finding the start position took time
-                sending = asyncio.create_task(_send(request, outlet, events, feed, holder))
+                sending = asyncio.create_task(_send(request, transport, events, feed, context))
                 self._open[sending] = caller
                 sending.add_done_callback(self._open.pop)
-                if not holder.follows(sending.cancel):
+                if not context.follows(sending.cancel):
                     sending.cancel()
                     raise Overloaded("too many subscriptions over HTTP on this node; use another node")
                 await asyncio.wait([sending])
         finally:
             feed.close()
-            holder.answered(is_last=True)  # starts the closing timeout
-            await outlet.close()
-        outlet.response.force_close()
-        return outlet.response
+            context.answered(is_last=True)  # starts the closing timeout
+            await transport.close()
+        transport.response.force_close()
+        return transport.response
 
     def _end_revoked(self, before: Users, after: Users) -> None:
         """End the subscriptions whose credential or grants were revoked."""
@@ -117,7 +117,7 @@ class Subscriptions:
             task.cancel()
 
 
-def _outlet_for(request: web.Request, query: Query) -> SubscriptionTransport:
+def _transport_for(request: web.Request, query: Query) -> SubscriptionTransport:
     grant = query.number("grant", 0, GRANT_MAX) or None
     if request.headers.get("Upgrade", "").lower() == "websocket":
         socket = WebSocket(grant)
@@ -136,14 +136,14 @@ def _outlet_for(request: web.Request, query: Query) -> SubscriptionTransport:
 
 async def _send(
     request: web.Request,
-    outlet: SubscriptionTransport,
+    transport: SubscriptionTransport,
     events: Subscription,
     feed: ServiceFeed,
-    holder: ConnectionContext,
+    context: ConnectionContext,
 ) -> None:
     """Write what the subscription brings, for as long as the client reads."""
     try:
-        await _send_all(outlet, events, feed, holder, request)
+        await _send_all(transport, events, feed, context, request)
     except ConnectionError:
         pass
     except TimeoutError:  # a graceful close would wait forever for the client to read
@@ -152,58 +152,64 @@ async def _send(
 
 
 async def _send_all(
-    outlet: SubscriptionTransport,
+    transport: SubscriptionTransport,
     events: Subscription,
     feed: ServiceFeed,
-    holder: ConnectionContext,
+    context: ConnectionContext,
     request: web.Request,
 ) -> None:
     """Raises `ConnectionError` when the client has gone, and `TimeoutError` when it takes nothing."""
     was_caught_up = False
-    await outlet.begin(request, events.cursor)
+    await transport.begin(request, events.cursor)
     while True:
         try:
             async with asyncio.timeout(HEARTBEAT_S):
                 track, span = await events.next_span()
         except TimeoutError:
-            await outlet.send("cursor", events.cursor)
+            await transport.send("cursor", events.cursor)
             continue
         except AllsourceError as error:
-            await outlet.send("end", events.cursor, error_body(error))
+            await transport.send("end", events.cursor, error_body(error))
             return
-        if not await _send_events(outlet, events, track, span, holder):
+        if not await _send_events(transport, events, track, span, context):
             del span  # free the memory: the client may grant nothing for hours
             await events.rest()
             feed.forget()
-            await outlet.granted()
+            await transport.granted()
             events.go_on()
             continue
         feed.sent(track, span.first)
         events.passed(track, span.next)
         if events.is_caught_up and not was_caught_up:
-            await outlet.send("caught-up", events.cursor)
+            await transport.send("caught-up", events.cursor)
         was_caught_up = events.is_caught_up
 
 
 async def _send_events(
-    outlet: SubscriptionTransport, events: Subscription, track: Track, span: Span, holder: ConnectionContext
+    transport: SubscriptionTransport,
+    events: Subscription,
+    track: Track,
+    span: Span,
+    context: ConnectionContext,
 ) -> bool:
     """Send the span's events. Returns False if the client gave no credit for `UNWANTED_S`."""
     at = 0
     while at < len(span.events):
         try:
             async with asyncio.timeout(UNWANTED_S):
-                granted = await outlet.granted()
+                granted = await transport.granted()
         except TimeoutError:
             return False
         some = span.events[at : at + granted]
-        said = [(event, _behind(events, track, event)) for event in some]
-        await outlet.send_events(await holder.work(_effort(some), partial(outlet.text_of, said)), len(some))
+        said = [(event, _cursor_after(events, track, event)) for event in some]
+        await transport.send_events(
+            await context.work(_effort(some), partial(transport.text_of, said)), len(some)
+        )
         at += len(some)
     return True
 
 
-def _behind(events: Subscription, track: Track, event: Event) -> str:
+def _cursor_after(events: Subscription, track: Track, event: Event) -> str:
     """Advance the cursor past an event and return it."""
     events.passed(track, track.number_of(event) + 1)
     return events.cursor

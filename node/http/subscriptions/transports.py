@@ -156,12 +156,12 @@ class WebSocket:
         )
         self._left = grant
         self._more = asyncio.Event()
-        self._hears: asyncio.Task[None] | None = None
+        self._receiver: asyncio.Task[None] | None = None
 
     async def begin(self, request: web.Request, cursor: str) -> None:
         await self.response.prepare(request)
         self._reader = Reader(request.transport)
-        self._hears = asyncio.create_task(self._hear())
+        self._receiver = asyncio.create_task(self._receive())
         await self.send("cursor", cursor)
 
     async def granted(self) -> int:
@@ -188,15 +188,15 @@ class WebSocket:
         await self._write(json.dumps({"kind": kind, "cursor": cursor, "data": data}, default=str))
 
     async def close(self) -> None:
-        if self._hears is not None:
-            self._hears.cancel()
+        if self._receiver is not None:
+            self._receiver.cancel()
             with suppress(ConnectionError):
                 await self.response.close()
 
     async def _write(self, text: str) -> None:
         await self._reader.take(self.response.send_str(text))
 
-    async def _hear(self) -> None:
+    async def _receive(self) -> None:
         """Read grants, and close the connection on any other message. Also handles pings and close
         frames."""
         async for message in self.response:

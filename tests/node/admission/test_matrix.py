@@ -15,10 +15,10 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.protocol.requests import Pong, Request, Result
-from allsource.config.admin_key import COUNTS_S, signed_headers
+from allsource.config.admin_key import CLOCK_SKEW_MAX_S, signed_headers
 from allsource.config.schema import Limits
 from allsource.node.admission.accounts import Accounts
-from allsource.node.admission.authorization import LACKS
+from allsource.node.admission.authorization import CHECKS
 from allsource.node.admission.users import User, Users
 from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.http.admission import Admission
@@ -44,7 +44,7 @@ def test_there_is_a_row_for_every_kind_of_request() -> None:
     kinds = set(get_args(Request))
     assert len(kinds) > 10
     assert {type(row.asked) for row in REQUESTS} == kinds
-    assert LACKS.keys() == kinds
+    assert CHECKS.keys() == kinds
 
 
 def test_there_is_a_row_for_every_route(tmp_path: Path) -> None:
@@ -295,17 +295,17 @@ async def test_a_seal_is_for_one_request_and_a_few_minutes(http: TestClient[Any,
     path, now = "/v1/partitions/1/events?limit=1", int(time.time())
     for target, at_s, status in (
         (path, now, 200),
-        (path, now - COUNTS_S // 2, 200),
-        (path, now + COUNTS_S // 2, 200),
-        (path, now - 2 * COUNTS_S, 401),
-        (path, now + 2 * COUNTS_S, 401),
+        (path, now - CLOCK_SKEW_MAX_S // 2, 200),
+        (path, now + CLOCK_SKEW_MAX_S // 2, 200),
+        (path, now - 2 * CLOCK_SKEW_MAX_S, 401),
+        (path, now + 2 * CLOCK_SKEW_MAX_S, 401),
         ("/v1/partitions/1/events", now, 401),
         ("/v1/partitions/1/events?limit=2", now, 401),
         ("/v1/partitions/2/events?limit=1", now, 401),
     ):
         answer = await http.get(path, headers=signed_headers(KEY, "GET", target, b"", at_s))
         assert answer.status == status, (target, at_s - now)
-        if at_s < now - COUNTS_S:
+        if at_s < now - CLOCK_SKEW_MAX_S:
             assert "set the clocks" in (await answer.json())["message"]
 
 

@@ -15,7 +15,7 @@ from allsource.cluster.protocol.requests import (
     Run,
     StreamsPage,
 )
-from allsource.node.admission.redaction import HIDDEN_STREAM, HIDDEN_TYPE, veiled
+from allsource.node.admission.redaction import HIDDEN_STREAM, HIDDEN_TYPE, redacting
 from allsource.node.admission.users import User
 from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.chunks import pack_events
@@ -30,7 +30,7 @@ ANYBODY = User("(the clients' key)", has_key=True)
 def shown(user: User, asked: Request, answer: Result) -> Result:
     """What the user gets of the answer."""
     told: list[Result | AllsourceError] = []
-    veiled(user, asked, told.append)(answer)
+    redacting(user, asked, told.append)(answer)
     [one] = told
     assert not isinstance(one, AllsourceError)
     return one

@@ -66,7 +66,7 @@ async def test_a_faulty_file_changes_nothing_and_is_told_once(
     assert "found 'a b'" in heard.entries[0]["fault"]
     assert names(watcher) == ["orders"]
     for _ in range(3):
-        assert watcher._read_anew() is None
+        assert watcher._read_if_changed() is None
     os.unlink(file)
     watcher.hurry()
     await until(lambda: len(heard.entries) == 2)
@@ -89,10 +89,10 @@ async def test_a_file_that_could_not_be_read_is_taken_up_once_it_can_be(
     with monkeypatch.context() as patch:
         patch.setattr(module, "read_users", refused)
         with pytest.raises(ConfigFault, match="Permission denied"):
-            watcher._read_anew()
-    assert watcher._read_anew() is None, "told once"
+            watcher._read_if_changed()
+    assert watcher._read_if_changed() is None, "told once"
     os.chmod(file, 0o600)
-    assert [user.name for user in watcher._read_anew() or ()] == ["billing"]
+    assert [user.name for user in watcher._read_if_changed() or ()] == ["billing"]
 
 
 async def test_who_asks_for_a_look_hears_what_came_of_it(
@@ -131,7 +131,7 @@ async def test_a_file_that_is_being_written_is_left_for_later(
 ) -> None:
     write_users(file, {"name": "half"})
     monkeypatch.setattr(module.time, "sleep", lambda _: write_users(file, {"name": "whole"}, {"name": "x"}))
-    assert watcher._read_anew() is None
+    assert watcher._read_if_changed() is None
     monkeypatch.undo()
     watcher.hurry()
     await until(lambda: names(watcher) == ["whole", "x"])

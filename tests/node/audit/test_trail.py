@@ -110,7 +110,7 @@ async def test_the_log_tells_of_records_that_wait_for_long() -> None:
     async with running(store) as trail:
         await until(lambda: len(store.asked) > 3)
         assert store.told() == []
-        store.now_us += trail_module.TIMEOUTS_US
+        store.now_us += trail_module.WARN_AFTER_US
         await until(store.told)
         assert store.told() == [("records for $audit wait in memory until they can be stored", 1)]
         store.answers.clear()

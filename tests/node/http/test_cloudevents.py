@@ -189,7 +189,7 @@ async def test_the_url_may_name_the_expected_version(http: Http) -> None:
         assert (await send(http, event(id="3"), STRUCTURED, f"{url}{wrong}"))[0] == 400, wrong
     own = {"events": [{"type": "T", "data": 1}]}
     status, body = await send(http, own, {"Content-Type": "application/json"}, f"{url}2")
-    assert (status, "this body has a key for it" in body["message"]) == (400, True)
+    assert (status, "'expected_version' in the URL" in body["message"]) == (400, True)
 
 
 async def test_without_a_stream_in_the_url_the_subject_names_it(http: Http) -> None:

@@ -406,8 +406,8 @@ async def test_large_bodies_are_parsed_beside_the_loop_and_small_ones_on_it(
 
 
 async def test_a_connection_that_is_lost_when_its_request_arrives_says_nothing() -> None:
-    complaints: list[dict[str, Any]] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: complaints.append(context))
+    error_log: list[dict[str, Any]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: error_log.append(context))
     async with open_door(ListenerLimits(timeouts=CALM)) as door:
         for _ in range(5):
             connections = [await door.send(b"") for _ in range(20)]
@@ -418,7 +418,7 @@ async def test_a_connection_that_is_lost_when_its_request_arrives_says_nothing()
             await until(lambda: not door.server.connections)
             hang_up(*connections)
         gc.collect()
-        assert complaints == []
+        assert error_log == []
         assert {line["event"] for line in door.logged} == {"the test wants it"}
 
 

@@ -153,12 +153,12 @@ def test_each_kind_of_complaint_is_said_once_in_a_while_and_counted() -> None:
     now, heard = [100.0], LogCapture()
     import structlog
 
-    complaints = ClientErrorLog(structlog.wrap_logger(None, processors=[heard]), lambda: now[0])
+    error_log = ClientErrorLog(structlog.wrap_logger(None, processors=[heard]), lambda: now[0])
     for _ in range(5):
-        complaints.client("one")
-        complaints.client("other", peer="p")
+        error_log.client("one")
+        error_log.client("other", peer="p")
     now[0] += QUIET_S
-    complaints.client("one")
+    error_log.client("one")
     assert [(e["event"], e.get("more_since_the_last_line")) for e in heard.entries] == [
         ("one", None),
         ("other", None),

@@ -14,9 +14,8 @@ import pytest
 import structlog
 
 from allsource.node.http.connection import HttpConnection
-from allsource.node.http.subscriptions import feed
+from allsource.node.http.subscriptions import feed, transports
 from allsource.node.http.subscriptions import subscribe as module
-from allsource.node.http.subscriptions import transports as outlets
 from allsource.storage.model.partition import partition_of
 from tests.node.test_daemon import Nodes, settings_in
 from tests.waiting import until
@@ -202,15 +201,15 @@ async def test_nothing_is_left_of_a_client_that_has_gone(node: Nodes, http: aioh
 async def test_half_of_the_places_are_for_others(
     node: Nodes, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    door = node.running["n1"].parts.http._door
+    listener = node.running["n1"].parts.http._http_listener
     assert door is not None
-    monkeypatch.setattr(door, "followers_max", 1)
+    monkeypatch.setattr(listener, "streaming_max", 1)
     async with http.get("/v1/subscribe"):
         async with http.get("/v1/subscribe") as refused:
             assert (refused.status, (await refused.json())["error"]) == (503, "overloaded")
         async with http.get("/health/ready") as probe:
             assert probe.status == 200
-    await until(lambda: door.followers == 0)
+    await until(lambda: listener.streaming == 0)
 
 
 async def test_a_node_that_ends_does_not_wait_for_them(node: Nodes, http: aiohttp.ClientSession) -> None:
@@ -229,20 +228,20 @@ async def test_a_node_that_ends_does_not_wait_for_them(node: Nodes, http: aiohtt
 async def test_who_never_reads_is_cut_off(
     node: Nodes, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch, upgrade: str
 ) -> None:
-    door = node.running["n1"].parts.http._door
+    listener = node.running["n1"].parts.http._http_listener
     assert door is not None
-    monkeypatch.setattr(door, "timeouts", door.timeouts._replace(closing_s=0.1))
-    monkeypatch.setattr(outlets, "UNREAD_S", 0.1)
+    monkeypatch.setattr(listener, "timeouts", listener.timeouts._replace(closing_s=0.1))
+    monkeypatch.setattr(transports, "UNREAD_S", 0.1)
     with socket.socket() as client:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         client.connect(("127.0.0.1", node.settings.nodes[0].http_port))
         client.sendall(f"GET /v1/subscribe HTTP/1.1\r\nHost: localhost\r\n{upgrade}\r\n".encode())
-        await until(lambda: door.followers == 1)
-        follower = next(one for one in door.connections if isinstance(one, HttpConnection) and one._end)
+        await until(lambda: listener.streaming == 1)
+        follower = next(one for one in listener.connections if isinstance(one, HttpConnection) and one._end)
         assert follower.transport is not None
         follower.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
         await append(http, "s", "x" * 500_000)
-        await until(lambda: door.followers == 0, "its connection to be closed")
+        await until(lambda: listener.streaming == 0, "its connection to be closed")
 
 
 class SlowNetwork(asyncio.WriteTransport):
@@ -265,14 +264,14 @@ class SlowNetwork(asyncio.WriteTransport):
 
 
 async def test_who_reads_slowly_gets_a_large_event(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(outlets, "UNREAD_S", 0.1)
-    monkeypatch.setattr(outlets, "LOOK_S", 0.005)  # so it takes half a second
+    monkeypatch.setattr(transports, "UNREAD_S", 0.1)
+    monkeypatch.setattr(transports, "LOOK_S", 0.005)  # so it takes half a second
     network = SlowNetwork(50_000)
-    await outlets.Reader(network).take(network.carry())
+    await transports.Reader(network).take(network.carry())
     for speed in (0, 10):
         network = SlowNetwork(speed)
         with pytest.raises(TimeoutError):
-            await outlets.Reader(network).take(network.carry())
+            await transports.Reader(network).take(network.carry())
 
 
 # -- WebSocket
@@ -319,17 +318,17 @@ async def test_what_a_websocket_does_not_want_yet_leaves_room_for_others(
 ) -> None:
     """It counts as held, and after a while it is forgotten and read again when it is wanted."""
     monkeypatch.setattr(module, "UNWANTED_S", 0.5)
-    door = node.running["n1"].parts.http._door
+    listener = node.running["n1"].parts.http._http_listener
     assert door is not None
-    monkeypatch.setattr(door.budget, "most", 2_000_000)
+    monkeypatch.setattr(listener.budget, "most", 2_000_000)
     for number in range(8):
         await append(http, "s", f"{number}" * 100_000)
     async with http.ws_connect("/v1/subscribe?stream=s&grant=1") as idle:
         assert await messages(idle, 1) == ["0" * 100_000]
-        assert door.budget.held > 1_600_000
+        assert listener.budget.held > 1_600_000
         async with http.ws_connect("/v1/subscribe?stream=s&grant=8") as other:
             assert await messages(other, 8) == [f"{number}" * 100_000 for number in range(8)]
-        await until(lambda: door.budget.held < 100_000, "everything to be forgotten")
+        await until(lambda: listener.budget.held < 100_000, "everything to be forgotten")
         await idle.send_json({"grant": 7})
         assert await messages(idle, 7) == [f"{number}" * 100_000 for number in range(1, 8)]
 
@@ -404,7 +403,7 @@ async def test_what_a_websocket_says_leaves_turns_of_the_loop_to_others(
         heard += 1
         return 1
 
-    monkeypatch.setattr(outlets, "_grant_in", grant_in)
+    monkeypatch.setattr(transports, "_grant_in", grant_in)
     says = b"\x81\x8b\0\0\0\0" + b'{"grant":1}'
     asks = f"GET /v1/subscribe?stream=s HTTP/1.1\r\nHost: localhost\r\n{UPGRADE}\r\n".encode()
     _, writer = await asyncio.open_connection("127.0.0.1", node.settings.nodes[0].http_port)
@@ -429,9 +428,9 @@ async def test_a_websocket_whose_client_has_vanished_is_closed(
     node: Nodes, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One that has used up its grant is sent nothing, and would keep its place for ever."""
-    monkeypatch.setattr(outlets, "HEARTBEAT_S", 0.05)
-    door = node.running["n1"].parts.http._door
+    monkeypatch.setattr(transports, "HEARTBEAT_S", 0.05)
+    listener = node.running["n1"].parts.http._http_listener
     assert door is not None
     async with http.ws_connect("/v1/subscribe?grant=1", autoping=False):
-        await until(lambda: door.followers == 1)
-        await until(lambda: door.followers == 0, "the connection to be given up")
+        await until(lambda: listener.streaming == 1)
+        await until(lambda: listener.streaming == 0, "the connection to be given up")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from allsource.node.observe.log_backoff import CALM_US, LONGEST_US, LogBackoff
+from allsource.node.observe.log_backoff import LONGEST_US, RESET_AFTER_US, LogBackoff
 
 SECOND = 1_000_000
 
@@ -35,5 +35,5 @@ def test_what_was_over_for_a_while_is_news_again() -> None:
     clock = Clock()
     reminder = LogBackoff(clock)
     lines(reminder, clock, 40)
-    clock.now += CALM_US
+    clock.now += RESET_AFTER_US
     assert lines(reminder, clock, 4) == [0, 1, 3]
