@@ -231,10 +231,10 @@ def _refuse_checkpoint(path: Path, found: Format) -> None:
 
 def _refuse_foreign_files(path: Path, names: set[str]) -> None:
     allowed = _HALF_MADE if FORMAT_NEW in names else HARMLESS
-    strangers = sorted(names - allowed)
-    if strangers:
+    foreign = sorted(names - allowed)
+    if foreign:
         raise ForeignDirectory(
-            f"{path} is not empty and not a data directory of allsource (it holds {strangers[0]!r});"
+            f"{path} is not empty and not a data directory of allsource (it holds {foreign[0]!r});"
             " set data_dir to the one that this node had, or for a new cluster to an empty or new"
             " directory",
             path=str(path),

@@ -64,7 +64,7 @@ class SyncThread:
         self._is_urgent = is_urgent
         self._may_order = False
         """True if the thread is running and the loop has handled every completed sync."""
-        self._wanted = self._told = 0
+        self._wanted = self._reported = 0
         self._synced = self._took_us = self._began_us = 0
         """Written by the thread alone."""
         self._thread: threading.Thread | None = None
@@ -77,7 +77,7 @@ class SyncThread:
         except OSError:
             self._orders.close()
             raise
-        self._loop.add_reader(self._answers.reader, self._hear_answer)
+        self._loop.add_reader(self._answers.reader, self._on_synced)
         self._thread = threading.Thread(target=self._run, name="allsource-sync", daemon=True)
         self._thread.start()
         self._order_next()
@@ -103,7 +103,7 @@ class SyncThread:
             thread.join()
             self._orders.close()
             self._answers.close()
-            if self._synced > self._told and not self._loop.is_closed():
+            if self._synced > self._reported and not self._loop.is_closed():
                 self._loop.call_soon(self._done, self._synced, self._took_us)
 
     def _order_next(self) -> None:
@@ -111,9 +111,9 @@ class SyncThread:
         if not self._may_order:
             os.write(self._orders.writer, _SYNC)
 
-    def _hear_answer(self) -> None:
+    def _on_synced(self) -> None:
         os.read(self._answers.reader, 1)
-        self._told = self._synced
+        self._reported = self._synced
         try:
             self._done(self._synced, self._took_us)
         finally:

@@ -281,8 +281,8 @@ class Entry(NativeStruct, eq=False, gc=False):
         found: list[Event] = []
         first = 0
         for head in part.chunks:
-            behind = first + head.count
-            if behind > low and first <= high:
+            after = first + head.count
+            if after > low and first <= high:
                 events = decode_chunk(
                     self.chunk(head, at),
                     stream=part.stream,
@@ -292,11 +292,11 @@ class Entry(NativeStruct, eq=False, gc=False):
                     first_tag_number=part.first_tag_number and part.first_tag_number + first,
                     timestamp_us=self.timestamp_us,
                 )
-                if low <= first and high >= behind - 1:
+                if low <= first and high >= after - 1:
                     found += events
                 else:
                     found += events[max(0, low - first) : high - first + 1]
-            first, at = behind, at + head.stored_size
+            first, at = after, at + head.stored_size
         return found
 
     def payload(self) -> bytes:
@@ -413,20 +413,20 @@ def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) 
         parts, marks = append.parts, append.marks
         for part in parts:
             stream, events, first_tag_number = part.stream, part.count, part.first_tag_number
-            behind_part = found + events
+            part_end = found + events
             for head in part.chunks:
                 raw_size, stored_size = head.raw_size, head.stored_size
-                behind = at + stored_size
-                if crc32(record[at:behind]) != head.crc32:
+                after = at + stored_size
+                if crc32(record[at:after]) != head.crc32:
                     return f"a chunk of {stream!r} fails its CRC"
                 if (raw_size > CHUNK_RAW_MAX and head.count > 1) or (
                     raw_size != stored_size and head.codec == PLAIN
                 ):
                     return f"a chunk of {stream!r} has an invalid size"
                 found += head.count
-                at = behind
-            if found != behind_part:
-                return f"chunks of {stream!r} hold {found - behind_part + events} events, not {events}"
+                at = after
+            if found != part_end:
+                return f"chunks of {stream!r} hold {found - part_end + events} events, not {events}"
             if (first_tag_number > 0) != ("{" in stream and tag_of(stream) != ""):
                 return f"events of {stream!r} are numbered from {first_tag_number}; a tag counts from 1"
             if not (stream.isascii() and stream.isprintable()) and (fault := _fault_of_name(stream)):
@@ -439,11 +439,11 @@ def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) 
 
 
 def _fault_of_names(parts: Sequence[Part], marks: Sequence[Mark]) -> str:
-    behind: dict[str, int] = {}
+    after: dict[str, int] = {}
     for part in parts:
-        if behind.get(part.stream, part.first_version) != part.first_version:
+        if after.get(part.stream, part.first_version) != part.first_version:
             return f"an append has parts for {part.stream!r} whose versions are not consecutive"
-        behind[part.stream] = part.first_version + part.count
+        after[part.stream] = part.first_version + part.count
     if len({mark.name for mark in marks}) != len(marks):
         return "an append names a mark twice"
     for mark in marks:

@@ -14,8 +14,8 @@ from allsource.storage.model.entry import Entry, Place
 from allsource.storage.model.log import MarkAt, StreamSlice, TagSlice
 from allsource.storage.model.partition import tag_of
 
-SHARES = 1 << 12
-SHARES_TOLD = 64
+BUCKETS = 1 << 12
+BUCKETS_LISTED = 64
 """The maximum number of differing buckets that are compared row by row. It bounds memory use."""
 
 Row: TypeAlias = tuple[Any, ...]
@@ -87,18 +87,18 @@ class Sums:
 
     def __init__(self, kind: Index) -> None:
         self.kind = kind
-        self._sums = [0] * SHARES
+        self._sums = [0] * BUCKETS
 
     def add(self, rows: Iterable[Row]) -> None:
         """Add rows, in any order."""
         sums, width = self._sums, len(self.kind.key)
         for row in rows:
-            sums[hash(row[:width]) % SHARES] += hash(row)
+            sums[hash(row[:width]) % BUCKETS] += hash(row)
 
     def differ(self, other: Sums) -> list[int]:
         """The buckets in which the two digests differ."""
         pairs = zip(self._sums, other._sums, strict=True)
-        return [share for share, (one, another) in enumerate(pairs) if one != another]
+        return [bucket for bucket, (one, another) in enumerate(pairs) if one != another]
 
 
 def contradictions(
@@ -110,23 +110,23 @@ def contradictions(
     """
     kind, found = expected.kind, Sums(expected.kind)
     found.add(stored())
-    if shares := found.differ(expected):
-        yield from _compare(kind, frozenset(shares[:SHARES_TOLD]), right(), stored())
-    if len(shares) > SHARES_TOLD:
+    if buckets := found.differ(expected):
+        yield from _compare(kind, frozenset(buckets[:BUCKETS_LISTED]), right(), stored())
+    if len(buckets) > BUCKETS_LISTED:
         yield (
-            f"the index of {kind.name} differs in {len(shares)} of {SHARES} hash buckets; only the"
-            f" rows of {SHARES_TOLD} are listed"
+            f"the index of {kind.name} differs in {len(buckets)} of {BUCKETS} hash buckets; only the"
+            f" rows of {BUCKETS_LISTED} are listed"
         )
 
 
 def _compare(
-    kind: Index, shares: frozenset[int], right: Iterable[Row], stored: Iterable[Row]
+    kind: Index, buckets: frozenset[int], right: Iterable[Row], stored: Iterable[Row]
 ) -> Iterator[str]:
     width = len(kind.key)
-    found = {key: row[width:] for row in stored if hash(key := row[:width]) % SHARES in shares}
+    found = {key: row[width:] for row in stored if hash(key := row[:width]) % BUCKETS in buckets}
     seen = set()
     for row in right:
-        if hash(key := row[:width]) % SHARES in shares:
+        if hash(key := row[:width]) % BUCKETS in buckets:
             seen.add(key)
             if (value := found.get(key)) != row[width:]:
                 yield _contradiction(kind, key, value, row[width:])
@@ -136,10 +136,10 @@ def _compare(
 
 
 def _contradiction(kind: Index, key: Row, found: Row | None, right: Row | None) -> str:
-    holds, says = (_tell(kind.value, value) if value else "nothing" for value in (found, right))
-    return f"{_tell(kind.key, key)}: the index of {kind.name} holds {holds}, the log says {says}"
+    holds, says = (_describe(kind.value, value) if value else "nothing" for value in (found, right))
+    return f"{_describe(kind.key, key)}: the index of {kind.name} holds {holds}, the log says {says}"
 
 
-def _tell(names: Iterable[str], values: Row) -> str:
-    told = [value.hex() if isinstance(value, bytes) else repr(value) for value in values]
-    return ", ".join([f"{name} {value}" for name, value in zip(names, told, strict=True)])
+def _describe(names: Iterable[str], values: Row) -> str:
+    shown = [value.hex() if isinstance(value, bytes) else repr(value) for value in values]
+    return ", ".join([f"{name} {value}" for name, value in zip(names, shown, strict=True)])

@@ -184,19 +184,19 @@ _SPACE = re.compile(r"[ \t\r\n]*")
 def members(text: str) -> dict[str, str]:
     """The members of a JSON object, each value as its original text. `text` must be a valid JSON object."""
     found: dict[str, str] = {}
-    at = _behind_space(text, _behind_space(text, 0) + 1)
+    at = _skip_space(text, _skip_space(text, 0) + 1)
     while text[at] != "}":
         key, at = _STRICT.raw_decode(text, at)
-        start = _behind_space(text, _behind_space(text, at) + 1)
+        start = _skip_space(text, _skip_space(text, at) + 1)
         _, at = _STRICT.raw_decode(text, start)
         found[key] = text[start:at]
-        at = _behind_space(text, at)
+        at = _skip_space(text, at)
         if text[at] == ",":
-            at = _behind_space(text, at + 1)
+            at = _skip_space(text, at + 1)
     return found
 
 
-def _behind_space(text: str, at: int) -> int:
+def _skip_space(text: str, at: int) -> int:
     match = _SPACE.match(text, at)
     assert match is not None
     return match.end()
@@ -208,9 +208,9 @@ def _pointer(text: str, error: json.JSONDecodeError) -> str:
     start = max(0, error.colno - 1 - _AROUND_SHOWN)
     before = ("..." if start else "") + line[start : error.colno - 1]
     before += " " if before else ""
-    behind = line[error.colno - 1 : error.colno - 1 + _AROUND_SHOWN]
+    after = line[error.colno - 1 : error.colno - 1 + _AROUND_SHOWN]
     where = f"at line {error.lineno}, column {error.colno}"
-    return f"{error.msg[:1].lower()}{error.msg[1:]} {where}: {before}-->{behind or '(the end)'}"
+    return f"{error.msg[:1].lower()}{error.msg[1:]} {where}: {before}-->{after or '(the end)'}"
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

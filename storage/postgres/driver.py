@@ -156,7 +156,7 @@ def is_lost(error: BaseException) -> bool:
     return isinstance(error, lost) and not isinstance(error, (asyncpg.QueryCanceledError, ValueError))
 
 
-def is_passing(error: BaseException) -> bool:
+def is_transient(error: BaseException) -> bool:
     """Whether an immediate retry may succeed: true for deadlocks and serialization failures."""
     asyncpg = driver()
     return isinstance(error, (asyncpg.SerializationError, asyncpg.DeadlockDetectedError))
@@ -171,25 +171,25 @@ def is_full(error: BaseException) -> bool:
 def explain(error: BaseException, target: Target) -> AllsourceError:
     """Translate the error of an operation that definitely had no effect."""
     asyncpg = driver()
-    where, said = target.shown, str(error) or type(error).__name__
+    where, reason = target.shown, str(error) or type(error).__name__
     if is_full(error):
-        return DiskFull(f"the disk of the PostgreSQL server is full ({said}); reads still work")
+        return DiskFull(f"the disk of the PostgreSQL server is full ({reason}); reads still work")
     if isinstance(error, asyncpg.QueryCanceledError):
-        return Overloaded(f"{where}: a statement took too long and was rolled back ({said})")
+        return Overloaded(f"{where}: a statement took too long and was rolled back ({reason})")
     if isinstance(error, asyncpg.LockNotAvailableError):
-        return Overloaded(f"{where}: other sessions have held its locks for too long ({said}); try again")
+        return Overloaded(f"{where}: other sessions have held its locks for too long ({reason}); try again")
     if isinstance(error, asyncpg.TooManyConnectionsError):
         return Overloaded(
-            f"{where}: the server accepts no more connections ({said}); raise max_connections"
+            f"{where}: the server accepts no more connections ({reason}); raise max_connections"
         )
-    if is_passing(error):
-        return Overloaded(f"{where}: the transaction was rolled back repeatedly ({said}); try again")
+    if is_transient(error):
+        return Overloaded(f"{where}: the transaction was rolled back repeatedly ({reason}); try again")
     if isinstance(error, (asyncpg.InvalidAuthorizationSpecificationError, asyncpg.InvalidCatalogNameError)):
-        return StorageFault(f"{where}: {said}; correct the connection string")
+        return StorageFault(f"{where}: {reason}; correct the connection string")
     if isinstance(error, asyncpg.InsufficientPrivilegeError):
-        return StorageFault(f"{where}: {said}; grant this user CREATE on the database, or on its schema")
+        return StorageFault(f"{where}: {reason}; grant this user CREATE on the database, or on its schema")
     if is_lost(error):
         return Unavailable(
-            f"{where}: the server cannot be reached, or went away ({said}); nothing happened"
+            f"{where}: the server cannot be reached, or went away ({reason}); nothing happened"
         )
-    return StorageFault(f"{where}: {said}")
+    return StorageFault(f"{where}: {reason}")

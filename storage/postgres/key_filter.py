@@ -17,14 +17,14 @@ class BloomFilter:
     """A Bloom filter for `capacity` keys. Keys must be well-distributed integers, such as from `hash`."""
 
     def __init__(self, capacity: int) -> None:
-        self.room = max(capacity, _FILTER_KEYS_MIN)
+        self.remaining = max(capacity, _FILTER_KEYS_MIN)
         """How many more keys fit before the false positive rate exceeds 1%."""
-        bits = 1 << (self.room * _BITS_PER_KEY - 1).bit_length()
+        bits = 1 << (self.remaining * _BITS_PER_KEY - 1).bit_length()
         self._mask = bits - 1
         self._bits = bytearray(bits >> 3)
 
     def add(self, key: int) -> None:
-        self.room -= 1
+        self.remaining -= 1
         at, step = key & _WORD, key >> 32 & 0xFFFFFFFF | 1
         bits, mask = self._bits, self._mask
         for _ in range(_PROBES):
@@ -66,7 +66,7 @@ class KeyFilter:
     def add(self, partition: int, key: str | bytes) -> None:
         """Record an appended key."""
         newest = self._since[-1]
-        if newest.room <= 0:
+        if newest.remaining <= 0:
             newest = BloomFilter(2 * sum(_FILTER_KEYS_MIN << n for n in range(len(self._since))))
             self._since.append(newest)
         newest.add(hash((partition, key)))

@@ -31,12 +31,12 @@ _TABLE = """
     CREATE TABLE IF NOT EXISTS allsource_migrations (
         version integer PRIMARY KEY, name text NOT NULL, applied_at timestamptz NOT NULL DEFAULT now())
 """
-_STRANGERS = (
+_FOREIGN_TABLE = (
     "SELECT relname FROM pg_class WHERE relnamespace = to_regnamespace($1) ORDER BY relname LIMIT 1"
 )
 
 
-_SAYS_FORMAT = """
+_HAS_FORMAT_COLUMN = """
     SELECT count(*) FROM pg_attribute WHERE attrelid = to_regclass('store') AND attname = 'log_format'
 """
 
@@ -99,10 +99,10 @@ async def prepare(
     return identity
 
 
-async def take_schema(connection: Any, target: Target, patience_s: float) -> None:
+async def take_schema(connection: Any, target: Target, timeout_s: float) -> None:
     """Become the one node process that writes here, for as long as the connection lives."""
     loop = asyncio.get_running_loop()
-    deadline = loop.time() + patience_s
+    deadline = loop.time() + timeout_s
     while not await connection.fetchval(_NODE_LOCK, target.schema):
         if loop.time() > deadline:
             raise DirectoryInUse(
@@ -136,10 +136,10 @@ async def _make_schema(connection: Any, target: Target) -> None:
     if await connection.fetchval("SELECT to_regnamespace($1)", name) is None:
         await connection.execute(f"CREATE SCHEMA {name}")
     elif await schema_version(connection) == 0:
-        stranger = await connection.fetchval(_STRANGERS, name)
-        if stranger is not None:
+        foreign = await connection.fetchval(_FOREIGN_TABLE, name)
+        if foreign is not None:
             raise ForeignDirectory(
-                f"{target.shown} is not empty and not allsource's (it holds {stranger!r});"
+                f"{target.shown} is not empty and not allsource's (it holds {foreign!r});"
                 " name another schema in the URL: ?schema=NAME",
                 schema=target.schema,
             )
@@ -157,8 +157,8 @@ async def _log_format(connection: Any, target: Target) -> int:
         )
     if applied == 0:
         return FORMAT
-    says = await connection.fetchval(_SAYS_FORMAT)
-    found: int = await connection.fetchval("SELECT log_format FROM store") if says else 1
+    has_column = await connection.fetchval(_HAS_FORMAT_COLUMN)
+    found: int = await connection.fetchval("SELECT log_format FROM store") if has_column else 1
     if found > FORMAT:
         raise FormatTooNew(
             f"{target.shown} has log format {found}, this version of allsource reads {FORMAT}; start the"

@@ -44,7 +44,7 @@ from allsource.storage.postgres.driver import (
     connect,
     connection_errors,
     explain,
-    is_passing,
+    is_transient,
     parse_target,
 )
 from allsource.storage.postgres.migrate import REPOSITORY, Wanted, prepare
@@ -130,7 +130,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
                         " partition lock; try again"
                     ) from error
             except connection_errors() as error:
-                if left == 0 or not is_passing(error):
+                if left == 0 or not is_transient(error):
                     raise explain(error, self.target) from error
             await asyncio.sleep(wait)
             wait *= 2

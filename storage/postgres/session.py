@@ -26,7 +26,7 @@ from allsource.storage.postgres.driver import (
     explain,
     is_full,
     is_lost,
-    is_passing,
+    is_transient,
 )
 from allsource.storage.postgres.erasing import STRIDE, Erasing, named, partition_of, read_log_ids
 from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter, tag_key
@@ -37,7 +37,7 @@ from allsource.storage.postgres.projection import Projection
 
 T = TypeVar("T")
 
-FULL_PATIENCE_S = 60.0
+FULL_TIMEOUT_S = 60.0
 """How long a sync retries while the server's disk is full."""
 FULL_RETRY_S = 0.25
 TRIES = 5
@@ -82,24 +82,24 @@ class Session:
             self.close()
             raise
 
-    async def _open(self, wanted: Wanted, commit: str, patience_s: float) -> None:
+    async def _open(self, wanted: Wanted, commit: str, lock_timeout_s: float) -> None:
         self._writer = await connect(self.target, synchronous_commit=commit)
-        identity = await prepare(self._writer, self.target, wanted, lock_timeouts_s=patience_s)
-        await take_schema(self._writer, self.target, patience_s)
+        identity = await prepare(self._writer, self.target, wanted, lock_timeouts_s=lock_timeout_s)
+        await take_schema(self._writer, self.target, lock_timeout_s)
         incarnation = await self._writer.fetchval(_NEXT_INCARNATION)
         self.identity = identity._replace(incarnation=incarnation)
         commits = await self._writer.fetch("SELECT partition_id, commit_index FROM hard_states")
         self._log_ids = await read_log_ids(self._writer, wanted.partitions + 1)
-        self.projection = Projection(self._connect_aside, self._log_ids)
+        self.projection = Projection(self._connect_background, self._log_ids)
         self.projection.advance(dict(commits))
-        self._erasing = Erasing(self._connect_aside)
+        self._erasing = Erasing(self._connect_background)
         await self._erasing.find(self._writer, self._log_ids)
         self._tasks = [
             asyncio.create_task(work)
             for work in (self.projection.run(), self._erasing.run(), self._read_seen())
         ]
 
-    async def _connect_aside(self) -> Any:
+    async def _connect_background(self) -> Any:
         """Open a connection without synchronous commit, for work that can be repeated after a crash."""
         return await connect(self.target, synchronous_commit="off")
 
@@ -173,7 +173,7 @@ class Session:
 
     async def _flush(self, layer: Layer) -> None:
         loop = asyncio.get_running_loop()
-        tries, deadline = 0, loop.time() + FULL_PATIENCE_S
+        tries, deadline = 0, loop.time() + FULL_TIMEOUT_S
         begun = {p: self._log_ids[p] + STRIDE for p, share in layer.partitions.items() if share.drops}
         layer.meta.update(named(begun))
         try:
@@ -196,17 +196,17 @@ class Session:
         """Returns False if the write was definitely rolled back and can be retried."""
         try:
             if layer.meta and not self._fsync:
-                await self._write_for_sure(layer, log_ids)
+                await self._write_durably(layer, log_ids)
             else:
                 await log_tables.write(self._writer, self.identity.incarnation, layer, log_ids)
         except connection_errors() as error:
-            if not (is_full(error) or is_passing(error)):
+            if not (is_full(error) or is_transient(error)):
                 raise
             self.full = f"the disk of the PostgreSQL server is full ({error})" if is_full(error) else None
             return False
         return True
 
-    async def _write_for_sure(self, layer: Layer, log_ids: Mapping[int, int]) -> None:
+    async def _write_durably(self, layer: Layer, log_ids: Mapping[int, int]) -> None:
         """Write with synchronous commit. Metadata is always durable, because it identifies a node to
         peers."""
         async with self._writer.transaction():

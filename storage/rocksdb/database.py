@@ -39,10 +39,10 @@ from allsource.storage.model.errors import (
     StorageFault,
 )
 from allsource.storage.rocksdb.families import (
-    BothBatch,
-    drop_others,
-    make_count,
-    names_that_count,
+    MirroredBatch,
+    activate,
+    active_names,
+    drop_inactive,
     next_name,
     options_on_disk,
 )
@@ -70,7 +70,7 @@ _BLOB_FILE = re.compile(r"blob_file_number: (\d+) .*total_blob_bytes: (\d+) .*ga
 _LINKS = "allsource-read-only-"
 _IN_LINKS = re.compile(rf"/\S*{_LINKS}\w+")
 
-Batch: TypeAlias = WriteBatch | BothBatch
+Batch: TypeAlias = WriteBatch | MirroredBatch
 
 
 class BlobFile(NamedTuple):
@@ -100,9 +100,9 @@ class Database:
             there = options_on_disk(path, self._family_options)
             opened = str(path) if self._links is None else self._links.name
             self.db = Rdict(opened, database_options(options), there, access_type=access)
-            self._names = names_that_count(self.db)
+            self._names = active_names(self.db)
             if not read_only:
-                drop_others(self.db, there, self._names)
+                drop_inactive(self.db, there, self._names)
         except Exception as error:
             self._remove_links()
             raise fault_of(error, path, advice=_REPLACE) from error
@@ -129,11 +129,11 @@ class Database:
         if self._copied is None:
             return WriteBatch(raw_mode=True)
         family, copy = self._copied
-        return BothBatch(self.handles[family], copy)
+        return MirroredBatch(self.handles[family], copy)
 
     def write(self, batch: Batch) -> None:
         """Apply a batch."""
-        self.db.write(batch.batch if isinstance(batch, BothBatch) else batch)
+        self.db.write(batch.batch if isinstance(batch, MirroredBatch) else batch)
 
     def put_meta(self, values: dict[bytes, bytes]) -> None:
         """Set keys of `meta` atomically; durable after the next sync."""
@@ -176,7 +176,7 @@ class Database:
         (family, handle), self._copied = self._copied, None
         old, name = self._names[family], next_name(self._names[family])
         batch = WriteBatch(raw_mode=True)
-        make_count(batch, name)
+        activate(batch, name)
         self.db.write(batch)
         self._names[family], self.handles[family] = name, handle
         replaced, self.families[family] = self.families[family], self._copy

@@ -48,19 +48,19 @@ def options_on_disk(path: Path, options: Mapping[str, Options]) -> dict[str, Opt
     return {name: options[role_of(name)] for name in there}
 
 
-def names_that_count(db: Rdict) -> dict[str, str]:
+def active_names(db: Rdict) -> dict[str, str]:
     """The name of the active family for each role."""
     return {role: (db.get(role.encode()) or role.encode()).decode() for role in COLUMN_FAMILIES}
 
 
-def make_count(batch: WriteBatch, name: str) -> None:
+def activate(batch: WriteBatch, name: str) -> None:
     """Make this family the active one for its role."""
     batch.put(role_of(name).encode(), name.encode())
 
 
-def drop_others(db: Rdict, there: Iterable[str], counting: Mapping[str, str]) -> None:
+def drop_inactive(db: Rdict, there: Iterable[str], active: Mapping[str, str]) -> None:
     """Drop the inactive families."""
-    for name in set(there) - set(counting.values()):
+    for name in set(there) - set(active.values()):
         db.drop_column_family(name)
 
 
@@ -78,7 +78,7 @@ class OneFamilyBatch:
             self.batch.put(key, value, self._copy)
 
 
-class BothBatch:
+class MirroredBatch:
     """A `WriteBatch` wrapper that applies one family's changes to its copy too. Pass `batch` to RocksDB."""
 
     def __init__(self, source: Any, copy: Any) -> None:

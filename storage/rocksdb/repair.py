@@ -5,7 +5,7 @@ writes, even if the block held only deleted data. But RocksDB can drop a whole c
 it. This module therefore copies the affected family incrementally, and then swaps in the copy.
 
 Invariant: the copy equals the family for every key that was copied, or written since copying began. Each
-write updates both in one batch (`families.BothBatch`), and copying runs in the writing thread.
+write updates both in one batch (`families.MirroredBatch`), and copying runs in the writing thread.
 
 After a crash, the next start drops whichever family is not durably marked as active (`families`). At the
 time of the swap both are complete, so either outcome is correct. Copying pauses while disk space is low.

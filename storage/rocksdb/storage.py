@@ -75,8 +75,8 @@ FSYNC = "fsync"
 class RocksStorage:
     """A `Storage` in RocksDB. See `storage.interface` for the guarantees of its methods.
 
-    `write` keeps three caches consistent with the database: `_tails`, `_heads` and `_found`. `_found` holds
-    the last entry read in each partition, as (index, first position, next position).
+    `write` keeps three caches consistent with the database: `_tails`, `_heads` and `_last_read`.
+    `_last_read` holds the last entry read in each partition, as (index, first position, next position).
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class RocksStorage:
         """
         self._tails: dict[int, Tail] = {}
         self._heads: HeadCache = Recent(CACHED_HEADS)
-        self._found: dict[int, tuple[int, int, int]] = {}
+        self._last_read: dict[int, tuple[int, int, int]] = {}
         self._holes: dict[int, int] = {}
         """By partition, an index that its log lacked when the database was opened."""
         self.path = directory.path
@@ -108,7 +108,7 @@ class RocksStorage:
         self._disk_free_bytes_min = disk_free_bytes_min
         self._checkpointing = Lock()
         self._damage: Damage | None = None
-        self._tidying: Reclaimer | None = None
+        self._reclaimer: Reclaimer | None = None
         options = replace(options or RocksOptions(), compacts=not directory.is_suspect)
         try:
             self._directory = migrated(directory, options, read_only=read_only)
@@ -120,8 +120,8 @@ class RocksStorage:
         if not read_only:
             self._damage = Damage(self._database, directory, self, self.partition_count + 1)
             self._pressure.uncompacted = self._damage.families
-            self._tidying = Reclaimer(self._database, self._damage)
-            self._tidying.dropped(self._survey(self.partition_count + 1))
+            self._reclaimer = Reclaimer(self._database, self._damage)
+            self._reclaimer.dropped(self._check_logs(self.partition_count + 1))
         else:
             self._fault = StorageFault("this storage is open read-only; nothing is written")
 
@@ -132,7 +132,7 @@ class RocksStorage:
 
     # -- startup
 
-    def _survey(self, partitions: int) -> list[int]:
+    def _check_logs(self, partitions: int) -> list[int]:
         """Look for holes in the logs of a database that was just recovered. Returns the partitions that
         may have been dropped without their space being reclaimed."""
         last_indexes = {}
@@ -190,7 +190,7 @@ class RocksStorage:
         self._tails.update(builder.tails)
         if truncated:
             self._heads.clear()
-            self._found.clear()
+            self._last_read.clear()
         self._heads.update(builder.heads)  # None invalidates a head after a truncation
         self._heads.age()
 
@@ -210,12 +210,12 @@ class RocksStorage:
         self._commit(dropping(self._database, partitions, meta or {}))
         for partition in partitions:
             self._tails[partition] = Tail()
-            self._found.pop(partition, None)
+            self._last_read.pop(partition, None)
             self._holes.pop(partition, None)
         self._heads.clear()
         self._sync()
-        if self._tidying is not None:
-            self._tidying.dropped(partitions)
+        if self._reclaimer is not None:
+            self._reclaimer.dropped(partitions)
 
     @property
     def sync_is_short(self) -> bool:
@@ -254,7 +254,11 @@ class RocksStorage:
             for index, record in enumerate(records, first)
         ]
         if found:
-            self._found[partition] = (found[-1].index, found[-1].first_position, found[-1].next_position)
+            self._last_read[partition] = (
+                found[-1].index,
+                found[-1].first_position,
+                found[-1].next_position,
+            )
         return found
 
     @named_faults
@@ -374,17 +378,17 @@ class RocksStorage:
         low, low_position = 1, 1
         high, high_position = tail.last_index, tail.next_position
         guess, halve = 0, False
-        if known := self._found.get(partition):
-            guess, first, behind = known
+        if known := self._last_read.get(partition):
+            guess, first, end = known
         while True:
             if guess:
                 if position < first:
                     high, high_position = guess - 1, first
-                elif position < behind:
-                    self._found[partition] = (guess, first, behind)
+                elif position < end:
+                    self._last_read[partition] = (guess, first, end)
                     return guess
                 else:
-                    low, low_position = guess + 1, behind
+                    low, low_position = guess + 1, end
             if low > high:
                 raise self._missing(partition, low)
             if halve:
@@ -393,7 +397,7 @@ class RocksStorage:
                 ahead, span = position - low_position, high_position - low_position
                 guess = low + ahead * (high - low + 1) // span
             halve = not halve
-            first, behind = self._span(partition, guess)
+            first, end = self._span(partition, guess)
 
     def _span(self, partition: int, index: int) -> tuple[int, int]:
         record = self._database.events.get(keys.entry_key(partition, index))
@@ -552,10 +556,10 @@ class RocksStorage:
             cursor.status()
         except Exception:
             # The seek hit a corrupt block, which holds the end of this log or the data after it.
-            return self._last_index_by_asking(partition)
+            return self._last_index_by_lookup(partition)
         return 0
 
-    def _last_index_by_asking(self, partition: int) -> int:
+    def _last_index_by_lookup(self, partition: int) -> int:
         """Binary search with point lookups. Past the end, Bloom filters avoid 99 of 100 block reads."""
 
         def is_there(index: int) -> bool:
@@ -688,8 +692,8 @@ class RocksStorage:
         ran_full = isinstance(self._fault, DiskRanFull)
         self._fault = StorageFault("this storage was closed", path=str(self.path))
         try:
-            if self._tidying is not None:
-                self._tidying.close()
+            if self._reclaimer is not None:
+                self._reclaimer.close()
             self._opened.close()
         except Exception:
             if not ran_full:  # a full disk was already reported

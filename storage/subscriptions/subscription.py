@@ -139,9 +139,9 @@ class Subscription:
         self._tasks: list[asyncio.Task[None]] = []
         self._ready: deque[tuple[Track, Span]] = deque()
         self._begun: tuple[Track, Span] | None = None
-        self._news = asyncio.Event()
-        self._room = asyncio.Event()
-        self._room.set()
+        self._changed = asyncio.Event()
+        self._has_capacity = asyncio.Event()
+        self._has_capacity.set()
         self.held_bytes_max = HELD_BYTES_MAX
         """The buffer limit. Lower it if several subscriptions share a memory budget."""
         self._held = 0
@@ -174,7 +174,7 @@ class Subscription:
         self._ready.clear()
         self._at_end.clear()
         self._held = 0
-        self._room.set()
+        self._has_capacity.set()
 
     def go_on(self) -> None:
         """Start fetching after the cursor."""
@@ -243,12 +243,12 @@ class Subscription:
                 raise InvalidRequest(
                     "this subscription is not open: iterate over it within its `async with`"
                 )
-            self._news.clear()
-            await self._news.wait()
+            self._changed.clear()
+            await self._changed.wait()
         track, span = self._ready.popleft()
         self._held -= _size_of(span)
         if self._held <= self.held_bytes_max:
-            self._room.set()
+            self._has_capacity.set()
         return track, span
 
     async def _rewound(self) -> str | None:
@@ -273,7 +273,7 @@ class Subscription:
         trusted = self.trusts_cursor
         try:
             while True:
-                await self._room.wait()
+                await self._has_capacity.wait()
                 span = await self._span(track, first, waits=waits, trusted=trusted)
                 trusted = False
                 first, waits = span.next, span.reaches_the_end
@@ -283,12 +283,12 @@ class Subscription:
                     self._at_end.discard(track)
                 self._held += _size_of(span)
                 if self._held > self.held_bytes_max:
-                    self._room.clear()
+                    self._has_capacity.clear()
                 self._ready.append((track, span))
-                self._news.set()
+                self._changed.set()
         except Exception as error:
             self._failure = error
-            self._news.set()
+            self._changed.set()
             for task in self._tasks:  # buffered spans are delivered first, then the failure
                 if task is not asyncio.current_task():
                     task.cancel()

@@ -223,7 +223,7 @@ def test_what_does_not_fit_is_refused_and_nothing_changes(
         assert why in " ".join(capsys.readouterr().err.split())
         assert sorted(into.parent.rglob("*")) == before
 
-    refused("partition 1 that was committed", checkpoint(tmp_path / "short", (11, 0)))
+    refused("committed entries of partition 1:", checkpoint(tmp_path / "short", (11, 0)))
     foreign = checkpoint(tmp_path / "foreign", (11, 11), cluster="c2")
     refused("name checkpoints of one cluster", good, foreign)
     refused("is the data directory of node 'n1'", tmp_path / "good-node")

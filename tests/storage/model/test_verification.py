@@ -196,7 +196,7 @@ def test_a_row_of_an_event_id_that_was_appended_twice_is_told() -> None:
 
 
 def test_an_index_that_is_lost_as_a_whole_is_not_told_row_by_row(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(index_rows, "SHARES_TOLD", 2)
+    monkeypatch.setattr(index_rows, "BUCKETS_LISTED", 2)
     stored = Stored(a_log())
     stored.rows[IDS] = {row[:1]: None for row in stored.right_rows(IDS)}
     *some, last = faults_of(stored)

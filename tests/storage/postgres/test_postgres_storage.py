@@ -383,7 +383,7 @@ def test_while_the_disk_is_full_a_sync_goes_on_trying_and_appends_are_refused(
 def test_a_sync_that_cannot_be_done_fails(
     postgres_url: str, sqlstate: str, times: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("allsource.storage.postgres.session.FULL_PATIENCE_S", 0.1)
+    monkeypatch.setattr("allsource.storage.postgres.session.FULL_TIMEOUT_S", 0.1)
     monkeypatch.setattr("allsource.storage.postgres.session.FULL_RETRY_S", 0.02)
     storage, log = open_postgres(postgres_url), LogModel(0)
     fail_writes(postgres_url, sqlstate, times)

@@ -60,8 +60,8 @@ def wal_sizes(path: Path) -> dict[str, int]:
 
 def wait_until_idle(storage: RocksStorage) -> None:
     """Until nothing is being flushed or compacted: the files can be copied only while they stand still."""
-    assert storage._tidying is not None
-    storage._tidying._thread.submit(lambda: None).result(60)
+    assert storage._reclaimer is not None
+    storage._reclaimer._thread.submit(lambda: None).result(60)
     deadline = monotonic() + 60
     flushing = ("mem-table-flush-pending", "num-running-flushes")
     compacting = ("compaction-pending", "num-running-compactions")
