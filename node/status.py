@@ -229,6 +229,8 @@ class NodeStatus:
             f"{'served by its peers' if replica.leader_of(partition) else 'nobody serves it'}: {found}"
             for partition, found in sorted(member.damage.found.items())
         ]
+        if member.scrub.unrepairable:
+            faults.append(f"this node's metadata is corrupt: {member.scrub.unrepairable}")
         return faults
 
     def _unavailable(self, member: ServingNode | None) -> list[int]:

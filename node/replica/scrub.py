@@ -87,6 +87,8 @@ class Scrub:
         """Where to resume while the partition's indexes are being read."""
         self.bytes = 0
         """What was read since the start."""
+        self.unrepairable = ""
+        """Corruption that belongs to no partition, so that no peer can supply a copy; empty if none."""
 
     def start(self) -> None:
         """Begin, or go on."""
@@ -115,12 +117,19 @@ class Scrub:
         storage = self._storage
         if not isinstance(storage, Suspect) or not storage.is_suspect:
             return 0
+        if self.unrepairable and self._next > 1:  # look for other repairs only between two partitions
+            return 0
         try:
             if storage.mend(TURN_BYTES):
                 return TURN_BYTES / MEND_BYTES_PER_S
         except Corrupt as fault:
             if "partition" not in fault.details:
-                raise
+                if not self.unrepairable:
+                    self._log.error(
+                        "this node's metadata is corrupt; replace the node", reason=fault.message
+                    )
+                self.unrepairable = fault.message
+                return 0
             self._met(fault.details["partition"], fault)  # when that copy is gone, it goes on
             return AGAIN_S
         self._log.info("all damaged blocks were replaced")

@@ -169,6 +169,14 @@ async def test_a_leader_whose_only_copy_is_damaged_is_not_shown_as_leader_by_oth
         assert view.describe()["partitions"][partition]["owner"] is None
 
 
+async def test_corruption_that_the_scrub_cannot_repair_makes_the_node_unready() -> None:
+    async with Cluster(1) as cluster:
+        view = cluster.views["n1"]
+        await until(lambda: view.is_ready)
+        cluster.members["n1"].scrub.unrepairable = "a bad block of votes"
+        assert ["a bad block of votes" in reason for reason in view.waits_for()] == [True]
+
+
 async def test_an_empty_replica_without_a_leader_makes_its_node_unready() -> None:
     async with Cluster(2, partitions=2, replication_factor=1) as cluster:
         (partition,) = (p for p in range(2) if cluster.map.nodes_of(p) == ("n2",))

@@ -237,6 +237,8 @@ def test_corrupt_metadata_is_found_and_cannot_be_rebuilt(tmp_path: Path) -> None
         bench.run_until(lambda: storage.is_suspect)
         with pytest.raises(Corrupt, match="allsource cluster replace"):
             storage.mend(TURN_BYTES)
+        bench.run_until(lambda: bench.scrub.passed_s)
+        assert "allsource cluster replace" in bench.scrub.unrepairable
 
 
 def test_a_pass_reads_each_index_row_once_in_short_turns(tmp_path: Path) -> None:
