@@ -1,10 +1,8 @@
-"""formation: who may take part, and what nodes remember of each other for that.
+"""Founding and joining a cluster: decides when a node may vote and serve.
 
-What lives here
-    formation      what a node must never forget of itself and of the others; its `Standing`
-    acquaintances  what its handshakes ask and learn, and when the process must end because of it
-    origins        tells two foundings of a cluster apart, and compares the founders' terms
-    copies         which copy of each partition this directory holds, remembered over crashes in the middle
-    migrated       the founding map of a cluster that was migrated from log format 1
-    encounters     what its links tell: peers that are reached, lost, or of another mind
+join_state     the durable record of this node's membership and of its peers' identities
+incarnations   the handshake check that detects a stale data directory
+origins        tells two foundings of a cluster apart, and compares the founders' terms
+peer_events    handles the peer links' events, and starts serving once the node may
+migrated       the founding map of a cluster that was migrated from log format 1
 """

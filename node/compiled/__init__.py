@@ -1,15 +1,15 @@
-"""The paths of appends and reads as machine code, made by mypyc from the very same source.
+"""The append and read paths as machine code, compiled by mypyc from the same source.
 
-A node process runs them if there is a build of exactly its source for its interpreter. Else it runs Python,
-and does the same more slowly. No other process loads them: compiled code answers an argument of the wrong
-type with a `TypeError`, where the client and the embedded store have a sentence for it.
+A node uses a build only if it matches the source and the interpreter exactly. Otherwise it runs the Python
+source, which behaves the same but is slower. No other process loads a build: compiled code raises a bare
+`TypeError` for an argument of the wrong type, where the client and the embedded store give a clear error.
 
-What lives here
-    modules        which modules are compiled, and how they must be spelled
-    loading        where the build of this source lies, and how a process comes to use it
-    lowering       what is changed in the copy that mypyc reads · structs   what a `NativeStruct` becomes
-    building       copy, mypyc, C compiler: what `scripts/compile` does
+    modules    which modules are compiled, and the rules that their source must follow
+    loading    finds the build for this source, and makes a process import it
+    lowering   rewrites the copy of the source that mypyc reads
+    structs    run-time support for lowered classes
+    building   copies the source, and runs mypyc and the C compiler (`scripts/compile`)
 
-Trade-offs. All modules are one library, so that they call each other directly; any change compiles all of
-them again. Nothing here imports the rest of allsource: it runs before that is imported.
+All modules form one library, so that they call each other directly. As a result, any change recompiles all
+of them. This package imports nothing else from allsource, because it runs before the rest is imported.
 """

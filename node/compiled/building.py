@@ -1,9 +1,9 @@
-"""Makes a build: a lowered copy of the source, C from that by mypyc, and libraries from the C.
+"""Creates a build: lowers a copy of the source, translates it to C with mypyc, and compiles the C.
 
-`scripts/compile` runs this module. It needs a C compiler, Python's headers, and the very mypy that the lock
-pins: what another one makes has not been tested.
+`scripts/compile` runs this module. It needs a C compiler, Python's headers, and the version of mypy that
+the lock file pins. The output of other versions is untested.
 
-The compiler is called here and not by setuptools, which takes the files of one library one after another.
+This module calls the compiler itself, because setuptools compiles a library's files one at a time.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _C_OPTIONS = ("-w", "-DNDEBUG", "-fwrapv", "-fno-strict-aliasing", "-fvisibility
 
 
 def missing_tool() -> str:
-    """What this machine lacks for a build; empty if nothing."""
+    """What this machine lacks for a build, or an empty string."""
     if sys.platform != "linux":
         return "Linux"
     if shutil.which(_compiler()[0]) is None:
@@ -53,14 +53,17 @@ def missing_tool() -> str:
 
 
 def build() -> None:
-    """Build, and remove earlier builds; of several processes one does it. Raises `CalledProcessError` for
-    what the C compiler refuses, and `SystemExit` for what mypyc does: each has said why."""
+    """Build, and remove earlier builds. A lock ensures that only one process builds.
+
+    Raises `CalledProcessError` if the C compiler fails, and `SystemExit` if mypyc does. Both have printed
+    the reason.
+    """
     builds = loading.ROOT / loading.BUILDS
     builds.mkdir(exist_ok=True)
     with open(__file__) as lock, tempfile.TemporaryDirectory() as work, chdir(work):
         fcntl.flock(lock, fcntl.LOCK_EX)
         copy = _copied(Path("allsource"))
-        target = builds / loading.place(copy).name  # of the copy: the source may be edited meanwhile
+        target = builds / loading.place(copy).name  # hash the copy: the source may change meanwhile
         if target.is_dir():
             return
         made = _compiled(_translated(copy))
@@ -77,8 +80,8 @@ def _copied(copy: Path) -> Path:
 
 
 def _translated(copy: Path) -> list[Any]:
-    """Lower the copy and have C written; setuptools' `Extension`s. The types of the whole copy are checked:
-    that finds who takes a `NativeStruct` for one of msgspec's."""
+    """Lower the copy, generate C, and return setuptools' `Extension`s. The whole copy is type-checked,
+    which finds code that treats a `NativeStruct` as a msgspec struct."""
     paths = {module: Path(*module.split(".")).with_suffix(".py") for module in sorted(MODULES)}
     for module, path in paths.items():
         path.write_text(lowered(module, path.read_text("utf-8")), "utf-8")
@@ -95,7 +98,7 @@ def _translated(copy: Path) -> list[Any]:
 
 
 def _compiled(extensions: list[Any]) -> Path:
-    """Compile and link on all cores; the folder with the libraries."""
+    """Compile and link on all cores, and return the folder with the libraries."""
     made = Path("made")
     made.mkdir()
     compiles, links = [], []
@@ -120,28 +123,29 @@ def _compiler() -> list[str]:
 
 
 def _copy_durably(source: str, target: str) -> None:
-    """A power cut must not leave empty libraries under the name of a whole build."""
+    """Copy and sync a file, so that a power cut cannot leave a finished build with empty libraries."""
     with open(shutil.copy(source, target), "rb") as file:
         os.fsync(file.fileno())
 
 
 def main() -> int:
-    """Build if there is no build, and say so on standard error; the exit status."""
+    """Build if there is no current build, reporting on standard error. Returns the exit status."""
     if not loading.is_wanted() or loading.usable():
         return 0
     if missing := missing_tool():
         print(
-            f"Nodes will run as pure Python, which is slower: to compile takes {missing}.", file=sys.stderr
+            f"Nodes will run as pure Python, which is slower: compiling requires {missing}.",
+            file=sys.stderr,
         )
         return NO_TOOLS
     print(
-        f"Compiling (a minute or two, this once; {loading.PURE_VARIABLE}=1 does without) ...",
+        f"Compiling (a minute or two, needed once; set {loading.PURE_VARIABLE}=1 to skip) ...",
         file=sys.stderr,
     )
     try:
         build()
     except (OSError, ValueError, subprocess.CalledProcessError, SystemExit) as error:
-        why = "mypyc says above why" if isinstance(error, SystemExit) else error
+        why = "see mypyc's errors above" if isinstance(error, SystemExit) else error
         print(f"The build failed, so nodes will run as pure Python: {why}", file=sys.stderr)
         return FAILED
     return 0

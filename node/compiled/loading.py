@@ -1,7 +1,7 @@
-"""Where the build of this source lies, and how a process comes to use it.
+"""Finds the build for this source, and makes a process import it.
 
-Invariant: a process runs all compiled modules or none, and never those of another source. A build's folder
-is named after a digest of everything that went into it, and appears only when it is whole.
+Invariant: a process runs all the compiled modules or none, and never a build of different source. A build's
+folder is named after a digest of all its inputs, and appears only when it is complete.
 """
 
 from __future__ import annotations
@@ -17,23 +17,23 @@ from pathlib import Path
 from allsource.node.compiled.modules import LIBRARY, MODULES
 
 PURE_VARIABLE = "ALLSOURCE_PURE"
-"""Set to anything but nothing or 0: no build is used, and `scripts/` make none."""
+"""If this variable is set and is neither empty nor 0, no build is used, and `scripts/` create none."""
 
 ROOT = Path(__file__).parents[2]
-"""The folder of the rooms: a checkout, or the installed `allsource`."""
+"""The folder that holds the top-level packages: a checkout, or the installed `allsource`."""
 
 BUILDS = Path("node/compiled/built")
 
-_ROOMS = ("cluster", "config", "node", "storage")
+_TOP_FOLDERS = ("cluster", "config", "node", "storage")
 _NOT_READ = ("node/http", "storage/postgres")
-"""No compiled module knows of these, so they may change under a build."""
+"""No compiled module depends on these, so changing them does not invalidate a build."""
 _LIBRARY_MODULE = f"{LIBRARY}__mypyc"
 
 
 def sources(root: Path = ROOT) -> list[Path]:
-    """What a build is made from, relative to `root`. That is more than what is compiled: machine code knows
-    the types of what it imports, and the order of a `NamedTuple`'s fields."""
-    found, folders = [], [Path(room) for room in _ROOMS]
+    """A build's inputs, relative to `root`. They include uncompiled modules, because machine code depends
+    on the types that it imports, and on the order of a `NamedTuple`'s fields."""
+    found, folders = [], [Path(top) for top in _TOP_FOLDERS]
     while folders:
         folder = folders.pop()
         for name in os.listdir(root / folder):
@@ -41,12 +41,12 @@ def sources(root: Path = ROOT) -> list[Path]:
             if path.suffix == ".py" and path.stem.isidentifier():
                 found.append(path)
             elif os.path.exists(root / path / "__init__.py") and path.as_posix() not in _NOT_READ:
-                folders.append(path)  # and no other folder: a node's data may lie beside its file
+                folders.append(path)  # packages only: a node's data may be next to its config file
     return sorted(found)
 
 
 def place(root: Path = ROOT) -> Path:
-    """The folder of the build of this source for this interpreter, whether it is there or not."""
+    """The folder of the build for this source and interpreter, whether or not it exists."""
     digest = hashlib.sha256(EXTENSION_SUFFIXES[0].encode())
     for path in sources(root):
         digest.update(b"%b\0%b\0" % (bytes(path), (root / path).read_bytes()))
@@ -54,31 +54,33 @@ def place(root: Path = ROOT) -> Path:
 
 
 def file_name(module: str) -> str:
-    """What a module's file is called in a build."""
+    """The name of a module's file in a build."""
     return module + EXTENSION_SUFFIXES[0]
 
 
 def is_wanted() -> bool:
-    """False if `PURE_VARIABLE` asks for Python."""
+    """False if `PURE_VARIABLE` selects pure Python."""
     return os.environ.get(PURE_VARIABLE, "") in ("", "0")
 
 
 def usable() -> Path | None:
-    """The build that a node would run if it were started now."""
+    """The build that a node would use if it started now, or None."""
     return found if is_wanted() and (ROOT / BUILDS).is_dir() and (found := place()).is_dir() else None
 
 
 def use() -> None:
-    """Import the compiled modules from now on, if there is a build and none of them is imported yet."""
+    """Make later imports use the build, if there is one and no compiled module is imported yet."""
     if not MODULES.isdisjoint(sys.modules) or (build := usable()) is None:
         return
     finder = _Finder(build)
     sys.meta_path.insert(0, finder)
     try:
         import_module(_LIBRARY_MODULE)
-    except ImportError as error:  # made for another C library, say
+    except ImportError as error:  # for example, built against another C library
         sys.meta_path.remove(finder)
-        print(f"allsource: runs as pure Python: {error}; remove {build} and compile again", file=sys.stderr)
+        print(
+            f"allsource: running as pure Python: {error}; remove {build} and compile again", file=sys.stderr
+        )
 
 
 def is_used() -> bool:

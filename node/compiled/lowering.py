@@ -1,15 +1,15 @@
-"""What is changed in the copy of a module that mypyc reads.
+"""Rewrites the copy of a module that mypyc reads.
 
-Only declarations change, and every line keeps its number, so a traceback points into the source.
+Only declarations change, and every line keeps its number, so tracebacks match the source.
 
-* A constant becomes `Final`. Else it is looked up by its name each time.
-* A `NativeStruct` becomes a native class, whose fields are those of a C struct.
-* The field types of other structs and of named tuples are quoted. mypyc would keep `int` of
-  `Annotated[int, Meta(ge=0)]`, and msgspec would decode what strangers send without its bounds.
-* Exceptions stay ordinary classes.
-* `modules.OPEN` and `modules.INTERPRETED` are marked, and `__slots__` are dropped.
+- A constant becomes `Final`, which saves a lookup by name on each use.
+- A `NativeStruct` becomes a native class, whose fields are those of a C struct.
+- The field types of other structs and of named tuples are quoted. Otherwise mypyc would reduce
+  `Annotated[int, Meta(ge=0)]` to `int`, and msgspec would decode untrusted input without its bounds.
+- Exceptions stay ordinary classes.
+- The classes in `modules.OPEN` and `modules.INTERPRETED` are marked, and `__slots__` are dropped.
 
-Two spellings that mypyc gets wrong without a word are refused here; `modules` lists its other differences.
+Two constructs that mypyc silently miscompiles are rejected here. `modules` lists its other differences.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ import re
 from allsource.node.compiled.modules import INTERPRETED, OPEN
 
 _CONSTANT = re.compile(r"_?([A-Z][A-Z_0-9]+|[a-z][a-z_0-9]+)")
-"""Of the names at the top of a module, all but those of types and type variables."""
+"""Matches every module-level name except those of types and type variables."""
 _FUTURE = "from __future__ import annotations"
 _STRUCTS = "allsource.node.compiled.structs"
 
 
 def lowered(module: str, source: str) -> str:
-    """The text that is compiled for this module. `source` is formatted as ruff does it. Raises
-    `ValueError` for what must be spelled otherwise."""
+    """The text to compile for this module. `source` must be formatted by ruff. Raises `ValueError` for a
+    construct that has to be rewritten."""
     tree, lines = ast.parse(source), _Lines(source)
     for node in ast.walk(tree):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
@@ -48,8 +48,8 @@ def lowered(module: str, source: str) -> str:
 
 
 def _check_handlers(name: str, function: ast.AST) -> None:
-    """mypyc has one variable of one type for all `except ... as error` of a function. The second handler
-    may raise `TypeError` before its first line."""
+    """Reject handlers that bind one name to different exception types. mypyc gives the name a single type
+    per function, so the second handler can raise `TypeError` before its first line."""
     caught: dict[str, str] = {}
     for node in ast.walk(function):
         if isinstance(node, ast.ExceptHandler) and node.name and node.type:
@@ -107,7 +107,7 @@ def _lower_struct(cls: ast.ClassDef, fields: list[ast.AnnAssign], lines: _Lines)
 
 
 class _Lines:
-    """A module's text, changed without moving a line: what is added takes the place of an empty one."""
+    """A module's text, edited without moving any line. Added lines replace empty ones."""
 
     def __init__(self, source: str) -> None:
         self._source = source.split("\n")
@@ -117,18 +117,17 @@ class _Lines:
         return "\n".join(self._lines)
 
     def edit(self, statement: ast.stmt, pattern: str, new: str) -> None:
-        """Change something in a statement's first line."""
+        """Substitute `new` for `pattern` in a statement's first line."""
         at = statement.lineno - 1
         self._lines[at], count = re.subn(pattern, new, self._lines[at])
         assert count == 1, f"line {statement.lineno} has no {pattern}"
 
     def replace(self, statement: ast.stmt, new: str) -> None:
-        """Put one line in the place of a statement. A comment behind it stays, which may speak to mypy."""
-        first, behind = statement.lineno - 1, statement.end_lineno or statement.lineno
-        comment = self._source[behind - 1].encode()[statement.end_col_offset :].decode()
-        self._lines[first:behind] = [" " * statement.col_offset + new + comment] + [""] * (
-            behind - first - 1
-        )
+        """Replace a statement with one line. A trailing comment is kept, because it may be meant for
+        mypy."""
+        first, end = statement.lineno - 1, statement.end_lineno or statement.lineno
+        comment = self._source[end - 1].encode()[statement.end_col_offset :].decode()
+        self._lines[first:end] = [" " * statement.col_offset + new + comment] + [""] * (end - first - 1)
 
     def put_above(self, statement: ast.stmt, new: str) -> None:
         self._put(statement.lineno - 2, new)

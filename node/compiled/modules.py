@@ -1,22 +1,23 @@
-"""Which modules are compiled, and what their authors must know.
+"""The list of compiled modules, and the rules for editing them.
 
-mypyc believes annotations, and checks them while the program runs. So in these modules:
+mypyc trusts annotations and enforces them at run time. So in these modules:
 
-* What comes from outside is `object` or `Any` until it is checked. Called `int`, a `True` has become 1
-  before any check sees it, and a string raises `TypeError`.
-* A value of the type `tuple[a, b]` is copied when it is passed on: a `NamedTuple` loses its names there.
-* mypy believes what a condition said of an attribute, also behind a call that changes it. Read it again in
-  another function. What mypy takes for unreachable fails the build; a bare `break` or `return` is safe.
-* There are no weak references to instances.
-* A generator expression is worked out at once, as a list.
-* A `list.extend` that raises keeps nothing. `node.requests.queue` rests on the opposite, and is left out.
-* Functions, methods and constants cannot be replaced from outside, and classes not derived from (`OPEN`).
-  A constant that the simulation varies has an annotation, which keeps it a variable.
-* Nothing lets go of the interpreter by itself: other threads run when interpreted code does, or a system
-  call. The clocks are interpreted, and every long loop asks one.
+- Annotate external input as `object` or `Any` until it is validated. With `int`, `True` becomes 1 before
+  any check sees it, and a string raises `TypeError`.
+- A value of type `tuple[a, b]` is copied when it is passed, so a `NamedTuple` loses its field names.
+- mypy keeps an attribute's narrowed type even after a call that changes it, so read it again in another
+  function. Code that mypy considers unreachable fails the build, except a bare `break` or `return`.
+- Instances cannot be weakly referenced.
+- A generator expression is evaluated eagerly, as a list.
+- A `list.extend` that raises keeps nothing. `node.requests.queue` relies on the opposite, so it is not
+  compiled.
+- Functions, methods and constants cannot be patched, and only the classes in `OPEN` can be subclassed. A
+  constant that the simulation varies has an annotation, which keeps it a variable.
+- Compiled code never releases the GIL by itself. Other threads run only during interpreted code or a system
+  call. The clocks are interpreted, and every long loop reads one.
 
-What mypyc cannot compile fails the build, and so does what `lowering` knows it to get wrong.
-`scripts/test` builds, and runs tests on both kinds of code.
+The build fails for code that mypyc cannot compile, or that `lowering` knows it to miscompile.
+`scripts/test --full` builds, and runs tests on both kinds of code.
 """
 
 from __future__ import annotations
@@ -47,10 +48,10 @@ MODULES = frozenset(
 )
 
 LIBRARY = "allsource_compiled"
-"""mypyc puts all code into one module, of this name with `__mypyc` behind it."""
+"""mypyc puts all code into one module, with this name and the suffix `__mypyc`."""
 
 OPEN = frozenset({"allsource.cluster.sockets.connection.Connection"})
-"""Classes that interpreted code derives from."""
+"""Classes that interpreted code subclasses."""
 
 INTERPRETED = frozenset({"allsource.storage.model.partition.EntityId"})
-"""Classes that stay ordinary ones: a native class cannot be a `str`."""
+"""Classes that stay interpreted, because a native class cannot subclass `str`."""

@@ -1,4 +1,4 @@
-"""What lowered modules make their classes with."""
+"""Run-time support for the classes in lowered modules."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ _T = TypeVar("_T")
 
 
 def interpreted(cls: _T) -> _T:
-    """Keeps a class an ordinary one, as any decorator does that mypyc does not know."""
+    """Keep a class interpreted, as any decorator unknown to mypyc does."""
     return cls
 
 
 class LoweredStruct:
-    """What a `NativeStruct` becomes. It compares, copies and prints alike."""
+    """The base class of a lowered `NativeStruct`. It compares, copies and prints like the original."""
 
     __struct_fields__: ClassVar[tuple[str, ...]] = ()
 

@@ -1,8 +1,12 @@
-"""Consumer groups at a node: who of the members is to handle which partition.
+"""The node's side of consumer groups: assigns partitions to a group's members.
 
-`assignment` deals partitions, `coordinator` keeps who is there, `desk` has the groups of a node, and `idle`
-looks how far those without members are behind. All are pure: times are told. The owner of
-the partition of the stream `$group/NAME` coordinates the group NAME, as long as it leads; nothing of it is
-stored, for nothing rests on it. What a group has handled is in marks of the partitions
-(`client.consuming`), and a mark takes word only from the member that claimed its partition last.
+    assignment    computes a balanced, sticky assignment
+    coordinator   tracks one group's members and their partitions
+    host          the groups that this node coordinates
+    idle          measures the lag of groups without members
+
+All modules are pure: the caller supplies the time. The leader of the partition that holds the stream
+`$group/NAME` coordinates the group NAME. The assignment is not stored, because safety does not depend on
+it. A group's progress is stored in marks (`client.consuming`), and only the member that claimed a partition
+last can move its mark.
 """

@@ -1,17 +1,17 @@
-"""Who is in a consumer group, and what each member may handle now.
+"""Tracks a consumer group's members, and the partitions that each may handle.
 
-Members beat once a second and say which partitions they hold; the answer says which they are to have. A
-partition moves in two steps: its holder is told to give it up, finishes what it has begun, and beats
-without it; then the next one may claim it. All other partitions go on meanwhile. A member that says nothing
-for `SESSION_US`, while others are heard, has lost its partitions. One that handles an event for an hour,
-and beats, keeps them.
+Each member sends a heartbeat once a second with the partitions that it holds, and the response lists those
+that it should hold. A partition moves in two steps. Its holder is told to release it, finishes its current
+work, and sends a heartbeat without it. Then the next member may claim it. The other partitions are not
+interrupted. A member loses its partitions if it is silent for `SESSION_US` while others are heard. A member
+that takes an hour for one event keeps them, as long as it sends heartbeats.
 
-Invariant: a partition is given to a member only when no other one that lives may think that it holds it.
-That is for the sake of work that would be done twice, not of safety: who claims a partition takes a higher
-generation of its mark, and a former holder can then store nothing any more.
+Invariant: a partition is assigned only when no other live member can believe that it holds it. This avoids
+duplicate work, but safety does not depend on it: a claim raises the mark's generation, which fences the
+former holder.
 
-A node that becomes the coordinator knows nobody. For `SETTLING_US` it gives nobody anything that the
-member does not hold already, so that all have said what they hold: a failover moves no partition.
+A new coordinator knows no members. For `SETTLING_US` it assigns only partitions that a member already
+holds, which gives all members time to report. So a failover moves no partition.
 """
 
 from __future__ import annotations
@@ -23,27 +23,27 @@ from allsource.node.consumer_groups.assignment import deal
 
 SESSION_US = 10_000_000
 SETTLING_US = 2_500_000
-"""More than two beats of every member."""
+"""Long enough for more than two heartbeats from every member."""
 MEMBERS_MAX = 1024
-"""Of one group."""
+"""The most members in one group."""
 GROUPS_MAX = 4096
 
 
 class Assignment(NamedTuple):
-    """What a member is told."""
+    """The response to a member's heartbeat."""
 
     partitions: tuple[int, ...]
-    """Those that it is to have: claim what is new, give up what is not there any more."""
+    """The partitions that the member should hold. It claims the new ones and releases those not listed."""
     holders: tuple[tuple[int, str], ...]
-    """Each partition that somebody has, and who."""
+    """Each assigned partition, with its holder."""
 
 
 class GroupMetrics(NamedTuple):
-    """A group, for the metrics."""
+    """The metrics of one group."""
 
     members: int
     behind: int
-    """Positions in front of it: as its members said last, or as the marks are if it has none."""
+    """The lag in positions: as the members last reported it, or from the marks if there are no members."""
 
 
 class _Member:
@@ -54,18 +54,18 @@ class _Member:
         self.heard = 0
         self.leaves = False
         self.told: frozenset[int] = frozenset()
-        """What it was told to have: it may hold that, whatever it said before."""
+        """Its last assignment. It may hold these partitions, whatever it reported before."""
 
 
 class GroupCoordinator:
-    """One group, from the moment in which this node began to coordinate it."""
+    """The state of one group since this node began to coordinate it."""
 
     def __init__(self, partitions: int, now: int, *, is_new: bool) -> None:
-        """`is_new`: nobody can hold anything yet."""
+        """`is_new` means that no member can hold a partition yet."""
         self._partitions = partitions
         self._settled_at = now if is_new else now + SETTLING_US
         self._heard = now
-        """When the last beat of any member came."""
+        """When the last heartbeat of any member arrived."""
         self._members: dict[str, _Member] = {}
         self._holders: dict[int, str] = {}
 
@@ -79,9 +79,11 @@ class GroupCoordinator:
         leaves: bool = False,
         rests: bool = False,
     ) -> Assignment:
-        """A member says what it holds; what it is to have. `behind`: positions that are in front of it.
-        `leaves`: it goes, and takes up nothing more; it has gone when it holds nothing. `rests`: the group
-        is paused, and nobody is to have anything."""
+        """Handle a member's heartbeat, and return its assignment.
+
+        `behind` is the member's lag in positions. With `leaves`, it takes no new partitions, and is removed
+        once it holds none. With `rests`, the group is paused, and no member gets any partition.
+        """
         self._grant_time_after_silence(now)
         self._forget_silent(now)
         if leaves and not holds:
@@ -93,7 +95,7 @@ class GroupCoordinator:
         member.heard, member.behind, member.leaves = now, behind, leaves
         if leaves:
             member.told = frozenset()
-        for partition in holds:  # what it has by the word of a former coordinator, too
+        for partition in holds:  # including those that a former coordinator assigned
             self._holders.setdefault(partition, name)
         for partition in [p for p, holder in self._holders.items() if holder == name]:
             if partition not in holds and partition not in member.told:
@@ -112,25 +114,25 @@ class GroupCoordinator:
         return Assignment(tuple(share), self._all_holders())
 
     def has_room_for(self, name: str) -> bool:
-        """Whether a member of this name may beat."""
+        """Whether this member is known, or the group can take another."""
         return name in self._members or len(self._members) < MEMBERS_MAX
 
     @property
     def has_members(self) -> bool:
-        """Whether there are any that did not leave."""
+        """Whether any member has not left."""
         return bool(self._members)
 
     def is_silent(self, now: int) -> bool:
-        """Whether no member is heard any more."""
+        """Whether all members have timed out."""
         return all(_is_silent(member, now) for member in self._members.values())
 
     def figures(self, now: int) -> GroupMetrics:
-        """How many there are, and how much is in front of them."""
+        """The number of live members, and their total lag."""
         living = [member for member in self._members.values() if not _is_silent(member, now)]
         return GroupMetrics(len(living), sum(member.behind for member in living))
 
     def look(self, now: int) -> Assignment:
-        """Who holds what, for somebody who is no member."""
+        """The current holders, for a caller that is not a member."""
         silent = {name for name, member in self._members.items() if _is_silent(member, now)}
         return Assignment((), tuple([held for held in self._all_holders() if held[1] not in silent]))
 
@@ -138,8 +140,8 @@ class GroupCoordinator:
         return tuple(sorted(self._holders.items()))
 
     def _grant_time_after_silence(self, now: int) -> None:
-        """Where nobody was heard for a while, it may be this node that heard nothing (it was paused, or had
-        no majority). Whoever beats first must not get what the others hold: they get time to beat too."""
+        """Extend all sessions after a time without any heartbeat. This node may have been paused or without
+        a quorum, so the first member that is heard again must not get the others' partitions."""
         if now - self._heard > SETTLING_US:
             for member in self._members.values():
                 member.heard = max(member.heard, now + SETTLING_US - SESSION_US)

@@ -1,14 +1,14 @@
-"""The groups that this node coordinates: where the beats of their members arrive.
+"""The consumer groups that this node coordinates. Their members' heartbeats arrive here.
 
-A beat is served as a linearizable read is: when the node has just been confirmed to lead the partition of
-the group's stream. So no two nodes coordinate a group at the same time. With another term everything begins
-anew: somebody else may have coordinated meanwhile.
+A heartbeat is served like a linearizable read, just after this node is confirmed as the leader of the
+partition with the group's stream. So no two nodes coordinate a group at once. A new term resets the group's
+state, because another node may have coordinated it in between.
 
-Whether a group is paused is in its stream, in the type of the newest event.
+The type of the newest event in a group's stream says whether the group is paused.
 
-A node coordinates `GROUPS_MAX` groups. Where there are more, the user with most of them gives one up for
-who has fewer: nobody keeps others out, whatever names it invents. A group that is given up, or silent, and
-comes back, is coordinated as after a failover: members keep what they hold.
+A node coordinates at most `GROUPS_MAX` groups. At that limit, the user with the most groups loses one to a
+user with fewer, so no user can lock others out by inventing names. A group that was evicted or silent
+returns as after a failover: its members keep what they hold.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from allsource.storage.model.groups import PAUSED, stream_of_group
 
 
 class Pages(Protocol):
-    """The part of `requests.pages.Pages` that it reads with."""
+    """The part of `requests.read.pages.Pages` that reads a group's stream."""
 
     def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage: ...
 
 
 class _Kept(NamedTuple):
-    """A group, the term of its partition in which this node coordinates it, and the user who came first."""
+    """A group, the term in which this node coordinates it, and the user that it counts against."""
 
     term: int
     group: GroupCoordinator
@@ -44,7 +44,8 @@ class _Kept(NamedTuple):
 
 
 class GroupHost:
-    """See the module's page. `partitions`: those of the cluster. `term_of`: the term of a partition."""
+    """Routes heartbeats to their group's coordinator. `partitions` is the cluster's partition count, and
+    `term_of` returns a partition's current term."""
 
     def __init__(
         self, pages: Pages, partitions: int, term_of: Callable[[int], int], now_us: Callable[[], int]
@@ -55,13 +56,12 @@ class GroupHost:
         self._now_us = now_us
         self._kept: dict[str, _Kept] = {}
         self._groups_of: Counter[str] = Counter()
-        """How many each user has."""
+        """The number of groups of each user."""
         self._look_at = 0
-        """When to look for silent groups again."""
+        """When to check for silent groups next."""
 
     def beat(self, beat: MemberBeat, partition: int, bound: int, user: str = "") -> MemberShare:
-        """A member's beat, by what is committed up to log index `bound`; raises `Overloaded`. `user`: whose
-        member it is."""
+        """Handle a heartbeat from a member of `user`, as of log index `bound`. Raises `Overloaded`."""
         version, newest_type = self._newest(beat.group, partition, bound)
         term, now = self._term_of(partition), self._now_us()
         if now >= self._look_at:
@@ -78,21 +78,21 @@ class GroupHost:
         else:
             group = kept.group
         if not group.has_room_for(beat.member):
-            raise Overloaded(f"group {beat.group!r} has {MEMBERS_MAX} members, and takes no more")
+            raise Overloaded(f"group {beat.group!r} has {MEMBERS_MAX} members, which is the limit")
         share = group.beat(
             beat.member, beat.holds, now, behind=beat.behind, leaves=beat.leaves, rests=rests
         )
         return MemberShare(beat.group, rests, version, share.partitions, share.holders)
 
     def figures(self) -> dict[str, GroupMetrics]:
-        """The groups that have members, as far as this node coordinates them."""
+        """The metrics of the groups coordinated here that have members."""
         now = self._now_us()
         self._forget_silent(now)
         found = {name: kept.group.figures(now) for name, kept in self._kept.items()}
         return {name: figures for name, figures in found.items() if figures.members}
 
     def _newest(self, name: str, partition: int, bound: int) -> tuple[int, str]:
-        """The newest event of the group's stream: version and type. 0 if nobody has been in the group."""
+        """The version and type of the newest event in the group's stream. 0 if it never had a member."""
         read = ReadStream(stream_of_group(name), limit=1, forward=False)
         try:
             page = self._pages.read_stream(read, partition, bound)
@@ -101,7 +101,7 @@ class GroupHost:
         return page.current_version, page.events()[0].type
 
     def _begin(self, name: str, term: int, group: GroupCoordinator, user: str) -> GroupCoordinator:
-        """Coordinate a group from now on, in place of the one of this name in another term."""
+        """Start coordinating a group, replacing any state from an earlier term."""
         before = self._kept.get(name)
         if before is None:
             self._make_room(user)
@@ -110,17 +110,17 @@ class GroupHost:
         return group
 
     def _make_room(self, user: str) -> None:
-        """Raise `Overloaded` if there is no room for another group of this user."""
+        """Evict another user's group if necessary. Raises `Overloaded` if this user cannot have another."""
         if len(self._kept) < GROUPS_MAX:
             return
         [(greediest, most)] = self._groups_of.most_common(1)
         if self._groups_of[user] + 1 >= most:
-            raise Overloaded(f"this node coordinates {GROUPS_MAX} consumer groups, and takes no more")
+            raise Overloaded(f"this node coordinates {GROUPS_MAX} consumer groups, which is the limit")
         self._forget(next(name for name in reversed(self._kept) if self._kept[name].user == greediest))
 
     def _forget_silent(self, now: int) -> None:
-        """Forget the groups of which nobody is heard. One that all members have left is small, and gives
-        the next one everything at once: it is kept until others may need its place."""
+        """Forget the groups whose members have all timed out. A group whose members have all left is small,
+        and lets the next member start at once, so it is kept until the table is half full."""
         is_crowded = len(self._kept) > GROUPS_MAX // 2
         for name, (_, group, _) in list(self._kept.items()):
             if group.is_silent(now) and (group.has_members or is_crowded):

@@ -1,8 +1,8 @@
-"""How far consumer groups are behind that have no members now.
+"""Measures the lag of consumer groups that have no members.
 
-Members say so with their beats. Without any, nobody does, and just then events pile up. So the node that
-would coordinate the group looks by itself when somebody asks for the figures. It waits for nothing: each
-answer goes into a table, and who asks next is told what is there by then.
+Members report their lag in heartbeats. A group without members reports nothing, exactly when events pile
+up. So when metrics are requested, the node that would coordinate the group reads its marks. It does not
+wait: the results go into a table, and the next request sees what has arrived.
 """
 
 from __future__ import annotations
@@ -27,14 +27,15 @@ from allsource.storage.model.groups import group_exists, group_of_stream, mark_o
 from allsource.storage.model.partition import GROUPS, partition_of
 
 LOOK_S = 30.0
-"""How often it looks, however often it is asked."""
+"""The shortest interval between two refreshes."""
 TIMEOUT_MS = 5_000
 MARKS_MAX = 2048
-"""Marks that are read for one look. A group has one in each partition; groups beyond that are not shown."""
+"""The most marks read in one refresh. A group has one per partition, and further groups are not
+reported."""
 
 
 class Submit(Protocol):
-    """`Service.submit`."""
+    """The signature of `Service.submit`."""
 
     def __call__(
         self, request: ReadRequest, *, timeout_ms: int, forwarded: bool, reply: Callable[[object], None]
@@ -42,22 +43,22 @@ class Submit(Protocol):
 
 
 class IdleGroups:
-    """See the module's page. `clock`: seconds that never go back."""
+    """A periodically refreshed table of idle groups' positions. `clock` is monotonic, in seconds."""
 
     def __init__(self, partitions: int, clock: Callable[[], float]) -> None:
         self._partitions = partitions
         self._clock = clock
         self._look_at = clock()
         self._wants_ends = False
-        """Whether the ends of the partitions are still to be asked for, in the look that is under way."""
+        """Whether the current refresh has yet to read the ends of the partitions."""
         self._ends: dict[int, int] = {}
         """The newest position of each partition."""
         self._handled: dict[str, dict[int, int]] = {}
-        """By group and partition, up to which position everything is handled."""
+        """By group and partition: the position up to which everything is handled."""
 
     def behind(self, submit: Submit, led: Collection[int], busy: Collection[str]) -> dict[str, int]:
-        """Positions in front of the groups whose own streams are in the partitions that are `led` here,
-        without those that have members (`busy`), as far as that is known by now."""
+        """The last known lag, in positions, of each group whose stream is in a partition `led` here. Groups
+        with members (`busy`) are left out. Starts a refresh if one is due."""
         self._handled = {
             name: handled
             for name, handled in self._handled.items()

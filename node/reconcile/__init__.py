@@ -1,13 +1,11 @@
-"""keeping: what this node does because the cluster map says so.
+"""Brings this node in line with the cluster map, and proposes changes to the map.
 
-What lives here
-    keeper     takes up each new version of the map: peers, partitions to begin with and to give up
-    steward    changes the map: what operators ask for, and the steps that follow by themselves
-    eraser     erases damaged and released copies, once an intact copy is known to exist
-    joining    how a node that the map does not know asks to be taken in
+    reconciler       applies each new version of the map: peers, and replicas to create or drop
+    controller       changes the map, at an operator's request and in automatic follow-up steps
+    local_replicas   the durable record of which replica of each partition this node holds
+    eraser           erases corrupt and released replicas, once an intact one is known to exist
+    joining          requests membership for a node that is not in the map
 
-Trade-offs
-    *The map is an event stream*, changed by appends that expect the version that they were made from. So
-    it needs no protocol of its own, and its history can be read; the price is one partition more at every
-    node.
+The map is an event stream, and each change is an append with an expected version. So the map needs no
+protocol of its own, and its history can be read. The cost is one extra partition on every node.
 """

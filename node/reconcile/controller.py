@@ -1,12 +1,12 @@
-"""Changes the cluster map: for operators and newcomers, and the steps that follow by themselves.
+"""Changes the cluster map: for operators, for joining nodes, and in automatic follow-up steps.
 
-A change is a pure function of the map (`cluster.membership.changes`). It is made from the newest version
-and appended with the version that it was made from as the expected one, so that of two changes at once one
-is made anew. Any node can do that, for the append goes where the control partition is led.
+A change is a pure function of the map (`cluster.membership.changes`). It is computed from the newest
+version and appended with optimistic concurrency, so of two concurrent changes one is recomputed. Any node
+can make a change, because the append is routed to the control partition's leader.
 
-That partition's leader also takes the steps that nobody asks for: it writes the first version down, makes
-newcomers members when they have everything, and takes out who has left. Each step is such a change, from
-what can be seen in the map and in the groups alone: whoever leads next goes on where the last one was.
+That leader also takes the automatic steps: it stores the first version, promotes joining nodes that have
+caught up, and removes nodes that have finished leaving. Each step depends only on the map and the Raft
+groups, so a new leader continues where the last one stopped.
 """
 
 from __future__ import annotations
@@ -50,18 +50,18 @@ from allsource.storage.model.errors import (
 from allsource.storage.model.events import NewEvent
 
 ATTEMPTS_MAX = 20
-"""How often a change is made anew because another one came first."""
+"""How often a change is recomputed after losing a race with another change."""
 STEP_EVERY_S = 1.0
-"""How often the leader looks whether a step is due."""
+"""How often the leader checks whether an automatic step is due."""
 
 _ANY_MARK = "any"
 
 Change = Callable[[ClusterMap], ClusterMap]
-"""Makes the next map, or gives back the same object if there is nothing to change."""
+"""Returns the next map, or its argument if there is nothing to change."""
 
 
 class Groups(Peers, Protocol):
-    """What the steps need of the core."""
+    """What the automatic steps need from the consensus core."""
 
     def is_leader(self, partition: int) -> bool: ...
 
@@ -80,7 +80,7 @@ def _next_version(now: ClusterMap) -> ClusterMap:
 
 
 class Controller:
-    """See the module's page."""
+    """Commits changes to the cluster map, and runs the automatic steps and the `eraser`."""
 
     def __init__(
         self,
@@ -96,9 +96,9 @@ class Controller:
         read_bytes_per_s: int,
         locate: Callable[[Member], Endpoint] = Endpoint.of,
     ) -> None:
-        """`living`: the members that are up. `highest_copy`: the highest replica number in this node's logs
-        of events at its start. `read_bytes_per_s` limits the reads of the `eraser`. `locate` tells where a
-        member listens."""
+        """`living` returns the members that are up. `highest_copy` is the highest replica number in this
+        node's data partitions at startup. `read_bytes_per_s` limits the reads of the `eraser`. `locate`
+        returns where a member listens."""
         self._locate = locate
         self._highest_copy = highest_copy
         self._ask = ask
@@ -106,7 +106,7 @@ class Controller:
         self._began_with = reconciler.map
         self._groups = groups
         self.living = living
-        """The members that are up, this node included."""
+        """Returns the members that are up, including this node."""
         self._loop = loop
         self._log = log
         self._step: asyncio.Task[None] | None = None
@@ -115,25 +115,26 @@ class Controller:
 
     @property
     def map(self) -> ClusterMap:
-        """The map that this node goes by."""
+        """The cluster map in use on this node."""
         return self._reconciler.map
 
     # -- changes
 
     async def change(self, make: Change, expected: int | None = None) -> ClusterMap:
-        """Make the next map from the newest; that map, once it is committed.
+        """Compute the next map from the newest one, commit it, and return it.
 
-        `make` may be called several times. It gives back what it got if there is nothing to change.
-        `expected`: the version that the change was planned for; if it is not the newest any more, raises
-        `MapChanged`. Raises `InvalidRequest` if its addresses would cut off a majority, whatever `make`
-        raises, and as an append.
+        `make` may be called several times, and returns its argument if there is nothing to change.
+        `expected` is the version that the change was planned for.
+
+        Raises `MapChanged` if that version is no longer the newest, and `InvalidRequest` if the new
+        addresses would cut off a majority. Errors of `make` and of the append propagate.
         """
         for _ in range(ATTEMPTS_MAX):
             newest = await self._newest()
             if expected is not None and not self._is_as_planned(newest, expected):
                 raise MapChanged(
-                    f"the cluster map has version {newest.version} by now, not {expected}; nothing was "
-                    "changed: look at the cluster again, then repeat the command",
+                    f"the cluster map is now at version {newest.version}, not {expected}; nothing was "
+                    "changed. Check the cluster's status, then repeat the command",
                     map_version=newest.version,
                 )
             base = recovery.above_logs(newest, self._highest_copy)
@@ -145,10 +146,11 @@ class Controller:
                 await self._append(changed, newest.version)
                 self._reconciler.heard(changed)
                 return changed
-        raise MapChanged("the cluster map changes all the time; nothing was changed, try again")
+        raise MapChanged("the cluster map keeps changing; nothing was changed, try again")
 
     def _is_as_planned(self, newest: ClusterMap, expected: int) -> bool:
-        """Whether a change was planned for this map. To write the founding one down changes nothing."""
+        """Whether a change was planned for this map. Storing the founding map does not count as a
+        change."""
         founding = replace(newest, version=0, copy_offset=self._began_with.copy_offset)
         return newest.version == expected or (expected == 0 and founding == self._began_with)
 
@@ -159,24 +161,25 @@ class Controller:
         check_reachable(before, after, listening, self._groups.voting_nodes())
 
     async def do_without(self, node: str) -> None:
-        """Raise `InvalidRequest` if a partition has no majority without this member, which is down. Its
-        data is to be given up, and the map does not know: it names copies that have hardly begun."""
+        """Raise `InvalidRequest` if a partition has no quorum without this member, which is down and whose
+        data is about to be discarded. The map cannot tell, because it also lists replicas that are still
+        empty."""
         member = self.map.member(node)
         if member is None or changes.is_awaited(member) or node in self.living():
-            return  # nothing counts on it, or the change itself says what is wrong
+            return  # nothing depends on it, or the change itself reports the error
         partitions = range(self.map.partitions)
-        try:  # each answer takes a majority of those who vote
+        try:  # each linearizable read needs a quorum
             await asyncio.gather(*[asked(self._ask, ReadMark(p, _ANY_MARK), MarkState) for p in partitions])
         except AllsourceError as error:
             raise InvalidRequest(
-                f"{node} is needed still: {error.message}. Start it, with its data, until the copies that"
-                " are being made are whole (allsource cluster status)"
+                f"{node} is still needed: {error.message}. Start it with its data, and keep it running"
+                " until the new replicas have caught up (allsource cluster status)"
             ) from error
 
     async def _newest(self) -> ClusterMap:
         try:
             page = await asked(self._ask, NEWEST, StreamPage)
-        except NotFound:  # it is the founding one still, which every founder has
+        except NotFound:  # the map is still the founding one, which every founder has
             return self._reconciler.map
         newest = map_in(page)
         self._reconciler.heard(newest)
@@ -188,23 +191,23 @@ class Controller:
         part = AppendPart(CONTROL_STREAM, expected, pack_events([event], compress=False))
         await asked(self._ask, AppendRequest((part,)), AppendResult)
 
-    # -- steps that nobody asks for
+    # -- automatic steps
 
     def look(self) -> None:
-        """Take the next step, if one is due. To be called often."""
+        """Start the next automatic step, if one is due. Must be called regularly."""
         now = self._loop.time()
         if now - self._looked_at < STEP_EVERY_S or (self._step is not None and not self._step.done()):
             return
         self._looked_at = now
         present = self._reconciler.map
         self.eraser.look()
-        # What is due is so for this version alone: a newer one may come before the task begins.
+        # The step is due for this version only, and a newer one may arrive before the task starts.
         if (due := self._due(present)) is not None:
             step = self._take(due, present.version)
             self._step = self._loop.create_task(step, name="a step of the cluster map")
 
     def _due(self, present: ClusterMap) -> Change | None:
-        """The change of this map that is due at this node, None if there is none."""
+        """The automatic change that this node should make to the map now, or None."""
         groups = self._groups
         if present.version and recovery.above_logs(present, self._highest_copy) is not present:
             return _next_version  # `change` adds the offset
@@ -212,28 +215,28 @@ class Controller:
             return None
         if present.version == 0:
             return _first if all(member.replica_id for member in present.members) else None
-        has_guests = any(member.state is not MemberState.MEMBER for member in present.members)
-        return self._settle if has_guests and groups.is_settled() else None
+        has_transitions = any(member.state is not MemberState.MEMBER for member in present.members)
+        return self._settle if has_transitions and groups.is_settled() else None
 
     def _settle(self, newest: ClusterMap) -> ClusterMap:
-        """Look again at the last moment, when this node goes by that map: who is taken out too early takes
-        its copies along."""
+        """Settle the map after one last check. A member that is removed too early takes its replicas with
+        it."""
         return changes.settle(newest) if self._groups.is_settled() else newest
 
     async def _take(self, due: Change, expected: int) -> None:
         try:
             changed = await self.change(due, expected)
         except InvalidRequest as error:
-            self._log.warning("the cluster map cannot be changed as it should", reason=error.message)
+            self._log.warning("an automatic change of the cluster map was rejected", reason=error.message)
         except AllsourceError:
-            pass  # it is due still, here or at the next leader
+            pass  # the step stays due, here or at the next leader
         else:
             if changed.version > expected:
                 self._log.info("changed the cluster map", version=changed.version)
-                self._looked_at = 0.0  # the next one may be due already
+                self._looked_at = 0.0  # the next step may already be due
 
     def stop(self) -> None:
-        """Take no further step."""
+        """Stop the automatic steps and the eraser."""
         self.eraser.stop()
         if self._step is not None:
             self._step.cancel()

@@ -1,7 +1,8 @@
-"""Erases damaged and released copies, when `cluster.membership.erasure` allows it.
+"""Erases corrupt and released replicas, when `cluster.membership.erasure` allows it.
 
-This is the only caller of `Reconciler.erase`. It collects the evidence, and performs the read and the change of
-the map that the rule asks for. It stores nothing: after a restart, the evidence is collected again.
+This is the only caller of `Reconciler.erase`. It collects the evidence, and performs the read and the
+change of the map that the rule asks for. It stores nothing: after a restart, the evidence is collected
+again.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ OVERLOADED_PAUSE_S = 0.5
 
 
 class Peers(Protocol):
-    """What the core knows about the other copies."""
+    """What the core knows about the other replicas."""
 
     damaged: dict[str, tuple[int, ...]]
 
@@ -41,7 +42,7 @@ class Peers(Protocol):
 
 
 class Eraser:
-    """Disposes of the copies at one node that serve nothing."""
+    """Disposes of one node's unused replicas."""
 
     def __init__(
         self,
@@ -74,10 +75,10 @@ class Eraser:
         )
         unread = [partition for partition in verdicts if verdicts[partition] is Verdict.READ]
         if unread and (self.reading is None or self.reading.done()):
-            self.reading = asyncio.create_task(self._verify_all(unread), name="verify other copies")
+            self.reading = asyncio.create_task(self._verify_all(unread), name="verify other replicas")
 
     def stop(self) -> None:
-        """Read no further."""
+        """Cancel the reads."""
         if self.reading is not None:
             self.reading.cancel()
 
@@ -105,7 +106,7 @@ class Eraser:
                 await self._verify_and_erase(partition)
             except AllsourceError as error:
                 self._log.warning(
-                    "keeps an unused copy until the other copies can be read",
+                    "keeping an unused replica until the other replicas can be read",
                     partition=partition,
                     reason=error.message,
                 )
@@ -117,7 +118,7 @@ class Eraser:
         await self._read_all(partition)
 
         def verdict() -> Verdict:
-            """The read counts only for the copy that was unused when it began."""
+            """The read counts only for the replica that was unused when the read began."""
             return self._verdict(partition, was_read=self._reconciler.copy_of(partition) == copy)
 
         def renew(now: ClusterMap) -> ClusterMap:

@@ -1,12 +1,12 @@
-"""How a node that belongs to no cluster yet asks to be taken in.
+"""Requests membership for a node that does not belong to a cluster yet.
 
-It has an empty data directory, and the nodes of its file have refused it: they belong to a cluster, and it
-is none of theirs. So it asks one after the other, over HTTP, to make it a member (`POST /v1/cluster/join`,
-sealed with the nodes' key), until one has: the answer is the cluster map that names it. To ask again is
-harmless, for a member that is known is given the same map.
+Such a node has an empty data directory, and the nodes in its config file have rejected it because their
+cluster does not list it. It sends `POST /v1/cluster/join`, signed with the cluster secret, to each of them
+in turn until one accepts. The response is the cluster map that includes the node. The request is
+idempotent: a known member gets the same map.
 
-What a node must not do is found a cluster of its own meanwhile: it takes no part before it has met all
-founders or was taken in (`bootstrap`).
+Meanwhile the node must not found a cluster of its own. It serves only after it has met all founders or has
+been added (`bootstrap`).
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ from allsource.storage.model.errors import Corrupt
 JOIN_PATH = "/v1/cluster/join"
 TIMEOUT_S = 10.0
 PAUSE_S = 1.0
-"""Between two rounds of asking everybody."""
+"""The pause between two rounds of requests to all addresses."""
 ANSWER_BYTES_MAX = 8 << 20
 
 
 class Joining:
-    """See the module's page. Nothing happens before `ask`."""
+    """The background task that asks to join. Nothing is sent before `ask` is called."""
 
     def __init__(
         self,
@@ -45,10 +45,11 @@ class Joining:
         taken_in: Callable[[ClusterMap], None],
         certificates: NodeCertificates | None = None,
     ) -> None:
-        """`doors`: the HTTP addresses to ask, `host:port`. `about`: what the request says of this node."""
+        """`doors`: the HTTP addresses to ask, as `host:port`. `about`: the request's body. `taken_in`
+        receives the cluster map once this node has been added."""
         self._refusals: dict[str, str] = {}
-        """By door, why the cluster does not take this node in, as it said there last."""
-        self._doors = list(doors)
+        """By address: the last reason why the request failed."""
+        self._addresses = list(doors)
         self._secret = secret
         self._body = msgspec.json.encode(dict(about))
         self._log = log
@@ -58,58 +59,63 @@ class Joining:
         self._task: asyncio.Task[None] | None = None
 
     def add_addresses(self, doors: Sequence[str]) -> None:
-        """Ask at these HTTP addresses too."""
-        self._doors += [door for door in doors if door not in self._doors]
+        """Also send the request to these HTTP addresses."""
+        self._addresses += [address for address in doors if address not in self._addresses]
 
     def ask(self) -> None:
-        """Ask until somebody takes this node in. Asks only once, however often it is called."""
+        """Keep asking until the cluster adds this node. Further calls have no effect."""
         if self._task is None:
-            self._log.info("the cluster exists already: asks to join it", ask=list(self._doors))
+            self._log.info("the cluster already exists; asking to join it", ask=list(self._addresses))
             self._task = asyncio.get_running_loop().create_task(self._ask_all(), name="join the cluster")
 
     async def _ask_all(self) -> None:
         timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
         async with aiohttp.ClientSession(timeout=timeout) as session:
             while True:
-                for door in self._doors:
-                    found = await self._ask_one(session, door)
+                for address in self._addresses:
+                    found = await self._ask_one(session, address)
                     if found is not None:
                         self._taken_in(found)
                         return
                 await asyncio.sleep(PAUSE_S)
 
-    async def _ask_one(self, session: aiohttp.ClientSession, door: str) -> ClusterMap | None:
+    async def _ask_one(self, session: aiohttp.ClientSession, address: str) -> ClusterMap | None:
         headers = signed_headers(self._secret, "POST", JOIN_PATH, self._body)
         try:
             async with session.post(
-                f"{self._scheme}://{door}{JOIN_PATH}", data=self._body, headers=headers, ssl=self._trust()
-            ) as answer:
-                body = await _whole(answer.content)
-                if answer.status == 200:
+                f"{self._scheme}://{address}{JOIN_PATH}",
+                data=self._body,
+                headers=headers,
+                ssl=self._trust(),
+            ) as response:
+                body = await _read_body(response.content)
+                if response.status == 200:
                     return ClusterMap.decode(body)
-                self._refused(door, _message_in(body) or f"HTTP status {answer.status}")
+                self._refused(address, _message_in(body) or f"HTTP status {response.status}")
         except (aiohttp.ClientError, TimeoutError, Corrupt) as error:
-            self._refused(door, str(error) or type(error).__name__)
+            self._refused(address, str(error) or type(error).__name__)
         return None
 
     def _trust(self) -> ssl.SSLContext | bool:
-        """Whose answers count; True is aiohttp's word for the usual."""
+        """The TLS context for the request. True selects aiohttp's default."""
         return True if self._certificates is None else self._certificates.now.asking
 
-    def _refused(self, door: str, reason: str) -> None:
-        if reason != self._refusals.get(door):
-            self._refusals[door] = reason
-            self._log.warning("is not taken into the cluster yet", asked=door, reason=reason)
+    def _refused(self, address: str, reason: str) -> None:
+        if reason != self._refusals.get(address):
+            self._refusals[address] = reason
+            self._log.warning(
+                "the request to join the cluster failed; retrying", asked=address, reason=reason
+            )
 
     async def stop(self) -> None:
-        """Ask no more."""
+        """Cancel the task."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait((self._task,))
 
 
-async def _whole(content: aiohttp.StreamReader) -> bytes:
-    """Everything, up to `ANSWER_BYTES_MAX`: to ask for so much gives what has arrived."""
+async def _read_body(content: aiohttp.StreamReader) -> bytes:
+    """Read the whole body, up to `ANSWER_BYTES_MAX`. A single `read` returns only what has arrived."""
     body = b""
     while more := await content.read(ANSWER_BYTES_MAX - len(body)):
         body += more
@@ -117,7 +123,7 @@ async def _whole(content: aiohttp.StreamReader) -> bytes:
 
 
 def _message_in(body: bytes) -> str:
-    """The message of an error's body, empty if there is none."""
+    """The message in an error response, or an empty string."""
     try:
         found = msgspec.json.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError):

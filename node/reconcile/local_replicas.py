@@ -1,7 +1,8 @@
-"""Which copy of each partition this data directory holds, remembered over crashes.
+"""The durable record of which replica of each partition this data directory holds.
 
-A copy that begins anew is another replica (`cluster.membership.replica_names`): it has forgotten what the one
-before it promised. So the new number and the empty log come together, in one step (`Storage.drop`).
+A replica that restarts with an empty log has lost its Raft votes and entries, so it is a different replica
+with a new number (`cluster.membership.replica_names`). The new number and the empty log are therefore
+written atomically (`Storage.drop`).
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ _NONE = b"-"
 
 
 class Store(Protocol):
-    """The part of `Storage` that this needs."""
+    """The part of `Storage` that this module needs."""
 
     def get_meta(self, key: str) -> bytes | None: ...
 
@@ -23,39 +24,39 @@ class Store(Protocol):
 
 
 def founding_copies(partitions: Iterable[int], number: int = 0) -> dict[str, bytes]:
-    """What a founder writes down of the partitions that it keeps, for `put_meta`. Their `number` is 0
-    unless they were restored."""
+    """The metadata, for `put_meta`, that records a founder's replicas. Their `number` is 0 unless they were
+    restored."""
     return {f"{_COPY}{partition}": b"%d" % number for partition in partitions}
 
 
 class LocalReplicas:
-    """See the module's page. `kept`: by partition, the number of the copy that is here."""
+    """Creates and drops this node's replicas. `kept` maps each hosted partition to its replica number."""
 
     def __init__(self, store: Store, partitions: int) -> None:
-        """`partitions`: how many there are, that of the map included."""
+        """`partitions` is the number of partitions, including the cluster map's."""
         self._store = store
-        said = {
+        numbers = {
             partition: store.get_meta(f"{_COPY}{partition}") or _NONE for partition in range(partitions)
         }
-        self.kept = {partition: int(copy) for partition, copy in said.items() if copy != _NONE}
+        self.kept = {partition: int(copy) for partition, copy in numbers.items() if copy != _NONE}
 
     def begin(self, copies: Mapping[int, int]) -> None:
-        """Hold these new, empty copies, `partition -> number`, in the place of whatever is here. Raises
-        `DiskFull` where there is no room for that, and wants to be called again."""
+        """Replace the local data with empty replicas, given as `partition -> number`. Raises `DiskFull`,
+        after which the call can be repeated."""
         self._replace({partition: b"%d" % copy for partition, copy in copies.items()})
         self.kept.update(copies)
 
     def give_up(self, partitions: Iterable[int]) -> None:
-        """Hold nothing of these partitions any more. Raises as `begin`."""
+        """Drop the replicas of these partitions. Raises as `begin` does."""
         given_up = [partition for partition in partitions if partition in self.kept]
         self._replace(dict.fromkeys(given_up, _NONE))
         for partition in given_up:
             del self.kept[partition]
 
-    def _replace(self, said: Mapping[int, bytes]) -> None:
-        """All at once: when members have joined, a dozen copies may be over in the same moment, and the
-        node waits for the disk."""
-        if said:
-            meta = {f"{_COPY}{partition}": copy for partition, copy in said.items()}
-            meta.update({f"{_DAMAGED}{partition}": b"" for partition in said})
-            self._store.drop(*(partition for partition in said if partition in self.kept), meta=meta)
+    def _replace(self, numbers: Mapping[int, bytes]) -> None:
+        """Apply all changes with one sync. A dozen replicas can end together after members have joined, and
+        the node blocks while it waits for the disk."""
+        if numbers:
+            meta = {f"{_COPY}{partition}": copy for partition, copy in numbers.items()}
+            meta.update({f"{_DAMAGED}{partition}": b"" for partition in numbers})
+            self._store.drop(*(partition for partition in numbers if partition in self.kept), meta=meta)

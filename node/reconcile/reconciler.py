@@ -1,12 +1,12 @@
-"""Takes up each new version of the cluster map: peers, and which partitions this node keeps.
+"""Applies each new version of the cluster map: the peers, and the partitions that this node hosts.
 
-The map comes like any event: the control partition commits it, here as everywhere, and the newest one
-counts. What follows is done in an order that a crash may interrupt anywhere: first the map is written
-down, then the core and the links go by it, then new copies begin. A start finds the map, the copies, and
-the rest to do.
+The map is replicated like any event, in the control partition, and the newest committed version counts. It
+is applied in an order that tolerates a crash at any point: store the map, update the core and the links,
+then create new replicas. After a restart, the stored map and replicas show what is left to do.
 
-No map erases a copy. One that the map gives to others votes until its own log says that it is out
-(`Ready.released`). A released or damaged copy stays on the disk until `eraser` knows of an intact one."""
+A map never erases a replica. A replica that the map reassigns keeps voting until its own log removes it
+(`Ready.released`). A released or corrupt replica stays on the disk until `eraser` knows of an intact one.
+"""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ from allsource.storage.model.errors import Corrupt, DiskFull, NotFound
 from allsource.storage.model.log import PartitionState
 
 NEWEST = ReadStream(CONTROL_STREAM, limit=1, forward=False)
-"""Asks for the newest version of the map."""
+"""The read that returns the newest version of the map."""
 LOOKS_BEHIND = 20
-"""So often in a row a peer must be ahead until it is asked: with the default heartbeat, for 2 s."""
+"""The map is fetched from a peer that is ahead in this many consecutive checks: 2 s by default."""
 
 
 def map_in(page: StreamPage) -> ClusterMap:
-    """The map that `NEWEST` found."""
+    """Decode the map from the result of `NEWEST`."""
     return ClusterMap.decode(page.events()[0].data)
 
 
 class Host(Protocol):
-    """The part of `Driver` that changes what the core keeps."""
+    """The part of `Driver` that changes which replicas the core hosts."""
 
     def adopt(self, newest: ClusterMap, renewed: Collection[str]) -> None: ...
 
@@ -44,19 +44,19 @@ class Host(Protocol):
 
 
 class Pages(Protocol):
-    """The part of `Pages` that finds the map."""
+    """The part of `Pages` that reads the map."""
 
     def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage: ...
 
 
 class Store(Protocol):
-    """The part of `Storage` that new copies begin with."""
+    """The part of `Storage` that loads a new replica's state."""
 
     def load(self, partition: int) -> PartitionState: ...
 
 
 class Damage(Protocol):
-    """The part of `DamagedPartitions` that says which copies here are damaged, and hears of new ones."""
+    """The part of `DamagedPartitions` that lists corrupt replicas, and forgets replaced ones."""
 
     found: dict[int, str]
 
@@ -64,7 +64,7 @@ class Damage(Protocol):
 
 
 class Reconciler:
-    """See the module's page."""
+    """Keeps this node's peers and replicas in line with the newest committed cluster map."""
 
     def __init__(
         self,
@@ -82,10 +82,12 @@ class Reconciler:
         remember: Callable[[ClusterMap], None],
         left: Callable[[str], None],
     ) -> None:
-        """`present`: the map that this node goes by. `damage`: of the copies here. `ahead` names a peer who
-        goes by a newer map than this version, if one is known, and `ask` puts a question to it. `remember`
-        writes a newer map down, and has the links go by it. `left` is told, with the reason, when this
-        node is no member any more."""
+        """`present` is the map in use, and `damage` lists the corrupt local replicas.
+
+        `ahead` returns a peer with a map newer than the given version, if there is one, and `ask` sends
+        that peer a read. `remember` stores a newer map and applies it to the links. `left` is called with
+        the reason when this node is no longer a member.
+        """
         self.map = present
         self._node_id = node_id
         self._copies = copies
@@ -99,54 +101,54 @@ class Reconciler:
         self._remember = remember
         self._left = left
         self._late_commit = 0
-        """Up to where the control partition was committed when a newer map could not be written down."""
+        """The control partition's commit index when storing a newer map failed, or 0."""
         self._is_behind = True
-        """Whether there may be copies to begin with."""
+        """Whether there may be replicas left to create."""
         self._released: dict[int, tuple[str, ...]] = {}
         self._looks_behind = 0
-        """How often in a row a peer went by a newer map."""
+        """The number of consecutive checks in which a peer had a newer map."""
 
     def copy_of(self, partition: int) -> int | None:
-        """Which copy of the partition this node keeps, in order or not; None if it keeps none."""
+        """The number of this node's replica of the partition, intact or not, or None if it has none."""
         return self._copies.kept.get(partition)
 
     def look(self) -> None:
-        """Go on with what a crash, or a full disk, has left undone. To be called now and then."""
+        """Finish what a crash or a full disk has interrupted. Must be called regularly."""
         if self._late_commit:
             self.committed(self._late_commit)
         if self._is_behind:
-            self._begin_copies()
+            self._create_replicas()
         self._catch_up()
 
     def _catch_up(self) -> None:
-        """Where the newer map does not come by itself, ask who goes by it. A node that was away for long
-        may know none of those who lead the control partition by now, and refuse them."""
+        """Fetch a newer map from a peer if replication does not deliver it. After a long absence, a node
+        may not know the control partition's current leader, and rejects its connections."""
         peer = self._ahead(self.map.version)
         self._looks_behind = self._looks_behind + 1 if peer is not None else 0
         if peer is not None and self._looks_behind % LOOKS_BEHIND == 0:
-            self._ask(peer, NEWEST._replace(local=True), self._told)
+            self._ask(peer, NEWEST._replace(local=True), self._on_map_read)
 
-    def _told(self, answer: object) -> None:
+    def _on_map_read(self, answer: object) -> None:
         if isinstance(answer, StreamPage):
             self.heard(map_in(answer))
 
     def committed(self, commit: int) -> None:
-        """The control partition has committed something: perhaps a newer map."""
+        """Handle a commit in the control partition, which may contain a newer map."""
         self._late_commit = 0
         try:
             newest = map_in(self._pages.read_stream(NEWEST, self.map.control, commit))
-        except NotFound:  # nobody has changed the founding map yet
+        except NotFound:  # the founding map has not been changed yet
             return
-        except Corrupt as error:  # the others have it whole, and say so (`_catch_up`)
+        except Corrupt as error:  # `_catch_up` fetches the map from a peer
             self._host.quarantine(self.map.control, error)
             return
         if not self.heard(newest):
             self._late_commit = commit
 
     def heard(self, newest: ClusterMap) -> bool:
-        """Go by this map, which is committed, unless a newer one is known; False if there is no room to
-        write it down. A node whose copy of the control partition is damaged hears of it from the others
-        alone."""
+        """Apply a committed map, unless a newer one is known. Returns False if the disk is too full to
+        store it. This is the only source of maps for a node whose replica of the control partition is
+        corrupt."""
         if newest.version > self.map.version:
             try:
                 self._remember(newest)
@@ -157,26 +159,31 @@ class Reconciler:
 
     def _adopt(self, newest: ClusterMap) -> None:
         before, self.map = self.map, newest
-        self._log.info("goes by a new cluster map", version=newest.version, members=len(newest.members))
+        self._log.info("applying a new cluster map", version=newest.version, members=len(newest.members))
         if newest.member(self._node_id) is None:
-            self._left(f"version {newest.version} of the cluster map has no node {self._node_id} any more")
+            self._left(
+                f"version {newest.version} of the cluster map no longer contains node {self._node_id}"
+            )
             return
         self._host.adopt(newest, _renewed(before, newest))
-        self._begin_copies()
+        self._create_replicas()
 
-    def _begin_copies(self) -> None:
-        """Begin the partitions that the map gives to this node and of which it has no copy."""
+    def _create_replicas(self) -> None:
+        """Create the replicas that the map assigns to this node and that it lacks."""
         missing = [p for p in range(self.map.control + 1) if p not in self._copies.kept]
         self._is_behind = not self._replace(missing)
 
     def released(self, partitions: Iterable[int]) -> None:
-        """These copies are out of their groups, whose voters are now the replicas in the map."""
+        """Note that these replicas have left their Raft groups, whose voters are now those in the map."""
         self._released.update({partition: self.map.nodes_of(partition) for partition in partitions})
 
     def unused(self) -> dict[int, tuple[str, ...]]:
-        """The copies that serve nothing, by partition. The value of a released copy is the nodes that voted
-        when it was released; that of a damaged copy is empty. A copy with events that a forced recovery
-        gave up is not among them: only an operator discards it."""
+        """The replicas that serve nothing, by partition.
+
+        A released replica maps to the nodes that voted when it was released, and a corrupt one to an empty
+        tuple. A replica with events that a forced recovery gave up is not included: only an operator
+        discards it.
+        """
         damaged = {
             partition: ()
             for partition, reason in self._damage.found.items()
@@ -186,21 +193,22 @@ class Reconciler:
         return {**self._released, **damaged}
 
     def erase(self, partitions: Collection[int]) -> None:
-        """Erase these unused copies, and begin new ones where the map asks for them. For `eraser` alone,
-        which repeats the call if the disk has no room."""
-        assert self.unused().keys() >= set(partitions), "a copy that serves is never erased"
+        """Erase these unused replicas, and create new ones where the map asks for them. Only `eraser` calls
+        this, and it repeats the call if the disk is full."""
+        assert self.unused().keys() >= set(partitions), "a replica in use is never erased"
         if partitions:
             self._replace(partitions)
 
     def _replace(self, partitions: Collection[int]) -> bool:
-        """Hold what the map asks for, an empty copy or none, of these partitions. False: no room."""
+        """Replace each partition with an empty replica or none, as the map says. False if the disk is
+        full."""
         new = {p: number for p in partitions if (number := self._number_to_begin(p)) is not None}
         gone = [p for p in partitions if p not in new and p in self._copies.kept]
         try:
             self._copies.give_up(gone)
             self._forget(gone)
             if gone:
-                self._log.info("gave up partitions that others keep now", partitions=sorted(gone))
+                self._log.info("dropped replicas that have moved to other nodes", partitions=sorted(gone))
             self._copies.begin(new)
         except DiskFull:
             return False
@@ -208,7 +216,7 @@ class Reconciler:
         for partition, copy in new.items():
             self._host.host(self._store.load(partition), copy)
         if new:
-            self._log.info("begins to keep partitions", partitions=sorted(new))
+            self._log.info("created new replicas", partitions=sorted(new))
         return True
 
     def _forget(self, erased: Iterable[int]) -> None:
@@ -218,16 +226,16 @@ class Reconciler:
                 self._damage.mended(partition)
 
     def _number_to_begin(self, partition: int) -> int | None:
-        """The number that a new copy of the partition has here; None if this node is to keep none."""
+        """The number for a new local replica of the partition, or None if this node should have none."""
         named, kept = self.map.copy_at(partition, self._node_id), self._copies.kept.get(partition)
         if named is None and partition == self.map.control:
-            # Who does not vote about the map follows it. No version gives it a number, so it takes one.
+            # A non-voter still replicates the map. The map assigns it no number, so it chooses one.
             named = max(self.map.copy_number, (kept or 0) + 1)
         return None if named is None else self.map.copy_to_begin(named, kept)
 
 
 def _renewed(before: ClusterMap, newest: ClusterMap) -> list[str]:
-    """The members that come with another data directory than the one that went by their name."""
+    """The members whose data directory has changed between the two maps."""
     return [
         member.id
         for member in newest.members

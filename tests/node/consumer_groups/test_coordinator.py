@@ -217,7 +217,7 @@ def test_who_invents_groups_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) ->
     assert node.beat("orders", "bob") == 8
     assert node.groups == {"billing", "x0", "x1", "orders"}
     for name, user in (("x2", "eve"), ("more", "ada")):
-        with pytest.raises(Overloaded, match="takes no more"):
+        with pytest.raises(Overloaded, match="which is the limit"):
             node.beat(name, user)
     assert node.groups == {"billing", "x0", "x1", "orders"}
 

@@ -228,7 +228,7 @@ async def test_a_member_is_given_up_only_while_each_partition_has_a_majority_wit
     case.up.discard("n3")
     await case.controller.do_without("n3")
     case.ownerless = {5}
-    with pytest.raises(InvalidRequest, match="n3 is needed still: partition 5 has no owner"):
+    with pytest.raises(InvalidRequest, match="n3 is still needed: partition 5 has no owner"):
         await case.controller.do_without("n3")
     case.map = changes.replace(case.map, "n3", case.up)
     await case.controller.do_without("n3")
