@@ -37,8 +37,8 @@ from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.node.assembly import open_node_storage
 from allsource.node.bootstrap.join_state import Bootstrap
-from allsource.node.bootstrap.local_replicas import LocalReplicas
 from allsource.node.bootstrap.migrated import founding_map_for
+from allsource.node.reconcile.local_replicas import LocalReplicas
 from allsource.node.replica.quarantine import remembered
 from allsource.storage.files.format import now_rfc3339, read_format
 from allsource.storage.interface import Storage

@@ -1,6 +1,6 @@
-"""The walls of the house: who may import whom, what a pure room may know, and what is shipped.
+"""Architecture rules: which package may import which, what pure packages may use, and what is shipped.
 
-Each test collects all breaches before it fails, so that one run tells all of them.
+Each test collects all violations before it fails, so that one run reports them all.
 """
 
 from __future__ import annotations
@@ -22,6 +22,9 @@ from allsource.node.compiled import loading
 from scripts.import_graph import (
     ROOT,
     TOP_FOLDERS,
+    cycles,
+    cycles_in,
+    folders,
     imported_as,
     imports_of,
     loaded_by,
@@ -63,14 +66,14 @@ MAY_IMPORT = {
     "allsource.testing": ("allsource",),
     "allsource.typed": ("allsource.typed", "allsource.client", "allsource.storage"),
 }
-"""Imports point down: node -> cluster -> storage -> config.schema. The command line is where both ends
-meet. What the client may load, with all that stands behind its imports, is a wall of its own: see below."""
+"""Imports point down: cli -> node -> cluster -> storage -> config.schema. The command line may import both
+the server and the client. Separate tests below limit what the client loads transitively."""
 
 NODES_ONLY = ("allsource.cluster.protocol.message_codec", "allsource.cluster.protocol.node_session")
-"""What only nodes speak; consensus stands behind it."""
+"""The parts of the protocol that only nodes use. They import consensus."""
 
 NEEDED_BY_A_CLIENT = frozenset({"msgpack", "msgspec", "zstandard"})
-"""Of the distributions that this one depends on."""
+"""The only third-party dependencies that importing the client may load."""
 
 PURE = (
     "allsource.cluster.budgets",
@@ -105,7 +108,7 @@ PURE = (
     "allsource.typed.registry",
     "allsource.typed.upcasting",
 )
-"""What can be tested, and simulated, without a socket, a clock or a die."""
+"""Code that can be tested and simulated without a socket, a clock or randomness."""
 
 IMPURE = frozenset(
     {
@@ -116,67 +119,79 @@ IMPURE = frozenset(
 )
 
 SEEDED = {"allsource.cluster.consensus": frozenset(("random",))}
-"""Randomised timeouts come from a `random.Random(seed)` of its own; RULES.md rule 13."""
+"""Consensus draws its timeouts from its own `random.Random(seed)` (RULES.md rule 13)."""
 MAKES_IDS = {"allsource.storage.model.events": frozenset(("time",))}
-"""A new event's id is drawn from the system's clock and dice. Nothing is decided by it, and the simulation
-draws its own."""
+"""A new event id uses the system clock and random bits. No decision depends on it, and the simulation
+generates its own ids."""
 
 
-def within(name: str, rooms: tuple[str, ...] | str) -> bool:
-    """Whether a module is one of `rooms` or inside one."""
-    rooms = (rooms,) if isinstance(rooms, str) else rooms
-    return any(name == room or name.startswith(room + ".") for room in rooms)
+def within(name: str, packages: tuple[str, ...] | str) -> bool:
+    """Whether a module is one of `packages`, or is inside one."""
+    packages = (packages,) if isinstance(packages, str) else packages
+    return any(name == package or name.startswith(package + ".") for package in packages)
 
 
 def is_ours(target: str) -> bool:
     return within(target, "allsource")
 
 
-def test_the_rooms_are_found() -> None:
+def test_the_modules_are_found() -> None:
     assert len(modules()) > 30
     assert {"allsource.config.schema", "allsource.cluster.consensus.messages"} <= names()
 
 
 def test_imports_point_down() -> None:
-    breaches = []
+    violations = []
     for module in modules():
-        room = max((room for room in MAY_IMPORT if within(module.name, room)), key=len)
+        package = max((package for package in MAY_IMPORT if within(module.name, package)), key=len)
         for target, where, _ in imports_of(module):
-            if is_ours(target) and not within(target, MAY_IMPORT[room]):
-                breaches.append(f"{where}: {room} may not import {target}")
-    assert not breaches, "\n".join(["", *breaches])
+            if is_ours(target) and not within(target, MAY_IMPORT[package]):
+                violations.append(f"{where}: {package} may not import {target}")
+    assert not violations, "\n".join(["", *violations])
 
 
-def behind_the_clients_wall(loaded: Iterable[str]) -> list[str]:
-    """What of these modules a client may not load. The pages of the folders above it are only text."""
-    pages = ("allsource", "allsource.cluster", "allsource.config", "allsource.storage")
+def test_no_package_has_an_import_cycle() -> None:
+    """Imports under `TYPE_CHECKING` and inside functions count too."""
+    assert {folder: found for folder in folders() if (found := cycles(folder))} == {}
+
+
+def test_cycles_are_detected() -> None:
+    chain = {("a", "b"), ("b", "c"), ("c", "d")}
+    assert cycles_in(chain) == []
+    assert cycles_in({*chain, ("c", "a")}) == [{"a", "b", "c"}]
+
+
+def forbidden_to_the_client(loaded: Iterable[str]) -> list[str]:
+    """Those of the modules that a client may not load. The parent packages are allowed."""
+    parents = ("allsource", "allsource.cluster", "allsource.config", "allsource.storage")
     return sorted(
         name
         for name in loaded
-        if name not in pages
+        if name not in parents
         and (not within(name, MAY_IMPORT["allsource.client"]) or within(name, NODES_ONLY))
     )
 
 
-def test_nothing_of_a_node_is_behind_the_imports_of_the_client() -> None:
-    """It is installed in other people's services: it takes only what it speaks."""
+def test_the_client_imports_no_node_code() -> None:
+    """The client is installed in other people's services, so it loads only the protocol that it uses."""
     client = [module for module in modules() if within(module.name, "allsource.client")]
-    imported = {one.target for module in client for one in imports_of(module)}  # late ones too
+    imported = {one.target for module in client for one in imports_of(module)}  # lazy ones too
     loaded = set().union(*map(loaded_by, imported))
-    assert behind_the_clients_wall(loaded) == []
-    # The judge would notice: a node's transport, and the peers' part of the protocol, load consensus.
-    assert "allsource.cluster.consensus.messages" in behind_the_clients_wall(loaded_by(NODES_ONLY[1]))
+    assert forbidden_to_the_client(loaded) == []
+    # The check can fail: the peer protocol loads consensus.
+    assert "allsource.cluster.consensus.messages" in forbidden_to_the_client(loaded_by(NODES_ONLY[1]))
 
 
 def test_importing_the_client_loads_little() -> None:
-    """As a user sees it, in a process of its own: nothing of a node, and none of what only nodes need."""
+    """In a fresh process, importing the client loads no node code and no dependency that only nodes
+    need."""
     line = (
         "import sys; before = set(sys.modules); import allsource.client; print(*set(sys.modules) - before)"
     )
     run = subprocess.run([sys.executable, "-c", line], capture_output=True, text=True, check=True)
     loaded = run.stdout.split()
     assert "allsource.client.client" in loaded
-    assert behind_the_clients_wall(name for name in loaded if is_ours(name)) == []
+    assert forbidden_to_the_client(name for name in loaded if is_ours(name)) == []
     foreign = {name.partition(".")[0] for name in loaded} & depended_on()
     assert foreign == NEEDED_BY_A_CLIENT
 
@@ -193,44 +208,43 @@ def depended_on() -> set[str]:
     return found - {"allsource"}
 
 
-def test_pure_rooms_do_no_io_and_read_no_clock() -> None:
-    """And import nothing of ours that does: purity that leaks through a helper is none."""
-    breaches = []
+def test_pure_packages_do_no_io_and_read_no_clock() -> None:
+    """The rule is transitive: a pure module may import only pure modules of the product."""
+    violations = []
     for module in modules():
         if not within(module.name, PURE):
             continue
-        allowed = next((SEEDED[room] for room in SEEDED if within(module.name, room)), frozenset())
+        allowed = next((SEEDED[package] for package in SEEDED if within(module.name, package)), frozenset())
         for target, where, _ in imports_of(module):
             top = target.partition(".")[0]
             if top in IMPURE - allowed - MAKES_IDS.get(module.name, frozenset()):
-                breaches.append(f"{where}: {module.name} is pure and may not import {target}")
-            # A package's page may name what lives in it; the modules are what is imported.
+                violations.append(f"{where}: {module.name} is pure and may not import {target}")
             elif is_ours(target) and not within(target, (*PURE, "allsource.config.values")):
-                breaches.append(f"{where}: {module.name} is pure, and {target} is not known to be")
-    assert not breaches, "\n".join(["", *breaches])
+                violations.append(f"{where}: {module.name} is pure, and {target} is not known to be")
+    assert not violations, "\n".join(["", *violations])
 
 
-def test_every_pure_room_exists() -> None:
+def test_every_pure_package_exists() -> None:
     assert [name for name in PURE if name not in names()] == []
 
 
 def test_seeded_randomness_is_never_the_shared_one() -> None:
-    """`random.Random(seed)` and nothing else of the module: a replay must draw the same numbers."""
-    breaches = []
+    """Only `random.Random(seed)` is allowed, because a replay must draw the same numbers."""
+    violations = []
     for module in modules():
         if within(module.name, tuple(SEEDED)):
             for node in ast.walk(ast.parse(module.path.read_text())):
                 match node:
                     case ast.ImportFrom(module="random", names=imported):
-                        breaches += [where_of(module.path, node) for a in imported if a.name != "Random"]
+                        violations += [where_of(module.path, node) for a in imported if a.name != "Random"]
                     case ast.Attribute(value=ast.Name(id="random"), attr=attr) if attr != "Random":
-                        breaches.append(where_of(module.path, node))
-    assert not breaches, "\n".join(["", *breaches])
+                        violations.append(where_of(module.path, node))
+    assert not violations, "\n".join(["", *violations])
 
 
-def test_nobody_imports_a_room_by_its_bare_name() -> None:
+def test_no_top_level_folder_is_imported_by_its_bare_name() -> None:
     """Bare `config` or `node` would be another distribution's package on a user's machine."""
-    breaches = []
+    violations = []
     for folder in (*TOP_FOLDERS, "tests", "integration", "scripts"):
         for path in sorted((ROOT / folder).rglob("*.py")):
             for node in ast.walk(ast.parse(path.read_text())):
@@ -239,51 +253,53 @@ def test_nobody_imports_a_room_by_its_bare_name() -> None:
                     targets = [alias.name for alias in node.names]
                 elif isinstance(node, ast.ImportFrom) and node.level == 0:
                     targets = [node.module or ""]
-                breaches += [
+                violations += [
                     f"{path.relative_to(ROOT)}: {target}"
                     for target in targets
                     if target.partition(".")[0] in TOP_FOLDERS
                 ]
-    assert not breaches, "\n".join(["", *breaches])
+    assert not violations, "\n".join(["", *violations])
 
 
 def test_every_module_says_why_it_exists() -> None:
-    silent = [m.name for m in modules() if not ast.get_docstring(ast.parse(m.path.read_text()))]
-    assert not silent, "\n".join(["", *silent])
+    undocumented = [m.name for m in modules() if not ast.get_docstring(ast.parse(m.path.read_text()))]
+    assert not undocumented, "\n".join(["", *undocumented])
 
 
 def test_the_package_list_equals_the_tree() -> None:
     listed = PYPROJECT["tool"]["setuptools"]["packages"]
     assert listed == sorted(module.name for module in modules() if module.is_package)
     assert PYPROJECT["tool"]["setuptools"]["package-dir"] == {
-        imported_as(room): room for room in TOP_FOLDERS
+        imported_as(package): package for package in TOP_FOLDERS
     }
 
 
-def test_no_folder_of_modules_lacks_its_page() -> None:
-    folders = {module.path.parent for module in modules()}
-    assert [str(f.relative_to(ROOT)) for f in sorted(folders) if not (f / "__init__.py").exists()] == []
+def test_every_folder_of_modules_has_an_init_file() -> None:
+    parents = {module.path.parent for module in modules()}
+    assert [str(f.relative_to(ROOT)) for f in sorted(parents) if not (f / "__init__.py").exists()] == []
 
 
-@pytest.mark.parametrize("room", TOP_FOLDERS)
-def test_types_are_shipped_and_checked(room: str) -> None:
-    assert (ROOT / room / "py.typed").exists()
+@pytest.mark.parametrize("package", TOP_FOLDERS)
+def test_types_are_shipped_and_checked(package: str) -> None:
+    assert (ROOT / package / "py.typed").exists()
     for module in modules():
-        if module.path.is_relative_to(ROOT / room):
+        if module.path.is_relative_to(ROOT / package):
             checked = ROOT.joinpath(
-                ".typing", *imported_as(room).split("."), module.path.relative_to(ROOT / room)
+                ".typing", *imported_as(package).split("."), module.path.relative_to(ROOT / package)
             )
             assert checked.resolve() == module.path
 
 
 def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
-    """Built as a user's pip would, from a copy, without the network."""
+    """Builds the wheel with pip, from a copy of the source and without the network."""
     source = tmp_path / "source"
     source.mkdir()
     for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
-    for room in TOP_FOLDERS:
-        shutil.copytree(ROOT / room, source / room, ignore=shutil.ignore_patterns("__pycache__", "data"))
+    for package in TOP_FOLDERS:
+        shutil.copytree(
+            ROOT / package, source / package, ignore=shutil.ignore_patterns("__pycache__", "data")
+        )
     command = [sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation"]
     built = subprocess.run(
         [*command, "--wheel-dir", str(tmp_path), str(source)], capture_output=True, text=True, check=False
@@ -301,13 +317,13 @@ def test_the_wheel_holds_allsource_and_nothing_else(tmp_path: Path) -> None:
     assert "allsource/config/three-nodes.yaml" in inside
     assert "allsource/storage/postgres/migrations/0001_events.sql" in inside
     assert "allsource/storage/rocksdb/OPTIONS-000001" in inside
-    assert {imported_as(room).replace(".", "/") + "/py.typed" for room in TOP_FOLDERS} <= set(inside)
+    assert {imported_as(package).replace(".", "/") + "/py.typed" for package in TOP_FOLDERS} <= set(inside)
 
     assert wheel.name.endswith("-py3-none-any.whl") != any(name.endswith(".so") for name in inside)
     zipfile.ZipFile(wheel).extractall(tmp_path / "installed")
     builds = loading.place(), loading.place(tmp_path / "installed" / "allsource")
     here, there = [sorted(path.name for path in build.glob("*")) for build in builds]
-    assert there == here, "what was compiled goes along, and is found where it is installed"
+    assert there == here, "the installed wheel contains the compiled modules"
 
     line = "import inspect; from allsource.storage.events import Event; print(inspect.getfile(Event))"
     installed = ["env", f"PYTHONPATH={tmp_path / 'installed'}", sys.executable, "-c", line]

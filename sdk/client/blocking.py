@@ -20,8 +20,7 @@ from allsource.client.arguments import Consistency
 from allsource.client.blocking_groups import BlockingConsumer, BlockingGroup, in_a_thread
 from allsource.client.blocking_subscription import BlockingSubscription
 from allsource.client.client import DEFAULT_BACKOFF, PAGE_EVENTS, Client
-from allsource.client.consuming.options import Backoff, Poison
-from allsource.client.consuming.tables import Table
+from allsource.client.consuming.options import Backoff, Poison, Table
 from allsource.client.loop_thread import LoopThread
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, PartitionPage

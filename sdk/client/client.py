@@ -25,9 +25,8 @@ from allsource.client.arguments import Consistency
 from allsource.client.calls import Call
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup
-from allsource.client.consuming.options import Backoff, Options, Poison
+from allsource.client.consuming.options import Backoff, Options, Poison, Table
 from allsource.client.consuming.store import Access
-from allsource.client.consuming.tables import Table
 from allsource.client.dispatch import Dispatcher
 from allsource.client.feed import ClientFeed
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents

@@ -21,7 +21,7 @@ from allsource.cluster.membership.recovery import MISSED_VERSIONS_MAX
 from allsource.config.load import load_settings
 from allsource.node import daemon
 from allsource.node.assembly import open_node_storage
-from allsource.node.bootstrap.local_replicas import LocalReplicas, founding_copies
+from allsource.node.reconcile.local_replicas import LocalReplicas, founding_copies
 from allsource.storage.interface import Storage
 from allsource.storage.model.entry import CONFIG
 from allsource.storage.model.errors import Corrupt

@@ -14,7 +14,7 @@ from allsource.cluster.consensus.validation import MISSED_TERMS_MAX
 from allsource.cluster.membership.changes import founding_map
 from allsource.config.load import load_settings
 from allsource.node.bootstrap.join_state import Bootstrap
-from allsource.node.bootstrap.local_replicas import LocalReplicas
+from allsource.node.reconcile.local_replicas import LocalReplicas
 from allsource.storage.files.cut import Cut, write_cut
 from allsource.storage.files.directory import RESTORING, claim_directory, claim_existing
 from allsource.storage.files.format import read_format

@@ -12,7 +12,7 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple, Protocol
 
-from allsource.client.consuming.tables import Table
+from allsource.client.consuming.options import Table
 from allsource.cluster.protocol.requests import AppendResult, MarkState
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.groups import (

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Literal, NamedTuple, Protocol, TypeAlias
 
-from allsource.client.consuming.tables import Table
 from allsource.storage.model.arguments import seconds, shown, whole_number
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
@@ -55,6 +54,20 @@ class BatchHandler(Protocol):
     """A handler of lists of events, for a consumer with `batch`."""
 
     def __call__(self, events: list[Event], context: Context, /) -> Awaitable[None]: ...
+
+
+class Table(Protocol):
+    """The interface that a consumer needs from a table."""
+
+    async def claim(self, group: str, partition: int, generation: int) -> int | None:
+        """Fence all lower generations. Returns the stored position, or None if the group has not started.
+        Raises `PartitionLost` if a higher generation has claimed the partition."""
+        ...
+
+    async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
+        """Store the position after which the group starts, after `claim` has returned None. Raises
+        `PartitionLost` if a higher generation has claimed the partition."""
+        ...
 
 
 class Options(NamedTuple):

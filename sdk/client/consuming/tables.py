@@ -28,14 +28,13 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 from allsource.client.consuming.errors import HandlerFailed, PartitionLost
+from allsource.client.consuming.options import Backoff, Context, Table
 from allsource.client.consuming.retry import GivenUp, pause
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest
 from allsource.storage.model.history import Lineage, common_end, lineage_of
 
 if TYPE_CHECKING:
     import sqlite3
-
-    from allsource.client.consuming.options import Backoff, Context
 
 TABLE = "allsource_marks"
 
@@ -51,20 +50,6 @@ CREATE TABLE IF NOT EXISTS {TABLE} (
 )"""
 _UNKNOWN = -1
 """The position of a claimed partition whose start is not known yet."""
-
-
-class Table(Protocol):
-    """The interface that a consumer needs from a table."""
-
-    async def claim(self, group: str, partition: int, generation: int) -> int | None:
-        """Fence all lower generations. Returns the stored position, or None if the group has not started.
-        Raises `PartitionLost` if a higher generation has claimed the partition."""
-        ...
-
-    async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
-        """Store the position after which the group starts, after `claim` has returned None. Raises
-        `PartitionLost` if a higher generation has claimed the partition."""
-        ...
 
 
 @runtime_checkable
