@@ -202,7 +202,7 @@ async def test_half_of_the_places_are_for_others(
     node: Nodes, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listener = node.running["n1"].parts.http._http_listener
-    assert door is not None
+    assert listener is not None
     monkeypatch.setattr(listener, "streaming_max", 1)
     async with http.get("/v1/subscribe"):
         async with http.get("/v1/subscribe") as refused:
@@ -229,7 +229,7 @@ async def test_who_never_reads_is_cut_off(
     node: Nodes, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch, upgrade: str
 ) -> None:
     listener = node.running["n1"].parts.http._http_listener
-    assert door is not None
+    assert listener is not None
     monkeypatch.setattr(listener, "timeouts", listener.timeouts._replace(closing_s=0.1))
     monkeypatch.setattr(transports, "UNREAD_S", 0.1)
     with socket.socket() as client:
@@ -319,7 +319,7 @@ async def test_what_a_websocket_does_not_want_yet_leaves_room_for_others(
     """It counts as held, and after a while it is forgotten and read again when it is wanted."""
     monkeypatch.setattr(module, "UNWANTED_S", 0.5)
     listener = node.running["n1"].parts.http._http_listener
-    assert door is not None
+    assert listener is not None
     monkeypatch.setattr(listener.budget, "most", 2_000_000)
     for number in range(8):
         await append(http, "s", f"{number}" * 100_000)
@@ -430,7 +430,7 @@ async def test_a_websocket_whose_client_has_vanished_is_closed(
     """One that has used up its grant is sent nothing, and would keep its place for ever."""
     monkeypatch.setattr(transports, "HEARTBEAT_S", 0.05)
     listener = node.running["n1"].parts.http._http_listener
-    assert door is not None
+    assert listener is not None
     async with http.ws_connect("/v1/subscribe?grant=1", autoping=False):
         await until(lambda: listener.streaming == 1)
         await until(lambda: listener.streaming == 0, "the connection to be given up")
