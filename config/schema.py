@@ -334,7 +334,7 @@ class Settings:
 
     @property
     def deprecated_client_keys(self) -> tuple[str, ...]:
-        """The nodes' keys, which clients may use too until the file names a `client_secret`. Two example
+        """The cluster secrets, which clients may use until the file sets a `client_secret`. Two example
         secrets do not count: both are public, and the examples of release 8472666 had only `secret`."""
         if self.secret.startswith(EXAMPLE_SECRET) and self.client_secret.startswith(EXAMPLE_SECRET):
             return (self.secret,)

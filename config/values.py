@@ -206,7 +206,7 @@ class Host:
 class HostNames:
     """A list of host names. `*.name` matches every subdomain of a name, and `*` matches any name."""
 
-    allowed = "host names with commas between them, perhaps `*.NAME` or `*`"
+    allowed = "comma-separated host names, which may include `*.NAME` or `*`"
 
     def parse(self, text: str) -> tuple[str, ...]:
         names = tuple(name.strip() for name in text.split(",")) if text.strip() else ()
