@@ -1,15 +1,15 @@
-"""`EventStreamRepository`: appending to streams and reading them back, whatever stands behind.
+"""`EventStreamRepository`: the API for appending to streams and reading them, on any backend.
 
-It keeps the cluster's promises with one replica: an append returns when it is durable, all or nothing,
-checked against the expected version, and can be retried with the same event ids for ever. A read shows
-nothing that a power cut could still take back.
+A repository gives the cluster's guarantees with a single replica. An append is atomic, is checked against
+the expected version, and returns when it is durable. A retry with the same event ids is always idempotent.
+A read never returns events that a power loss could undo.
 
-A stream exists from its first event on: there is no empty stream in a storage, so no half-made one
-either. What is not there is `NotFound`, in every method and every backend.
+A stream exists once it has an event; storage never holds an empty stream. Every method of every backend
+raises `NotFound` for a missing stream.
 
-One event loop uses a repository; other threads hand their calls to it with
-`asyncio.run_coroutine_threadsafe`. `repository` opens one by its address; `log_repository` stands on a
-node's storage in memory or RocksDB, `postgres.repository` on a database.
+A repository belongs to one event loop. Other threads must call it through
+`asyncio.run_coroutine_threadsafe`. `storage.repository` opens one by URL. `log_repository` implements it
+for memory and RocksDB, and `postgres.repository` for PostgreSQL.
 """
 
 from __future__ import annotations
@@ -63,16 +63,16 @@ from allsource.storage.subscriptions.repository_feed import News, RepositoryFeed
 from allsource.storage.subscriptions.subscription import Start, Subscription
 
 _PAGE_OF_EACH = 100
-"""Events that `read_all` asks each partition for at a time."""
+"""The page size that `read_all` uses for each partition."""
 
 
 class EventStreamRepository(ABC):
-    """See the module's page. Use it in `async with`."""
+    """An event store with atomic, durable, idempotent appends. Use it in `async with`."""
 
     _compresses: ClassVar[bool] = True
-    """Whether events are compressed: not where that saves no disk."""
+    """Whether events are compressed. False where compression saves no disk space."""
     _look_every_s: ClassVar[float] = 1.0
-    """How often subscriptions look for events that nobody told of: those of other processes, if any."""
+    """How often subscriptions poll for events that other processes have appended."""
 
     def __init__(
         self,
@@ -80,39 +80,39 @@ class EventStreamRepository(ABC):
         limits: Limits | None = None,
         clock_us: Callable[[], int] = lambda: time_ns() // 1000,
     ) -> None:
-        """`clock_us`: microseconds since 1970, for the events' times."""
+        """`clock_us` supplies event timestamps, in microseconds since 1970."""
         self._limits = limits or Limits()
         self._news = News()
         self._clock_us = clock_us
 
     @abstractmethod
     async def __aenter__(self) -> Self:
-        """Open it; raises `StorageFault` and its kinds."""
+        """Open the repository. Raises `StorageFault` or a subclass."""
 
     @abstractmethod
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Close it, when what is under way has ended."""
+        """Wait for operations in flight, then close the repository."""
 
     @property
     @abstractmethod
     def partition_count(self) -> int:
-        """How many partitions the streams are dealt to."""
+        """The number of partitions over which streams are distributed."""
 
     # -- aggregates
 
     async def get_or_create_stream(self, entity_id: str) -> EventStream:
-        """The stream, or one without events. Nothing is stored before its first event is saved."""
+        """Load the stream, or return an empty one. Nothing is stored until its first event is saved."""
         try:
             return await self.load_stream(entity_id)
         except NotFound:
             return EventStream(entity_id, partition_count=self.partition_count)
 
     async def load_stream(self, entity_id: str, *, as_of: datetime | None = None) -> EventStream:
-        """The whole stream, or what it was at a time; raises `NotFound`.
+        """Load the whole stream, or its state at the time `as_of`. Raises `NotFound`.
 
-        A stream of the past can be looked at but not saved: by then it is stale.
+        A past state is for reading: saving it fails if the stream has later events.
         """
         events = await self.read_stream(entity_id, limit=None, as_of=as_of)
         if not events:
@@ -127,10 +127,10 @@ class EventStreamRepository(ABC):
         )
 
     async def save_stream(self, stream: EventStream) -> AppendResult | None:
-        """Store the stream's pending events; None if it has none.
+        """Store the stream's pending events. Returns None if there are none.
 
-        Raises `WrongExpectedVersion` if the stream has moved on since this copy was loaded: load it
-        and decide again. After `OutcomeUnknown` the same copy can be saved again safely, also with further
+        Raises `WrongExpectedVersion` if the stream has changed since this object was loaded: load it and
+        decide again. After `OutcomeUnknown` it is safe to save the same object again, even with more
         events.
         """
         pending = stream.pending
@@ -141,21 +141,21 @@ class EventStreamRepository(ABC):
         except EventIdConflict:
             if not await self._has_first_of(stream):
                 raise
-            return await self.save_stream(stream)  # the others
+            return await self.save_stream(stream)  # save the remaining events
         first = appended.streams[0].first_version
         try:
             stored = await self.read_stream(stream.entity_id, from_version=first, limit=len(pending))
-        except Unavailable as error:  # which would mean that nothing has happened
+        except Unavailable as error:  # `Unavailable` would tell the caller that nothing was written
             raise OutcomeUnknown(
-                f"the events of {stream.entity_id!r} are stored, and could not be read back: save the same "
-                "copy again"
+                f"the events of {stream.entity_id!r} are stored but could not be read back; save the"
+                " same stream object again"
             ) from error
         stream.committed(stored)
         return appended
 
     async def _has_first_of(self, stream: EventStream) -> bool:
-        """Whether the first pending events are stored, by a save of whose outcome nobody heard. If so, they
-        are pending no more."""
+        """Whether an earlier save with an unknown outcome stored the first pending events. If so, mark them
+        as committed."""
         pending = stream.pending
         try:
             found = await self.read_stream(
@@ -179,19 +179,20 @@ class EventStreamRepository(ABC):
     async def append(
         self, *appends: StreamAppend, expected_tag: int | None = None, marks: Iterable[Mark] = ()
     ) -> AppendResult:
-        """Append to one or several streams of one partition, all or nothing, durable when it returns.
+        """Append atomically to one or more streams of one partition. Returns when the append is durable.
 
-        `expected_tag`: the number of the newest event of the streams' `{tag}`, 0 for none. `marks` are
-        moved with it. The same events (by their ids) appended again give the first answer again. Raises
+        `expected_tag` is the number of the newest event under the streams' `{tag}`, or 0 for none. `marks`
+        move atomically with the append. Appending the same event ids again returns the original result.
+
         `WrongExpectedVersion`, `WrongExpectedTag`, `MarkRefused`, `EventIdConflict`, `InvalidRequest`,
-        `TooLarge`, `Overloaded`, `DiskFull` (nothing happened) or `OutcomeUnknown` (reopen and retry, with
-        the same ids).
+        `TooLarge`, `Overloaded` and `DiskFull` mean that nothing was written. After `OutcomeUnknown`,
+        reopen the repository and retry with the same ids.
         """
         request = append_request("appends", appends, expected_tag, marks, compress=self._compresses)
         return await self._append_checked(request, [as_events(events) for _, events, _ in appends])
 
     async def move_marks(self, partition: int, marks: Iterable[Mark]) -> AppendResult:
-        """Move marks of a partition, all or none, durable when it returns; raises `MarkRefused`."""
+        """Move marks of a partition atomically and durably. Raises `MarkRefused`."""
         partition = checked_partition(partition, self.partition_count)
         return await self._append_checked(append_request("appends", (), None, marks, partition), ())
 
@@ -226,7 +227,7 @@ class EventStreamRepository(ABC):
     async def _append(
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
-        """Carry out what `model.append.decide` says of this request, which was `checked`."""
+        """Apply the outcome of `model.append.decide` for a validated request."""
 
     # -- reading
 
@@ -239,10 +240,10 @@ class EventStreamRepository(ABC):
         backward: bool = False,
         as_of: datetime | None = None,
     ) -> list[Event]:
-        """Up to `limit` events (None: all) from a version on, ascending or, `backward`, descending.
+        """Read up to `limit` events (None: all) from `from_version` on, in descending order if `backward`.
 
-        Without `from_version` (1 or more) it begins at the stream's natural end. With `as_of`, events
-        that came later are left out. Raises `NotFound` if there is no such stream.
+        Versions start at 1. By default the read starts at the first event, or at the newest if `backward`.
+        `as_of` excludes later events. Raises `NotFound` if the stream does not exist.
         """
         if is_deprecated_zero(from_version, "from_zero"):  # 0 lies before the first event
             events = await self.read_stream(
@@ -267,11 +268,11 @@ class EventStreamRepository(ABC):
         since: datetime | None = None,
         until: datetime | None = None,
     ) -> list[Event]:
-        """Up to `limit` events (None: all) of a partition by position, ascending or descending.
+        """Read up to `limit` events (None: all) of a partition by position, descending if `backward`.
 
-        Without `from_position` it begins at the partition's natural end. Only events of these `types`,
-        not before `since` and not after `until`, where given. Read on from the last event's position plus
-        1, or backward minus 1; position 1 is the first.
+        Positions start at 1. By default the read starts at the first event, or at the newest if `backward`.
+        `types`, `since` and `until` (both inclusive) filter the events. The next page starts at the last
+        event's position plus 1, or minus 1 if `backward`.
         """
         is_zero = is_deprecated_zero(from_position, "from_zero")  # 0 lies before the first event
         start = 1 if is_zero else from_position
@@ -292,10 +293,10 @@ class EventStreamRepository(ABC):
         backward: bool = False,
         types: Collection[str] | None = None,
     ) -> list[Event]:
-        """Up to `limit` events (None: all) of all streams with this `{tag}`, by `Event.tag_number`.
+        """Read up to `limit` events (None: all) of all streams with this `{tag}`, by `Event.tag_number`.
 
-        Without `from_number` (1 or more) it begins at the tag's natural end. Only events of these `types`,
-        where given. A tag that nothing was appended under has no events.
+        Tag numbers start at 1. By default the read starts at the first event, or at the newest if
+        `backward`. `types` filters the events. An unused tag gives an empty list.
         """
         return await self._read_tag(
             TagRead.of(tag, self.partition_count, from_number, limit, backward, types)
@@ -325,14 +326,14 @@ class EventStreamRepository(ABC):
         after: str = "",
         start: Start = "beginning",
     ) -> Subscription:
-        """Every event from some point on, as it is appended, for as long as you listen::
+        """Subscribe to stored events, and then to new ones as they are appended::
 
             async with events.subscribe(prefix="order-", types=["Paid"], after=cursor) as subscription:
                 async for event in subscription: ...
 
-        It follows one `stream`, one `tag`, one `partition`, the streams with a `prefix`, or everything;
-        only events of these `types`, none of `not_types`. It begins behind the cursor `after`
-        (`Subscription.cursor`, `Batch.cursor`), or at the `start`: `"beginning"`, `"end"` or a `datetime`.
+        A subscription covers one `stream`, one `tag`, one `partition`, the streams with a `prefix`, or
+        everything. `types` and `not_types` filter the events. It starts after the cursor `after`
+        (`Subscription.cursor`, `Batch.cursor`), or else at `start`: `"beginning"`, `"end"` or a `datetime`.
         """
         selection = selection_of(stream, tag, partition, prefix, types, not_types, types_max=None)
         feed = RepositoryFeed(self, self._news, self._look_every_s, self._lineage)
@@ -349,10 +350,10 @@ class EventStreamRepository(ABC):
         since: datetime | None = None,
         until: datetime | None = None,
     ) -> AsyncGenerator[Event, None]:
-        """The events of all partitions by time, and within a partition by position: `async for`.
+        """Iterate over the events of all partitions by time, and within a partition by position.
 
-        They are fetched while you iterate, up to where each partition ends now. A little of what is
-        appended meanwhile may come along.
+        Events are fetched lazily, up to the current end of each partition. A few events that are appended
+        during the iteration may be included.
         """
         wanted = checked_types(types)
         partitions = [
@@ -392,25 +393,26 @@ class EventStreamRepository(ABC):
                 yield event
             position = page[-1].position + 1
 
-    # -- copies
+    # -- checkpoints
 
     @abstractmethod
     async def checkpoint(self, path: Path | str) -> None:
-        """Make `path`, which must not exist, a consistent copy of everything appended before this call.
+        """Create `path`, which must not exist, as a consistent copy of everything appended before this
+        call.
 
-        Appends and reads go on meanwhile. The copy is complete and durable when this returns, and is a
-        directory that a repository opens. On the same file system it takes next to no room at first. Raises
-        `CheckpointExists`, `CheckpointFailed`, `DiskFull`, `Overloaded` (one is being made already) or
-        `InvalidRequest`; nothing is left of it then. A task that is cancelled does not stop it: the copy is
-        made all the same, and leaving the `async with` waits for it.
+        Appends and reads continue meanwhile. When this returns, the copy is a complete, durable directory
+        that a repository can open. On the same file system it initially takes almost no space. If the task
+        is cancelled, the copy still completes, and leaving the `async with` waits for it.
 
-        RocksDB's does. Others raise `CheckpointsUnsupported`, which says what to do instead.
+        Raises `CheckpointExists`, `CheckpointFailed`, `DiskFull`, `Overloaded` (another checkpoint is in
+        progress) or `InvalidRequest`, and leaves no partial copy. Backends other than RocksDB raise
+        `CheckpointsUnsupported`, which says what to do instead.
         """
 
-    # -- facts
+    # -- stream metadata
 
     async def get_stream_info(self, entity_id: str) -> StreamInfo:
-        """A stream's facts; raises `NotFound`."""
+        """Return a stream's metadata. Raises `NotFound`."""
         return await self._stream_info(EntityId(entity_id))
 
     @abstractmethod
@@ -429,14 +431,14 @@ class EventStreamRepository(ABC):
     async def get_streams_by_partition(
         self, partition: int, *, prefix: str = "", after: str = "", limit: int | None = 1000
     ) -> list[StreamInfo]:
-        """Up to `limit` streams (None: all) of a partition behind `after`, ordered by their UTF-8 bytes."""
+        """List up to `limit` streams (None: all) of a partition after `after`, in UTF-8 byte order."""
         partition = checked_partition(partition, self.partition_count)
         return await self._streams(StreamsRead.of(partition, prefix, after, limit))
 
     async def list_streams(
         self, *, prefix: str = "", after: str = "", limit: int | None = 1000
     ) -> list[StreamInfo]:
-        """Up to `limit` streams (None: all) of all partitions in one order, those behind `after`."""
+        """List up to `limit` streams (None: all) of all partitions after `after`, in UTF-8 byte order."""
         return await self._streams(StreamsRead.of(None, prefix, after, limit))
 
     @abstractmethod
@@ -448,7 +450,7 @@ class EventStreamRepository(ABC):
         return sum(one.stream_count for one in stats)
 
     async def partition_stats(self, partition: int) -> PartitionStats:
-        """Figures of a partition and its streams."""
+        """Return statistics of a partition and its streams."""
         return await self._partition_stats(checked_partition(partition, self.partition_count))
 
     @abstractmethod

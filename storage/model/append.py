@@ -1,28 +1,27 @@
-"""The one decision about an append: may it happen, and as what? For every storage and every door.
+"""Decides whether an append is accepted, and assigns its versions. Every backend and API uses this code.
 
-The questions come in this order, and the order is the contract (RULES.md rule 27):
+The order of the checks is part of the contract (RULES.md rule 27):
 
-1. *Is it well formed?* `partition_of_append` looks at the streams, `check_append` at everything else. What
-   is wrong is `InvalidRequest` or `TooLarge`, whatever is stored, so also for a retry.
-2. *Is it known?* Each stream's part is known by its first event id. A retry gets the first answer again,
-   even if what it expects has long passed; its marks are not looked at, they were moved with its events.
-   The same ids with other events are a conflict (`answer_again`). An append that only moves marks has no
-   event ids: it is known if every mark is exactly where it would move it.
-3. *Is everything as expected?* First each mark, which must lie behind (`moves`), then the tag at its
-   number, then each stream at its version. The first that is not refuses the whole append.
-4. Then each part goes on behind its stream's version: `first_version = version + 1`, and its events get the
-   next numbers of its tag. A stream may be named again: its later parts find what the earlier ones left, as
-   if they had been appended one after the other.
+1. *Is it well formed?* `partition_of_append` checks the streams, and `check_append` everything else. They
+   raise `InvalidRequest` or `TooLarge` regardless of what is stored, even for a retry.
+2. *Is it a retry?* Each part is identified by its first event id. A retry gets the original result, even if
+   its expected version is long out of date. Its marks are ignored, because they moved with the original.
+   The same ids with different events are a conflict (`answer_again`). An append of marks alone has no event
+   ids: it is a retry if every mark already has exactly the requested value.
+3. *Are the expectations met?* Each mark must move forward (`moves`), then the tag must be at its expected
+   number, then each stream at its expected version. The first failure rejects the whole append.
+4. Each part gets `first_version = version + 1`, and its events get the next numbers of its tag. If a stream
+   appears more than once, its parts apply in sequence.
 
-`decide` puts 2 and 3 to a `Log`. The caller says what counts as being in it. A partition's owner counts
-entries that are not committed yet (`node.requests.write.log_view`), an embedded repository counts what is
-written, and PostgreSQL counts what is there while a transaction holds the partition's lock. In the first
-two, what an answer rests on may still be lost. So the decision names it (`Known.place`, `Unmet.index`), and
-the caller answers when it is safe.
+`decide` checks 2 and 3 against a `Log`, whose contents the caller defines. A partition's leader includes
+uncommitted entries (`node.requests.write.log_view`). An embedded repository includes unsynced writes.
+PostgreSQL uses what a transaction sees while it holds the partition's lock. In the first two cases the
+entry that decided the outcome can still be lost, so the decision names that entry (`Known.place`,
+`Unmet.index`) and the caller responds once it is safe.
 
-Positions are not given here. They go on behind the end of the log, which is known to whoever writes it.
+The writer of the log assigns positions, because it knows where the log ends.
 
-Pure, and on the path of every append: measure before and after a change.
+This module is pure and runs for every append: measure before and after a change.
 """
 
 from __future__ import annotations
@@ -72,8 +71,8 @@ from allsource.storage.model.partition import (
 MARKS_MAX = 1024
 """Marks that one append may move."""
 STREAMS_MAX = 1024
-"""Streams in one append. More than 4096 would not fit into the arrays of a small frame (`codec`): what
-one node takes from a caller, the next must be able to read."""
+"""The maximum number of streams in one append. It must stay within 4096, the array limit of a small frame
+(`codec`), so that a node can forward any append that it accepts."""
 
 
 class AppendPart(NamedTuple):
@@ -99,11 +98,11 @@ def size_of(chunks: Sequence[Chunk]) -> int:
 
 
 class AppendRequest(NamedTuple):
-    """Append to one or several streams of one partition, and move marks of it: all or nothing. A tuple,
-    because every door makes one of each append.
+    """An atomic append to streams of one partition, which can also move its marks. It is a tuple because
+    one is created for every append.
 
-    `expected_tag`: the number of the newest event of the streams' tag; `ANY` for whatever it is.
-    `partition`: must be said where there are no streams to say it; -1 otherwise.
+    `expected_tag` is the number of the newest event under the streams' tag, or `ANY`. `partition` is
+    required if there are no streams, and is otherwise -1.
     """
 
     parts: tuple[AppendPart, ...]
@@ -112,7 +111,7 @@ class AppendRequest(NamedTuple):
     partition: int = -1
 
     def data_bytes(self) -> int:
-        """Bytes of its events, as they travel."""
+        """The size of its events on the wire, in bytes."""
         size = 0
         for part in self.parts:
             for chunk in part.chunks:
@@ -134,18 +133,18 @@ class AppendLimits(Protocol):
 
 
 class Log(Protocol):
-    """What is known of one partition's log."""
+    """The view of one partition's log that `decide` needs."""
 
     def place_of_append(self, first_event_id: bytes) -> Place | None:
-        """Where the append is whose part begins with this event; None if there is none."""
+        """Locate the append that has a part starting with this event, or return None."""
         ...
 
     def head(self, stream: str) -> tuple[int, int]:
-        """`(version, where the append is that made it)`; zeros if there is no such stream."""
+        """`(version, log index of the last append)`, or zeros if the stream does not exist."""
         ...
 
     def tag(self, tag: str) -> tuple[int, int]:
-        """`(newest number, where the append is that made it)`; zeros if the tag has no event."""
+        """`(newest number, log index of the last append)`, or zeros if the tag has no events."""
         ...
 
     def mark(self, name: str) -> MarkAt | None:
@@ -169,7 +168,7 @@ def append_part(
 
 
 def append_parts(argument: str, appends: Iterable[object], *, compress: bool = True) -> list[AppendPart]:
-    """The same for several streams. `argument` is what the caller's argument is called."""
+    """Like `append_part`, for several streams. `argument` is the parameter name for error messages."""
     packed = []
     for number, append in enumerate(appends):
         if not isinstance(append, tuple | list) or len(append) != 3:
@@ -190,7 +189,7 @@ def append_request(
     *,
     compress: bool = True,
 ) -> AppendRequest:
-    """The append of a caller's values; raises `InvalidRequest`. `argument` as in `append_parts`."""
+    """Build a request from a caller's values. Raises `InvalidRequest`. See `append_parts`."""
     parts = append_parts(argument, appends, compress=compress)
     moved = []
     for number, mark in enumerate(marks):
@@ -211,7 +210,9 @@ def partition_of_append(request: AppendRequest, partition_count: int) -> int:
         return _partition_of_marks(request, partition_count)
     if len(parts) > STREAMS_MAX:
         raise TooLarge(
-            f"an append names at most {STREAMS_MAX} streams; split it", limit=STREAMS_MAX, actual=len(parts)
+            f"an append can write to at most {STREAMS_MAX} streams; split it",
+            limit=STREAMS_MAX,
+            actual=len(parts),
         )
     stream = parts[0].stream
     check_stream_id(stream)
@@ -228,11 +229,11 @@ def partition_of_append(request: AppendRequest, partition_count: int) -> int:
 
 def _partition_of_marks(request: AppendRequest, partition_count: int) -> int:
     if not request.marks:
-        raise InvalidRequest("an append names at least one stream")
+        raise InvalidRequest("an append needs at least one stream")
     if not 0 <= request.partition < partition_count:
         raise InvalidRequest(
-            f"an append of marks alone says its partition: 0 to {partition_count - 1}, "
-            f"not {request.partition}"
+            f"an append that only moves marks needs a partition from 0 to {partition_count - 1}, not"
+            f" {request.partition}"
         )
     return request.partition
 
@@ -258,10 +259,10 @@ def check_append(
     own: bool = False,
     events: Sequence[Sequence[NewEvent]] | None = None,
 ) -> list[CheckedEvents]:
-    """Check what a caller sent, once, and say what is known of each part's events. `own`: reserved
-    stream names are allowed. `events`: those of each part, for who has just packed them.
+    """Validate a request, and return a summary of each part's events.
 
-    Raises `InvalidRequest` or `TooLarge`. The partition is `partition_of_append`'s to check.
+    `own` allows reserved stream names. A caller that has just packed the events passes them as `events`, to
+    avoid unpacking. Raises `InvalidRequest` or `TooLarge`. `partition_of_append` checks the partition.
     """
     _check_outside(request, limits, own=own)
     parts, events_max, event_bytes_max = request.parts, limits.append_events_max, limits.event_bytes_max
@@ -282,7 +283,7 @@ def check_append(
 def check_append_in_steps(
     request: AppendRequest, limits: AppendLimits, *, own: bool = False
 ) -> Generator[None, None, list[CheckedEvents]]:
-    """`check_append` of what may be large, with a pause after each chunk."""
+    """Like `check_append`, but yields after each chunk, for large appends."""
     _check_outside(request, limits, own=own)
     events_max, event_bytes_max = limits.append_events_max, limits.event_bytes_max
     checked = []
@@ -294,14 +295,15 @@ def check_append_in_steps(
 
 
 def _check_outside(request: AppendRequest, limits: AppendLimits, *, own: bool) -> None:
-    """All but the events."""
+    """Validate everything except the events."""
     size = 0
     parts: tuple[tuple[str, object, tuple[Chunk, ...]], ...] = request.parts
     for stream, expected, chunks in parts:
         size += size_of(chunks)
         if type(expected) is not int or not EXISTS <= expected <= NUMBER_MAX:
             raise InvalidRequest(
-                f"an expected version is a version or one of the words, not {shown(expected)}"
+                'an expected version must be "any", "no_stream", "exists" or a version, not'
+                f" {shown(expected)}"
             )
         if not own and stream[:1] == OWN:
             check_own_stream(stream, expected)
@@ -322,48 +324,50 @@ def _check_together(checked: Sequence[CheckedEvents], events_max: int) -> None:
 
 
 def check_marks(marks: Sequence[tuple[Any, object, object]]) -> None:
-    """Raise `InvalidRequest` or `TooLarge` unless these may be the marks of an append."""
+    """Raise `InvalidRequest` or `TooLarge` unless these marks are valid for an append."""
     if len(marks) > MARKS_MAX:
         raise too_many_marks(len(marks))
     for name, position, generation in marks:
         check_name(name, "a mark")
         if name[:1] == OWN:
             raise InvalidRequest(
-                f"mark {name!r}: names that begin with {OWN} are the store's own; choose another name"
+                f"mark {name!r}: names that begin with {OWN} are reserved; choose another name"
             )
         for what, number in (("position", position), ("generation", generation)):
             if type(number) is not int or not 0 <= number <= NUMBER_MAX:
-                raise InvalidRequest(f"mark {name!r}: its {what} is a number from 0, not {shown(number)}")
+                raise InvalidRequest(
+                    f"mark {name!r}: its {what} must be a whole number from 0, not {shown(number)}"
+                )
     if len({name for name, _, _ in marks}) != len(marks):
-        raise InvalidRequest("an append moves each mark once")
+        raise InvalidRequest("an append can move each mark only once")
 
 
 def check_expected_tag(request: AppendRequest) -> None:
-    """Raise `InvalidRequest` unless the append may expect something of its streams' tag."""
+    """Raise `InvalidRequest` unless `expected_tag` is valid for this append."""
     expected = _unchecked_tag(request)
     if type(expected) is not int or not 0 <= expected <= NUMBER_MAX:
-        raise InvalidRequest(f"expected_tag is a number from 0, not {shown(expected)}")
+        raise InvalidRequest(f"expected_tag must be a whole number from 0, not {shown(expected)}")
     tags = {tag_of(part.stream) for part in request.parts}
     if len(tags) != 1 or "" in tags:
-        raise InvalidRequest("expected_tag is for an append whose streams all have the same {tag}")
+        raise InvalidRequest("expected_tag requires that all streams of the append have the same {tag}")
 
 
 def _unchecked_tag(request: Any) -> object:
-    """Compiled code would make an `int` of the field before anybody has checked it."""
+    """Read the field untyped: compiled code would convert it to `int` before it is validated."""
     return request.expected_tag
 
 
 def too_many_marks(actual: int) -> TooLarge:
-    """The refusal of an append that moves more than `MARKS_MAX` marks."""
+    """The error for an append that moves more than `MARKS_MAX` marks."""
     return TooLarge(f"an append moves at most {MARKS_MAX} marks; split it", limit=MARKS_MAX, actual=actual)
 
 
 def too_many_bytes(most: int, actual: int) -> TooLarge:
-    """The refusal of an append that is larger than `append_bytes_max`."""
+    """The error for an append that is larger than `append_bytes_max`."""
     return TooLarge(f"an append has at most {most} bytes; split it", limit=most, actual=actual)
 
 
-# -- 2. and 3. is it known, and is it what its writer expects?
+# -- 2. and 3. is it a retry, and are the expectations met?
 
 
 @dataclass(slots=True, frozen=True)
@@ -375,15 +379,16 @@ class Known:
 
 @dataclass(slots=True, frozen=True)
 class Unmet:
-    """An expectation fails. That may be answered when two things are sure: the append at `index`, on which
-    the refusal rests, stays; and nobody else has appended to this log meanwhile."""
+    """An expectation is not met. The caller may report `error` once it is sure that the entry at `index`,
+    which caused the rejection, cannot be lost, and that no other leader has appended to this log."""
 
     error: WrongExpectedVersion | WrongExpectedTag | MarkRefused
     index: int
 
 
 def decide(request: AppendRequest, checked: Sequence[CheckedEvents], log: Log) -> NewAppend | Known | Unmet:
-    """The append with its versions; or why not. `checked` is what `check_append` said."""
+    """Return the append with its versions, or the reason not to write it. `checked` is the result of
+    `check_append`."""
     known: Place | None = None
     for _, first_id, _ in checked:
         place = log.place_of_append(first_id)
@@ -436,20 +441,19 @@ def _decide_marks(request: AppendRequest, log: Log) -> Known | Unmet | None:
 
 
 def moves(before: MarkAt, position: int, generation: int) -> bool:
-    """Whether a mark that is there may be moved so: never back, and never by an older generation."""
+    """Whether an existing mark can move to this value: never backward, and never by an older generation."""
     return generation > before.generation or (
         generation == before.generation and position > before.position
     )
 
 
-# -- the answers
+# -- results
 
 
 def result_of(stored: StoredAppend, *, duplicate: bool) -> AppendResult:
-    """The answer to an append that is stored. It has each stream once, in the order in which they are named
-    first."""
+    """The result of a stored append. It lists each stream once, in order of first appearance."""
     position, parts = stored.first_position, stored.parts
-    if len(parts) == 1:  # by far the most
+    if len(parts) == 1:  # the common case
         part = parts[0]
         count, number = part.count, part.first_tag_number
         streams: tuple[AppendedStream, ...] = (
@@ -484,9 +488,11 @@ def _last_tag_number(parts: Sequence[Part], count: int) -> int:
 def answer_again(
     request: AppendRequest, stored: StoredAppend, content: Sequence[Sequence[Chunk]]
 ) -> AppendResult | EventIdConflict:
-    """The answer to an append whose ids are `Known`; `content` are the chunks of each part that is stored.
-    A retry (all of its events and no others, its streams in whatever order, whatever its marks) gets the
-    answer of the first attempt. Raises `Corrupt` if what is stored has gone bad."""
+    """The outcome of an append whose ids are `Known`. `content` holds the chunks of each stored part.
+
+    A retry gets the original result. It must have exactly the same events; the order of its streams and its
+    marks do not matter. Raises `Corrupt` if the stored data is corrupt.
+    """
     if not request.parts:
         return result_of(
             StoredAppend(stored.partition, stored.index, stored.first_position, ()), duplicate=True
@@ -513,8 +519,8 @@ def answer_again(
 def _repeated(
     parts: Sequence[AppendPart], stored: StoredAppend, content: Sequence[Sequence[Chunk]]
 ) -> list[list[int]]:
-    """`[number of the part, version, position, tag number]` for each part that is one event, which the
-    stored append has too. With these a client can send the other parts again."""
+    """`[part number, version, position, tag number]` for each single-event part that the stored append also
+    contains. A client uses these to resend only the other parts."""
     wanted: dict[bytes, int] = {}
     for number, part in enumerate(parts):
         if len(part.chunks) == 1 and part.chunks[0].count == 1:

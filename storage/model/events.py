@@ -1,4 +1,4 @@
-"""Events: a new one, with its fields checked, and a stored one. `chunks` has how they are packed."""
+"""`NewEvent`, a validated event to append, and `Event`, a stored one. `chunks` packs them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ BINARY = 1
 """`data` is any bytes."""
 
 EVENT_TYPE_BYTES_MAX = 255
-"""The longest event type: room for a class's full name with its module's."""
+"""The maximum size of an event type: enough for a fully qualified class name."""
 
 
 _IDS_AT_ONCE = 256
@@ -35,13 +35,13 @@ _VARIANT = bytes(byte & 0x3F | 0x80 for byte in range(256))
 
 
 def new_event_id() -> bytes:
-    """A UUID 7 (RFC 9562 §5.7): a time, a counter and 62 random bits. Ids that ascend are looked up and
-    stored at the end of their index, which is in a cache however large the rest has grown. The time is for
-    that alone, and may be much earlier than the event.
+    """Return a UUIDv7 (RFC 9562 §5.7): a time, a counter and 62 random bits.
 
-    They are drawn 256 at a time: one at a time, asking the kernel takes longer than all the rest. No two
-    threads are given the same (a list's `pop` is one step), and no two processes: a child that is forked
-    (`os.fork`) begins without its parent's.
+    Ascending ids go to the end of their index, which stays cached however large the index grows. The time
+    serves only that purpose, and may be much earlier than the event.
+
+    Ids are generated 256 at a time, because one system call per id would dominate the cost. Threads never
+    share an id, since `list.pop` is atomic. A forked child discards its parent's unused ids.
     """
     try:
         return _ids.pop()
@@ -52,7 +52,7 @@ def new_event_id() -> bytes:
 
 
 def _drawn_ids() -> tuple[bytes, ...]:
-    """The highest first."""
+    """Generate a batch of ids, highest first."""
     raw = bytearray(os.urandom(16 * _IDS_AT_ONCE))
     now_ms, sixteenths = divmod(time.time_ns() * 16 // 1_000_000, 16)
     for at, byte in enumerate([*now_ms.to_bytes(6), 0x70 | sixteenths]):
@@ -63,12 +63,12 @@ def _drawn_ids() -> tuple[bytes, ...]:
 
 
 _ids: list[bytes] = []
-if hasattr(os, "register_at_fork"):  # where there is no fork, there is none
+if hasattr(os, "register_at_fork"):  # absent on platforms without fork
     os.register_at_fork(after_in_child=_ids.clear)
 
 
 class _Fields(NamedTuple):
-    """In the order in which a chunk has them (`chunks`), so that an event is packed as it is."""
+    """The fields in chunk order (`chunks`), so that an event can be packed without conversion."""
 
     id: bytes
     type: str
@@ -78,14 +78,14 @@ class _Fields(NamedTuple):
 
 
 class NewEvent(_Fields):
-    """An event that is not stored yet. Made whole or not at all: its fields are checked (`InvalidRequest`).
+    """An event that is not stored yet. The constructor validates it and raises `InvalidRequest`.
 
-    `data` is one JSON value in UTF-8, or any bytes with `encoding=BINARY`; `metadata` is any bytes, usually
-    JSON. `id` is the UUID's 16 bytes; who keeps it can retry an append safely, for ever.
+    `data` is one JSON value in UTF-8, or any bytes with `encoding=BINARY`. `metadata` is any bytes, usually
+    JSON. `id` is the UUID's 16 bytes. A retry with the same id is always idempotent.
     """
 
     __slots__ = ()
-    __match_args__ = ("type", "data", "metadata", "encoding", "id")  # as it is made
+    __match_args__ = ("type", "data", "metadata", "encoding", "id")  # the constructor's order
 
     def __new__(
         cls,
@@ -117,8 +117,8 @@ class NewEvent(_Fields):
     def json(
         cls, type: str, data: Any = None, metadata: Any = None, id: UUID | bytes | None = None
     ) -> NewEvent:
-        """An event whose data (and metadata, unless None) are JSON values: None, bool, int, float (no NaN),
-        str, lists, and dicts with string keys. Raises `InvalidRequest` for what is none."""
+        """Create an event from JSON values: None, bool, int, float (not NaN), str, lists, and dicts with
+        string keys. `metadata=None` means no metadata. Raises `InvalidRequest` for other values."""
         check_event_type(type)
         if id is None:
             raw = new_event_id()
@@ -135,7 +135,7 @@ class NewEvent(_Fields):
 
     @classmethod
     def _make(cls, fields: Iterable[Any]) -> Self:  # type: ignore[override]
-        """What `_replace` makes is checked as well."""
+        """Validate the results of `_replace` too."""
         id, type, data, metadata, encoding = fields
         return cls(type, data, metadata, encoding, id)
 
@@ -147,7 +147,7 @@ compat.keep_dataclass_functions(NewEvent)
 
 
 def _made(type: str, data: bytes, metadata: bytes, encoding: int, id: bytes) -> NewEvent:
-    """An event of fields that are known to be right."""
+    """Create an event from fields that are already validated."""
     return new_tuple(NewEvent, (id, type, data, metadata, encoding))
 
 
@@ -157,14 +157,16 @@ def _check_id(value: object) -> None:
 
 
 class Event(NamedTuple):
-    """A stored event. A tuple, because a read that makes many of them does little else.
+    """A stored event. It is a tuple because creating events dominates the cost of a read.
 
-    `version` counts from 1 in its stream, `position` from 1 in its partition, both without gaps;
-    `timestamp_us` is microseconds since 1970 (UTC): when the owner took the event, by its own clock
-    or, if that is not the cluster's, by the median of the nodes' clocks (`cluster.membership.clocks`);
-    never earlier than the event before it in the partition, and the same for all events of an append. It
-    is a label: order is `position`. `id` is the UUID's 16 bytes; `metadata` is empty if there is none.
-    `tag_number` counts from 1 over all streams with the same `{tag}`, without gaps; 0 without one.
+    `version` counts from 1 in the stream, and `position` from 1 in the partition. `tag_number` counts from
+    1 across all streams with the same `{tag}`, and is 0 without a tag. None of them has gaps.
+
+    `timestamp_us` is when the leader accepted the event, in microseconds since 1970 (UTC). If the leader's
+    clock is off, it uses the median of the nodes' clocks (`cluster.membership.clocks`). Timestamps never
+    decrease in a partition, and all events of an append share one. Use `position` for ordering.
+
+    `id` is the UUID's 16 bytes. `metadata` is empty if the event has none.
     """
 
     stream: str
@@ -190,7 +192,7 @@ class Event(NamedTuple):
         return as_datetime(self.timestamp_us)
 
     def json(self) -> Any:
-        """The data as a JSON value; raises `ValueError` if it is none: then `data` has the bytes."""
+        """Parse the data as JSON. Raises `ValueError` if it is not JSON; use `data` for the raw bytes."""
         if self.encoding != JSON:
             raise ValueError(f"{self._name()} holds binary data, which is not JSON; `data` has its bytes")
         return self._parsed(self.data, "data")
@@ -218,8 +220,8 @@ _MAKE_ONE = 'make one with NewEvent.json("OrderPlaced", {"total": 42})'
 
 
 def as_events(events: Events) -> Sequence[NewEvent]:
-    """The events of an append; raises `InvalidRequest` that says what came instead of them."""
-    if type(events) is list and (  # a tenth of the time of a loop
+    """Normalize the events of an append to a sequence. Raises `InvalidRequest` for other values."""
+    if type(events) is list and (  # ten times faster than a loop
         type(events[0]) is NewEvent if len(events) == 1 else set(map(type, events)) == {NewEvent}
     ):
         return events
@@ -242,7 +244,7 @@ def check_event_type(value: object) -> None:
     if type(value) is str and value in _good_types:
         return
     if not isinstance(value, str) or not value:
-        raise InvalidRequest("an event's type is a string that is not empty")
+        raise InvalidRequest("an event type must be a non-empty string")
     if not (value.isascii() and value.isprintable()):
         _check_characters(value, "an event type")
     if len(value) > EVENT_TYPE_BYTES_MAX or (
@@ -254,7 +256,7 @@ def check_event_type(value: object) -> None:
 
 
 _good_types: set[str] = set()
-"""The first types that were checked. An application has few, and makes events of them by the million."""
+"""A cache of validated types. An application has few types and many events."""
 _GOOD_TYPES_MAX = 1024
 
 
@@ -262,10 +264,10 @@ SAME_ID = "two events of one append have the same id"
 
 
 def too_many_events(most: int, actual: int) -> TooLarge:
-    """The refusal of an append with more than `append_events_max` events."""
+    """The error for an append with more than `append_events_max` events."""
     return TooLarge(f"at most {most} events in one append; split it", limit=most, actual=actual)
 
 
 def event_too_large(most: int, actual: int) -> TooLarge:
-    """The refusal of an event that is larger than `event_bytes_max`."""
+    """The error for an event that is larger than `event_bytes_max`."""
     return TooLarge(f"an event has at most {most} bytes of data and metadata", limit=most, actual=actual)

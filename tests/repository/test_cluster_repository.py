@@ -85,7 +85,7 @@ async def test_an_aggregate_that_is_stored_and_cannot_be_read_back_is_no_refusal
             order.append_event(NewEvent.json("Placed"))
             with monkeypatch.context() as gone:
                 gone.setattr(events, "read_stream", away)
-                with pytest.raises(OutcomeUnknown, match="save the same copy again"):
+                with pytest.raises(OutcomeUnknown, match="save the same stream object again"):
                     await events.save_stream(order)
             await events.save_stream(order)
             assert (order.watermark, await events.get_watermark("order-1")) == (1, 1)

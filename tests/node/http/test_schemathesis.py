@@ -36,9 +36,9 @@ SEED_VARIABLE = "ALLSOURCE_TEST_SEED"
 
 UNTOLD = re.compile(
     "two events of one append have the same id"
-    "|an append (moves each mark|names each stream) once"
+    "|an append (can move each mark only|names each stream) once"
     "|is in partition"
-    "|expected_tag is for an append whose streams all have the same {tag}"
+    "|expected_tag requires that all streams of the append have the same {tag}"
     "|has at most (128|255) bytes"
     "|'expected_version' in the URL is for CloudEvents"
     "|one commit index for each of the"

@@ -232,7 +232,7 @@ def test_a_partition_that_is_said_is_the_streams(said: int) -> None:
 @pytest.mark.parametrize("said", [-1, -2, 32, 2**40])
 def test_marks_alone_say_their_partition(said: int) -> None:
     assert partition_of_append(AppendRequest((), ANY, (M,), 31), 32) == 31
-    with pytest.raises(InvalidRequest, match="marks alone says its partition: 0 to 31"):
+    with pytest.raises(InvalidRequest, match="needs a partition from 0 to 31"):
         partition_of_append(AppendRequest((), ANY, (M,), said), 32)
     with pytest.raises(InvalidRequest, match="at least one stream"):
         partition_of_append(AppendRequest((), ANY, (), 1), 32)
@@ -299,7 +299,7 @@ def test_an_append_is_as_large_as_what_it_becomes() -> None:
 @pytest.mark.parametrize("expected", [-3, -(2**70), 2**63, 2**70, True, 1.0, None, "1"])
 def test_an_expectation_is_a_number_that_means_something(expected: Any) -> None:
     (right,) = parts(("a", events()))
-    with pytest.raises(InvalidRequest, match="an expected version is"):
+    with pytest.raises(InvalidRequest, match="an expected version must"):
         check_append(AppendRequest((right._replace(expected=expected),)), Limits())
 
 

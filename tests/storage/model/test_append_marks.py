@@ -139,7 +139,7 @@ def test_a_tag_without_events_is_expected_to_have_none() -> None:
 )
 def test_a_tags_number_is_expected_of_one_tag(streams: list[str], expected: Any) -> None:
     wanted = request(*((stream, events()) for stream in streams), marks=[M], expected_tag=expected)
-    with pytest.raises(InvalidRequest, match="expected_tag is"):
+    with pytest.raises(InvalidRequest, match=r"expected_tag (must|requires)"):
         check_append(wanted, Limits())
 
 
@@ -240,14 +240,14 @@ def test_events_with_marks_are_known_by_their_ids_alone() -> None:
         ([Mark("a\0", 1, 1)], "control"),
         ([Mark(" m", 1, 1)], "mark ' m' must not begin"),
         ([Mark(b"m", 1, 1)], "a mark must be a string, not bytes"),
-        ([Mark("m", -1, 1)], "its position is a number from 0, not -1"),
+        ([Mark("m", -1, 1)], "its position must be a whole number from 0, not -1"),
         ([Mark("m", 2**63, 1)], "its position"),
         ([Mark("m", True, 1)], "its position"),
         ([Mark("m", 1.0, 1)], "its position"),
-        ([Mark("m", 1, -1)], "its generation is a number from 0, not -1"),
+        ([Mark("m", 1, -1)], "its generation must be a whole number from 0, not -1"),
         ([Mark("m", 1, None)], "its generation"),
         ([Mark("m", 1, 2**63)], "its generation"),
-        ([Mark("m", 1, 1), Mark("m", 2, 1)], "each mark once"),
+        ([Mark("m", 1, 1), Mark("m", 2, 1)], "each mark only once"),
     ],
 )
 def test_marks_are_checked(marks: list[Any], says: str) -> None:
