@@ -25,7 +25,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeAlias, TypeVar
 
-from rocksdict import AccessType, DbClosedError, Rdict, WriteBatch, WriteOptions
+from rocksdict import AccessType, DbClosedError, DBRecoveryMode, Rdict, WriteBatch, WriteOptions
 
 from allsource.storage.files.checkpoint import NO_LINKS
 from allsource.storage.files.disk_full import disk_full, means_full
@@ -45,6 +45,7 @@ from allsource.storage.rocksdb.families import (
     drop_inactive,
     next_name,
     options_on_disk,
+    role_of,
 )
 from allsource.storage.rocksdb.keys import (
     EVENTS,
@@ -252,6 +253,21 @@ def open_recovered(
     _check_end(database, mark, aside)
     shutil.rmtree(aside, ignore_errors=True)
     return database
+
+
+def opens_without_indexes(path: Path, options: RocksOptions) -> bool:
+    """Whether `events` and `meta` open, and every complete record of the write-ahead log passes its
+    checksum. Changes no file."""
+    strict = database_options(options)
+    strict.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
+    there = options_on_disk(path, family_options(options))
+    families = {name: there[name] for name in there if role_of(name) in (EVENTS, META)}
+    with _link_files(path, ()) as links:
+        try:
+            Rdict(links, strict, families, access_type=AccessType.read_only(False)).close()
+        except Exception:
+            return False
+    return True
 
 
 def _check_end(database: Database, mark: SyncedMark, logs: Path) -> None:

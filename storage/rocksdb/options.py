@@ -62,6 +62,9 @@ class RocksOptions:
     """Threads that flush and compact."""
     compacts: bool = True
     """False after a corrupt block was found, because a compaction must not read it."""
+    checks_tables: bool = True
+    """False opens a database that has an unreadable table. RocksDB then also skips corrupt records of the
+    write-ahead log, so call `database.opens_without_indexes` first."""
 
 
 def database_options(options: RocksOptions) -> Options:
@@ -69,6 +72,7 @@ def database_options(options: RocksOptions) -> Options:
     o = _from_file()[0]
     o.create_if_missing(True)
     o.create_missing_column_families(True)
+    o.set_paranoid_checks(options.checks_tables)
     # Stop at the first incomplete record of any log; `database.open_recovered` decides what that means.
     # `tolerate_corrupted_tail_records` would continue with the next log file and leave a hole.
     o.set_wal_recovery_mode(DBRecoveryMode.point_in_time())

@@ -16,9 +16,12 @@ and can continue after `Storage.drop`.
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from dataclasses import replace
+from pathlib import Path
 from typing import Protocol
 
 from rocksdict import DbClosedError, WriteBatch
@@ -29,11 +32,16 @@ from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
 from allsource.storage.model.recent import Recent
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.batch import BatchBuilder, Tail
-from allsource.storage.rocksdb.database import Database, fault_of, of_partition
+from allsource.storage.rocksdb.database import Database, fault_of, of_partition, opens_without_indexes
 from allsource.storage.rocksdb.families import OneFamilyBatch
+from allsource.storage.rocksdb.options import RocksOptions
 
 _FILE = re.compile(r"(\d+)\.sst")
+_CORRUPT_TABLE = re.compile(r"(checksum mismatch|Bad table magic number).*\d\.sst")
 _BLOB = re.compile(r"Blob| blob |\d\.blob")
+_REBUILD_STEP_BYTES = 4 << 20
+
+_log = logging.getLogger("allsource.storage")
 
 
 class Log(Protocol):
@@ -88,6 +96,7 @@ class Damage:
         if not self.families:
             return False
         if self._copying is None:
+            self.families.sort(key=lambda family: family == keys.META)  # last: its repair may be impossible
             self._copying = Copying(self._database, self.families[0], self._log, self._partitions)
         if self._copying.step(bytes_max):
             return True
@@ -102,6 +111,31 @@ class Damage:
         for family in families:
             with suppress(Exception):  # a compaction may have failed on the block already
                 self._database.families[family].set_options({"disable_auto_compactions": disabled})
+
+
+def indexes_to_rebuild(path: Path, options: RocksOptions, fault: Corrupt) -> list[str]:
+    """The indexes whose corrupt tables made opening fail with `fault`. Empty if a rebuild would not help or
+    is unsafe, and for a lost or short file, which the operator can put back. Changes no file."""
+    if not (_CORRUPT_TABLE.search(fault.message) and opens_without_indexes(path, options)):
+        return []
+    with closing(Database(path, replace(options, checks_tables=False), read_only=True)) as database:
+        families = families_with(database, fault.message)
+    return [] if {keys.EVENTS, keys.META}.intersection(families) else families
+
+
+def rebuild_indexes(
+    database: Database, families: Iterable[str], log: Log, partitions: int, sync: Callable[[], None]
+) -> None:
+    """Rebuild these indexes from the log, without pauses."""
+    for family in families:
+        _log.warning(
+            f"the index {family} in {database.path} is damaged; rebuilding it from the log."
+            " Check whether the disk is failing"
+        )
+        copying = Copying(database, family, log, partitions)
+        while copying.step(_REBUILD_STEP_BYTES):
+            pass
+        database.take_copy(sync)
 
 
 def families_with(database: Database, found: str) -> list[str]:
@@ -135,6 +169,7 @@ class Copying:
         self._partitions = partitions
         self._partition, self._next = 0, 1
         """The entry that is copied next."""
+        self._meta = _read_meta(database) if family == keys.META else []  # raises before a copy exists
         self._copy = database.begin_copy(family)
 
     def step(self, bytes_max: int) -> bool:
@@ -180,10 +215,14 @@ class Copying:
     def _copy_all(self) -> None:
         """Copy `meta` in one step, since it is small."""
         batch = WriteBatch(raw_mode=True)
-        try:
-            for key, value in self._database.scan(keys.META, b""):
-                batch.put(key, value, self._copy)
-        except Exception as error:
-            advice = f"this file holds Raft votes and cannot be rebuilt from the log; {BEGIN_ANEW}"
-            raise fault_of(error, self._database.path, advice=advice) from error
+        for key, value in self._meta:
+            batch.put(key, value, self._copy)
         self._database.db.write(batch)
+
+
+def _read_meta(database: Database) -> list[tuple[bytes, bytes]]:
+    try:
+        return list(database.scan(keys.META, b""))
+    except Exception as error:
+        advice = f"this file holds Raft votes and cannot be rebuilt from the log; {BEGIN_ANEW}"
+        raise fault_of(error, database.path, advice=advice) from error

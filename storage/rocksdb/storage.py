@@ -12,7 +12,7 @@ through markers in `meta`, and holes by counting keys (`contiguity`).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from itertools import starmap
 from pathlib import Path
@@ -67,7 +67,7 @@ from allsource.storage.rocksdb.opening import open_database
 from allsource.storage.rocksdb.options import RocksOptions
 from allsource.storage.rocksdb.pressure import Pressure, free_bytes
 from allsource.storage.rocksdb.reclaim import Reclaimer
-from allsource.storage.rocksdb.repair import Damage
+from allsource.storage.rocksdb.repair import Damage, indexes_to_rebuild, rebuild_indexes
 
 FSYNC = "fsync"
 
@@ -112,7 +112,7 @@ class RocksStorage:
         options = replace(options or RocksOptions(), compacts=not directory.is_suspect)
         try:
             self._directory = migrated(directory, options, read_only=read_only)
-            self._open(options, read_only=read_only)
+            self._open_or_repair(options, read_only=read_only)
         except BaseException:
             self._directory.release()
             raise
@@ -124,6 +124,22 @@ class RocksStorage:
             self._reclaimer.dropped(self._check_logs(self.partition_count + 1))
         else:
             self._fault = StorageFault("this storage is open read-only; nothing is written")
+
+    @named_faults
+    def _open_or_repair(self, options: RocksOptions, *, read_only: bool) -> None:
+        """RocksDB refuses to open if it cannot read the end of a table. An index is then rebuilt first."""
+        for _ in keys.BY_PARTITION:  # each failure names one table
+            try:
+                self._open(options, read_only=read_only)
+                return
+            except Corrupt as fault:
+                indexes = [] if read_only else indexes_to_rebuild(self._directory.database, options, fault)
+                if not indexes:
+                    raise
+            self._open(replace(options, compacts=False, checks_tables=False), read_only=False)
+            with closing(self._opened):
+                rebuild_indexes(self._database, indexes, self, self.partition_count + 1, self._opened.sync)
+        self._open(options, read_only=read_only)
 
     @named_faults
     def _open(self, options: RocksOptions, *, read_only: bool) -> None:

@@ -20,13 +20,21 @@ from allsource.node.replica.scrub import (
     Scrub,
     Store,
 )
+from allsource.storage.files.directory import claim_existing
 from allsource.storage.interface import Checked
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.rocksdb import keys
+from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.logs import LogModel
-from tests.storage.rocksdb.test_rocksdb import damaged_partitions, flip, open_rocks, with_a_damaged_block
+from tests.storage.rocksdb.test_rocksdb import (
+    copy_while_open,
+    damaged_partitions,
+    flip,
+    open_rocks,
+    with_a_damaged_block,
+)
 
 RATE = 1 << 20
 
@@ -191,7 +199,7 @@ def test_a_storage_that_fails_is_asked_again_later() -> None:
     assert bench.found == []
 
 
-def with_indexes(path: Path) -> list[LogModel]:
+def with_indexes(path: Path, meta: dict[str, bytes] | None = None) -> list[LogModel]:
     """Two partitions with several blocks in every index."""
     logs = [LogModel(partition) for partition in range(2)]
     with closing(open_rocks(path)) as storage:
@@ -199,16 +207,21 @@ def with_indexes(path: Path) -> list[LogModel]:
             names = [Random(f"{log.partition}/{number}").randbytes(20).hex() for number in range(250)]
             entries = [log.events((f"{{{name}}}", 1), marks=[Mark(name, 1, 1)]) for name in names]
             storage.write([log.write(*entries)])
+        storage.put_meta(meta or {})
     return logs
 
 
-def corrupt_table(path: Path, family: str, where: float) -> None:
-    with closing(open_rocks(path)) as storage:
+def largest_table(path: Path, family: str) -> Path:
+    """Opens the store read-only, because a normal start can compact the table away."""
+    with closing(RocksStorage(claim_existing(path, read_only=True), read_only=True)) as storage:
         listing = storage._database.families[family].property_value("rocksdb.sstables")
-    size, number = max(
-        (int(size), int(n)) for n, size in re.findall(r"^ (\d+):(\d+)", listing, re.MULTILINE)
-    )
-    flip(path / "db" / f"{number:06}.sst", int(size * where))
+    tables = [path / "db" / f"{int(number):06}.sst" for number in re.findall(r"^ (\d+):", listing, re.M)]
+    return max(tables, key=lambda table: table.stat().st_size)
+
+
+def corrupt_table(path: Path, family: str, where: float) -> None:
+    table = largest_table(path, family)
+    flip(table, int(table.stat().st_size * where))
 
 
 @pytest.mark.parametrize("family", [name for name in keys.BY_PARTITION if name != keys.EVENTS])
@@ -239,6 +252,69 @@ def test_corrupt_metadata_is_found_and_cannot_be_rebuilt(tmp_path: Path) -> None
             storage.mend(TURN_BYTES)
         bench.run_until(lambda: bench.scrub.passed_s)
         assert "allsource cluster replace" in bench.scrub.unrepairable
+
+
+def test_corrupt_metadata_does_not_block_the_repair_of_an_index(tmp_path: Path) -> None:
+    logs = with_indexes(
+        tmp_path, {f"note/{number}": Random(number).randbytes(500) for number in range(100)}
+    )
+    corrupt_table(tmp_path, keys.META, 0.5)
+    corrupt_table(tmp_path, keys.IDS, 0.75)  # in partition 1, which is read after the metadata
+    with closing(open_rocks(tmp_path)) as storage:
+        bench = Bench(storage)
+        bench.run_until(lambda: bench.scrub.passed_s)
+        assert bench.scrub.unrepairable
+        assert [fault for log in logs for fault in storage.verify(log.partition)] == []
+
+
+def corrupt_table_footers(path: Path, families: list[str], before_end: int) -> None:
+    """RocksDB reads the end of a table when it opens the database."""
+    for table in [largest_table(path, family) for family in families]:
+        flip(table, table.stat().st_size - before_end)
+
+
+@pytest.mark.parametrize(
+    "families", [[keys.IDS], [keys.STREAMS, keys.TAGS, keys.PARTITION_INDEX, keys.MARKS]]
+)
+@pytest.mark.parametrize("before_end", [3, 40, 700])
+def test_an_index_that_keeps_the_database_from_opening_is_rebuilt(
+    tmp_path: Path, families: list[str], before_end: int
+) -> None:
+    logs = with_indexes(tmp_path)
+    corrupt_table_footers(tmp_path, families, before_end)
+    with closing(open_rocks(tmp_path)) as storage:
+        for log in logs:
+            assert storage.entries(log.partition, 1, 1000, 1 << 30) == log.entries
+            assert all(storage.place_of_append(log.partition, e.parts[0].first_id) for e in log.entries)
+            assert list(storage.verify(log.partition)) == []
+
+
+@pytest.mark.parametrize("family", [keys.EVENTS, keys.META])
+def test_a_table_that_cannot_be_rebuilt_keeps_the_database_from_opening(
+    tmp_path: Path, family: str
+) -> None:
+    with_indexes(tmp_path)
+    corrupt_table_footers(tmp_path, [keys.IDS, family], 700)
+    before = {file: file.read_bytes() for file in tmp_path.glob("db/[0-9M]*")}
+    with pytest.raises(Corrupt):
+        open_rocks(tmp_path)
+    assert {file: file.read_bytes() for file in tmp_path.glob("db/[0-9M]*")} == before
+
+
+def test_the_rebuild_of_an_index_skips_no_corrupt_record_of_the_write_ahead_log(tmp_path: Path) -> None:
+    live, path, log = tmp_path / "live", tmp_path / "data", LogModel(2)
+    with_indexes(live)
+    with closing(open_rocks(live)) as storage:
+        for number in range(20):
+            storage.write([log.write(log.events(("a", 1), data=Random(number).randbytes(9000)))])
+        storage.sync()
+        copy_while_open(storage, live, path)
+    corrupt_table_footers(path, [keys.IDS], 700)
+    flip(max(path.glob("db/*.log")), 50_000)
+    before = {file: file.read_bytes() for file in path.glob("db/[0-9M]*")}
+    with pytest.raises(Corrupt):
+        open_rocks(path)
+    assert {file: file.read_bytes() for file in path.glob("db/[0-9M]*")} == before
 
 
 def test_a_pass_reads_each_index_row_once_in_short_turns(tmp_path: Path) -> None:
