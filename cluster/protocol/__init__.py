@@ -1,27 +1,29 @@
-"""protocol: the peer protocol without I/O. PROTOCOL.md beside this file specifies it.
+"""The native protocol without I/O. PROTOCOL.md in this package specifies it.
 
-What lives here
-    frames      cuts a stream of bytes into frames
-    kinds       the table of frames: who sends which, on what connection, how large
-    payload     opens a frame's payload, with care for what it may cost
-    shapes      from the elements of an array to the functions that read and list it
-    codec       the tables of requests and results; `requests` has their classes
-    listing     the streams of all partitions in one order · `following` how subscriptions ask
-    quick       the same values of the frames that nearly all are, in a third of the time
-    message_codec
-                the table of consensus messages, and beats
-    handshake   who is let in · `handshake_frames` how that is sealed · `acquaintance` what nodes remember
-                of each other's starts · `origin` which founding of the cluster a node belongs to
-    redial      how long to wait before dialling again
-    access_token, user_proof
-                tokens of users, and whom a client speaks for
-    session     one connection from its first byte to its last: bytes in, bytes and events out
-    node_session
-                the same for what only nodes speak
+  frames             splits a byte stream into frames
+  kinds              the frame kinds: sender, channel and size limit of each
+  payload            packs and unpacks a frame's payload, with bounded memory
+  shapes             generates the encoder and the validating decoder of an array from its declaration
+  requests           the request and result types
+  codec              their wire format
+  fast_decode        a decoder for the most common frames, three times as fast
+  message_codec      the wire format of consensus messages and heartbeats
+  listing            merges the stream listings of several partitions
+  subscriptions      translates a subscription's ranges to and from reads and pages
+  handshake          the handshake state machines: authentication and admission
+  handshake_frames   the handshake's frames and their MACs
+  incarnations       detects a peer that started from an outdated data directory
+  origin             identifies which founding of the cluster a node belongs to
+  access_token       users' access tokens
+  user_proof         authenticates a client by secret, token or certificate
+  certificate_names  the node and user identities in certificates
+  redial             the reconnect backoff
+  session            the protocol state of one connection: bytes in, bytes and events out
+  node_session       the sessions that only nodes use
 
-Pure, so that hostile bytes can be tried without a socket. A client loads all of this but `message_codec`
-and `node_session`: the code of consensus stands behind those two.
+The package is pure, so hostile input can be tested without a socket. Clients do not import `message_codec`
+or `node_session`, which depend on the consensus code.
 
-To add a message, give it a class, a row in its table, a row in PROTOCOL.md, and a sample in the tests
-(`tests/cluster/protocol/wire_samples.py`).
+A new message needs a class, a row in its codec table, a row in PROTOCOL.md, and a sample in
+`tests/cluster/protocol/wire_samples.py`.
 """

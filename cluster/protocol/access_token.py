@@ -1,14 +1,15 @@
-"""Access tokens: text that speaks for one user, and how a connection proves it without showing it.
+"""Access tokens, and how a client proves that it has one without revealing it.
 
-A token is `allsource-USER-` and 43 characters, which are 32 random bytes in base64url (RFC 4648 §5). It
-goes wherever the clients' key goes. Nodes keep no more than its SHA-256, the *digest*. Over HTTP the token
-itself is sent. Here it is not, and the digest alone lets nobody in (as with SCRAM, RFC 5802 §3):
+A token is `allsource-USER-` followed by 43 characters: 32 random bytes in base64url (RFC 4648 §5). It is
+accepted wherever the client secret is. Nodes store only its SHA-256, the *digest*. HTTP sends the token
+itself. The native protocol does not, and the digest alone is not enough to authenticate (as in SCRAM, RFC
+5802 §3):
 
-* The handshake's seals are made with the digest as their key. So the dialler shows that it knows the
-  digest, and the node that it knows the user.
-* The 32 bytes travel in PROOF behind a *mask*, which only who knows the digest can take off. The node does,
-  and looks whether the digest is theirs. So whoever has read the file of users cannot use what stands
-  there, and whoever has listened learns nothing.
+* The handshake's MACs use the digest as their key. The client thus proves that it knows the digest, and the
+  node that it knows the user.
+* PROOF carries the 32 bytes XORed with a *mask* that is derived from the digest. The node removes the mask
+  and checks that the token hashes to the digest. Neither reading the users file nor eavesdropping, by
+  itself, yields a usable credential.
 """
 
 from __future__ import annotations
@@ -19,13 +20,13 @@ from hashlib import sha256
 from typing import NamedTuple
 
 SECRET_BYTES = 32
-"""Of chance in a token; as many as a mask has."""
+"""The number of random bytes in a token, and the size of a mask."""
 
 _TOKEN = re.compile(r"allsource-([A-Za-z0-9][A-Za-z0-9_.-]{0,63})-([A-Za-z0-9_-]{43})", re.ASCII)
-"""What a scanner for secrets may look for. The last 43 characters are never part of the name."""
+"""The format of a token, usable by secret scanners. The last 43 characters are never part of the name."""
 
 _LIKE_TOKEN = re.compile(r"allsource-[A-Za-z0-9_.-]{32,}", re.ASCII)
-"""A token, perhaps with a slip of the pen, or most of one."""
+"""Also matches a token that is mistyped or truncated."""
 
 
 class AccessToken(NamedTuple):
@@ -37,16 +38,16 @@ class AccessToken(NamedTuple):
 
     @property
     def text(self) -> str:
-        """As it is handed out."""
+        """The token as it is given to the user."""
         return f"allsource-{self.user}-{base64.urlsafe_b64encode(self.secret).rstrip(b'=').decode()}"
 
     @property
     def digest(self) -> str:
-        """What nodes keep of it."""
+        """The digest that nodes store."""
         return digest_of(self.text)
 
     def masked(self, mask: bytes) -> bytes:
-        """The secret behind a mask."""
+        """The secret, XORed with the mask."""
         return _either(self.secret, mask)
 
 
@@ -56,7 +57,7 @@ def digest_of(text: str) -> str:
 
 
 def read_access_token(text: str) -> AccessToken | None:
-    """The token that the text is; None for any other text."""
+    """Parse a token; None if the text is not one."""
     found = _TOKEN.fullmatch(text)
     if found is None:
         return None
@@ -65,12 +66,12 @@ def read_access_token(text: str) -> AccessToken | None:
 
 
 def without_tokens(text: str) -> str:
-    """The text as it may stand in a log: nothing in it looks like a token."""
+    """The text with everything that resembles a token redacted, for logs."""
     return _LIKE_TOKEN.sub("allsource-...", text)
 
 
 def unmasked(user: str, masked: bytes, mask: bytes) -> AccessToken | None:
-    """The token whose secret is behind the mask; None if nothing of its size is."""
+    """Recover a token from its masked secret; None if that has the wrong length."""
     return AccessToken(user, _either(masked, mask)) if len(masked) == SECRET_BYTES else None
 
 

@@ -1,8 +1,8 @@
-"""Whom a certificate names: a node or a user of a cluster, in a URI among its subject's alternative names
-(RFC 5280 §4.2.1.6).
+"""The node or user identity in a certificate: a URI among its subject alternative names (RFC 5280
+§4.2.1.6).
 
-`allsource://CLUSTER_NAME/node/ID` or `allsource://CLUSTER_NAME/user/NAME`. Host names are not enough for
-nodes: several may be on one host, and an address can be given to another machine.
+The URI is `allsource://CLUSTER_NAME/node/ID` or `allsource://CLUSTER_NAME/user/NAME`. Host names cannot
+identify nodes: several nodes may share a host, and an address can move to another machine.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Certified(NamedTuple):
 
     @property
     def uri(self) -> str:
-        """As it stands in the certificate."""
+        """The URI in the certificate."""
         return f"allsource://{self.cluster_name}/{self.kind}/{self.name}"
 
 
@@ -39,20 +39,21 @@ def read_certified(uri: str) -> Certified | None:
 
 
 class Shown(NamedTuple):
-    """Whom a connection's certificate names in one cluster."""
+    """The identities that a connection's certificate proves in one cluster."""
 
     nodes: frozenset[str] = frozenset()
     users: frozenset[str] = frozenset()
 
     @property
     def user(self) -> str:
-        """The user whom it names; nobody if there are several, for nobody could tell who it is then."""
+        """The user that the certificate names; empty if it names none, or is ambiguous because it names
+        several."""
         return next(iter(self.users)) if len(self.users) == 1 else ""
 
 
 def shown_in(uris: Iterable[str], cluster_name: str, *, for_nodes: bool, for_users: bool) -> Shown:
-    """What the URIs of a certificate are worth: names of other clusters nothing, nor names of a kind for
-    which the authority is not trusted."""
+    """The identities among a certificate's URIs, ignoring other clusters and the kinds of identity for
+    which its CA is not trusted."""
     found = [one for uri in uris if (one := read_certified(uri)) and one.cluster_name == cluster_name]
     return Shown(
         frozenset(one.name for one in found if for_nodes and one.kind == "node"),

@@ -1,14 +1,13 @@
-"""Requests and results as msgpack: what clients and nodes ask of each other, on the wire.
+"""The msgpack wire format of requests and results.
 
-Two tables have a row for each of them: its number, its class, and its elements in their order. The codec
-works from these rows (`shapes` says how), and a test compares them with PROTOCOL.md. Consensus messages
-have a table of their own in `message_codec`, which a client does not need.
+Two tables have one row per request or result: its number, its class, and its elements in order. The
+encoders and decoders are generated from these rows (`shapes`), and a test compares the rows with
+PROTOCOL.md. Consensus messages, which clients do not need, are in `message_codec`.
 
-API: `encode_request` / `encode_result` give one item's bytes, `decode_requests` / `decode_results` read a
-batch's items.
+`encode_request` and `encode_result` encode one item; `decode_requests` and `decode_results` decode a batch.
 
-Nothing here trusts its input: whatever the bytes, the answer is values of the exact types declared, or
-`ProtocolError`, which ends the connection; a request whose id can be read fails alone.
+All input is untrusted. Decoding returns values of exactly the declared types or raises `ProtocolError`,
+which closes the connection. An invalid request with a readable id fails by itself instead.
 """
 
 from __future__ import annotations
@@ -72,13 +71,13 @@ from allsource.storage.model.errors import AllsourceError, InvalidRequest
 TIMEOUT_MS_MAX = 3_600_000
 
 RequestItem = tuple[int, int, Request | InvalidRequest]
-"""`(request_id, timeout_ms, request)`; or, of a request that is none, what is wrong with it."""
+"""`(request_id, timeout_ms, request)`. For an invalid request, the last element is the error."""
 ResultItem = tuple[int, Result | AllsourceError]
-"""`(request_id, what came of it)`."""
+"""`(request_id, result or error)`."""
 
 
 class Op(IntEnum):
-    """What a request asks, and (from APPEND on, with 0 for an error) what a result answers."""
+    """The operation code of a request and of its result. 0 marks an error result."""
 
     ERROR = 0
     APPEND = 1
@@ -96,7 +95,7 @@ class Op(IntEnum):
 
 
 class Row(NamedTuple):
-    """One request or result: the values of `cls` are said in `shape`."""
+    """One request or result: instances of `cls` are encoded as `shape`."""
 
     op: Op
     cls: type[Any]
@@ -241,7 +240,7 @@ REQUESTS = (
         {"partition": UINT, "after": STR, "local": BOOL, "token": STR},
     ),
 )
-"""All but PASS_ON and ON_BEHALF, which are another request behind an op of their own."""
+"""All requests except PASS_ON and ON_BEHALF, which wrap another request."""
 
 RESULTS = (
     _result(
@@ -363,7 +362,7 @@ _ERROR = int(Op.ERROR)
 
 
 def encode_request(request_id: int, timeout_ms: int, request: Request) -> bytes:
-    """One item of a REQUESTS frame. Raises `InvalidRequest` if it cannot be said in msgpack."""
+    """One item of a REQUESTS frame. Raises `InvalidRequest` if msgpack cannot encode it."""
     before: tuple[object, ...] = ()
     if type(request) is OnBehalf:
         before, request = (_ON_BEHALF, request.user), request.request
@@ -376,8 +375,8 @@ def encode_request(request_id: int, timeout_ms: int, request: Request) -> bytes:
 def decode_requests(frame: list[Any]) -> list[RequestItem]:
     """The requests of an unpacked REQUESTS frame, in order.
 
-    One that has an id but breaks another rule is that request's failure alone: it comes as the
-    `InvalidRequest` to answer it with. Without an id nobody could be told: `ProtocolError`.
+    An invalid request with an id is returned as the `InvalidRequest` to respond with. One without an id
+    cannot get a response, and raises `ProtocolError`.
     """
     found: list[RequestItem] = []
     for item in batch(frame):
@@ -420,8 +419,8 @@ def _read_on_behalf(item: list[Any]) -> OnBehalf:
 
 
 def _append_or_read(item: list[Any], at: int) -> AppendRequest | ReadRequest:
-    """The request whose op stands at that place. Looks there and no further: an item may consist of
-    thousands of them."""
+    """Decode the wrapped request whose op is at index `at`. This does not recurse, because a hostile item
+    may nest thousands of wrappers."""
     op = item[at]
     read = _READ_PASSED_ON.get(op) if type(op) is int else None
     if read is None:
@@ -434,7 +433,7 @@ def _append_or_read(item: list[Any], at: int) -> AppendRequest | ReadRequest:
 
 
 def encode_result(request_id: int, result: Result | AllsourceError) -> bytes:
-    """One item of a RESULTS frame. Raises `InvalidRequest` if it cannot be said in msgpack."""
+    """One item of a RESULTS frame. Raises `InvalidRequest` if msgpack cannot encode it."""
     listed = _LIST_RESULT.get(type(result))
     if listed is not None:
         return pack(listed(request_id, result))

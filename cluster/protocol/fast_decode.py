@@ -1,10 +1,10 @@
-"""The quick way to read a frame: batches of one kind, decoded by their type in C.
+"""The fast path for decoding: batches of a single type, decoded and validated in C.
 
-Nearly all frames are a batch of appends, of their answers, or of pages, packed as `payload.batch_prefix`
-says. For those msgspec checks and makes in one pass what `payload.unpack` and `shapes` do in two, in a
-third of the time. It is a way, not a rule: whatever it does not take, for whatever reason, is left to
-`codec`, which says what is wrong. What it takes, `codec` would have read as the same values, within the
-same bounds of memory; a test holds the two against each other.
+Nearly all frames are batches of appends, append results or pages, packed with `payload.batch_prefix`. For
+those, msgspec does in one pass what `payload.unpack` and `shapes` do in two, in a third of the time. This
+is only an optimization: any frame that it does not accept falls back to `codec`, which also reports the
+errors. For an accepted frame, `codec` would return the same values within the same memory bounds; a test
+compares the two.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from allsource.cluster.protocol.shapes import PARTITION_MAX
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.packing import Natural, new_tuple
 
-_FIRST_ITEM_AT = 5  # behind `batch_prefix`
+_FIRST_ITEM_AT = 5  # after `batch_prefix`
 _FIXARRAY = 0x90
 _UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError)
 
@@ -40,7 +40,7 @@ def _exactly(number: int) -> Any:
 
 
 def _array_of(*elements: Any) -> Any:
-    """The type of an array of just these."""
+    """The type of an array with exactly these elements."""
     return tuple.__class_getitem__(elements)
 
 
@@ -70,7 +70,7 @@ def _answers(op: Op, *elements: Any) -> Callable[[bytes | memoryview], Any]:
 
 
 _ANSWERS: dict[int, tuple[type[Any], Callable[[bytes | memoryview], Any]]] = {
-    # By the number of an item's elements, which its first byte says.
+    # Keyed by an item's first byte, which encodes its number of elements.
     _FIXARRAY + 9: (
         AppendResult,
         _answers(Op.APPEND, Natural, Natural, Natural, Natural, tuple[AppendedStream, ...], bool, Natural),
@@ -88,7 +88,7 @@ _APPEND_HEAD = _FIXARRAY + 7
 
 
 def quick_requests(payload: bytes | memoryview) -> list[RequestItem] | None:
-    """The requests of a small REQUESTS frame of appends alone; None: ask `codec`."""
+    """The requests of a small REQUESTS frame that has only appends; None to fall back to `codec`."""
     if not _FIRST_ITEM_AT < len(payload) <= SMALL_BYTES or payload[1] != Kind.REQUESTS:
         return None  # a frame of consensus messages, on a peer's connection
     if payload[_FIRST_ITEM_AT] != _APPEND_HEAD:
@@ -101,7 +101,7 @@ def quick_requests(payload: bytes | memoryview) -> list[RequestItem] | None:
 
 
 def quick_results(payload: bytes | memoryview) -> list[ResultItem] | None:
-    """The results of a RESULTS frame of one kind; None: ask `codec`."""
+    """The results of a RESULTS frame of a single type; None to fall back to `codec`."""
     found = _ANSWERS.get(payload[_FIRST_ITEM_AT]) if len(payload) > _FIRST_ITEM_AT else None
     if found is None:
         return None

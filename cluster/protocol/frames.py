@@ -1,14 +1,11 @@
-"""Where one message ends and the next begins: length-prefixed frames over a byte stream.
+"""Length-prefixed frames over a byte stream.
 
     frame = length:u32 (big-endian, of the payload alone)  payload
 
-TCP delivers bytes, not messages: a read may hold half a frame or a hundred. `FrameParser` turns reads
-of any size into whole payloads, and refuses a frame that is too large from its length alone, before a
-byte of it is kept. Everything that may be wrong with what a connection says is a `ProtocolError`; it
-ends that connection and nothing else.
-
-API: `encode_frame(payload) -> bytes` · `FrameParser(limit).feed(data) -> list[payload]` ·
-`ProtocolError(code, message)`.
+TCP delivers bytes, not messages: one read may contain half a frame or a hundred. `FrameParser` turns reads
+of any size into complete payloads. It rejects an oversized frame by its length, before buffering any of it.
+All invalid input on a connection raises `ProtocolError`, which closes that connection and has no other
+effect.
 """
 
 from __future__ import annotations
@@ -17,7 +14,7 @@ import struct
 
 LENGTH = struct.Struct(">I")
 FRAME_BYTES_MAX = 16 << 20
-"""Default limit of a payload, in bytes; `limits.frame_bytes_max` of the config replaces it."""
+"""The default size limit of a payload. The setting `limits.frame_bytes_max` overrides it."""
 
 _REQUESTS = {
     b"GET ": "HTTP",
@@ -34,14 +31,14 @@ _FOREIGN = {
     "HTTP has a port of its own (http_port)"
     for head, kind in _REQUESTS.items()
 } | {b"HTTP": "the other side speaks HTTP, as a node's http_port does; native clients need its port"}
-"""What to say to a first frame that begins so."""
+"""The error message for a frame that starts like another protocol."""
 
 
 class ProtocolError(Exception):
-    """A connection broke the protocol, or was refused; the connection ends.
+    """A connection violated the protocol or was rejected, and is closed.
 
-    `code` is one of the stable names listed in PROTOCOL.md, `message` one sentence for a person.
-    `by_peer`: the other side sent it, as REFUSED; it needs no answer.
+    `code` is one of the stable names in PROTOCOL.md, and `message` is a human-readable sentence. `by_peer`
+    means that the other side sent the error, as REFUSED, so it needs no reply.
     """
 
     def __init__(self, code: str, message: str, *, by_peer: bool = False) -> None:
@@ -52,16 +49,16 @@ class ProtocolError(Exception):
 
 
 def encode_frame(payload: bytes) -> bytes:
-    """The payload with its length before it."""
+    """The payload with its length prefix."""
     return LENGTH.pack(len(payload)) + payload
 
 
 class FrameParser:
-    """Cuts a byte stream into payloads.
+    """Splits a byte stream into payloads.
 
-    `limit` is the largest payload allowed, in bytes; it may be changed between feeds (a connection
-    that has not yet proved who it is gets a small one). After a `ProtocolError` the parser is of no
-    further use: behind a wrong length nobody can tell where the next frame begins.
+    `limit` is the largest allowed payload in bytes. It may change between feeds; an unauthenticated
+    connection gets a small one. The parser is unusable after a `ProtocolError`, because a wrong length
+    hides where the next frame begins.
     """
 
     __slots__ = ("_partial", "limit")
@@ -72,14 +69,14 @@ class FrameParser:
 
     @property
     def partial_bytes(self) -> int:
-        """Bytes of a payload that is not complete yet."""
+        """Bytes received of an incomplete frame."""
         return len(self._partial)
 
     def feed(self, data: bytes) -> list[bytes | memoryview]:
-        """The payloads that `data` completes, in order; raises `ProtocolError` (frame_too_large).
+        """The payloads that `data` completes, in order. Raises `ProtocolError` (frame_too_large).
 
-        A payload that came in several reads is a view of the buffer in which it was collected, so
-        that a large one is not copied once more.
+        A payload that arrived in several reads is a view of the collection buffer, which saves copying a
+        large one.
         """
         if not self._partial:
             found, end = self._cut(data, 0)
@@ -93,7 +90,7 @@ class FrameParser:
         length = self._checked(LENGTH.unpack_from(partial)[0], partial)
         if len(partial) < length + 4:
             return []
-        # The views below pin this buffer: what is behind them moves to a new one.
+        # The views below pin this buffer, so the remaining bytes move to a new one.
         self._partial = bytearray()
         first = memoryview(partial)[4 : length + 4]
         rest = bytes(memoryview(partial)[length + 4 :])

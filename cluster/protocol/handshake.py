@@ -1,34 +1,33 @@
-"""Who are you, and can you prove it? The first frames of every connection (rules 10 and 33).
+"""The handshake that authenticates every connection (rules 10 and 33).
 
 ::
 
-    dialler                                  acceptor
-    HELLO      which cluster, which role, a nonce   ->
-                                        <-   CHALLENGE  the version, a nonce
-    PROOF      sealed                   ->
-                                        <-   WELCOME    sealed: who I am, limits, addresses
-    (a client is through here; a peer goes on)
-    IDENTITY   sealed: who I am         ->
-                                        <-   ACCEPTED   sealed
-    (either side instead: REFUSED code, message; then it closes)
+    dialler                                      acceptor
+    HELLO      cluster, role, nonce         ->
+                                            <-   CHALLENGE  version, nonce
+    PROOF      sealed                       ->
+                                            <-   WELCOME    sealed: identity, limits, addresses
+    (a client's handshake ends here; a peer's continues)
+    IDENTITY   sealed: identity             ->
+                                            <-   ACCEPTED   sealed
+    (either side may instead send REFUSED with a code and a message, and close)
 
-Both sides prove that they know the key of the role without sending it (`handshake_frames` has the seals).
-**A side that has proved nothing is told nothing**: what a node says of itself (names, replica id, starts,
-addresses) is sent only after the other side's proof. The key of role peer is the cluster's `secret`. The
-key of role client is the cluster's `client_secret`, by default derived from the other one way, so that a
-client's key makes nobody a peer. The dialler proves first: a stranger without a key gets no mac to try
-guesses against. A client may also speak for a user, whose token takes the key's place (`access_token`).
+Both sides prove that they know the role's key without sending it: a *sealed* frame carries a MAC
+(`handshake_frames`). **An unauthenticated side learns nothing**: a node sends its names, replica id,
+incarnations and addresses only after the other side's proof. The dialler proves itself first, so an
+attacker who dials gets no MAC to test guesses against.
 
-Peers also ask each other about starts that they remember of one another. A peer whose data directory does
-not know such a start is an older copy and is refused (`acquaintance` says how, and decides). Each side
-also says which founding of the cluster it belongs to (`origin`).
+The key for peers is the cluster secret (`secret`). The key for clients is the client secret
+(`client_secret`), by default derived from the cluster secret by a one-way function, so that a client cannot
+act as a peer. A client may instead authenticate as a user, with an access token (`access_token`).
 
-Each side is a pure machine: payloads in, payloads out, `ProtocolError` to refuse. Nonces are passed in. It
-authenticates the beginning of a connection; it does not encrypt what follows (PROTOCOL.md, "What this does
-not do").
+Peers also challenge each other about the earlier starts that they remember. A data directory that does not
+know such a start is an outdated copy, and is rejected (`incarnations`). Each side also names the founding
+of the cluster that it belongs to (`origin`).
 
-API: `DiallerConfig`, `DiallerConfig.client`, `AcceptorConfig`, `DiallerHandshake`, `AcceptorHandshake`,
-`Hello` (what the acceptor learns), `Welcome` (what the dialler learns).
+Each side is a pure state machine: payloads in, payloads out, and `ProtocolError` to reject. The caller
+supplies the nonces. The handshake authenticates the start of a connection and does not encrypt what follows
+(PROTOCOL.md, "What this does not do").
 """
 
 from __future__ import annotations
@@ -79,26 +78,26 @@ from allsource.storage.model.identity import Identity
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """Who a proved dialler is."""
+    """What the acceptor learns about an authenticated dialler."""
 
     version: int
     role: Role
     channel: Channel
     node_id: str
-    """Of a client: a name for the log, or nothing."""
+    """For a client, an optional name for the log."""
     start: Start | None = None
-    """Of a peer."""
+    """Set only for a peer."""
     user: str = ""
-    """Whom a client speaks for; nobody if it showed the clients' key."""
+    """The user that a client authenticated as; empty if it used the client secret."""
     credential: str = field(default="", repr=False)
-    """What proved that: the digest of a token, or `user_proof.CERTIFICATE`."""
+    """The user's credential: the digest of a token, or `user_proof.CERTIFICATE`."""
     listens_at: tuple[str, int, int] | None = None
     """A peer's host, port and HTTP port, if it sent them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """What an accepted dialler knows of the node that it reached."""
+    """What an accepted dialler learns about the node that it reached."""
 
     version: int
     cluster_id: str
@@ -106,14 +105,14 @@ class Welcome:
     partition_count: int
     limits: WireLimits
     addresses: dict[str, tuple[str, int]]
-    """Node id -> host and port: for a client of every member, for a peer of every founder."""
+    """Node id -> host and port. A client gets all members, and a peer all founders."""
     start: Start | None = None
-    """For a peer: which start of the node this is."""
+    """For a peer: the acceptor's current start."""
 
 
 @dataclass(frozen=True, slots=True)
 class DiallerConfig:
-    """How to introduce ourselves, and whom we expect."""
+    """The dialler's identity and credentials, and the node that it expects."""
 
     secret: str = field(repr=False)
     """The key of the role."""
@@ -124,17 +123,17 @@ class DiallerConfig:
     """Node id that the dialled address should have; empty: any."""
     memory: Memory = field(default_factory=NoMemory, repr=False)
     previous_secret: str = field(default="", repr=False)
-    """Tried where the other side does not know the new one yet; empty: none."""
+    """Tried if the other side does not know the new secret yet; empty for none."""
     token: AccessToken | None = field(default=None, repr=False)
-    """A client's, if it speaks for a user. `secret` is its digest then."""
+    """The access token of a client that authenticates as a user. `secret` is then its digest."""
     origins: OriginCheck = field(default_factory=NoOriginCheck, repr=False)
     listens_at: tuple[str, int, int] | None = None
     """A peer's own host, port and HTTP port, so that the acceptor can dial back."""
 
     @classmethod
     def client(cls, secret: str, *, cluster_id: str = "", name: str = "") -> DiallerConfig:
-        """For a client. `secret`: the clients' key, or a user's token; nothing, if its certificate speaks
-        for it. Without `cluster_id`, any cluster that knows the key will do."""
+        """The configuration of a client. `secret` is the client secret or an access token, or empty to
+        authenticate by certificate. Without `cluster_id`, any cluster that knows the secret is accepted."""
         token = read_access_token(secret)
         key = secret if token is None else token.digest
         return cls(key, Identity(cluster_id, name, "", 0), CLIENT, token=token)
@@ -142,23 +141,23 @@ class DiallerConfig:
 
 @dataclass(frozen=True, slots=True)
 class AcceptorConfig:
-    """Who we are, whom we let in, and what we tell them."""
+    """The acceptor's identity, the credentials that it accepts, and what it tells diallers."""
 
     secret: str = field(repr=False)
-    """The key of the role peer."""
+    """The cluster secret."""
     client_secret: str = field(repr=False)
     identity: Identity
     addresses: Mapping[str, tuple[str, int]]
-    """Every member, this node included: others may not call themselves peers."""
+    """Every member, including this node. No other node may connect as a peer."""
     partition_count: int
     limits: WireLimits = field(default_factory=WireLimits)
     memory: Memory = field(default_factory=NoMemory, repr=False)
     previous_secret: str = field(default="", repr=False)
-    """Accepted too; empty: none."""
+    """Also accepted; empty for none."""
     previous_client_secret: str = field(default="", repr=False)
     users: KnownUsers = field(default_factory=NoUsers, repr=False)
     founders: Mapping[str, tuple[str, int]] | None = None
-    """With whom the cluster began, which is what peers are told; None: with the members."""
+    """The founders' addresses, which peers are sent; None to send the members'."""
     origins: OriginCheck = field(default_factory=NoOriginCheck, repr=False)
     deprecated_client_keys: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
     """Further keys that prove the role client."""
@@ -173,14 +172,14 @@ class AcceptorConfig:
 
 
 class DiallerStep(NamedTuple):
-    """What a dialler does with a payload: what to send, and at the end what it knows."""
+    """The dialler's reaction to a payload: a payload to send, and at the end the `Welcome`."""
 
     answer: bytes | None
     welcome: Welcome | None
 
 
 class AcceptorStep(NamedTuple):
-    """What an acceptor does with a payload: what to send, and at the end who is there."""
+    """The acceptor's reaction to a payload: a payload to send, and at the end the `Hello`."""
 
     answer: bytes
     hello: Hello | None
@@ -214,7 +213,7 @@ class DiallerHandshake:
         return self._hello
 
     def receive(self, payload: bytes | memoryview) -> DiallerStep:
-        """Take the next payload. The `Welcome` comes at the end, and then both sides are sure."""
+        """Handle the next payload. A `Welcome` in the result means that the handshake is complete."""
         _check_refusal(payload, is_proved=self._met is not None)
         if self._challenge is None:
             return DiallerStep(self._prove(payload), None)
@@ -297,7 +296,7 @@ class DiallerHandshake:
 
 
 class AcceptorHandshake:
-    """The side that was connected to. Feed payloads until a `Hello` is given: it is then proved."""
+    """The side that accepted the connection. Feed it payloads until it returns a `Hello`."""
 
     def __init__(self, config: AcceptorConfig, nonce: bytes) -> None:
         assert len(nonce) == NONCE_BYTES
@@ -308,14 +307,14 @@ class AcceptorHandshake:
         self._version = 0
         self._asked: dict[str, Start] = {}
         self._key = ""
-        """What the other side has proved to know."""
+        """The key that the other side has proved."""
         self.shown: Shown | None = None
-        """Whom the other side's certificate names; None where connections are not encrypted."""
+        """The identities in the other side's certificate; None without TLS."""
         self.is_proved = False
         """Whether the other side has shown that it knows the key of its role."""
 
     def receive(self, payload: bytes | memoryview) -> AcceptorStep:
-        """Take the next payload. The `Hello` comes at the end, with the last answer."""
+        """Handle the next payload. The `Hello` comes with the last reply."""
         try:
             _check_refusal(payload, is_proved=self.is_proved)
         except ProtocolError as error:
@@ -377,7 +376,7 @@ class AcceptorHandshake:
         return AcceptorStep(self._said.seal(self._key, welcome.listed()), hello)
 
     def _opened(self, role: Role, payload: bytes | memoryview) -> OpenedProof | None:
-        """What the proof says, and the key of the role that it was sealed with; None if it was another."""
+        """Verify a PROOF against the keys of the role; None if none matches."""
         config = self._config
         if role == CLIENT:
             return open_proof(
@@ -394,7 +393,8 @@ class AcceptorHandshake:
         return None
 
     def _wrong_key(self, role: Role, payload: bytes | memoryview) -> ProtocolError:
-        """The refusal of a proof. Who used the key of the other role is told which one to take."""
+        """The error for a failed proof. A caller that used the other role's key is told which one it
+        needs."""
         other: Role = CLIENT if role == PEER else PEER
         if self._opened(other, payload) is None:
             return ProtocolError("wrong_secret", _UNKNOWN[role])
@@ -443,7 +443,7 @@ _UNKNOWN = {
     PEER: f"{_KEYS[PEER]} of this cluster is another one; give both sides the same",
     CLIENT: f"this is neither {_KEYS[CLIENT]} of this cluster nor a user's token that it knows",
 }
-"""Whoever comes with a wrong key is told no more, and the same whether there is such a user or not."""
+"""The messages for a wrong key. They do not reveal whether a user exists."""
 
 
 def _peer_part(me: Identity, memory: Memory, origin: Origin | None) -> PeerPart:

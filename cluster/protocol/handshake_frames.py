@@ -1,14 +1,12 @@
-"""The frames of a handshake: how each is sealed, opened and read (`handshake` says in which order, and
-why).
+"""The encoding, authentication and decoding of handshake frames. `handshake` defines their order.
 
-HELLO and CHALLENGE are plain. The others are sealed: `[kind, mac, body]`, where `body` is a `bin` that
-holds the frame's own array, and the mac (HMAC-SHA-256) covers the kind, every payload of the handshake so
-far, byte for byte, and the body. So a seal proves that its maker knows the key, and that both sides have
-seen the same bytes so far. If a frame was changed on the way, or comes from another connection, or is sent
-back to its maker, the next seal is wrong.
+HELLO and CHALLENGE are plain. The others are *sealed*: `[kind, mac, body]`, where `body` is a `bin` that
+holds the frame's own array. The MAC (HMAC-SHA-256) covers the kind, every earlier payload of the handshake
+byte for byte, and the body. It proves that the sender knows the key, and that both sides have seen the same
+bytes. If a frame is modified, replayed from another connection or reflected to its sender, the next MAC
+fails.
 
-Nothing here trusts its input: whatever the bytes, the answer is values of the types declared, or
-`ProtocolError`.
+All input is untrusted. Decoding returns values of the declared types or raises `ProtocolError`.
 """
 
 from __future__ import annotations
@@ -37,23 +35,24 @@ MESSAGE_CHARACTERS_MAX = 600
 
 @dataclass(frozen=True, slots=True)
 class WireLimits:
-    """What an accepted dialler must keep to; see `Limits` of the config."""
+    """The limits that an accepted dialler must observe; see `Limits` in the settings."""
 
     frame_bytes_max: int = 16 << 20
     event_bytes_max: int = 1 << 20
     append_bytes_max: int = 8 << 20
     append_events_max: int = 10_000
     inflight_requests_max: int = 4_096
-    """Requests of one connection that are answered at a time; further ones wait unread."""
+    """Requests in flight per connection. Further ones wait unread."""
 
 
 class Opening(NamedTuple):
-    """HELLO: what the dialler wants. It has proved nothing yet, and does not say who it is."""
+    """HELLO: the dialler's versions, cluster and role. It is unauthenticated, and does not identify the
+    dialler."""
 
     version_min: int
     version_max: int
     cluster_id: str
-    """The cluster that the dialler means. A client may leave it empty: any cluster that knows its key."""
+    """The expected cluster. A client may leave it empty to accept any cluster that knows its secret."""
     role: Role
     channel: Channel
     nonce: bytes
@@ -63,7 +62,7 @@ class Opening(NamedTuple):
 
 
 class Challenge(NamedTuple):
-    """CHALLENGE: the acceptor agrees on a version. It says nothing else."""
+    """CHALLENGE: the chosen version and the acceptor's nonce, and nothing else."""
 
     version: int
     nonce: bytes
@@ -73,22 +72,22 @@ class Challenge(NamedTuple):
 
 
 class ProofBody(NamedTuple):
-    """PROOF: who dials, as far as it has a name. Of a peer: nothing."""
+    """PROOF: a client's name and user. Empty for a peer."""
 
     name: str = ""
-    """A client's, for the log."""
+    """A client's name, for the log."""
     user: str = ""
-    """Whom the client's token is for."""
+    """The user of the client's token."""
     masked: bytes = b""
-    """The token's secret behind a mask (`access_token`)."""
+    """The token's masked secret (`access_token`)."""
 
     def listed(self) -> tuple[Any, ...]:
-        """Without a token as it was before there were any."""
+        """The array to send. Without a token it has only the name."""
         return (Kind.PROOF, *self) if self.user else (Kind.PROOF, self.name)
 
 
 class PeerPart(NamedTuple):
-    """What a peer says of itself, and its answer about its own history."""
+    """A peer's current start, the ends of its logs, and its origin."""
 
     start: Start
     log_ends: tuple[LogEnd, ...]
@@ -96,14 +95,14 @@ class PeerPart(NamedTuple):
     """None from a node of commit 103af6a."""
 
     def listed(self) -> list[Any]:
-        """As it stands in WELCOME and IDENTITY."""
+        """The array that WELCOME and IDENTITY carry."""
         told = [*self.start, [list(end) for end in self.log_ends]]
         return told if self.origin is None else [*told, self.origin.listed()]
 
 
 @dataclass(frozen=True, slots=True)
 class WelcomeBody:
-    """WELCOME: who the acceptor is, and what a dialler must know. `peer`: for peers alone."""
+    """WELCOME: the acceptor's identity, and what a dialler needs to know. `peer` is sent only to peers."""
 
     cluster_id: str
     node_id: str
@@ -112,7 +111,8 @@ class WelcomeBody:
     addresses: dict[str, tuple[str, int]]
     peer: PeerPart | None = None
     remembers: Mapping[str, int] = field(default_factory=dict)
-    """Node id -> number of the start that the acceptor remembers of it. The peer answers with its nonce."""
+    """Node id -> the incarnation that the acceptor remembers for it. The peer replies with that start's
+    nonce."""
     founding_id: str = ""
     """For clients; a peer finds it in `peer`."""
 
@@ -125,7 +125,7 @@ class WelcomeBody:
 
 
 class IdentityBody(NamedTuple):
-    """IDENTITY: who the peer is that dialled."""
+    """IDENTITY: the identity of a dialling peer."""
 
     node_id: str
     peer: PeerPart
@@ -142,11 +142,11 @@ class IdentityBody(NamedTuple):
 
 
 _MASK = 0
-"""In the place of a frame's kind, which it never is."""
+"""Replaces the frame kind in the MAC that derives a mask. No frame has this kind."""
 
 
 class Transcript:
-    """All that both sides have said so far, and the seals over it."""
+    """All payloads of the handshake so far, and the MACs over them."""
 
     def __init__(self) -> None:
         self._said = MAGIC.encode() + b"\0"
@@ -156,14 +156,15 @@ class Transcript:
         self._said += _counted(bytes(payload))
 
     def seal(self, key: str, listed: Sequence[Any]) -> bytes:
-        """Seal a frame, add it to what was said, and return its payload."""
+        """Seal a frame, add it to the transcript, and return its payload."""
         body = pack(listed)
         payload = pack((listed[0], self._mac(key, listed[0], body), body))
         self.add(payload)
         return payload
 
     def open(self, key: str, kind: int, payload: bytes | memoryview) -> list[Any] | None:
-        """What a sealed frame holds, or None if it was not made with this key. Does not `add` it."""
+        """The body of a sealed frame; None if its MAC does not match this key. This does not `add` the
+        payload."""
         match unpack(payload):
             case [found, bytes(mac), bytes(body), *_] if found == kind:
                 if not hmac.compare_digest(mac, self._mac(key, kind, body)):
@@ -176,7 +177,7 @@ class Transcript:
         return frame
 
     def mask(self, key: str) -> bytes:
-        """32 bytes that only who knows the key can tell, and that no other connection has."""
+        """32 bytes that are unique to this connection and can be computed only with the key."""
         return self._mac(key, _MASK, b"")
 
     def _mac(self, key: str, kind: int, body: bytes) -> bytes:
@@ -206,7 +207,7 @@ def check_not_refused(frame: list[Any]) -> None:
 
 
 def _printable(text: str) -> str:
-    """Text from the other side, made fit for a log line."""
+    """Make text from the other side safe for a log line."""
     return printable(text[:MESSAGE_CHARACTERS_MAX])[:MESSAGE_CHARACTERS_MAX]
 
 
@@ -262,7 +263,7 @@ def read_challenge(frame: list[Any]) -> Challenge:
 
 
 def claimed_in(payload: bytes | memoryview) -> str:
-    """Whom a PROOF claims to speak for, before anybody has looked at its seal; empty for nobody."""
+    """The user that a PROOF claims to be, before its MAC is verified; empty for none."""
     match unpack(payload):
         case [Kind.PROOF, bytes(), bytes(body), *_]:
             return read_proof(unpack(body)).user
@@ -375,7 +376,7 @@ def _read_log_end(value: Any) -> LogEnd:
 
 
 def read_limits(value: dict[Any, Any]) -> WireLimits:
-    """Limits by name. Names that this version does not know are ignored: they are of later versions."""
+    """Decode the limits. Unknown names come from later versions, and are ignored."""
     known = {f.name: value[f.name] for f in fields(WireLimits) if f.name in value}
     check_uints(known.values())
     return WireLimits(**known)

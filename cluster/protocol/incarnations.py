@@ -1,24 +1,24 @@
-"""What nodes remember of each other's starts, and how an old copy of a data directory gives itself away.
+"""Detects a node that started from an outdated copy of its data directory.
 
-A vote and an acknowledgement are promises for ever, and they are kept in the data directory. Two things can
-make a node forget them, and it notices neither by itself: its directory is empty
-(`node.bootstrap.join_state`), or it is an *older copy* of the one that it had. A copy has the right replica
-id, and once started it counts up to the very incarnation that the original had. So:
+Raft requires that a node never forgets a vote or an acknowledgement, and both are stored in the data
+directory. A node can lose them in two ways without noticing: its directory is empty
+(`node.bootstrap.join_state`), or it is an *older copy*. A copy has the right replica id, and after enough
+starts it reaches the original's incarnation too. Therefore:
 
-* Every start has a number (the incarnation) and a random nonce, both durable before a word is said. A node
-  keeps the nonces of all its starts: its *history*.
-* Every node durably remembers the newest start that it met of each other node, before anything of that node
-  is acted on.
-* In each handshake either side asks the other for the nonce of the start that it remembers, by its number.
-  The true directory knows it. A copy from before that start does not: it never had a start of that number,
-  or it gave the number a nonce of its own. It stays so however often the copy is started afterwards.
-* A leader knows more: what this replica acknowledged to it. The first time that it meets a new start, it
-  compares that with the end of the log that the start shows (a log's end, as term and index together,
-  never moves back). This notices a copy from within the newest start, too.
+* Every start has a number (the incarnation) and a random nonce, both durable before the node sends
+  anything. A node keeps the nonces of all its starts.
+* Every node durably records the newest start that it has met of each peer, before it acts on any message
+  from that peer.
+* In each handshake, both sides ask for the nonce of the start that they remember. The real directory knows
+  it. A copy from before that start does not, however often it is restarted: it either has no start with
+  that number, or drew a different nonce for it.
+* A leader also knows what the replica has acknowledged. When it first meets a new start, it compares that
+  with the start's log end, which as (term, index) never decreases. This also detects a copy taken during
+  the newest start.
 
-What nobody can notice: a copy that was put back within one start, when no leader that lives heard what was
-acknowledged after it; and a copy from before starts that those who are up now never met (they were down
-or cut off all the while). PROTOCOL.md says how it is asked; this module decides.
+Two cases go undetected: a copy taken during the newest start, if no live leader received a later
+acknowledgement; and a copy from before starts that none of the running nodes met, because they were down or
+cut off. PROTOCOL.md describes the messages; this module makes the decisions.
 """
 
 from __future__ import annotations
@@ -31,21 +31,20 @@ from allsource.storage.model.identity import Identity
 
 START_NONCE_BYTES = 16
 REGRESSED = "regressed"
-"""Code of the refusal of an older copy. Only one who has proved the peers' secret can say it with
-effect."""
+"""The error code for an outdated data directory. It takes effect only from an authenticated peer."""
 
 REMOVED = "removed"
-"""Code of the refusal of a data directory that the cluster map has taken out."""
+"""The error code for a data directory that the cluster map has removed."""
 NOT_A_MEMBER = "unknown_node"
-"""Code of the refusal of a node that is no member: it may ask to join."""
+"""The error code for a node that is not a member. It may ask to join."""
 FOUNDERS_DIFFER = "founders_differ"
-"""Code of the refusal of a founder that would found the cluster with another map or other events."""
+"""The error code for a founder that would found the cluster with a different map or different events."""
 JUDGEMENTS = frozenset({REGRESSED, REMOVED, NOT_A_MEMBER, FOUNDERS_DIFFER})
-"""What a node acts on, so that only one who has proved the peers' secret may say it."""
+"""The codes that a node acts on. They are accepted only from a side that has proved the cluster secret."""
 
 
 def what_works(node_id: str) -> str:
-    """What to do about a data directory that has forgotten its promises."""
+    """The advice for a node whose data directory has lost its votes and log."""
     return (
         "stop this node and put back the newest directory that it had. If that is gone for good, say so "
         f"with `allsource cluster replace {node_id}`, and start the node with an empty directory: it gets "
@@ -54,16 +53,16 @@ def what_works(node_id: str) -> str:
 
 
 class Start(NamedTuple):
-    """One start of a node's process over its data directory."""
+    """One start of a node's process on its data directory."""
 
     replica_id: str
     incarnation: int
     nonce: bytes
-    """START_NONCE_BYTES random bytes, made at that start."""
+    """START_NONCE_BYTES random bytes, drawn at that start."""
 
 
 class LogEnd(NamedTuple):
-    """How far a replica's log of one partition goes, durably. `(term, last_index)` never moves back."""
+    """The durable end of a replica's log. `(term, last_index)` never decreases."""
 
     partition: int
     term: int
@@ -72,34 +71,34 @@ class LogEnd(NamedTuple):
 
 
 class Memory(Protocol):
-    """What a node must remember for its handshakes. Every call is short."""
+    """The persistent state that a node's handshakes need. Every call must be fast."""
 
     def nonce_of(self, incarnation: int) -> bytes | None:
         """The nonce of one of our own starts; None if this directory knows no start of that number."""
         ...
 
     def log_ends(self) -> Sequence[LogEnd]:
-        """How far our logs go, durably: of each partition that we keep."""
+        """The durable log end of each partition that this node hosts."""
         ...
 
     def remembered(self) -> Mapping[str, Start]:
-        """The newest start that was met of each peer."""
+        """The newest start that this node has met of each peer."""
         ...
 
     def refusal_of(self, peer: str, replica_id: str) -> ProtocolError | None:
-        """Why a peer with this data directory is no member of the cluster; None if it is one."""
+        """Why a peer with this data directory is not a member; None if it is one."""
         ...
 
     def meet(
         self, peer: str, start: Start, log_ends: Sequence[LogEnd], asked: Start | None
     ) -> ProtocolError | None:
-        """Remember durably, before this returns, or say why that start is refused. `asked`: the start of
-        which this one has just shown to know (None: none was remembered)."""
+        """Record the peer's start durably before returning, or return the reason to reject it. `asked` is
+        the earlier start whose nonce the peer has just proved; None if none was remembered."""
         ...
 
 
 class NoMemory:
-    """For who is no peer: a client, or a node that serves clients alone."""
+    """A `Memory` that records nothing: for a client, or a node that serves only clients."""
 
     def nonce_of(self, incarnation: int) -> bytes | None:
         return bytes(START_NONCE_BYTES)
@@ -123,7 +122,7 @@ class NoMemory:
 
 
 def check_other(me: Identity, node_id: str, replica_id: str) -> None:
-    """Refuse ourselves, and a second process under our own name."""
+    """Reject a connection to ourselves, and a second process with our node id."""
     if replica_id == me.replica_id:
         raise ProtocolError(
             "self", f"node {me.node_id} is connected to itself; check the addresses of the configuration"
@@ -136,7 +135,7 @@ def check_other(me: Identity, node_id: str, replica_id: str) -> None:
 
 
 def check_member(node_id: str, members: Collection[str]) -> None:
-    """Refuse a peer that is not a member."""
+    """Reject a peer that is not a member."""
     if node_id not in members:
         raise ProtocolError(
             NOT_A_MEMBER,
@@ -146,7 +145,7 @@ def check_member(node_id: str, members: Collection[str]) -> None:
 
 
 def check_replica(node_id: str, replica_id: str, remembered: Start | None) -> None:
-    """Refuse another directory under a known name."""
+    """Reject a known node id with a different data directory."""
     if remembered is not None and remembered.replica_id != replica_id:
         raise ProtocolError(
             "identity_changed",
@@ -157,7 +156,7 @@ def check_replica(node_id: str, replica_id: str, remembered: Start | None) -> No
 
 
 def check_history(node_id: str, remembered: Start | None, answer: bytes) -> None:
-    """Refuse an older copy: `answer` is what the peer says when asked for the nonce of that start."""
+    """Reject an outdated data directory. `answer` is the peer's nonce for the remembered start."""
     if remembered is not None and remembered.nonce != answer:
         raise ProtocolError(
             REGRESSED,
@@ -170,7 +169,8 @@ def check_history(node_id: str, remembered: Start | None, answer: bytes) -> None
 def outpaced(
     node_id: str, start: Start, asked: Start | None, remembered: Start | None
 ) -> ProtocolError | None:
-    """The refusal of a handshake during which another one told of another start: it showed too little."""
+    """The error for a handshake during which a concurrent one recorded a different start, which makes its
+    proof outdated."""
     if remembered in (asked, start):
         return None
     return ProtocolError(
@@ -181,9 +181,10 @@ def outpaced(
 def lost_acknowledgement(
     node_id: str, acknowledged: Sequence[LogEnd], shown: Sequence[LogEnd]
 ) -> ProtocolError | None:
-    """The refusal of a new start that shows less than its replica acknowledged to this node before it.
+    """The error for a new start whose log ends before what the replica has acknowledged to this node.
 
-    Only partitions that it shows are compared: a node may have set a damaged one aside.
+    Only the partitions that the start reports are compared, because a node may have quarantined a corrupt
+    one.
     """
     ends = {end.partition: (end.term, end.last_index) for end in shown}
     for partition, term, index in acknowledged:

@@ -1,4 +1,4 @@
-"""Who says what on which connection: the numbers of the frames, a row for each."""
+"""The kinds of frames: the number, sender, channel and size limit of each."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Final, Literal
 Role = Literal["peer", "client"]
 PEER: Final = "peer"
 CLIENT: Final = "client"
-"""Who dials: another node, or a client."""
+"""The dialler's role: another node, or a client."""
 
 Channel = Literal["data", "beat"]
 DATA: Final = "data"
@@ -16,9 +16,9 @@ BEAT: Final = "beat"
 """A peer has two connections to each node, one for each channel; a client has DATA."""
 
 UNPROVED_BYTES_MAX = 4_096
-"""Largest frame that an acceptor takes before the other side has proved that it belongs here."""
+"""The largest frame that an acceptor reads before the other side has authenticated."""
 HANDSHAKE_BYTES_MAX = 65_536
-"""Largest frame of a handshake after that, and that a dialler takes before it is through."""
+"""The largest handshake frame after that, and the largest that a dialler reads during the handshake."""
 
 
 class Sender(Enum):
@@ -30,11 +30,11 @@ class Sender(Enum):
 
 
 class Kind(IntEnum):
-    """The first element of every payload: `number, sender, channel, role, bytes_max`.
+    """The first element of every payload. Each member is `number, sender, channel, role, bytes_max`.
 
-    `channel` is None for the frames of a handshake and of a refusal: they come on every connection. `role`:
-    only with a dialler of this role; None: with any. `bytes_max` bounds the payload; None: the limit
-    `frame_bytes_max` of WELCOME does.
+    `channel` is None for handshake frames and REFUSED, which occur on every connection. `role` restricts
+    the frame to diallers of one role; None allows both. `bytes_max` limits the payload; if None, WELCOME's
+    `frame_bytes_max` does.
     """
 
     sender: Sender

@@ -1,8 +1,8 @@
-"""`MergedStreams`: the streams of several partitions in one order, from pages of each.
+"""Merges the paginated stream listings of several partitions into one sorted list.
 
-Doors and clients ask what it wants to know next, all of it at once, and give it the answers. Streams are
-dealt to partitions evenly, so a page of each that is a little larger than its share is nearly always
-enough; where it is not, the next pages are twice as large each time.
+The HTTP API and clients send all of `questions` in parallel, and pass the pages to `answered`. Streams are
+spread evenly over the partitions, so a page from each that is somewhat larger than its share is nearly
+always enough. Otherwise each further page is twice as large.
 """
 
 from __future__ import annotations
@@ -14,31 +14,32 @@ from allsource.cluster.protocol.requests import ListStreams, StreamsPage
 from allsource.storage.model.answers import StreamInfo
 
 _ROOM = 8
-"""Streams more than its share that a partition is asked for at first."""
+"""The margin that is added to a partition's first page."""
 
 
 class MergedStreams:
-    """See the module's page. `first`: how to ask; its `limit` is how many streams there are to be at most,
-    and its partition has no meaning."""
+    """One merged listing in progress. `first` is the template of the requests: its `limit` is the most
+    streams to list, and its partition is ignored."""
 
     def __init__(self, first: ListStreams, partitions: Sequence[int]) -> None:
         self.streams: list[StreamInfo] = []
-        """Those that are known to come first, in the order of their names' UTF-8 bytes."""
+        """The streams known to come first, ordered by the UTF-8 bytes of their names."""
         share = min(first.limit, 2 * first.limit // len(partitions) + _ROOM)
         self._most = first.limit
         self._next = {one: first._replace(partition=one, limit=share) for one in partitions}
-        """Where each partition that has more is to be asked further."""
+        """The next request for each partition that has more streams."""
         self._waiting: dict[int, list[StreamInfo]] = {}
-        """What is known of a partition, but may lie behind streams of others that are not."""
+        """Received streams that may sort after streams of other partitions that have not been received
+        yet."""
 
     def questions(self) -> list[ListStreams]:
-        """What is to be asked now; nothing when `streams` is complete."""
+        """The requests to send now; empty when `streams` is complete."""
         if len(self.streams) >= self._most:
             return []
         return [asked for partition, asked in self._next.items() if not self._waiting.get(partition)]
 
     def answered(self, pages: Sequence[StreamsPage]) -> None:
-        """The answers to all `questions`."""
+        """Add the responses to all `questions`."""
         for page in pages:
             asked = self._next.pop(page.partition)
             self._waiting[page.partition] = list(page.streams)
@@ -48,7 +49,7 @@ class MergedStreams:
         self._take()
 
     def _take(self) -> None:
-        """Take over what no page that is still to come can stand before."""
+        """Move to `streams` everything that no future page can precede."""
         known_to = min((asked.after.encode() for asked in self._next.values()), default=None)
         for info in merge(*self._waiting.values(), key=_place):
             if known_to is not None and _place(info) > known_to:

@@ -1,12 +1,10 @@
-"""What the groups say to each other, as msgpack: `[MESSAGES, [message, ...]]` and `[BEAT, ...]`.
+"""The msgpack wire format of consensus messages and heartbeats: `[MESSAGES, [message, ...]]` and `[BEAT,
+...]`.
 
-Apart from `codec` because only nodes speak this. `MESSAGES` is the table: a row for each message with its
-number, its class, and its elements in their order. A message is an array that begins with its number. An
-entry travels as its record, the same bytes as on disk, and its CRC is verified here: a follower never sees
-a bad one.
-
-API: `encode_message(message) -> bytes` (one item of a MESSAGES frame), `decode_messages(frame)`,
-`encode_beat(beat) -> bytes` (a whole payload), `decode_beat(frame)`.
+It is separate from `codec` because only nodes need it. The table `MESSAGES` has one row per message: its
+number, its class, and its elements in order. A message is an array that begins with its number. An entry is
+sent as its record, the same bytes as on disk. Its CRC is verified here, so a follower never sees a corrupt
+one.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ from allsource.storage.model.packing import pack
 
 
 class Row(NamedTuple):
-    """One message: the values of `cls` are said in `shape`."""
+    """One message: instances of `cls` are encoded as `shape`."""
 
     number: int
     cls: type[Any]
@@ -61,7 +59,8 @@ def _append(
 
 
 def _entries(partition: int, prev_index: int, records: tuple[bytes, ...]) -> list[Entry]:
-    """The verified entries: of this partition, gapless behind `prev_index`."""
+    """Decode the records, and verify that they belong to this partition and follow `prev_index` without
+    gaps."""
     found = []
     index = prev_index
     for record in records:
@@ -78,8 +77,8 @@ def _entries(partition: int, prev_index: int, records: tuple[bytes, ...]) -> lis
 
 
 def _check_numbers(entry: Entry) -> None:
-    """`decode_entry` has seen to it that each append is one and that all adds up; here, that its numbers
-    are such as a log that is in order has."""
+    """Check that the entry's numbers are plausible. `decode_entry` has already checked its structure and
+    sizes."""
     if entry.kind == CONFIG:
         _check_configuration(entry)
     for append in entry.appends:
@@ -118,7 +117,7 @@ LINE = Shape(
 RECORDS = array(
     BIN,
     called="record",
-    # What was read from disk for a follower goes out as it is, undecoded.
+    # Records read from disk for a follower are sent without being decoded.
     listed="value.records or [entry.record for entry in value.entries]",
 )
 
@@ -217,6 +216,6 @@ def encode_beat(beat: Beat) -> bytes:
 
 
 def decode_beat(frame: list[Any]) -> Beat:
-    """The beat of an unpacked BEAT frame; raises `ProtocolError`."""
+    """The heartbeat in an unpacked BEAT frame. Raises `ProtocolError`."""
     beat: Beat = BEAT.read(frame)
     return beat

@@ -1,13 +1,15 @@
-"""What only nodes speak on a connection: consensus messages and beats, and the accepting side.
+"""The sessions that only nodes use: the dialling side of a peer connection, and the accepting side.
 
-A client never loads this file, nor the code of consensus behind it. `session` has what both share.
+Clients import neither this module nor the consensus code that it depends on. `session` has the shared
+parts.
 
-    session = PeerSession(DiallerConfig(...), os.urandom(32))      # as a client's, and besides
-    session.messages([message, ...]) · session.beat(beat)
+    session = PeerSession(DiallerConfig(...), os.urandom(32))      # a ClientSession, plus:
+    session.messages([message, ...])
+    session.beat(beat)
 
-    session = ServerSession(AcceptorConfig(...), os.urandom(32))
-        Established(hello) · Requests([(request_id, timeout_ms, request), ...])
-        Messages([message, ...]) and BeatArrived(beat) from peers
+    session = ServerSession(AcceptorConfig(...), os.urandom(32))   # `receive` yields:
+        Established(hello), Requests([(request_id, timeout_ms, request), ...])
+        Messages([message, ...]) and BeatArrived(beat), from peers
     session.reply(request_id, Result | AllsourceError)
 """
 
@@ -45,13 +47,13 @@ from allsource.storage.model.structs import NativeStruct
 
 
 class Requests(NativeStruct, frozen=True):
-    """What a client asks, or a peer on behalf of one."""
+    """Requests from a client, or forwarded by a peer."""
 
     items: list[RequestItem]
 
 
 class Messages(NativeStruct, frozen=True):
-    """What a peer's groups say to ours, in its order."""
+    """Consensus messages from a peer, in order."""
 
     items: list[Message]
 
@@ -63,7 +65,7 @@ class BeatArrived(NativeStruct, frozen=True):
 
 
 ServerEvent = Established | Requests | Messages | BeatArrived
-"""What the accepting side is told."""
+"""The events of the accepting side."""
 
 
 _READERS: dict[Kind, Callable[[list[Any]], ServerEvent]] = {
@@ -74,7 +76,8 @@ _READERS: dict[Kind, Callable[[list[Any]], ServerEvent]] = {
 
 
 class PeerSession(ClientSession):
-    """A node that dialled its peer: requests as a client sends them, consensus messages, and beats."""
+    """The dialling side of a peer connection. It sends requests like a client, plus consensus messages and
+    heartbeats."""
 
     def __init__(self, config: DiallerConfig, nonce: bytes) -> None:
         super().__init__(config, nonce)
@@ -95,13 +98,13 @@ class PeerSession(ClientSession):
 
     def take(self) -> list[bytes]:
         ready, self._ready = self._ready, []
-        self._messages.take(ready)  # before the requests: consensus waits for nobody
+        self._messages.take(ready)  # consensus messages go before requests
         self._requests.take(ready)
         return ready
 
 
 class ServerSession(Session[ServerEvent]):
-    """The side that was connected to."""
+    """The accepting side of a connection."""
 
     def __init__(self, config: AcceptorConfig, nonce: bytes) -> None:
         super().__init__(UNPROVED_BYTES_MAX, config.limits.frame_bytes_max)
@@ -109,12 +112,11 @@ class ServerSession(Session[ServerEvent]):
         self._results = Outbox(Kind.RESULTS)
         self.hello: Hello | None = None
         self._readers: dict[int, Callable[[list[Any]], ServerEvent]] = {}
-        """Of the frames that the other side may send, once it is known who that is."""
+        """The decoders of the frames that the other side may send, set once it has authenticated."""
         self._takes_requests = False
 
     def show(self, shown: Shown) -> None:
-        """The connection is encrypted, and this is whom its certificate names. Called before anything is
-        received."""
+        """Set the identities in the other side's TLS certificate. Call this before `receive`."""
         self._handshake.shown = shown
 
     @property
@@ -127,7 +129,7 @@ class ServerSession(Session[ServerEvent]):
         return self._parser.partial_bytes
 
     def cut(self, data: bytes) -> list[bytes | memoryview]:
-        """After the handshake, in place of `receive`: the frames that `data` completes, not yet decoded."""
+        """The undecoded frames that `data` completes. It can replace `receive` after the handshake."""
         return self._parser.feed(data)
 
     def open(self, payload: bytes | memoryview) -> ServerEvent | None:
@@ -135,7 +137,7 @@ class ServerSession(Session[ServerEvent]):
         return self._payload(payload)
 
     def reply(self, request_id: int, result: Result | AllsourceError) -> None:
-        """Queue the answer to a request. In place of an answer that cannot be sent, an error says why."""
+        """Queue the response to a request. A response that cannot be sent is replaced by an error."""
         try:
             item = encode_result(request_id, result)
         except InvalidRequest as error:

@@ -11,22 +11,22 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple, Protocol
 
 WRONG_CLUSTER = "wrong_cluster"
-"""Code of the refusal of a node or client of another cluster."""
+"""The error code for a node or client of another cluster."""
 FOUNDING_HEADER = "X-Allsource-Founding-Id"
 """The request header in which an HTTP caller names the cluster that it means."""
 
 
 class Origin(NamedTuple):
-    """What a peer says about its cluster."""
+    """What a peer reports about its cluster."""
 
     founding_id: str
     """Empty if the node is not a member yet, or has not learned the id yet."""
     terms: Mapping[str, str]
-    """Of a founder: what all founders must agree on (`founding_terms`). Empty for any other node."""
+    """From a founder: what all founders must agree on (`founding_terms`). Empty for any other node."""
     expects: str = ""
-    """Of a dialler: the replica id that it knows for the node that it dialled. Empty if it knows none."""
+    """From a dialler: the replica id that it knows for the node that it dialled. Empty if it knows none."""
     members: tuple[str, ...] = ()
-    """Of a dialler that is a member: the HTTP addresses at which the dialled node can ask to join."""
+    """From a dialler that is a member: the HTTP addresses at which the dialled node can ask to join."""
     quorum: int = 0
     """Of a dialler that is a member: how many members it is connected to, itself included, if they are a
     majority of its cluster. Otherwise 0."""
@@ -37,7 +37,7 @@ class Origin(NamedTuple):
 
 
 class OriginCheck(Protocol):
-    """The handshake's questions about origins. A method refuses a connection by raising `ProtocolError`."""
+    """The handshake's checks of origins. A method rejects a connection by raising `ProtocolError`."""
 
     def origin(self, dialled: str = "") -> Origin | None:
         """This node's origin. `dialled`: the peer that it dialled; empty if it accepted the connection."""
@@ -65,7 +65,7 @@ class OriginCheck(Protocol):
 
 
 class NoOriginCheck:
-    """An `OriginCheck` that says nothing and accepts every connection."""
+    """An `OriginCheck` that sends no origin and accepts every connection."""
 
     def origin(self, dialled: str = "") -> Origin | None:
         return None

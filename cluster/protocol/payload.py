@@ -1,18 +1,15 @@
-"""A payload as a whole: one msgpack array, packed, and opened within bounds of memory.
+"""Packs and unpacks a frame's payload, with bounded memory.
 
-A payload is one msgpack array `[kind, ...]`. Messages, requests and results travel in batches, `[kind,
-[item, ...]]`: what is sent within one loop turn goes as one frame and is unpacked in one call (64 requests
-in 64 frames cost 0.25 us each to unpack, in one frame 0.14 us, before the frames' own cost). Items are
-packed one by one, so that one that cannot be packed fails its own caller only, and the cutting into frames
-knows exact sizes.
+A payload is one msgpack array, `[kind, ...]`. Messages, requests and results are sent in batches, `[kind,
+[item, ...]]`: everything from one loop iteration goes in one frame and is unpacked in one call. (Unpacking
+64 requests costs 0.25 us each in 64 frames and 0.14 us in one, not counting the framing.) Items are packed
+individually, so an item that cannot be packed fails only its own caller, and the exact sizes are known when
+frames are cut.
 
-Nothing here trusts its input, and memory is bounded. msgpack allocates an array as soon as it is *claimed*,
-and an empty array of one byte becomes an object of 80: 16 MiB could ask for 1.2 GiB (tried). So small
-payloads are unpacked with a limit on every array, and of a large one the skeleton is walked first,
-allocating nothing: large frames are large because of the events in them, not of many small values.
-
-API: `pack` gives bytes, `batch_prefix` what goes before the items of a frame, `unpack` opens a payload,
-`batch` gives a batch's items.
+All input is untrusted. msgpack allocates an array as soon as it reads its *claimed* length, and a one-byte
+empty array becomes an 80-byte object, so 16 MiB of input could allocate 1.2 GiB. Small payloads are
+therefore unpacked with a limit on every array. A large one is first scanned without allocating: a
+legitimate frame is large because of its events, not because of many small values.
 """
 
 from __future__ import annotations
@@ -27,21 +24,21 @@ from allsource.storage.model import packing
 from allsource.storage.model.errors import InvalidRequest
 
 BATCH_ITEMS_MAX = 1024
-"""Items in one frame; more are cut into several."""
+"""The most items in one frame. A larger batch is split."""
 BATCH_BYTES = 60_000
-"""A frame takes no further item when this many bytes are in it (one item may be larger)."""
+"""The size at which a frame takes no further item. A single item may be larger."""
 UINT_MAX = 2**63 - 1
 
 SMALL_BYTES = 65_536
 SMALL_ARRAY_MAX = 4_096
 LARGE_VALUES_MAX = 131_072
-"""Values in the skeleton of a payload above SMALL_BYTES, from a dialler (answers have no such limit)."""
+"""The most values in a dialler's payload above SMALL_BYTES. Responses have no such limit."""
 DEPTH_MAX = 8
 MAP_ITEMS_MAX = 1_024
 
 
 def pack(value: Any) -> bytes:
-    """`value` as msgpack. Raises `InvalidRequest` for what msgpack cannot say (a lone surrogate, 2**64)."""
+    """`value` as msgpack. Raises `InvalidRequest` if msgpack cannot encode it (a lone surrogate, 2**64)."""
     try:
         return packing.pack(value)
     except (ValueError, OverflowError, TypeError) as error:  # UnicodeEncodeError is a ValueError
@@ -54,10 +51,10 @@ def batch_prefix(kind: int, count: int) -> bytes:
 
 
 def unpack(payload: bytes | memoryview, *, answers: bool = False) -> list[Any]:
-    """Open a payload: a list whose first element is an int, the kind. Raises `ProtocolError`.
+    """Unpack a payload into a list whose first element is the kind, an int. Raises `ProtocolError`.
 
-    `answers`: the payload comes from a node that we asked. Its large pages hold as many values as we asked
-    for, so they are not walked first.
+    `answers` means that the payload holds responses to our own requests. Its size follows from what we
+    asked for, so it is not scanned first.
     """
     size = len(payload)
     array_max = SMALL_ARRAY_MAX
@@ -85,7 +82,7 @@ def _no_extensions(code: int, data: bytes) -> Any:
 
 
 def _walk(payload: bytes | memoryview) -> None:
-    """Refuse a large payload whose skeleton is too wide or too deep, without building any of it."""
+    """Reject a large payload with too many or too deeply nested values, without building any of them."""
     walker = msgpack.Unpacker(max_buffer_size=len(payload))
     walker.feed(payload)
     budget = LARGE_VALUES_MAX
@@ -115,19 +112,19 @@ def _walk(payload: bytes | memoryview) -> None:
 
 
 def malformed(what: str) -> ProtocolError:
-    """The error for a payload whose shape is not what PROTOCOL.md says."""
+    """The error for a payload that does not have the shape that PROTOCOL.md specifies."""
     return ProtocolError("malformed", what)
 
 
 def check_uints(values: Iterable[Any]) -> None:
-    """Refuse anything but integers from 0 to 2**63 - 1 (`True` is not one)."""
+    """Reject anything but integers from 0 to 2**63 - 1. `True` is not an integer here."""
     for value in values:
         if type(value) is not int or not 0 <= value <= UINT_MAX:
             raise malformed(f"{shown(value)} should be an integer from 0 to 2**63 - 1")
 
 
 def shown(value: Any) -> str:
-    """A value for a sentence; of what may be large, its type."""
+    """Describe a value for an error message: a number as itself, anything that may be large by its type."""
     return repr(value) if isinstance(value, int | float | None) else f"a {type(value).__name__}"
 
 

@@ -1,8 +1,8 @@
-"""When to try again: after how many failures of which kind, how long to wait. Pure.
+"""The reconnect backoff: how long to wait after failed connection attempts. Pure.
 
-The first attempt comes at once, because the common reason is a process that restarts, or a path that
-blinked. Who stays away is asked less and less often, and who refused us is left alone for the longest time
-at once: what was wrong will not be right within milliseconds.
+The first retry is immediate, because the usual cause is a restarting process or a brief network fault.
+Further retries back off exponentially. After a rejected handshake the wait is the longest one immediately,
+because the cause will not be fixed within milliseconds.
 """
 
 from __future__ import annotations
@@ -11,18 +11,18 @@ from allsource.cluster.protocol.frames import ProtocolError
 
 FIRST_S = 0.01
 LONGEST_S = 0.5
-"""Between two attempts to reach an address."""
+"""The longest wait between two attempts."""
 STEADY_AFTER_S = 1.0
-"""A connection that lasted so long is dialled again at once when it is lost, else after a moment: no hot
-loop."""
+"""A connection that lasted this long is redialled immediately when it is lost. A shorter one waits briefly,
+to avoid a busy loop."""
 _ENOUGH = 10
-"""Failures after which the wait is the longest in any case."""
+"""The number of failures at which the wait is always the longest."""
 
 
 def backoff_s(failures: int, jitter: float, longest_s: float) -> float:
-    """Seconds to wait after so many failures in a row: none at first, then 10 ms, doubling to `longest_s`.
+    """The seconds to wait after this many consecutive failures: 0, then 10 ms, doubling up to `longest_s`.
 
-    `jitter`, from 0 to 1, leaves between half and all of that, so that many callers do not come at once.
+    `jitter`, from 0 to 1, scales that to between half and all of it, so that callers do not retry in step.
     """
     if not failures:
         return 0.0
@@ -31,33 +31,34 @@ def backoff_s(failures: int, jitter: float, longest_s: float) -> float:
 
 
 def is_refusal(error: Exception | None) -> bool:
-    """Whether somebody was there and would not have us."""
+    """Whether the other side was reached and the handshake was rejected."""
     return isinstance(error, ProtocolError) and error.code != "timeout"
 
 
 class Redial:
-    """What is remembered of one address between attempts: how often it failed."""
+    """The backoff state of one address."""
 
     def __init__(self) -> None:
         self._failures = 0
 
     def begin_anew(self) -> None:
-        """Something has happened that makes an attempt worth while: the next one comes at once."""
+        """Reset the backoff, so that the next attempt is immediate."""
         self._failures = 0
 
     def lost(self, lasted_s: float, error: Exception | None) -> None:
-        """A connection that stood for so long has ended, for that reason if it had one."""
+        """Record that a connection ended after `lasted_s`, with its error if it had one."""
         self._failures = 0 if lasted_s >= STEADY_AFTER_S else 1
         if isinstance(error, ProtocolError) and error.by_peer:
-            self._failures = _ENOUGH  # what it was ended for, we should not say again at once
+            self._failures = _ENOUGH  # do not repeat right away what the peer rejected
 
     def failed(self, error: Exception) -> None:
-        """An attempt came to nothing."""
+        """Record a failed attempt."""
         if is_refusal(error):
             self._failures = _ENOUGH
 
     def next_wait_s(self, jitter: float, *, at_once: bool = False) -> float:
-        """Seconds until the next attempt, which is counted. `at_once`: the last one has taken its time."""
+        """Count the next attempt, and return the seconds to wait before it. `at_once`: the last attempt
+        timed out, which counts as the wait."""
         failures = min(self._failures, 1) if at_once else self._failures
         self._failures = min(self._failures + 1, _ENOUGH)
         return backoff_s(failures, jitter, LONGEST_S)

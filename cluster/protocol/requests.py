@@ -1,8 +1,8 @@
-"""What can be asked of a cluster, and the answers: one vocabulary for doors, peers and clients.
+"""The requests that a cluster serves, and their results.
 
-The HTTP door, the msgpack door and a node that forwards all make these values and hand them to the same
-service. The codec carries them over the wire unchanged. What there are many of are tuples: a frozen
-dataclass of eight fields takes a microsecond to make.
+The HTTP API, the native protocol and forwarding nodes all build these values and pass them to the same
+service, and `codec` sends them unchanged. The frequent types are named tuples, because a frozen dataclass
+with eight fields takes a microsecond to create.
 """
 
 from __future__ import annotations
@@ -29,15 +29,16 @@ TYPES_MAX = 256
 
 
 class ReadStream(NamedTuple):
-    """Read a stream from a version; `limit` 0 asks for the stream's facts alone.
+    """Read a stream from a version. A `limit` of 0 returns only the stream's metadata.
 
-    `from_version` 0 means the natural end: the first event forward, the newest backward. `types` and
-    `not_types`: only events of these types, none of those; empty for all. `until_us`: only events of this
-    time or earlier; 0 for all.
-    `local`: from this replica without asking the others; `token` ("" for none) makes any replica
-    wait until it holds the append that the token came from. `waits`, for a local read forward: if there is
-    nothing at or behind `from_version`, answer when there is, or shortly before the deadline. A stream that
-    does not exist is waited for too, and shown as one of version 0 then.
+    * `from_version`: 0 starts at the first event, or at the newest if the read is backward.
+    * `types`, `not_types`: only events of these types, and none of those; empty for no filter.
+    * `until_us`: only events up to this time; 0 for no limit.
+    * `local`: read one replica without consulting the others.
+    * `token`: a consistency token, or empty. The replica waits until it has that append.
+    * `waits`: long poll, for a local forward read. If there is no event at or after `from_version`, respond
+      when one arrives, or shortly before the deadline. This also waits for a stream that does not exist,
+      and reports it with version 0.
     """
 
     stream: str
@@ -53,11 +54,11 @@ class ReadStream(NamedTuple):
 
 
 class ReadPartition(NamedTuple):
-    """Committed events of a partition by position.
+    """Read a partition's committed events by position.
 
-    `from_position` 0 means the natural end: the first event forward, the newest backward. `prefix`: only
-    events of streams whose names begin so. `types`, `not_types` and `until_us` as in `ReadStream`;
-    `since_us`: only events of this time or later. `waits` as in `ReadStream`.
+    A `from_position` of 0 starts at the first event, or at the newest if the read is backward. `prefix`
+    selects streams by the start of their names, and `since_us` events from this time on. The other fields
+    are as in `ReadStream`.
     """
 
     partition: int
@@ -75,10 +76,10 @@ class ReadPartition(NamedTuple):
 
 
 class ReadTag(NamedTuple):
-    """Committed events of all streams with a `{tag}`, by the numbers that they have under it.
+    """Read the committed events of all streams with a `{tag}`, by tag number.
 
-    `from_number` 0 means the natural end: the first event forward, the newest backward. `types`,
-    `not_types` and `waits` as in `ReadStream`.
+    A `from_number` of 0 starts at the first event, or at the newest if the read is backward. The other
+    fields are as in `ReadStream`.
     """
 
     tag: str
@@ -93,11 +94,11 @@ class ReadTag(NamedTuple):
 
 
 PageRead = ReadStream | ReadPartition | ReadTag
-"""Reads of events, which may wait for them."""
+"""The reads of events, which can be long polls."""
 
 
 class ReadMark(NamedTuple):
-    """Where a mark of a partition is."""
+    """Read the position of a mark."""
 
     partition: int
     name: str
@@ -106,11 +107,13 @@ class ReadMark(NamedTuple):
 
 
 class MemberBeat(NamedTuple):
-    """A member of a consumer group lives, `holds` these partitions, and has so many positions in front of
-    it there (`behind`); `leaves`: it goes, and takes up nothing more. Without a `member`: only a look at
-    who holds what.
+    """The heartbeat of a consumer group's member.
 
-    Its coordinator answers: the owner of the partition of the group's stream.
+    The member `holds` these partitions, and lags by `behind` positions in them. With `leaves` it is
+    shutting down and takes no more partitions. Without a `member`, the request only asks which member holds
+    which partition.
+
+    The group's coordinator responds: the leader of the partition of the group's stream.
     """
 
     group: str
@@ -121,18 +124,18 @@ class MemberBeat(NamedTuple):
 
     @property
     def local(self) -> bool:
-        """Only the owner answers."""
+        """Always False: only the leader responds."""
         return False
 
     @property
     def token(self) -> str:
-        """It needs to have seen no append."""
+        """Always empty: a heartbeat waits for no append."""
         return ""
 
 
 class ListStreams(NamedTuple):
-    """Facts of a partition's streams, ordered by their names' UTF-8 bytes: of those that begin with
-    `prefix` and lie behind `after`."""
+    """List the metadata of a partition's streams whose names begin with `prefix` and sort after `after`, in
+    the order of their UTF-8 bytes."""
 
     partition: int
     prefix: str = ""
@@ -143,7 +146,8 @@ class ListStreams(NamedTuple):
 
 
 class ReadStats(NamedTuple):
-    """Figures over a partition's streams behind `after`; a page of them, as in `ListStreams`."""
+    """Read statistics over one page of a partition's streams, starting after `after` as in
+    `ListStreams`."""
 
     partition: int
     after: str = ""
@@ -152,7 +156,7 @@ class ReadStats(NamedTuple):
 
 
 LogRead = PageRead | ReadMark | ListStreams | ReadStats
-"""What is answered from a partition's log alone."""
+"""The reads that are served from a partition's log alone."""
 ReadRequest = LogRead | MemberBeat
 
 
@@ -163,14 +167,14 @@ class DescribeCluster:
 
 @dataclass(slots=True, frozen=True)
 class Ping:
-    """Is anybody there? For a connection on which only news is waited for."""
+    """A keepalive, for a connection that carries only long polls."""
 
 
 @dataclass(slots=True, frozen=True)
 class PassOn:
-    """A node asks a peer to pass a request on to the leader, which it cannot reach itself.
+    """Asks a peer to relay a request to the leader, which the sender cannot reach.
 
-    It is passed on as it is: a second hop, and never a third.
+    The peer forwards the inner request unwrapped, so there is a second hop but never a third.
     """
 
     request: AppendRequest | ReadRequest
@@ -178,10 +182,9 @@ class PassOn:
 
 @dataclass(slots=True, frozen=True)
 class OnBehalf:
-    """A node forwards what a user has asked, and says who that is.
+    """A forwarded request, with the user who sent it.
 
-    The node that the user reached has decided that it may. The one that serves it deals with it in the
-    user's turn.
+    The forwarding node has authorized it. The serving node schedules it as that user's work.
     """
 
     user: str
@@ -192,10 +195,10 @@ Request = AppendRequest | ReadRequest | DescribeCluster | Ping | PassOn | OnBeha
 
 
 class Run(NamedTuple):
-    """Events of one stream as they are stored: `take` events of a chunk, behind the first `skip`.
+    """A slice of a stored chunk of one stream's events: `take` events after the first `skip`.
 
-    `first_version`, `first_position` and `first_tag_number` (0: no tag) are those of the chunk's first
-    event, skipped or not.
+    `first_version`, `first_position` and `first_tag_number` (0 without a tag) are those of the chunk's
+    first event, even if that one is skipped.
     """
 
     stream: str
@@ -223,11 +226,11 @@ class Run(NamedTuple):
 
 
 class StreamPage(NamedTuple):
-    """A stream's facts and a page of its events.
+    """A stream's metadata and a page of its events.
 
-    `runs` come in reading order; of a backward read, the newest first (and the events in each of them
-    still ascending). Of a read by types they may hold events of other types too: `of_types` leaves them
-    out. `next_from` is 0 when there is nothing further in this direction.
+    `runs` are in reading order: newest first for a backward read, though the events within a run always
+    ascend. After a read with a type filter they may also contain other types, which `of_types` removes.
+    `next_from` is 0 if there is no next page.
     """
 
     stream: str
@@ -253,8 +256,9 @@ class PartitionPage(NamedTuple):
     partition: int
     last_position: int
     next_from: int
-    """Where to read on: nothing between there and the events shown is wanted. `last_position + 1` when the
-    page reached the end, or the time until which events are wanted; 0 when it did so backward."""
+    """Where the next page starts; no matching event lies between this page and that position. At the end of
+    the partition, or at `until_us`, it is `last_position + 1` for a forward read and 0 for a backward one.
+    """
     forward: bool
     runs: tuple[Run, ...]
 
@@ -290,7 +294,7 @@ class TagPage(NamedTuple):
 def _events(runs: Sequence[Run], partition: int, forward: bool) -> list[Event]:
     found: list[Event] = []
     for run in runs:
-        if run.chunk.count == run.take == 1:  # an append of one event: by far the most
+        if run.chunk.count == run.take == 1:  # the common case: an append of one event
             where = run.stream, run.first_version, partition, run.first_position, run.timestamp_us
             found.append(new_tuple(Event, where + unpack_chunk(run.chunk)[0] + (run.first_tag_number,)))
         else:
@@ -300,7 +304,7 @@ def _events(runs: Sequence[Run], partition: int, forward: bool) -> list[Event]:
 
 
 def read_from(read: PageRead, number: int) -> PageRead:
-    """The same read from another version, position or tag number on."""
+    """The same read, starting at another version, position or tag number."""
     if isinstance(read, ReadStream):
         return read._replace(from_version=number)
     if isinstance(read, ReadTag):
@@ -309,13 +313,13 @@ def read_from(read: PageRead, number: int) -> PageRead:
 
 
 def until_of(time_us: int | None) -> int:
-    """A time as `until_us` has it, where 0 means any: in the first microsecond of 1970 nothing happened."""
+    """Convert a time to `until_us`, where 0 means no limit. Time 0 becomes 1; no event is that old."""
     return 0 if time_us is None else max(1, time_us)
 
 
 def of_types(events: list[Event], types: Collection[str], not_types: Collection[str]) -> list[Event]:
-    """Of a page's events those that a read by these types wants. A page may hold others: chunks are shown
-    as they are stored."""
+    """Apply a read's type filter to a page's events. A page may contain other types, because chunks are
+    sent as they are stored."""
     if types:
         events = [event for event in events if event.type in types]
     if not_types:
@@ -331,13 +335,16 @@ class MarkState(NamedTuple):
     position: int
     generation: int
     index: int  # type: ignore[assignment]  # a field, not tuple.index
-    """Log index of the append that moved it last."""
+    """The log index of the append that last moved it."""
 
 
 class MemberShare(NamedTuple):
-    """The partitions that a member of a group is to have, and who has which (`holders`). `paused`: nobody
-    is to have any. `version` of the group's stream: with another one somebody has changed marks, and
-    members see whether their claims still hold."""
+    """The response to `MemberBeat`: the `partitions` assigned to the member, and the current `holders` of
+    all.
+
+    If the group is `paused`, no member is assigned any. `version` is that of the group's stream. When it
+    changes, the marks have been modified, and members check that their claims still hold.
+    """
 
     group: str
     paused: bool
@@ -352,13 +359,13 @@ class StreamsPage(NamedTuple):
     partition: int
     streams: tuple[StreamInfo, ...]
     next_after: str
-    """The `after` of the next page; empty when there is nothing further. A page may be short, or empty, and
-    still lead on."""
+    """The `after` of the next page; empty on the last page. A short or empty page may still have a next
+    one."""
 
 
 class StatsPage(NamedTuple):
-    """Figures of some of a partition's streams, for all pages to be put together. Without a stream all of
-    them are 0."""
+    """Statistics over one page of a partition's streams; the caller combines the pages. All are 0 for a
+    page without streams."""
 
     partition: int
     stream_count: int
@@ -379,7 +386,7 @@ class ClusterView:
 
 @dataclass(slots=True, frozen=True)
 class Pong:
-    """Yes."""
+    """The response to `Ping`."""
 
 
 Result = (
@@ -402,9 +409,10 @@ _SHOWN_CHARS = 40
 
 
 def parse_token(token: str, partition: int) -> int:
-    """The log index that a token of this partition asks for (0 for no token); else `InvalidRequest`.
+    """The log index in a consistency token of this partition; 0 for an empty token. Raises
+    `InvalidRequest`.
 
-    The only place where a token becomes numbers: it comes from outside, and may be anything.
+    Tokens are untrusted input, and this is the only code that parses them.
     """
     if not token:
         return 0

@@ -1,8 +1,8 @@
-"""One connection without its socket: bytes in, events out, and what to send.
+"""The protocol state of one connection, without its socket: bytes in, events and bytes out.
 
-What both sides share is here, and the side of a client. `node_session` has what only nodes speak: their own
-dialling side, and the side that accepts. Everything that can be wrong with a connection is decided, and
-tested, in these two files; the asyncio shells around them are the same few calls in the same order:
+This module has the shared base and the client side; `node_session` has the sides that only nodes use. All
+protocol errors are detected, and tested, in these two modules. The asyncio code around them only makes
+these calls:
 
     session = ClientSession(DiallerConfig.client(secret), os.urandom(32))
     transport.writelines(session.take())               # HELLO is queued from the start
@@ -10,9 +10,9 @@ tested, in these two files; the asyncio shells around them are the same few call
         Established(welcome)                           # from now on requests may be sent
         Results([(request_id, Result | AllsourceError), ...])
     session.request(request_id, timeout_ms, request)   # queued; raises InvalidRequest or TooLarge
-    transport.writelines(session.take())               # once per loop turn: all that is queued
+    transport.writelines(session.take())               # once per loop iteration
 
-What a session queues is counted in `queued_bytes`; its shell keeps that bounded.
+A session counts its queued output in `queued_bytes`, and its caller must bound that.
 """
 
 from __future__ import annotations
@@ -37,23 +37,23 @@ from allsource.cluster.protocol.requests import Request
 from allsource.storage.model.errors import TooLarge
 
 BATCH_OVERHEAD_BYTES = 16
-"""More than the head of a batch takes."""
+"""An upper bound on the size of a batch's header."""
 
 
 class Established(NamedTuple):
-    """The handshake is over: who the other side is."""
+    """The handshake is complete. `by` identifies the other side."""
 
     by: Hello | Welcome
 
 
 class Results(NamedTuple):
-    """Answers to requests that were sent on this connection."""
+    """Responses to requests that were sent on this connection."""
 
     items: list[ResultItem]
 
 
 DiallerEvent = Established | Results
-"""What the side that dialled is told."""
+"""The events of the dialling side."""
 
 EventT = TypeVar("EventT")
 
@@ -97,14 +97,14 @@ class Outbox:
 def _frame(kind: int, items: list[bytes], size: int, into: list[bytes]) -> None:
     prefix = batch_prefix(kind, len(items))
     head = LENGTH.pack(len(prefix) + size) + prefix
-    if size > BATCH_BYTES:  # one large item: not copied once more to stand behind its head
+    if size > BATCH_BYTES:  # one large item: avoid copying it to join it with the header
         into += (head, *items)
     else:
         into.append(b"".join((head, *items)))
 
 
 class Session(Generic[EventT]):
-    """What all sessions share: parsing, the last word, and the queue of ready frames."""
+    """The base of all sessions: frame parsing, REFUSED, and the queue of outgoing frames."""
 
     def __init__(self, limit: int, frame_bytes_max: int) -> None:
         self._parser = FrameParser(limit)
@@ -119,7 +119,8 @@ class Session(Generic[EventT]):
     def receive(self, data: bytes) -> Iterator[EventT]:
         """The events that the bytes complete, in order. Exhaust the iterator before the next `receive`.
 
-        Events before a `ProtocolError` are still given. After one: `refuse` it, send `take()`, close.
+        Events before a `ProtocolError` are still yielded. After an error, call `refuse`, send `take()`, and
+        close.
         """
         for payload in self._parser.feed(data):
             event = self._payload(payload)
@@ -145,9 +146,10 @@ class Session(Generic[EventT]):
 
 
 class ClientSession(Session[DiallerEvent]):
-    """The side that dialled, as far as clients and nodes do the same.
+    """The dialling side of a connection, for clients and nodes.
 
-    `frame_bytes_max` bounds what we take, unless the welcome names more; what we may send, it says.
+    `frame_bytes_max` limits incoming frames, unless WELCOME announces a higher limit. WELCOME's limit
+    applies to outgoing frames.
     """
 
     def __init__(self, config: DiallerConfig, nonce: bytes, *, frame_bytes_max: int = 64 << 20) -> None:
@@ -162,7 +164,7 @@ class ClientSession(Session[DiallerEvent]):
         return self._requests.queued_bytes
 
     def request(self, request_id: int, timeout_ms: int, request: Request) -> None:
-        """Queue a request. Raises `TooLarge` or `InvalidRequest` for what cannot be sent, now, here."""
+        """Queue a request. Raises `TooLarge` or `InvalidRequest` immediately if it cannot be sent."""
         assert self.welcome is not None, "requests follow the handshake"
         item = encode_request(request_id, timeout_ms, request)
         limit = self.welcome.limits.frame_bytes_max - BATCH_OVERHEAD_BYTES

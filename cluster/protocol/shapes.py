@@ -1,13 +1,12 @@
-"""The shape of an array on the wire, said once, and the functions that follow from it.
+"""Declares the shape of an array on the wire once, and generates its decoder, encoder and documentation.
 
-A `Shape` names the elements of an array in their order, each with what it may be. From that follow
-`read`, which refuses whatever is not of the shape and else makes the value; `listed`, the other direction;
-and `text`, as PROTOCOL.md writes it.
+A `Shape` lists the elements of an array in order, each with its type. From that it derives `read`, which
+validates an array and builds the value; `listed`, the reverse; and `text`, the notation of PROTOCOL.md.
 
-`read` and `listed` are compiled from source text when the shape is made, as `dataclasses` makes its
-`__init__`: they are the wire's hot loops, and a walk over a list of elements costs three times as much as
-the plain comparisons that are compiled (tried). The source is put together from this repository's own
-names alone, never from anything that was received.
+`read` and `listed` are compiled from generated source when the shape is created, as `dataclasses` does for
+`__init__`. They are the hot loops of the protocol, and interpreting a list of elements costs three times as
+much as the generated comparisons. The source is built only from this repository's own names, never from
+received data.
 """
 
 from __future__ import annotations
@@ -24,7 +23,8 @@ PARTITION_MAX = 65_535
 
 
 class Source(NamedTuple):
-    """How to read something: statements, then an expression that is the value; and the names in them."""
+    """Generated decoder source: its statements, the expression for the value, and the names that they
+    use."""
 
     lines: list[str]
     value: str
@@ -33,17 +33,18 @@ class Source(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Element:
-    """What one element of an array may be."""
+    """The type of one element of an array."""
 
     text: str
-    """How PROTOCOL.md calls it, behind the name; nothing for a whole number."""
+    """The type's name in PROTOCOL.md; empty for an unsigned integer."""
     test: str
-    """A Python expression of `{0}`, true if it is one. The types are exact: `True` is no number."""
+    """A Python expression in `{0}` that is true for a valid value. Types are exact: `True` is not a
+    number."""
     source: Callable[[str], Source] | None = None
-    """How to read the one in the variable of this name; None: it is its own value. Its own variables begin
-    with that name. What it says raises `ProtocolError`."""
+    """Generates the decoder for the variable with the given name; None if the value needs no decoding. The
+    generated variables start with that name, and the generated code raises `ProtocolError`."""
     listed: str = ""
-    """A Python expression of `value` that stands in the array in place of `value.name`."""
+    """A Python expression in `value` to encode instead of `value.name`."""
 
 
 def _whole(low: int, high: int, text: str = "") -> Element:
@@ -64,15 +65,15 @@ MAP = Element("map", "type({0}) is dict")
 
 
 class Shape:
-    """An array of so many elements.
+    """An array with a fixed list of elements.
 
-    `head`: what stands before the elements named; the caller has looked at it already. Its last one is the
-    `number` that says which shape it is, the others are the caller's (an id). `make` takes the values of
-    the named elements, in order. `name` is for people, and for PROTOCOL.md.
+    `head` names the leading elements, which the caller has already checked. The last of them is the
+    `number` that identifies the shape; the others, such as an id, belong to the caller. `make` takes the
+    values of `elements` in order. `name` appears in errors and in PROTOCOL.md.
 
-    `later`: by name, what the last elements are where the sender is of an older version that does not know
-    them yet. A shape with it, also an empty one, is *open*: a later version may put more behind it, which
-    is passed over here. So nodes of two versions understand each other.
+    `later` gives defaults for the last elements, which an older version does not send. A shape with
+    `later`, even an empty one, is *open*: further elements from a newer version are ignored. This lets
+    nodes of two versions communicate.
     """
 
     def __init__(
@@ -105,12 +106,12 @@ class Shape:
             for called, element in elements.items()
         }
         self.read = self._compiled_read()
-        """The value that an array says; raises `ProtocolError` unless it is of this shape."""
+        """Decodes an array. Raises `ProtocolError` if it does not have this shape."""
         self.listed = self._compiled_listed()
-        """What is packed of a value: takes the head without its number, then the value."""
+        """Returns the array to pack. Its arguments are the head without the number, and then the value."""
 
     def fitted(self, item: list[Any]) -> list[Any]:
-        """The array with as many elements as this version knows, if it comes from a node of another one."""
+        """Pad or trim an array from another version to the elements that this version knows."""
         lacking = len(self._head) + len(self.elements) - len(item)
         if self._later is None or lacking > len(self._later):
             self.refused(item)
@@ -119,7 +120,7 @@ class Shape:
         return [*item, *self._later[len(self._later) - lacking :]]
 
     def refused(self, item: Any) -> NoReturn:
-        """Say what is wrong with it. A client may make us do so a thousand times for a frame."""
+        """Raise the error for an invalid array. This must be cheap: one frame can contain a thousand."""
         shape = self._rule
         if type(item) is not list:
             raise malformed(f"{shown(item)}; {shape}")
@@ -132,7 +133,7 @@ class Shape:
         raise AssertionError("an item that is of the shape was refused")
 
     def source(self, item: str) -> Source:
-        """How to read the list in the variable `item`."""
+        """The decoder source for the list in the variable `item`."""
         names = [f"{item}_{number}" for number in range(len(self.elements))]
         known: dict[str, Any] = {
             f"{item}_refused": self.refused,
@@ -154,7 +155,7 @@ class Shape:
             made = _tuple(values)
         elif not _is_named_tuple(self._make):
             made = f"{make}({', '.join(values)})"
-        else:  # what its own constructor does in the end
+        else:  # skip the named tuple's Python constructor
             known["new"] = tuple.__new__
             made = f"new({make}, {item if values == names and not self._head else _tuple(values)})"
         lines = [
@@ -186,8 +187,8 @@ def array(
     listed: str = "",
     most: int | None = None,
 ) -> Element:
-    """An array of any number of these, or of at most `most`. `called`: one of them, in PROTOCOL.md; `into`:
-    tuple or list."""
+    """A variable-length array, with at most `most` items if that is given. `called` names an item in
+    PROTOCOL.md, and `into` is tuple or list."""
     inner = called or (f"[{of.text}]" if isinstance(of, Shape) else of.text)
     if not isinstance(of, Shape) and called and of.text:
         inner = f"{called}: {of.text}"
@@ -217,7 +218,7 @@ def array(
 
 
 def nested(of: Shape) -> Element:
-    """One array of this shape, which PROTOCOL.md calls by the element's name."""
+    """A nested array of this shape. PROTOCOL.md refers to it by the element's name."""
     return Element("", "type({0}) is list", of.source)
 
 

@@ -1,4 +1,4 @@
-"""How a subscription asks a node, and what the answer covers: tracks and spans as reads and pages."""
+"""Translates between a subscription's tracks and spans and the protocol's reads and pages."""
 
 from __future__ import annotations
 
@@ -40,8 +40,7 @@ async def lineage_from(look: Callable[[str], Awaitable[object]], track: Track, k
 def read_of(
     track: Track, first: int, selection: Selection, limit: int, *, waits: bool = True, token: str = ""
 ) -> ReadStream | ReadTag | ReadPartition:
-    """The read that any replica answers when there is something on the track at or behind `first`; at once,
-    if it does not wait."""
+    """A local read of the track from `first` on. With `waits`, it is a long poll."""
     _, _, _, prefix, types, not_types = selection
     if track.kind == "stream":
         return ReadStream(
@@ -72,9 +71,9 @@ def newest_of(page: Page) -> int:
 
 
 def span_of(page: Page, events: list[Event], first: int, selection: Selection) -> Span:
-    """What a page covers that was read from `first` on; `events` are its own. One that ends before `first`
-    is of a replica that has not got so far yet."""
+    """The span that a page covers, given its `events` and the number `first` at which the read started. A
+    page that ends before `first` comes from a lagging replica."""
     newest = newest_of(page)
-    if not selection.takes_all:  # a node passes over chunks, and shows them whole
+    if not selection.takes_all:  # a node filters only whole chunks
         events = [event for event in events if selection.matches(event)]
     return Span(first, max(first, page.next_from or newest + 1), newest, events)

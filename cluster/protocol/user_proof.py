@@ -1,8 +1,7 @@
-"""Whose PROOF is it? A client shows the clients' key, or it speaks for a user: by a token, or by its
-certificate.
+"""Authenticates a client's PROOF: by the client secret, or as a user by access token or certificate.
 
-Who is refused learns nothing of whom there is: a user that does not exist costs as many seals as one that
-does, and is told the same.
+A rejection does not reveal which users exist: an unknown user costs as many MACs as a known one, and gets
+the same error.
 """
 
 from __future__ import annotations
@@ -16,27 +15,27 @@ from allsource.cluster.protocol.handshake_frames import Transcript, claimed_in, 
 from allsource.cluster.protocol.kinds import Kind
 
 TOKENS_MAX = 2
-"""Of one user: the one in use, and the next one while they are changed."""
+"""The most tokens per user: the current one, and the next one during a rotation."""
 CERTIFICATE = "certificate"
 """In place of a token's digest: the client's certificate names the user."""
 NO_KEY = ""
-"""What a client seals with that has nothing but its certificate."""
+"""The MAC key of a client that authenticates only by certificate."""
 
 
 class KnownUsers(Protocol):
-    """Whom a node knows, as far as handshakes ask."""
+    """The user lookups that a handshake needs."""
 
     def digests_of(self, user: str) -> Sequence[str]:
-        """Of the user's tokens, TOKENS_MAX at most; of a stranger none."""
+        """The digests of the user's tokens, at most TOKENS_MAX; empty for an unknown user."""
         ...
 
     def is_certified(self, user: str) -> bool:
-        """Whether a certificate with this name speaks for the user."""
+        """Whether the user may authenticate by certificate."""
         ...
 
 
 class NoUsers:
-    """Nobody is known by name: the clients' key is all that counts."""
+    """No users are defined, so only the client secret is accepted."""
 
     def digests_of(self, user: str) -> Sequence[str]:
         return ()
@@ -46,13 +45,13 @@ class NoUsers:
 
 
 class OpenedProof(NamedTuple):
-    """A PROOF, the key that it was sealed with, and the user whom it speaks for, if any."""
+    """A verified PROOF, its key, and the user that it authenticates, if any."""
 
     frame: list[Any]
     key: str
     user: str = ""
     credential: str = ""
-    """What proved it: the digest of a token, or CERTIFICATE."""
+    """The user's credential: the digest of a token, or CERTIFICATE."""
 
 
 def open_proof(
@@ -64,8 +63,11 @@ def open_proof(
     certified: str,
     filler: str,
 ) -> OpenedProof | None:
-    """What a client's PROOF shows; None if it shows nothing that is known. `keys`: those of all clients.
-    `certified`: whom its certificate names, if it has one. `filler`: a key that no client knows."""
+    """Verify a client's PROOF; None if it matches no known credential.
+
+    `keys` are the client secrets. `certified` is the user in the client's certificate, if any. `filler` is
+    a key that no client knows, used to equalize the work.
+    """
     user = claimed_in(payload)
     if user:
         return _by_token(said, payload, user, [*users.digests_of(user), filler, filler][:TOKENS_MAX])

@@ -1,4 +1,4 @@
-"""PROTOCOL.md says what the code does: its tables are the constants, its numbers the limits."""
+"""The tables and numbers in PROTOCOL.md match the code."""
 
 from __future__ import annotations
 
@@ -117,31 +117,31 @@ def test_refusals() -> None:
         ("at most ([\\d,]+) values in all", payload.LARGE_VALUES_MAX),
         ("values in all, (\\d+) levels", payload.DEPTH_MAX),
         ("payload of up to (\\d+) KiB", payload.SMALL_BYTES // 1024),
-        ("before any of it is read: (\\d+) KiB", kinds.UNPROVED_BYTES_MAX // 1024),
-        ("(\\d+) KiB for what a dialler takes", kinds.HANDSHAKE_BYTES_MAX // 1024),
+        ("An acceptor allows (\\d+) KiB", kinds.UNPROVED_BYTES_MAX // 1024),
+        ("A dialler allows (\\d+) KiB", kinds.HANDSHAKE_BYTES_MAX // 1024),
         ("\\((\\d+) MiB by default\\)", frames.FRAME_BYTES_MAX >> 20),
-        ("over (\\d+) seconds", int(connection.HANDSHAKE_TIMEOUT_S)),
+        ("must finish within (\\d+) seconds", int(connection.HANDSHAKE_TIMEOUT_S)),
         ("`timeout_ms` \\(0 to ([\\d,]+)\\)", codec.TIMEOUT_MS_MAX),
         ("`nonce`: (\\d+) random bytes", handshake_frames.NONCE_BYTES),
-        ("asked nothing for (\\d+) minutes", int(server.CLIENT_IDLE_S) // 60),
-        ("(\\d+) MiB of answers or messages", server.OUTGOING_BYTES_MAX >> 20),
-        ("leaves (\\d+) MiB of answers unread", server.OUTGOING_BYTES_MAX >> 21),
+        ("sent no request for (\\d+) minutes", int(server.CLIENT_IDLE_S) // 60),
+        ("(\\d+) MiB of responses or messages", server.OUTGOING_BYTES_MAX >> 20),
+        ("leaves (\\d+) MiB of responses unread", server.OUTGOING_BYTES_MAX >> 21),
         ("(\\d+) clients are served", server.CONNECTIONS_MAX),
-        ("not through yet, (\\d+) are kept", strangers.STRANGERS_MAX),
-        ("moved for (\\d+) seconds", int(server_connection.STALLED_S)),
+        ("at most (\\d+) connections with an unfinished", strangers.STRANGERS_MAX),
+        ("stalled for (\\d+) seconds", int(server_connection.STALLED_S)),
         ("A chunk has at most (\\d+) events", chunks.CHUNK_EVENTS_MAX),
         ("at most ([\\d,]+) bytes of `raw_size`", chunks.CHUNK_RAW_MAX),
-        ("compresses\n\\(this repository's from (\\d+) KiB on", chunks.COMPRESS_FROM >> 10),
+        ("compresses from (\\d+) KiB on", chunks.COMPRESS_FROM >> 10),
         ("All streams of an append \\(at most (\\d+)\\)", append.STREAMS_MAX),
         ("`marks` \\(at most (\\d+),", append.MARKS_MAX),
         ("each name once, of 1 to (\\d+) bytes", partition.STREAM_ID_BYTES_MAX),
         ("`types` \\(at most (\\d+)\\)", requests.TYPES_MAX),
-        ("a page claim\n(\\d+) MiB", unpacking.PAGE_RAW_MAX >> 20),
+        ("a page claim at most (\\d+) MiB", unpacking.PAGE_RAW_MAX >> 20),
         ("This is version (\\d+)", handshake_frames.VERSION_MAX),
     ],
 )
 def test_sentences(sentence: str, value: int) -> None:
-    found = re.search(sentence, PAGE)
+    found = re.search(sentence, " ".join(PAGE.split()))
     assert found, f"the page no longer says: {sentence}"
     number = next(group for group in found.groups() if group)
     assert int(number.replace(",", "")) == value
