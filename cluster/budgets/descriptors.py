@@ -56,8 +56,8 @@ def caps_for(descriptors: int, nodes: int) -> Caps:
     clients = min(CLIENTS_MAX, left - strangers - http)
     if min(strangers, http, clients) < _EACH_MIN:
         raise TooFewDescriptors(
-            f"this process may open {descriptors} files, which is too few for {nodes} nodes; raise the "
-            "limit (ulimit -n, LimitNOFILE= of systemd), best to 65536 or more"
+            f"the limit of {descriptors} open files is too low for {nodes} nodes; raise it to 65536 or "
+            "more (ulimit -n, or LimitNOFILE= in systemd)"
         )
     return Caps(http, clients, strangers)
 

@@ -428,7 +428,8 @@ class Group:
         violation."""
         if self._led_by not in (None, sender):
             raise ProtocolViolation(
-                f"partition {self.partition}: it leads term {self.term}, which {self._led_by} led"
+                f"partition {self.partition}: the peer claims to lead term {self.term}, which "
+                f"{self._led_by} led"
             )
         if self.leader != sender or self.role is not Role.FOLLOWER:
             self._follow(self.term, sender, now)
@@ -458,8 +459,8 @@ class Group:
         if self.log.term_at(prev) != message.prev_term:
             if prev <= self.commit and not was_forced_since(message.term, self.log.last_term):
                 raise ProtocolViolation(
-                    f"partition {self.partition}: its log has {prev}/{message.prev_term}, where a majority "
-                    f"stored {prev}/{self.log.term_at(prev)}"
+                    f"partition {self.partition}: the peer's log has {prev}/{message.prev_term}, where a "
+                    f"majority stored {prev}/{self.log.term_at(prev)}"
                 )
             index, term = self.log.newest_not_above(prev, message.prev_term)
             self._refuse_append(sender, prev, index, term)
@@ -495,7 +496,7 @@ class Group:
         not have the committed entry, this replica is unusable, as a damaged one is (rule 30)."""
         if not was_forced_since(self.term, self.log.last_term):
             return ProtocolViolation(
-                f"partition {self.partition}: it overwrites the committed entry {entry.index}"
+                f"partition {self.partition}: the append overwrites the committed entry {entry.index}"
             )
         if self.log.next_position == entry.first_position:
             return Corrupt(f"unsafe-recover on another node gave up entry {entry.index} of this replica")

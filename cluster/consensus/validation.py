@@ -58,7 +58,7 @@ def check_term(term: int, own: int, partition: int) -> None:
     """Reject a term that is too far above our `own` to result from elections."""
     if term > own + TERM_JUMP_MAX or term > TERM_MAX:
         raise ProtocolViolation(
-            f"partition {partition}: term {term} follows {own} by no number of elections"
+            f"partition {partition}: term {term} is implausibly far above our term {own}"
         )
 
 
@@ -67,10 +67,11 @@ def check_append(message: Append) -> None:
     partition, term = message.partition, message.prev_term
     if term > message.term or message.prev_index + len(message.entries) > INDEX_MAX:
         raise ProtocolViolation(
-            f"partition {partition}: term {message.term} appends behind {message.prev_index}/{term}"
+            f"partition {partition}: an append of term {message.term} cannot follow entry "
+            f"{message.prev_index}/{term}"
         )
     if message.commit > INDEX_MAX:
-        raise ProtocolViolation(f"partition {partition}: a commit index of {message.commit}")
+        raise ProtocolViolation(f"partition {partition}: implausible commit index {message.commit}")
     index = message.prev_index
     before: Entry | None = None
     for entry in message.entries:
@@ -78,7 +79,7 @@ def check_append(message: Append) -> None:
         if entry.index != index or not term <= entry.term <= message.term:
             raise ProtocolViolation(
                 f"partition {partition}: entry {entry.index}/{entry.term} in an append of term "
-                f"{message.term}, where {index} and a term from {term} on belong"
+                f"{message.term}; expected index {index} and a term of at least {term}"
             )
         if before is not None:
             check_follows(entry, before.next_position, before.timestamp_us)
@@ -102,12 +103,13 @@ def check_reply(reply: AppendReply, last_index: int) -> None:
     """Reject a reply about entries that this leader's log does not contain."""
     if reply.accepted and reply.index > last_index:
         raise ProtocolViolation(
-            f"partition {reply.partition}: it acknowledges {reply.index}, and the log ends at {last_index}"
+            f"partition {reply.partition}: the peer acknowledges entry {reply.index}, but the log ends "
+            f"at {last_index}"
         )
     if not reply.accepted and not reply.index <= reply.prev_index <= last_index:
         raise ProtocolViolation(
-            f"partition {reply.partition}: it refuses an append behind {reply.prev_index} and asks for one "
-            f"behind {reply.index}; the log ends at {last_index}"
+            f"partition {reply.partition}: the peer rejects an append after {reply.prev_index} and asks "
+            f"for one after {reply.index}; the log ends at {last_index}"
         )
 
 
@@ -123,10 +125,12 @@ def check_vote(ask: RequestVote) -> None:
 def check_commit(said: CommitNotice | GroupBeat) -> None:
     """Reject an impossibly high commit index."""
     if said.commit > INDEX_MAX:
-        raise ProtocolViolation(f"partition {said.partition}: a commit index of {said.commit}")
+        raise ProtocolViolation(f"partition {said.partition}: implausible commit index {said.commit}")
 
 
 def check_echo(reply: EchoReply, newest: int) -> None:
     """Reject a reply to an echo that this node has not sent. `newest` is the number of its last echo."""
     if reply.number > newest:
-        raise ProtocolViolation(f"it answers echo {reply.number}, and none above {newest} was sent")
+        raise ProtocolViolation(
+            f"the peer replies to echo {reply.number}, but the last echo sent was {newest}"
+        )

@@ -69,7 +69,7 @@ def apply(now: ClusterMap, wanted: Sequence[Member], replication_factor: int) ->
     """Make `wanted` the members: others leave, new ones are awaited, and addresses and zones are
     updated."""
     if not wanted:
-        raise InvalidRequest("a cluster needs a member; to end it, stop its nodes")
+        raise InvalidRequest("a cluster needs at least one member; to shut it down, stop its nodes")
     names = {member.id for member in wanted}
     members = [_wanted(now.member(one.id), one) for one in wanted]
     members += [left for member in now.members if member.id not in names for left in _leaving(member)]
@@ -85,16 +85,16 @@ def join(now: ClusterMap, node: Member, replication_factor: int = 1) -> ClusterM
     known, others = now.member(node.id), _without(now, node.id)
     if (version := now.removed.get(node.replica_id)) is not None:
         raise InvalidRequest(
-            f"the data directory of {node.id} was taken out of the cluster by version {version} of its map,"
-            " and cannot come back: start the node with an empty one"
+            f"the data directory of {node.id} was removed from the cluster in version {version} of the "
+            "cluster map, and cannot rejoin: start the node with an empty one"
         )
     if known is None:
         joining = changed(node, state=MemberState.JOINING)
         return _next(now, [*others, joining], max(now.replication_factor, replication_factor))
     if known.replica_id != node.replica_id and not is_awaited(known):
         raise InvalidRequest(
-            f"{node.id} belongs to the cluster with another data directory. If that one is gone for good,"
-            f" this node can take its place: allsource cluster replace {node.id}"
+            f"{node.id} belongs to the cluster with another data directory. If that directory is "
+            f"permanently lost, let this node replace it: allsource cluster replace {node.id}"
         )
     arrived = changed(node, state=known.state)
     if arrived == known:
@@ -130,7 +130,11 @@ def replace(
     if member.state is MemberState.LEAVING:
         raise InvalidRequest(f"{node} is leaving: allsource cluster remove {node} --dead")
     _check_dead(
-        now, member, living, voters, "stop it first, if its data is to go; then: allsource cluster replace"
+        now,
+        member,
+        living,
+        voters,
+        "to discard its data, stop it first, and then run: allsource cluster replace",
     )
     return lose(now, node)
 
@@ -154,7 +158,7 @@ def renew(now: ClusterMap, partition: int, node: str, copy: int) -> ClusterMap:
         return now  # already renewed, or no longer assigned
     if len(now.replicas[partition]) == 1:
         raise InvalidRequest(
-            f"{node} has the only copy of partition {partition}: there is none to fetch it from"
+            f"{node} has the only replica of partition {partition}, so no other node can supply the data"
         )
     return _renewed(_with_members(now, now.members), node, [partition])
 
@@ -203,7 +207,7 @@ def _next(
     following = _with_members(now, members, removed)
     staying = [member for member in following.members if member.state is not MemberState.LEAVING]
     if not staying:
-        raise InvalidRequest("the last member cannot leave; to end the cluster, stop its node")
+        raise InvalidRequest("the last member cannot leave; to shut the cluster down, stop its node")
     _check_members(following.members)
     rows = [now.nodes_of(partition) for partition in range(len(now.replicas))]
     dealt = now.with_rows(assign(rows, _zones(staying), factor))
@@ -257,7 +261,7 @@ def _member(now: ClusterMap, node: str) -> Member:
     member = now.member(node)
     if member is None:
         known = ", ".join(member.id for member in now.members)
-        raise InvalidRequest(f"the cluster has no member {node!r}; it has {known}")
+        raise InvalidRequest(f"the cluster has no member {node!r}; its members are {known}")
     return member
 
 
@@ -291,6 +295,6 @@ def _check_dead(
         if member.id in row and 2 * len(down) >= len(row):
             others = ", ".join(node for node in down if node != member.id) or "it, with its data,"
             raise InvalidRequest(
-                f"without {member.id}, partition {partition} has no majority of living copies:"
-                f" start {others} first"
+                f"without {member.id}, partition {partition} has no majority of live replicas: start "
+                f"{others} first"
             )

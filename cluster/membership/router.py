@@ -277,11 +277,10 @@ class RequestRouter:
     def _no_majority(self, partition: int) -> NoMajority:
         replicas = self.registry.replicas_of(partition)
         down = [member for member in replicas if not self.registry.is_healthy(member)]
-        missing = (
-            f"of its replicas {', '.join(replicas)}, down: {', '.join(down)}" if replicas else "no members"
-        )
+        missing = f"replicas: {', '.join(replicas)}; down: {', '.join(down)}" if replicas else "no members"
         return NoMajority(
-            f"partition {partition} has no majority ({missing}); nothing was done, retry when it has",
+            f"partition {partition} has no majority ({missing}); nothing was done, retry when enough "
+            "replicas are back",
             partition=partition,
             replicas=list(replicas),
             down=down,
@@ -290,16 +289,15 @@ class RequestRouter:
     def _no_owner(self, partition: int, lost: str | None) -> NoOwner:
         because = f"its leader {lost} is down" if lost is not None else "none is known yet"
         return NoOwner(
-            f"partition {partition} has no owner ({because}); nothing was done, an election should be "
-            "under way, retry soon",
+            f"partition {partition} has no leader ({because}); nothing was done, retry after the election",
             partition=partition,
         )
 
 
 def _not_reached(partition: int, node_id: str) -> NotOwner:
     return NotOwner(
-        f"partition {partition} is served by {node_id}, and this node's connection to it carries nothing "
-        f"just now; nothing was done, ask {node_id} or another node",
+        f"partition {partition} is served by {node_id}, which this node cannot reach at the moment; "
+        f"nothing was done, ask {node_id} or another node",
         partition=partition,
         owner=node_id,
     )

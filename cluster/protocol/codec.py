@@ -412,7 +412,7 @@ def _read_request(item: list[Any]) -> Request:
 def _read_on_behalf(item: list[Any]) -> OnBehalf:
     user, op = item[3], item[4]
     if type(user) is not str or not user:
-        raise malformed("a user has a name")
+        raise malformed("a forwarded request needs a user name")
     if type(op) is int and op == _PASS_ON and len(item) > 5:
         return OnBehalf(user, PassOn(_append_or_read(item, 5)))
     return OnBehalf(user, _append_or_read(item, 4))
@@ -424,7 +424,7 @@ def _append_or_read(item: list[Any], at: int) -> AppendRequest | ReadRequest:
     op = item[at]
     read = _READ_PASSED_ON.get(op) if type(op) is int else None
     if read is None:
-        raise malformed("an append or a read may be passed on, once")
+        raise malformed("only an append or a read may be passed on, and only once")
     request: AppendRequest | ReadRequest = read([*item[:2], *item[at:]])
     return request
 

@@ -27,10 +27,12 @@ _REQUESTS = {
     b"\x16\x03\x01\x02": "TLS",
 }
 _FOREIGN = {
-    head: f"this port speaks allsource's msgpack protocol, and this looks like {kind}; "
-    "HTTP has a port of its own (http_port)"
+    head: (
+        f"this port speaks allsource's msgpack protocol, and this looks like {kind}; HTTP has a separate "
+        "port (http_port)"
+    )
     for head, kind in _REQUESTS.items()
-} | {b"HTTP": "the other side speaks HTTP, as a node's http_port does; native clients need its port"}
+} | {b"HTTP": "the other side speaks HTTP, as a node's http_port does; use the node's port"}
 """The error message for a frame that starts like another protocol."""
 
 

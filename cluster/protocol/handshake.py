@@ -239,8 +239,8 @@ class DiallerHandshake:
         if frame is None:
             raise ProtocolError(
                 "wrong_secret",
-                f"the node does not know {_KEYS[config.role]} that it was shown to know; "
-                "check the address, and that nobody else listens there",
+                f"the server could not prove that it knows {_KEYS[config.role]}; check the address, "
+                "because another process may be listening there",
             )
         self._said.add(payload)
         body = read_welcome(frame, config.role)
@@ -269,7 +269,7 @@ class DiallerHandshake:
             raise ProtocolError(
                 "wrong_node",
                 f"the address of node {config.expected_node} is answered by node {acceptor.node_id}; "
-                "check the addresses of the configuration",
+                "check the addresses in the config file",
             )
         origin = config.origins.origin(acceptor.node_id)
         if origin is None or peer.origin is None:
@@ -287,7 +287,7 @@ class DiallerHandshake:
     def _conclude(self, payload: bytes | memoryview, met: _Met) -> Welcome:
         frame = self._said.open(self._config.secret, Kind.ACCEPTED, payload)
         if frame is None:
-            raise malformed("the seal of ACCEPTED is wrong")
+            raise malformed("the MAC of ACCEPTED is wrong")
         check_replica(met.welcome.node_id, met.peer.start.replica_id, met.asked)
         self._config.origins.check_acceptor(met.welcome.node_id, met.peer.origin)
         check_history(met.welcome.node_id, met.asked, read_accepted(frame))
@@ -348,8 +348,8 @@ class AcceptorHandshake:
         if role == PEER and self.shown is not None and not self.shown.nodes:
             raise ProtocolError(
                 "wrong_certificate",
-                "nodes show a certificate that names them, from an authority in `tls.peer_ca`; "
-                "`allsource certs check` says what is wrong with this node's",
+                "a node must present a certificate that names it, from a CA in `tls.peer_ca`; run "
+                "`allsource certs check` to diagnose this node's certificate",
             )
         self._key = found.key
         name = read_proof(found.frame).name
@@ -401,25 +401,25 @@ class AcceptorHandshake:
         if role == PEER:
             return ProtocolError(
                 "wrong_secret",
-                "this is the clients' key (`client_secret`); nodes need the cluster's `secret`",
+                "this is the client secret (`client_secret`); nodes need the cluster secret (`secret`)",
             )
         return ProtocolError(
             "wrong_secret",
-            "this is the nodes' key (`secret`), which clients should not have; they need `client_secret` "
-            "(`allsource config client-secret FILE` prints it)",
+            "this is the cluster secret (`secret`), which clients should not have; they need "
+            "`client_secret` (`allsource config client-secret FILE` prints it)",
         )
 
     def _accept(self, payload: bytes | memoryview, opening: Opening) -> AcceptorStep:
         config = self._config
         frame = self._said.open(self._key, Kind.IDENTITY, payload)
         if frame is None:
-            raise malformed("the seal of IDENTITY is wrong")
+            raise malformed("the MAC of IDENTITY is wrong")
         self._said.add(payload)
         body = read_identity(frame)
         if self.shown is not None and body.node_id not in self.shown.nodes:
             others = ", ".join(sorted(self.shown.nodes))
             raise ProtocolError(
-                "wrong_certificate", f"node {body.node_id} shows a certificate that names {others}"
+                "wrong_certificate", f"node {body.node_id} presented a certificate that names {others}"
             )
         start = body.peer.start
         check_other(config.identity, body.node_id, start.replica_id)
@@ -438,10 +438,10 @@ class AcceptorHandshake:
         return AcceptorStep(accepted, hello)
 
 
-_KEYS = {PEER: "the nodes' key (`secret`)", CLIENT: "the clients' key (`client_secret`)"}
+_KEYS = {PEER: "the cluster secret (`secret`)", CLIENT: "the client secret (`client_secret`)"}
 _UNKNOWN = {
-    PEER: f"{_KEYS[PEER]} of this cluster is another one; give both sides the same",
-    CLIENT: f"this is neither {_KEYS[CLIENT]} of this cluster nor a user's token that it knows",
+    PEER: f"{_KEYS[PEER]} does not match; configure the same one on both nodes",
+    CLIENT: f"this is neither {_KEYS[CLIENT]} of this cluster nor a known access token",
 }
 """The messages for a wrong key. They do not reveal whether a user exists."""
 
@@ -468,13 +468,13 @@ def _check_refusal(payload: bytes | memoryview, *, is_proved: bool) -> None:
         check_not_refused(unpack(payload))
     except ProtocolError as error:
         if error.by_peer and error.code in JUDGEMENTS and not is_proved:
-            raise malformed("a judgement of us by one who has proved nothing") from error
+            raise malformed("this refusal is valid only from an authenticated peer") from error
         raise
 
 
 def _wrong_cluster(meant: str) -> ProtocolError:
     return ProtocolError(
-        "wrong_cluster", f"the node at this address is not of cluster {meant}, which the caller means"
+        "wrong_cluster", f"the node at this address does not belong to the expected cluster {meant}"
     )
 
 

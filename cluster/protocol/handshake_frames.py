@@ -170,7 +170,7 @@ class Transcript:
                 if not hmac.compare_digest(mac, self._mac(key, kind, body)):
                     return None
             case _:
-                raise malformed(f"a frame of kind {kind} with a seal was expected")
+                raise malformed(f"a sealed frame of kind {kind} was expected")
         frame = unpack(body)
         if frame[0] != kind:
             raise malformed("a sealed body begins with its frame's kind")
@@ -242,7 +242,7 @@ def read_opening(frame: list[Any]) -> Opening:
     if known is None:
         raise malformed(f"no such role and channel: {role[:20]!r}, {channel[:20]!r}")
     if role == PEER and not cluster_id:
-        raise malformed("a peer says its cluster")
+        raise malformed("a peer must name its cluster")
     return Opening(version_min, version_max, _name(cluster_id), *known, _nonce(nonce))
 
 
@@ -277,7 +277,7 @@ def read_proof(frame: list[Any]) -> ProofBody:
             return ProofBody(_name(name), _name(user), masked)
         case [_, str(name), *_]:
             return ProofBody(_name(name))
-    raise malformed("a PROOF holds a name, or nothing in its place")
+    raise malformed("a PROOF must contain a name, which may be empty")
 
 
 def read_welcome(frame: list[Any], role: Role) -> WelcomeBody:
@@ -301,7 +301,7 @@ def read_welcome(frame: list[Any], role: Role) -> WelcomeBody:
             numbers = {_name(node): number for node, number in remembers.items()}
             check_uints(numbers.values())
         case _:
-            raise malformed("a peer's WELCOME says which start of which replica it is")
+            raise malformed("a peer's WELCOME must contain its replica id and incarnation")
     return WelcomeBody(
         body.cluster_id,
         body.node_id,
@@ -345,7 +345,7 @@ def _read_peer(listed: list[Any]) -> PeerPart:
                 raise malformed(f"the nonce of a start has {START_NONCE_BYTES} bytes")
             start = Start(_named(replica_id), incarnation, nonce)
             return PeerPart(start, tuple(_read_log_end(end) for end in ends), _read_origin(more))
-    raise malformed("a peer says its replica id, its start and the ends of its logs")
+    raise malformed("a peer must send its replica id, its start and the ends of its logs")
 
 
 def _read_origin(more: list[Any]) -> Origin | None:
@@ -397,7 +397,7 @@ def _nonce(value: bytes) -> bytes:
 
 def _named(value: str) -> str:
     if not value:
-        raise malformed("a peer says its node and replica id")
+        raise malformed("a peer must send its node id and replica id")
     return _name(value)
 
 

@@ -46,9 +46,9 @@ JUDGEMENTS = frozenset({REGRESSED, REMOVED, NOT_A_MEMBER, FOUNDERS_DIFFER})
 def what_works(node_id: str) -> str:
     """The advice for a node whose data directory has lost its votes and log."""
     return (
-        "stop this node and put back the newest directory that it had. If that is gone for good, say so "
-        f"with `allsource cluster replace {node_id}`, and start the node with an empty directory: it gets "
-        "everything from the others"
+        "stop this node and put back the newest directory that it had. If that is permanently lost, run "
+        f"`allsource cluster replace {node_id}` and start the node with an empty directory; it then "
+        "fetches its data from the other nodes"
     )
 
 
@@ -125,12 +125,12 @@ def check_other(me: Identity, node_id: str, replica_id: str) -> None:
     """Reject a connection to ourselves, and a second process with our node id."""
     if replica_id == me.replica_id:
         raise ProtocolError(
-            "self", f"node {me.node_id} is connected to itself; check the addresses of the configuration"
+            "self", f"node {me.node_id} is connected to itself; check the addresses in the config file"
         )
     if node_id == me.node_id:
         raise ProtocolError(
             "identity_changed",
-            f"two processes call themselves node {node_id}, from different data directories; stop one",
+            f"two processes run as node {node_id}, with different data directories; stop one",
         )
 
 
@@ -149,9 +149,9 @@ def check_replica(node_id: str, replica_id: str, remembered: Start | None) -> No
     if remembered is not None and remembered.replica_id != replica_id:
         raise ProtocolError(
             "identity_changed",
-            f"node {node_id} was replica {remembered.replica_id} and now says it is {replica_id}: its data "
-            "directory was wiped or swapped, or it was restarted with its storage in memory. A node that "
-            f"has forgotten what it promised must not vote: {what_works(node_id)}",
+            f"node {node_id} was replica {remembered.replica_id} and now says it is {replica_id}: its "
+            "data directory was wiped or swapped, or it was restarted with its storage in memory. A "
+            f"node that has lost its Raft votes and log must not vote: {what_works(node_id)}",
         )
 
 
@@ -160,9 +160,9 @@ def check_history(node_id: str, remembered: Start | None, answer: bytes) -> None
     if remembered is not None and remembered.nonce != answer:
         raise ProtocolError(
             REGRESSED,
-            f"the data directory of node {node_id} is an older copy: it does not know start number "
-            f"{remembered.incarnation} of this node, which was met. It has forgotten what it promised "
-            f"since, so it must not vote: {what_works(node_id)}",
+            f"the data directory of node {node_id} is an older copy: it has no record of the node's "
+            f"start number {remembered.incarnation}, which a peer has seen. It has lost the Raft votes "
+            f"and log entries since then, so it must not vote: {what_works(node_id)}",
         )
 
 
@@ -174,7 +174,8 @@ def outpaced(
     if remembered in (asked, start):
         return None
     return ProtocolError(
-        "superseded", f"another start of node {node_id} was met during this handshake; connect again"
+        "superseded",
+        f"node {node_id} connected with another incarnation during this handshake; connect again",
     )
 
 
@@ -191,8 +192,8 @@ def lost_acknowledgement(
         if partition in ends and ends[partition] < (term, index):
             return ProtocolError(
                 REGRESSED,
-                f"the data directory of node {node_id} is an older copy: it acknowledged entry {index} of "
-                f"partition {partition} (term {term}), and its log does not reach that any more, so it "
-                f"must not vote: {what_works(node_id)}",
+                f"the data directory of node {node_id} is an older copy: it acknowledged entry {index} "
+                f"of partition {partition} (term {term}), but its log no longer contains that entry, so "
+                f"it must not vote: {what_works(node_id)}",
             )
     return None

@@ -68,7 +68,9 @@ def _entries(partition: int, prev_index: int, records: tuple[bytes, ...]) -> lis
             entry = decode_entry(record)
             index += 1
             if entry.partition != partition or entry.index != index:
-                raise malformed(f"entry {entry.partition}/{entry.index} where {partition}/{index} belongs")
+                raise malformed(
+                    f"entry {entry.partition}/{entry.index} was received instead of {partition}/{index}"
+                )
             _check_numbers(entry)
         except Corrupt as error:
             raise ProtocolError("corrupt_entry", error.message) from error

@@ -141,11 +141,13 @@ class ServerSession(Session[ServerEvent]):
         try:
             item = encode_result(request_id, result)
         except InvalidRequest as error:
-            item = encode_result(request_id, OutcomeUnknown(f"the answer cannot be sent: {error.message}"))
+            item = encode_result(
+                request_id, OutcomeUnknown(f"the response cannot be sent: {error.message}")
+            )
         limit = self._frame_bytes_max - BATCH_OVERHEAD_BYTES
         if len(item) > limit:
             too_large = (
-                f"an answer of {len(item)} bytes, and {limit} fit into a frame; ask for fewer events"
+                f"a response of {len(item)} bytes exceeds the frame limit of {limit}; ask for fewer events"
             )
             item = encode_result(request_id, TooLarge(too_large, limit=limit, actual=len(item)))
         self._results.add(item)

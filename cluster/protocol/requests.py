@@ -421,6 +421,6 @@ def parse_token(token: str, partition: int) -> int:
         raise InvalidRequest(f"token {token[:_SHOWN_CHARS]!r} is not one that an append returned")
     if int(found[1]) != partition:
         raise InvalidRequest(
-            f"token {token!r} is of partition {found[1]}; this read is of partition {partition}"
+            f"token {token!r} belongs to partition {found[1]}, but this read is for partition {partition}"
         )
     return int(found[2])

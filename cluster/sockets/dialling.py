@@ -223,7 +223,7 @@ async def _encrypt(
             ssl_handshake_timeout=TLS_TIMEOUT_S,
         )
     except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
-        raise ConnectionResetError("it ended during the TLS handshake") from None
+        raise ConnectionResetError("the connection was closed during the TLS handshake") from None
     except ssl.SSLError as error:
         raise ProtocolError("tls", why_no_tls(error)) from error
 

@@ -9,7 +9,7 @@ _ADVICE = {
     "WRONG_VERSION_NUMBER": "the other side does not speak TLS",
     "RECORD_LAYER_FAILURE": "the other side does not speak TLS",
     "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the other side asks for a certificate",
-    "TLSV1_ALERT_UNKNOWN_CA": "the other side does not know the authority of our certificate",
+    "TLSV1_ALERT_UNKNOWN_CA": "the other side does not trust the CA of our certificate",
     "SSLV3_ALERT_CERTIFICATE_EXPIRED": "our certificate has expired",
     "SSLV3_ALERT_BAD_CERTIFICATE": "the other side does not accept our certificate",
     "TLSV1_ALERT_PROTOCOL_VERSION": "the other side speaks another version of TLS; 1.3 is needed",

@@ -36,7 +36,9 @@ class AcceptPolicy:
         """Track a new connection, and evict an old one if there are too many."""
         put_out = self._strangers.add(stranger, origin)
         if put_out is not None:
-            put_out.drop(ProtocolError("too_many_connections", "too many at a time showed nothing yet"))
+            put_out.drop(
+                ProtocolError("too_many_connections", "too many unauthenticated connections; connect again")
+            )
 
     def known(self, stranger: Unauthenticated) -> None:
         """The connection has authenticated or ended."""

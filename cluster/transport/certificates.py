@@ -26,7 +26,7 @@ from allsource.cluster.sockets.tls import trusting, why_no_tls
 from allsource.cluster.transport.tls_probe import greet
 from allsource.storage.model.errors import AllsourceError
 
-_MORE = "; `allsource certs check FILE` says more"
+_MORE = "; run `allsource certs check FILE` for details"
 LOOK_S = 1.0
 """The interval at which the files are checked for changes, while connections are being made."""
 

@@ -262,7 +262,7 @@ class Link:
             return None
         return ProtocolError(
             "wrong_certificate",
-            f"what answers at the address of node {self.peer} has no certificate that names it",
+            f"the server at the address of node {self.peer} has no certificate that names that node",
         )
 
     # -- connection events
@@ -363,9 +363,7 @@ def _is_another_node(error: Exception) -> bool:
 
 
 def _behind(peer: str) -> Overloaded:
-    return Overloaded(
-        f"too much waits for the connection to node {peer} already; nothing was done, try again", node=peer
-    )
+    return Overloaded(f"the send queue to node {peer} is full; nothing was done, try again", node=peer)
 
 
 def unconnected(peer: str) -> Unavailable:

@@ -61,7 +61,7 @@ class PendingHandshake:
         """Abort the connection. Its handshake fails or, if it has just finished, the connection ends."""
         self.is_out = True
         if self.turn is not None and not self.turn.done():
-            self.turn.set_exception(ConnectionResetError("it was put out"))
+            self.turn.set_exception(ConnectionResetError("the connection was evicted"))
         with contextlib.suppress(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
 
@@ -243,7 +243,7 @@ class Listener:
                 await _readable(self._loop, accepted)
             first = accepted.recv(1, socket.MSG_PEEK)
             if not first or guest.is_out:
-                raise ConnectionResetError("a probe, perhaps: it said nothing")
+                raise ConnectionResetError("the connection ended before it sent any data")
             if first != _TLS_HANDSHAKE:
                 _say_goodbye(accepted, self._encryption.plain_answer)
                 raise ConnectionAbortedError("it does not speak TLS")

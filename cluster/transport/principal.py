@@ -123,7 +123,7 @@ class Principal:
         raise AssertionError("a request has no fault that ends the link")
 
 
-_TOO_MANY = "too many requests of this user wait for their turn; nothing was done, try again shortly"
+_TOO_MANY = "too many requests of this user are queued; nothing was done, try again shortly"
 
 
 def _size(item: RequestItem) -> int:

@@ -48,7 +48,8 @@ _PLAIN_ANSWER = encode_frame(
     encode_refused(
         ProtocolError(
             "tls_needed",
-            "this node speaks TLS; say whom to trust: `tls=` of a client, `--ca` of a command",
+            "this node speaks TLS; pass its CA certificate with `tls=` in a client, or with `--ca` in a "
+            "command",
         )
     )
 )
@@ -88,7 +89,7 @@ def worked_us() -> int:
 
 
 def _unexpected(error: Exception) -> AllsourceError:
-    return AllsourceError(f"an unexpected {type(error).__name__}; it may have happened")
+    return AllsourceError(f"an unexpected {type(error).__name__}; the request may have taken effect")
 
 
 class Server:
@@ -267,7 +268,9 @@ class Server:
 
     def _too_many(self) -> ProtocolError:
         limit = self._connections_max
-        return ProtocolError("too_many_connections", f"this node serves {limit} clients at a time")
+        return ProtocolError(
+            "too_many_connections", f"this node has reached its limit of {limit} client connections"
+        )
 
     def ended(self, connection: ServerConnection) -> None:
         """A connection is gone."""

@@ -165,9 +165,7 @@ class ServerConnection(Connection[ServerEvent]):
         if self.closing:
             return
         if isinstance(result, Page) and self._is_behind(2):
-            result = Overloaded(
-                "too many answers wait for this connection to read them; read, then ask again"
-            )
+            result = Overloaded("this connection has too many unread responses; read them, then retry")
         self._session.reply(request_id, result)
         if self._is_peer or not self._intake.is_idle or self._flush_scheduled or self._waits_for_ease:
             self.schedule_flush()
@@ -253,7 +251,7 @@ class ServerConnection(Connection[ServerEvent]):
     def on_flushed(self) -> None:
         if self.write_paused:
             if self._is_behind(1):
-                unread = f"{self.outgoing_bytes()} bytes of answers were not read"
+                unread = f"{self.outgoing_bytes()} bytes of responses were not read"
                 self.drop(ProtocolError("slow_reader", unread))
         elif self._waits_for_ease:
             self._ease()
@@ -280,7 +278,7 @@ class ServerConnection(Connection[ServerEvent]):
         """The requests in a client's frame; raises `ProtocolError`."""
         event = self._session.open(payload)
         if not isinstance(event, Requests):
-            raise malformed("a client sends requests")
+            raise malformed("a client may send only requests")
         return event.items
 
     def _take_forwarded(self, items: list[RequestItem]) -> None:
@@ -317,7 +315,9 @@ class ServerConnection(Connection[ServerEvent]):
             caller.reply(request_id, request)
             return
         if waited_ms > timeout_ms:
-            caller.reply(request_id, Overloaded("its time was over before its turn; nothing was done"))
+            caller.reply(
+                request_id, Overloaded("the request timed out while it was queued; nothing was done")
+            )
             return
         try:
             self._handler.request(caller, request_id, timeout_ms - waited_ms, request, self._is_peer)
@@ -351,7 +351,11 @@ class ServerConnection(Connection[ServerEvent]):
 
     def drop_as_worst(self, total: int) -> None:
         """Abort the connection: clients buffer too much in total, and this one buffers the most."""
-        self.drop(ProtocolError("slow_reader", f"{total} bytes are held for clients, most of them for it"))
+        self.drop(
+            ProtocolError(
+                "slow_reader", f"{total} bytes are buffered for clients, and this connection has the most"
+            )
+        )
 
     def look_if_stalled(self, now: float) -> None:
         """Abort the connection if its buffers have not changed for `STALLED_S`. Called periodically while
@@ -361,7 +365,9 @@ class ServerConnection(Connection[ServerEvent]):
         if held != self._held or waits_for_us:
             self._held, self._held_since = held, now
         elif held and now - self._held_since >= STALLED_S:
-            self.drop(ProtocolError("slow_reader", f"{held} bytes did not move for {STALLED_S:g} s"))
+            self.drop(
+                ProtocolError("slow_reader", f"{held} buffered bytes made no progress for {STALLED_S:g} s")
+            )
 
     def _note_held(self) -> None:
         if self._is_peer or self.closing:
@@ -398,7 +404,7 @@ class ServerConnection(Connection[ServerEvent]):
         quiet = self._loop.time() - self._heard
         if self._intake.under_way == self._resting == 0 and quiet >= self._server.client_idle_s:
             self.fail(
-                ProtocolError("idle", f"no request for {quiet:.0f} s; connect again when there is one")
+                ProtocolError("idle", f"no request for {quiet:.0f} s; reconnect for the next request")
             )
         else:
             wait = max(self._server.client_idle_s - quiet, 1.0)

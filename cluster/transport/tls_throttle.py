@@ -212,7 +212,7 @@ class _Lobby(asyncio.Protocol):
         """Create the real protocol, and pass it the buffered data. Raises `ConnectionResetError` if the
         connection is lost."""
         if self._is_lost:
-            raise ConnectionResetError("it has gone already")
+            raise ConnectionResetError("the connection is already closed")
         self._own = make()
         transport.set_protocol(self._own)
         self._own.connection_made(transport)
@@ -251,7 +251,7 @@ async def encrypt(
         plain, lobby, context, server_side=True, ssl_handshake_timeout=timeout_s
     )
     if transport is None:
-        raise ConnectionResetError("it has gone already")
+        raise ConnectionResetError("the connection is already closed")
     cast(Any, transport).set_read_buffer_limits(high=FULL_BYTES)  # both loops have this untyped method
     lobby.lead(cast(asyncio.Transport, _Encrypted(transport, plain)), make)
     throttle.through()

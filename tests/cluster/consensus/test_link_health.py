@@ -190,7 +190,7 @@ def test_an_answer_to_an_echo_that_was_never_sent_is_nonsense() -> None:
     node.live(300_000)
     newest = node.core._lanes.newest
     node.core.receive("b", [EchoReply(newest), EchoReply(2 << 32)], node.now)
-    with pytest.raises(ProtocolViolation, match=f"answers echo {newest + 1}"):
+    with pytest.raises(ProtocolViolation, match=f"echo {newest + 1}\\b"):
         node.core.receive("b", [EchoReply(newest + 1)], node.now)
 
 

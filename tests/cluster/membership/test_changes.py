@@ -124,7 +124,7 @@ def test_a_member_is_drained_and_then_out_for_ever() -> None:
     assert gone.member("n4") is None
     assert gone.removed == {"disk-4": 2}
     assert settle(gone) is gone
-    assert "taken out of the cluster by version 2" in refusal(lambda: join(gone, here(4)))
+    assert "removed from the cluster in version 2" in refusal(lambda: join(gone, here(4)))
     assert join(gone, here(4, "new")).member("n4") == changed(here(4, "new"), state=JOINING)
 
 
@@ -137,7 +137,7 @@ def test_a_leaving_member_that_is_wanted_again_stays() -> None:
 
 def test_the_last_member_stays() -> None:
     assert "the last member cannot leave" in refusal(lambda: leave(founded(1), "n1"))
-    assert "needs a member" in refusal(lambda: apply(founded(1), [], 1))
+    assert "at least one member" in refusal(lambda: apply(founded(1), [], 1))
 
 
 def test_a_dead_member_is_taken_out_at_once() -> None:
@@ -165,7 +165,7 @@ def test_a_new_disk_takes_the_place_of_the_old_one() -> None:
     assert plan.moves[0] == Move(0, "n2", "n2", "n1")
     assert len(plan.moves) == 32
     assert not plan.joins
-    assert "taken out" in refusal(lambda: join(awaiting, here(2)))
+    assert "was removed" in refusal(lambda: join(awaiting, here(2)))
     back = join(awaiting, here(2, "new"))
     assert back.replicas == awaiting.replicas
     assert "with another data directory" in refusal(lambda: join(back, here(2, "third")))
@@ -174,7 +174,7 @@ def test_a_new_disk_takes_the_place_of_the_old_one() -> None:
 def test_who_would_take_the_last_majority_away_is_told_what_to_start() -> None:
     cluster = founded(1, 2, 3)
     assert refusal(lambda: replace(cluster, "n2", {"n1"})) == (
-        "without n2, partition 0 has no majority of living copies: start n3 first"
+        "without n2, partition 0 has no majority of live replicas: start n3 first"
     )
     assert "start it, with its data, first" in refusal(lambda: take_out(founded(1, 2), "n2", {"n1"}))
     assert "n2 is up" in refusal(lambda: replace(cluster, "n2", {"n1", "n2", "n3"}))
@@ -192,7 +192,7 @@ def test_a_damaged_copy_is_begun_anew() -> None:
     assert [p for p in range(33) if repaired.copy_at(p, "n2") == 1] == [7]
     assert renew(repaired, 7, "n2", 0) is repaired, "a retry does not begin a third"
     assert difference(cluster, repaired).moves == (Move(7, "n2", "n2", "n3"),)
-    assert "the only copy of partition 0" in refusal(lambda: renew(founded(1), 0, "n1", 0))
+    assert "only replica of partition 0" in refusal(lambda: renew(founded(1), 0, "n1", 0))
     assert "out of range: 0 to 32" in refusal(lambda: renew(cluster, 33, "n2", 0))
 
 

@@ -254,7 +254,7 @@ def test_a_request_that_is_passed_on_thousands_of_times_is_refused_at_one_look()
     item = [1, 5000, *[int(Op.PASS_ON)] * 100_000, int(Op.DESCRIBE_CLUSTER)]
     ((_, _, found),) = decode_requests([Kind.REQUESTS, [item]])  # once each op was a call in the last one
     assert isinstance(found, InvalidRequest)
-    assert "passed on, once" in found.message
+    assert "only once" in found.message
 
 
 @pytest.mark.parametrize(
@@ -440,8 +440,8 @@ def test_a_record_that_is_too_short_is_refused() -> None:
 
 
 def test_a_record_out_of_place_is_refused() -> None:
-    assert "where 5/11 belongs" in refusal(decode_messages, with_record(entry(5, 10).record, 10)).message
-    assert "where 5/10 belongs" in refusal(decode_messages, with_record(entry(6, 10).record)).message
+    assert "instead of 5/11" in refusal(decode_messages, with_record(entry(5, 10).record, 10)).message
+    assert "instead of 5/10" in refusal(decode_messages, with_record(entry(6, 10).record)).message
 
 
 def test_every_chunk_of_a_record_is_verified() -> None:

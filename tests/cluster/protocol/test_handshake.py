@@ -153,7 +153,7 @@ def test_the_acceptor_refuses_a_wrong_secret(dial: DiallerConfig) -> None:
 
 def test_the_clients_key_makes_nobody_a_peer() -> None:
     """One key for both roles let any application end nodes with forged messages."""
-    code = refused(lambda: shake(dialler(secret=CLIENT_SECRET), acceptor()), "this is the clients' key")
+    code = refused(lambda: shake(dialler(secret=CLIENT_SECRET), acceptor()), "this is the client secret")
     assert code == "wrong_secret"
 
 

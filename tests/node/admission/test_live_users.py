@@ -146,7 +146,7 @@ async def test_a_token_is_changed_without_a_pause(node: MemoryNode, file: Path) 
             write_users(file, listed("orders", ORDERS, (2,)))
             error = await ending_of(lambda: old.append("order-1", NewEvent.json("Placed"), timeout_s=0.5))
             assert isinstance(error, ConnectionRefused), "whoever still has the old one is told why"
-            assert "nor a user's token that it knows" in error.message
+            assert "access token" in error.message
             await new.append("order-1", NewEvent.json("Placed"))
 
 

@@ -176,7 +176,7 @@ async def test_nobody_changes_the_members_without_the_nodes_key(
         ("join", {**NEWCOMER, "partitions": 64}, "has 32 partitions, not 64"),
         ("join", {**NEWCOMER, "port": 0}, "port: found '0'; allowed: a whole number from 1 to 65535"),
         ("join", {**NEWCOMER, "id": "a/b"}, "id: found 'a/b'; allowed: 1 to 64 letters"),
-        ("apply", {"map_version": 0, "members": [], "replication_factor": 3}, "needs a member"),
+        ("apply", {"map_version": 0, "members": [], "replication_factor": 3}, "at least one member"),
         ("apply", {"map_version": 0, "members": [node(1)], "replication_factor": 0}, ">= 1"),
     ],
 )
