@@ -120,14 +120,14 @@ class SyncThread:
             wait_us = 0 if self._is_urgent() else self._took_us
             self._gather(self._synced, QUIET_ITERATIONS, self._clock() + wait_us)
 
-    def _gather(self, seen: int, timeouts: int, until_us: int) -> None:
-        """Start the next requested sync once the loop has written nothing after `seen` for `timeouts` more
+    def _gather(self, seen: int, quiet: int, until_us: int) -> None:
+        """Start the next requested sync once the loop has written nothing after `seen` for `quiet` more
         iterations, or at `until_us`."""
         if self._thread is None:
             return
-        timeouts = timeouts - 1 if self._wanted == seen else QUIET_ITERATIONS
-        if self._wanted > self._synced and timeouts and self._clock() < until_us:
-            self._loop.call_soon(self._gather, self._wanted, timeouts, until_us)
+        quiet = quiet - 1 if self._wanted == seen else QUIET_ITERATIONS
+        if self._wanted > self._synced and quiet and self._clock() < until_us:
+            self._loop.call_soon(self._gather, self._wanted, quiet, until_us)
         else:
             self._order_next()
 

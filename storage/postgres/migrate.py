@@ -22,7 +22,7 @@ from allsource.storage.postgres.driver import Target, quoted
 
 REPOSITORY, NODE = "repository", "node"
 SERVER_VERSION_MIN = 14
-LOCK_TIMEOUTS_S = 10.0
+LOCK_TIMEOUT_S = 10.0
 """How long a start waits until the connection of a process that was just killed is gone."""
 
 _LOCK = "SELECT pg_advisory_xact_lock(hashtextextended('allsource migrations ' || $1, 0))"
@@ -72,7 +72,7 @@ def migrations() -> list[Migration]:
 
 
 async def prepare(
-    connection: Any, target: Target, wanted: Wanted, *, lock_timeouts_s: float = LOCK_TIMEOUTS_S
+    connection: Any, target: Target, wanted: Wanted, *, lock_timeout_s: float = LOCK_TIMEOUT_S
 ) -> Identity:
     """Create or upgrade the schema, check its owner, and return its identity.
 
@@ -88,7 +88,7 @@ async def prepare(
             owner = await connection.fetchrow("SELECT kind, partitions, cluster_id, node_id FROM store")
             _check_owner(owner, target, wanted)
             if wanted.kind == NODE:
-                await take_schema(connection, target, lock_timeouts_s)
+                await take_schema(connection, target, lock_timeout_s)
             progress = await format1.alter_schema(connection, target.shown)
         await _migrate(connection, wanted.partitions)
         if progress is not None:

@@ -30,7 +30,7 @@ from allsource.storage.postgres.driver import (
 )
 from allsource.storage.postgres.erasing import STRIDE, Erasing, named, partition_of, read_log_ids
 from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter, tag_key
-from allsource.storage.postgres.migrate import LOCK_TIMEOUTS_S as LOCK_TIMEOUTS_S
+from allsource.storage.postgres.migrate import LOCK_TIMEOUT_S as LOCK_TIMEOUT_S
 from allsource.storage.postgres.migrate import Wanted, prepare, take_schema
 from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.projection import Projection
@@ -62,7 +62,7 @@ class Session:
     projection: Projection
 
     def __init__(
-        self, target: Target, wanted: Wanted, *, fsync: bool, lock_timeouts_s: float = LOCK_TIMEOUTS_S
+        self, target: Target, wanted: Wanted, *, fsync: bool, lock_timeout_s: float = LOCK_TIMEOUT_S
     ) -> None:
         """Create or upgrade the schema, and lock it. Raises `StorageFault`, a subclass, or
         `Unavailable`."""
@@ -77,14 +77,14 @@ class Session:
         self._tasks: list[asyncio.Task[None]] = []
         self._bridge = Bridge()
         try:
-            self._call(self._open(wanted, "on" if fsync else "off", lock_timeouts_s))
+            self._call(self._open(wanted, "on" if fsync else "off", lock_timeout_s))
         except BaseException:
             self.close()
             raise
 
     async def _open(self, wanted: Wanted, commit: str, lock_timeout_s: float) -> None:
         self._writer = await connect(self.target, synchronous_commit=commit)
-        identity = await prepare(self._writer, self.target, wanted, lock_timeouts_s=lock_timeout_s)
+        identity = await prepare(self._writer, self.target, wanted, lock_timeout_s=lock_timeout_s)
         await take_schema(self._writer, self.target, lock_timeout_s)
         incarnation = await self._writer.fetchval(_NEXT_INCARNATION)
         self.identity = identity._replace(incarnation=incarnation)

@@ -53,7 +53,7 @@ from allsource.storage.postgres.log_tables import Loaded
 from allsource.storage.postgres.migrate import NODE, Wanted
 from allsource.storage.postgres.overlay import Layer, Overlay, PartitionLayer, page
 from allsource.storage.postgres.partition_log import PartitionLog
-from allsource.storage.postgres.session import LOCK_TIMEOUTS_S, Session
+from allsource.storage.postgres.session import LOCK_TIMEOUT_S, Session
 
 CACHED_HEADS = 1 << 15
 CACHED_TAGS = CACHED_MARKS = 1 << 13
@@ -79,14 +79,14 @@ class PostgresStorage:
         node_id: str,
         partition_count: int = PARTITION_COUNT,
         durability: str = "fsync",
-        lock_timeouts_s: float = LOCK_TIMEOUTS_S,
+        lock_timeout_s: float = LOCK_TIMEOUT_S,
     ) -> None:
         """Connect, create or upgrade the schema, and lock it. Raises `StorageFault` or a subclass."""
         session = Session(
             target,
             Wanted(NODE, partition_count, cluster_id, node_id),
             fsync=durability == "fsync",
-            lock_timeouts_s=lock_timeouts_s,
+            lock_timeout_s=lock_timeout_s,
         )
         self.target = target
         self._session = session

@@ -261,7 +261,7 @@ def test_what_a_dropped_partition_held_is_deleted_afterwards(postgres_url: str) 
 def test_a_schema_that_is_in_use_is_refused(postgres_url: str) -> None:
     storage = open_postgres(postgres_url)
     with pytest.raises(DirectoryInUse, match="in use by another process"):
-        open_postgres(postgres_url, lock_timeouts_s=0.1)
+        open_postgres(postgres_url, lock_timeout_s=0.1)
     drop(storage)
     open_postgres(postgres_url).close()
 
