@@ -1,13 +1,23 @@
-"""The command line: `allsource launch`, `status`, `append`, `read`, `tail`, `drill`, and the rest.
+"""The `allsource` command.
 
-What lives here: everything that a person types, and the control of node processes that `launch`, the
-drills, the benchmark and the integration tests share (`processes`, `cluster`, `scratch`). What may not:
-anything that a node needs in order to serve. Commands talk to a cluster as any user does, through
-`allsource.client` and the HTTP door, so that a drill proves what users get.
+Commands reach a cluster only as users do, through `allsource.client` and the HTTP API, so a drill tests
+what users get. Nothing that a node needs in order to serve belongs here.
 
-Trade-offs. Commands are imported when they are called, so that a node process starts without paying
-for the tables of the others. Programs get `--json` on standard output; progress and errors go to
-standard error; the exit status is 0 only on success, and nobody ever sees a traceback.
+Commands:
+- `basic` (status, append, read), `streams`, `groups`, `transfer` (tail, export, import)
+- `node`, `launch`, `members` (cluster), `configure` (config), `certs`, `users`
+- `checkpoint`, `restore`, `verify`, `recover` (unsafe-recover), `drill`, `bench`
+
+Shared code:
+- `app` dispatches and reports errors; `loop` and `stdio` set up the process; `__main__` starts it
+- `targets`, `web` and `trust` connect to a cluster; `control` runs nodes as local processes
+- `output`, `show` and `numbers` format output; `atomic_file` writes files
+- `append_input` parses events; `cut` finds a consistent cut
+- `legacy_data_dir` and `postgres_check` run checks before a node starts
+
+Each command is imported on first use, so a node does not load the others. Results go to standard output, as
+JSON with `--json`; progress and errors go to standard error. The exit status is 0 only on success, and
+tracebacks are hidden by default.
 """
 
 from __future__ import annotations
@@ -17,12 +27,12 @@ from collections.abc import Sequence
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the command line (without arguments: this process's own) and exit with its status."""
+    """Run the command line and exit with its status. `arguments` defaults to `sys.argv`."""
     try:
         from allsource.cli.stdio import fill_standard_streams
 
         fill_standard_streams()
-        if arguments is None and sys.argv[1:2] == ["node"]:  # before anything imports what is compiled
+        if arguments is None and sys.argv[1:2] == ["node"]:  # before any compiled module is imported
             from allsource.node.compiled import loading
 
             loading.use()

@@ -1,7 +1,7 @@
-"""The `allsource` command group, and the one place where errors become a line and an exit status.
+"""The `allsource` command group, which also turns every error into a message and an exit status.
 
-Exit statuses: 0 success; 1 the command failed, a drill found something wrong, or the reader of our
-output went away; 2 the command line or the configuration is wrong; 70 a defect of ours; 130 interrupted.
+Exit statuses: 0 success; 1 the command failed, a drill found a violation, or the output pipe was closed; 2
+invalid arguments or configuration; 70 a bug in allsource; 130 interrupted.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _COMMANDS = {
 
 
 class _LazyGroup(click.Group):
-    """A group that imports a command's module when the command is asked for."""
+    """A group that imports each command's module on first use."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(_COMMANDS)
@@ -69,7 +69,7 @@ def cli() -> None:
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
-    """Run one command and return its exit status; whatever goes wrong is one line on standard error."""
+    """Run one command and return its exit status. Errors are reported on standard error."""
     _show_what_cannot_be_encoded()
     try:
         result: Any = cli.main(args=arguments, prog_name="allsource", standalone_mode=False)
@@ -87,13 +87,13 @@ def run(arguments: Sequence[str] | None = None) -> int:
         return _complain(error.format_message(), error.exit_code)
     except ConfigFault as error:
         return _complain(str(error), USAGE)
-    except InvalidRequest as error:  # what was typed breaks a rule, whoever found it out
+    except InvalidRequest as error:  # invalid input, whether the client or a node detected it
         return _complain(f"{error.message} [{error.code}]", USAGE)
     except AllsourceError as error:
         return _complain(f"{error.message} [{error.code}]", FAILED)
     except OSError as error:
         return _complain(str(error), FAILED)
-    except Exception as error:  # a defect: say so in a line, and how to see more, rather than 40 lines
+    except Exception as error:  # a bug: print one line and how to get the traceback
         if os.environ.get(TRACEBACK_VARIABLE):
             raise
         what = " ".join(str(error).split())
@@ -102,20 +102,20 @@ def run(arguments: Sequence[str] | None = None) -> int:
 
 
 def _show_what_cannot_be_encoded() -> None:
-    """A terminal with another encoding than UTF-8 is shown escapes, not a failure."""
+    """Escape the characters that the terminal's encoding lacks, instead of failing."""
     for stream in (sys.stdout, sys.stderr):
-        with contextlib.suppress(AttributeError, ValueError):  # a stream of a test, or a closed one
+        with contextlib.suppress(AttributeError, ValueError):  # a test's stream, or a closed one
             stream.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]
 
 
 def _complain(message: str, status: int) -> int:
-    with contextlib.suppress(OSError):  # nobody may be left to read it; the status still tells
+    with contextlib.suppress(OSError):  # standard error may be closed; the status still reports it
         note(f"allsource: {message}")
     return status
 
 
 def _flush() -> None:
-    """Meet a broken pipe here, where it is handled (earlier ones click has met: status 1 and silence)."""
+    """Flush here, where a broken pipe is handled. click handles earlier ones: status 1, no message."""
     sys.stdout.flush()
 
 

@@ -1,7 +1,7 @@
-"""What a user gives `allsource append` to store: on the command line, or piped in.
+"""Reads the input of `allsource append` from an argument or from standard input.
 
-JSON stays as it is written. What is piped in is read when there is no DATA, as any filter does. A command
-that is run at a terminal without DATA does not wait in silence, and empty input is an error, not an event.
+JSON is kept exactly as written. Without DATA, standard input is read, unless it is a terminal: then the
+command fails instead of blocking silently. Empty input is an error.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def nothing_is_piped_in() -> bool:
     """Whether standard input is a terminal or /dev/null. An empty pipe may be a producer that failed."""
     try:
         return sys.stdin is None or stat.S_ISCHR(os.fstat(sys.stdin.fileno()).st_mode)
-    except (OSError, ValueError):  # not a file of the operating system
+    except (OSError, ValueError):  # not backed by a file descriptor
         return False
 
 
@@ -50,7 +50,7 @@ def given_data(data: str | None) -> bytes:
 
 
 def events_of_lines(raw: bytes) -> list[NewEvent]:
-    """An event for each line that is not empty; raises `InvalidRequest` that names the line."""
+    """Parse one event per non-empty line. Raises `InvalidRequest` with the line number."""
     lines = raw.removeprefix(BOM_UTF8).splitlines()
     return [_event(line, number) for number, line in enumerate(lines, 1) if line.strip()]
 

@@ -1,4 +1,4 @@
-"""Files that commands write for people: whole or not at all, and never where others could read a secret."""
+"""Writes files atomically, without ever exposing a secret to other users."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from allsource.storage.files.durable import fsync, fsync_directory
 
 
 class NewFile(NamedTuple):
-    """What is to be in a file."""
+    """A file to write."""
 
     path: Path
     content: bytes
@@ -20,14 +20,14 @@ class NewFile(NamedTuple):
 
 
 def put(*files: NewFile) -> None:
-    """Write files, or replace them, each whole or not at all; all are written before the first is in place.
-    What is replaced keeps its owner. Raises `OSError`."""
+    """Create or replace each file atomically. All are written before the first is renamed into place. A
+    replaced file keeps its owner. Raises `OSError`."""
     written: list[str] = []
     try:
         for file in files:
             file.path.parent.mkdir(parents=True, exist_ok=True)
             descriptor, name = tempfile.mkstemp(prefix=f".{file.path.name}.", dir=file.path.parent)
-            written.append(name)  # so far it is empty, and has the mode 0600
+            written.append(name)  # still empty, with mode 0600
             _fill(descriptor, name, file)
         for name, file in zip(written, files, strict=True):
             os.replace(name, file.path)
@@ -43,7 +43,7 @@ def _fill(descriptor: int, name: str, file: NewFile) -> None:
     with open(descriptor, "wb") as opened:
         opened.write(file.content)
         opened.flush()
-        if file.path.exists():  # perhaps of the user whom the node runs as
+        if file.path.exists():  # may belong to the user that runs the node
             owner = file.path.stat()
             os.chown(name, owner.st_uid, owner.st_gid)
         os.chmod(name, file.mode)

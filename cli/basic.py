@@ -1,4 +1,4 @@
-"""`allsource status`, `append` and `read`: one question to a running cluster each."""
+"""`allsource status`, `append` and `read`: simple requests to a running cluster."""
 
 from __future__ import annotations
 
@@ -29,9 +29,9 @@ from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, new_ev
 from allsource.storage.model.json_text import check_json
 
 GROUPS_S = 2.0
-"""How long `status` waits to hear of consumer groups: it is asked for when a cluster is not well."""
+"""How long `status` waits for consumer groups. Short, because people run it on unhealthy clusters."""
 PIPE_COLUMNS = 100
-"""How wide the map of owners may be where there is no terminal."""
+"""The width of the owner map when the output is not a terminal."""
 _TYPE = "Event"
 _JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 
@@ -75,14 +75,14 @@ def status(target: Target, as_json: bool) -> int:
 
 
 def _in_server(storage: str) -> bool:
-    """Whether a backend keeps its events in a server. A newer node may name a backend that is unknown
-    here."""
+    """Whether a backend stores its events in a database server. A newer node may report an unknown
+    backend."""
     traits = BACKENDS.get(storage)
     return traits is not None and traits.in_server
 
 
 async def _status(target: Target) -> tuple[dict[str, Any], list[GroupState] | None]:
-    """The cluster, and the groups that this user may look at; None if nobody can tell them soon."""
+    """The cluster status and the groups that this user may see. The groups are None if unavailable."""
     async with target.connect() as client:
         view = await client.cluster()
         try:
@@ -181,12 +181,12 @@ async def _append(
 
 
 def _checked(raw: bytes, what: str) -> bytes:
-    """The JSON text without the white space around it."""
+    """Validate JSON text and strip the white space around it."""
     try:
         check_json(raw, what)
     except InvalidRequest as error:
         hint = ""
-        if what == "DATA":  # the options are about it alone
+        if what == "DATA":  # these options apply only to DATA
             lines = "use --lines for one event per line; " if b"\n" in raw.strip() else ""
             hint = f"{lines}use --binary for other data; "
         raise InvalidRequest(f'{error.message} ({hint}a JSON string needs quotes: "text")') from None
@@ -261,14 +261,14 @@ def read(
 
 
 class _Wanted(NamedTuple):
-    """What `read` was asked for."""
+    """The options of `read`."""
 
     stream: str | None
     partition: int | None
     tag: str | None
     types: tuple[str, ...]
     start: int | None
-    """None: with the first event, or backward with the last."""
+    """None: the first event, or the last one when reading backward."""
     limit: int | None
     backward: bool
     consistency: Consistency

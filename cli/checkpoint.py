@@ -1,4 +1,4 @@
-"""`allsource checkpoint`: have running nodes copy what they have stored, each in its data directory."""
+"""`allsource checkpoint`: asks running nodes to copy their stores inside their data directories."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from allsource.cli.output import echo_json, echo_table, note
 from allsource.cli.targets import Target, target_options
 
 COPY_TIMEOUT_S = 600.0
-"""A node flushes what it has in memory first; on a slow disk that is not done in a moment."""
+"""A node first flushes its memory, which takes a while on a slow disk."""
 
 
 @click.command()
@@ -64,7 +64,7 @@ def checkpoint(
 
 
 class _Answer(NamedTuple):
-    """What a node said."""
+    """One node's response."""
 
     node: str
     ok: bool
@@ -88,7 +88,7 @@ class _Answer(NamedTuple):
 
 
 class _Wish(NamedTuple):
-    """Make the checkpoint of this name, or remove it; without a name, list them."""
+    """A request to create or remove the named checkpoint, or to list all if there is no name."""
 
     name: str | None
     remove: bool
@@ -126,7 +126,7 @@ async def _ask(
             urls = {node.id: target.web.url(node.http_address, "/v1/cut") for node in nodes}
             cut = await find_cut(http, urls, len(picture.partitions), target.timeout_s)
         answers = []
-        for node in nodes:  # one after another: each stands still for a moment at the end of its copying
+        for node in nodes:  # one at a time: each node stalls briefly at the end of its copy
             if not wanted or node.id in wanted:
                 own = wish if cut is None or node.id in cut.outdated else wish._replace(cut=cut.indexes)
                 url = target.web.url(node.http_address, "/v1/checkpoints")
@@ -135,7 +135,7 @@ async def _ask(
 
 
 async def _ask_one(http: aiohttp.ClientSession, node: str, url: str, wish: _Wish) -> _Answer:
-    if wish.makes:  # look first whether it answers at all: one that hangs must not hold up the others
+    if wish.makes:  # probe first, so that a hung node does not delay the others
         looked = await _ask_one(http, node, url, _LIST)
         if not looked.ok:
             return looked

@@ -1,4 +1,4 @@
-"""`allsource config`: look at a configuration before a cluster does, and make a secret for one."""
+"""`allsource config`: validates a config file before it is used, and generates secrets."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def check(file: Path, as_json: bool) -> int:
         less = [f"{promise.durability}: {promise.meaning}"] if promise.is_less else []
         echo_json({"ok": True, "faults": [], "warnings": [*less, *warnings]})
         return 0
-    echo(printable_lines(describe(settings).rstrip()))  # its first line is the promise
+    echo(printable_lines(describe(settings).rstrip()))  # the first line states the durability
     for sentence in warnings:
         note(f"allsource: warning: {sentence}")
     return 0
@@ -83,7 +83,7 @@ def _load(file: Path) -> Settings:
 
 
 def _faults_beside(settings: Settings) -> list[Fault]:
-    """What is wrong with the files that the settings name, of those that are here."""
+    """Errors in the files that the settings name, for those that exist on this machine."""
     missing = _missing(settings).keys()
     found: dict[Fault, None] = {}  # nodes may share a file
     for node in settings.nodes:
@@ -103,7 +103,7 @@ def _faults_beside(settings: Settings) -> list[Fault]:
 
 
 def _missing(settings: Settings) -> dict[Path, str]:
-    """The files that the settings name and that cannot be read here, with the key that names each."""
+    """The files that the settings name but that cannot be read here, each with its setting's key."""
     tls = settings.tls
     named = {"auth.users_file": settings.auth.users_file}
     if tls.is_on:
@@ -113,16 +113,16 @@ def _missing(settings: Settings) -> dict[Path, str]:
 
 
 def _warnings(settings: Settings, file: Path) -> list[str]:
-    """What is allowed and yet not what most people want, or will not work here."""
+    """Warnings about settings that are valid but unusual, or that will not work on this machine."""
     found = [*exposures(file), *dict.fromkeys(compat.notice(waiver.form) for waiver in settings.waived)]
     if is_open := openness_of(settings):
         found.append(f"INSECURE: {is_open}")
-    if absent := _missing(settings):  # no fault of the file either: they may be where its nodes are
+    if absent := _missing(settings):  # not an error: the files may exist on the nodes' machines
         listed = ", ".join(f"{key} ({path})" for path, key in absent.items())
         found.append(f"not checked, because they cannot be read on this machine: {listed}")
     try:
         require_driver(settings)
-    except click.ClickException as missing:  # no fault of the file, and its nodes may run elsewhere
+    except click.ClickException as missing:  # not an error: the nodes may run elsewhere
         found.append(f"on this machine, {missing.message}")
     return found
 

@@ -26,14 +26,14 @@ class CutSearch(NamedTuple):
     failure: str
     """Why none was found."""
     outdated: frozenset[str]
-    """The nodes whose release does not know cuts."""
+    """The nodes whose release does not support cuts."""
 
 
 class _Round(NamedTuple):
     """One reading of the commit indexes."""
 
     indexes: dict[int, int]
-    """By partition, as far as a leader has confirmed them."""
+    """By partition, for those that a leader has confirmed."""
     answered: dict[str, str]
     """The URL of each node that answered."""
     outdated: frozenset[str]

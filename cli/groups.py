@@ -1,4 +1,4 @@
-"""`allsource groups`: consumer groups, how far they are, and what can be done about one that is stuck."""
+"""`allsource groups`: shows the lag of consumer groups, and helps with a group that is stuck."""
 
 from __future__ import annotations
 
@@ -38,7 +38,8 @@ def _ask(target: Target, name: str, question: Callable[[ConsumerGroup], Awaitabl
 
 
 async def _check_known(client: Client, name: str) -> None:
-    """A group that nobody was ever in is a typing error, and would look like one that has done nothing."""
+    """Raise `NotFound` for a group that never had a member. A mistyped name would otherwise look like a
+    group that has handled nothing."""
     check_group(name)
     try:
         await client.stream_info(stream_of_group(name))
@@ -62,7 +63,7 @@ def list_(target: Target, as_json: bool) -> int:
 
 
 def echo_groups(states: Sequence[GroupState]) -> None:
-    """A line for each group."""
+    """Print one table row per group."""
     rows = [
         [state.name, "paused" if state.paused else "works", str(len(state.members)), f"{state.lag:,}"]
         for state in states
@@ -76,7 +77,7 @@ async def _states(target: Target) -> list[GroupState]:
 
 
 async def states_of_groups(client: Client) -> list[GroupState]:
-    """All groups that there are, by name."""
+    """The state of every existing group, sorted by name."""
     streams = await client.list_streams(prefix=GROUPS, limit=None)
     names = [name for one in streams if (name := group_of_stream(one.stream))]
     known = []

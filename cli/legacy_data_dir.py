@@ -1,8 +1,8 @@
-"""Data at the place where a relative `data_dir` was once looked for: below the current directory.
+"""Detects data in the wrong place because a relative `data_dir` was resolved differently.
 
-A relative `data_dir` starts from the folder of the configuration file. It used to start from the process's
-current directory, and people still expect it there. A node that finds nothing at the one place while its
-events lie at the other must not begin an empty store: it says where they are and how to move them.
+A relative `data_dir` is resolved against the config file's directory. Older releases resolve it against the
+current directory. If the events are only in the old location, the node must not start with an empty store;
+it reports where they are and how to move them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from allsource.storage.model.errors import StorageFault
 
 
 class Misplaced(NamedTuple):
-    """A node's events at `found`, where `data_dir` has none."""
+    """A node whose events are in `found` instead of `data_dir`."""
 
     node_id: str
     found: Path
@@ -29,9 +29,9 @@ class Misplaced(NamedTuple):
 
 
 class DataElsewhere(click.ClickException):
-    """The message says what was found where, and the commands that put it right."""
+    """Reports misplaced data, with the commands that move it."""
 
-    exit_code = 73  # EX_CANTCREAT, as of every data directory that cannot be used as it is
+    exit_code = 73  # EX_CANTCREAT, as for every unusable data directory
 
     def __init__(self, misplaced: Sequence[Misplaced]) -> None:
         moves = "".join(f"\n  {_move(one)}" for one in misplaced)
@@ -44,7 +44,7 @@ class DataElsewhere(click.ClickException):
 
 
 def refuse_to_begin_empty(settings: Settings, file: Path, node_ids: Sequence[str]) -> None:
-    """Raise `DataElsewhere` if one of these nodes would start empty while its events are below here."""
+    """Raise `DataElsewhere` if a node would start empty although its events are in the old location."""
     if not settings.storage.traits.in_data_dir:
         return
     found = [one for node_id in node_ids if (one := misplaced(settings, file, node_id, Path.cwd()))]
@@ -53,14 +53,14 @@ def refuse_to_begin_empty(settings: Settings, file: Path, node_ids: Sequence[str
 
 
 def misplaced(settings: Settings, file: Path, node_id: str, here: Path) -> Misplaced | None:
-    """Whether a node's events are not in its `data_dir` but where that path would lead from `here`."""
+    """Find a node's events in its `data_dir` as resolved against `here`, if the real one is empty."""
     wanted = settings.node(node_id).data_dir
     candidate = Path(os.path.normpath(here / os.path.relpath(wanted, Path(os.path.abspath(file)).parent)))
     try:
         if candidate == wanted or read_format(wanted) is not None:
             return None
         theirs = read_format(candidate)
-    except StorageFault:  # who opens it says what is wrong
+    except StorageFault:  # opening the store reports the error
         return None
     if theirs is None or (theirs.cluster_id, theirs.node_id) != (settings.cluster_id, node_id):
         return None

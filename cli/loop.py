@@ -1,4 +1,4 @@
-"""The event loop that commands run on: uvloop's where there is one, as in the nodes."""
+"""The event loop for commands: uvloop where available, as in the nodes."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ _Result = TypeVar("_Result")
 
 
 def run_loop(main: Coroutine[Any, Any, _Result]) -> _Result:
-    """Run `main` to its end. Ctrl-C, SIGTERM and SIGHUP cancel it, so that whatever it started and made is
-    cleaned up, and raise `KeyboardInterrupt`."""
+    """Run `main` to completion. Ctrl-C, SIGTERM and SIGHUP cancel it, so that it cleans up, and then raise
+    `KeyboardInterrupt`."""
     factory = None
     if sys.platform != "win32":
         import uvloop
@@ -45,5 +45,5 @@ async def _until_told(main: Coroutine[Any, Any, _Result], told: list[signal.Sign
     try:
         return await main
     finally:
-        for number in numbers:  # a closed loop of uvloop's would keep them, and do nothing
+        for number in numbers:  # a closed uvloop loop would keep the handlers and swallow signals
             loop.remove_signal_handler(number)

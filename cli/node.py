@@ -1,4 +1,4 @@
-"""`allsource node`: one node in this process, until SIGTERM."""
+"""`allsource node`: runs one node in this process until SIGTERM."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ def node(file: Path, node_id: str, join: tuple[str, ...], obsolete: str) -> int:
     if node_id not in known:
         raise click.UsageError(f"{file} has no node {node_id!r}; it has {', '.join(known)}")
     refuse_to_begin_empty(settings, file, [node_id])
-    # The files that this process makes hold events, so they are for its user alone. RocksDB takes no mode.
+    # Files contain events, so only this user may read them. RocksDB has no option for the file mode.
     os.umask(0o077)
-    from allsource.node.daemon import run_node  # the whole node: only who runs one pays for it
+    from allsource.node.daemon import run_node  # large, so imported only when a node runs
 
-    # `launch` starts many nodes of one file and tells once, itself, what is wrong with it.
+    # `launch` starts many nodes from one file and prints the warnings once itself.
     return run_node(
         settings, node_id, warnings=() if is_child else exposures(file), join=join, obsolete=obsolete
     )

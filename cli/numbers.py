@@ -1,4 +1,4 @@
-"""Percentiles and the few ways in which commands print numbers."""
+"""Percentiles, and number formats for command output."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """The nearest-rank percentile (a value that was really seen); 0 for no values."""
+    """The nearest-rank percentile, which is always one of the values; 0 if there are none."""
     if not values:
         return 0.0
     ordered = sorted(values)
@@ -15,7 +15,7 @@ def percentile(values: Sequence[float], percent: float) -> float:
 
 
 def show_ms(seconds: float) -> str:
-    """Seconds as milliseconds with three significant digits or whole: `0.512`, `12.3`, `250`."""
+    """Format seconds as milliseconds: `0.512`, `12.3`, `250`."""
     ms = seconds * 1000
     if ms >= 100:
         return f"{ms:.0f}"
@@ -23,12 +23,12 @@ def show_ms(seconds: float) -> str:
 
 
 def show_rate(per_second: float) -> str:
-    """A rate as people write it: `12,345`."""
+    """Format a rate: `12,345`."""
     return f"{per_second:,.0f}"
 
 
 def ranges(numbers: Sequence[int]) -> str:
-    """Ascending numbers in short: `0-3, 7, 9-10`; `-` for none."""
+    """Format numbers as sorted ranges: `0-3, 7, 9-10`; `-` for none."""
     parts: list[str] = []
     start = previous = None
     for number in [*sorted(numbers), None]:

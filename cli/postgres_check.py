@@ -1,6 +1,5 @@
-"""Whether nodes can run here at all: PostgreSQL's driver is an extra that may not be installed, and the
-schema of each node needs a name that PostgreSQL takes.
-"""
+"""Checks before nodes start on PostgreSQL: the optional driver must be installed, and each node's schema
+name must be valid."""
 
 from __future__ import annotations
 
@@ -12,7 +11,7 @@ from allsource.storage.postgres.driver import driver, node_target
 
 
 def require_driver(settings: Settings) -> None:
-    """Raise a `ClickException` that says what to install, before anything is started or made."""
+    """Raise `ClickException` if the driver is missing or a schema name is invalid."""
     if not settings.storage.traits.in_server:
         return
     if (wrong := schema_fault(settings)) is not None:
@@ -24,7 +23,7 @@ def require_driver(settings: Settings) -> None:
 
 
 def schema_fault(settings: Settings) -> str | None:
-    """What is wrong with the schema that a node would keep its log in, None if nothing is."""
+    """The first error in the nodes' schema names, or None."""
     if settings.storage.traits.in_server:
         for node in settings.nodes:
             try:

@@ -1,4 +1,4 @@
-"""`allsource restore`: a new cluster with the events of an old one, from checkpoints."""
+"""`allsource restore`: creates a new cluster from the checkpoints of an old one."""
 
 from __future__ import annotations
 
@@ -36,35 +36,35 @@ from allsource.storage.model.times import rfc3339
     "file",
     required=True,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="The YAML file of the new cluster.",
+    help="The config file of the new cluster.",
 )
 @click.option(
     "--id",
     "wanted",
     multiple=True,
     metavar="ID",
-    help="Only this node's data directory; repeatable. Where the nodes have machines of their own, run the "
-    "same line on each, with the same checkpoints.",
+    help="Restore only this node's data directory; repeatable. If the nodes run on separate machines,"
+    " run the command on each one with the same checkpoints.",
 )
 @click.option(
     "--all-events",
     is_flag=True,
     help="Also restore the events after the consistent cut. The partitions then end at different times.",
 )
-@click.option("--json", "as_json", is_flag=True, help="The result as JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 def restore(
     checkpoints: tuple[Path, ...], file: Path, wanted: tuple[str, ...], all_events: bool, as_json: bool
 ) -> int:
-    """Make the data directories of a new cluster from CHECKPOINTs of an old one's nodes.
+    """Restore checkpoints into a new cluster.
 
-    Name one checkpoint of every node. The result is the old cluster at one instant, with everything that
-    was acknowledged before `allsource checkpoint` began, at the same versions and positions. If the
-    checkpoints have no such consistent cut, each partition gets its longest log, and consumer groups are
-    rewound to before the oldest checkpoint. The command says which of the two it did.
+    Pass one checkpoint per node of the old cluster. The result is the old cluster at one instant, with
+    everything that was acknowledged before `allsource checkpoint` began, at the same versions and
+    positions. If the checkpoints have no such consistent cut, each partition gets its longest log, and
+    consumer groups are rewound to before the oldest checkpoint. The command reports which case applies.
 
-    The directories must be empty or missing. The new cluster has an id of its own and the nodes of FILE,
-    however many the old one had; the number of partitions stays. To keep using certificates, users and
-    tokens, keep `cluster_name` and set a new `cluster_id`. Then start it as any cluster.
+    The new data directories must be empty or missing. The new cluster has its own id and the nodes listed
+    in FILE. The number of nodes can change; the number of partitions cannot. To keep using certificates,
+    users and tokens, keep `cluster_name` and set a new `cluster_id`. Then start the cluster as usual.
     """
     from allsource.storage.rocksdb.restoring import Place, Restoring
 
@@ -107,7 +107,10 @@ def restore(
             }
         )
     else:
-        say(f"{len(done)} partitions, {events:,} events are in {_listed([str(p.path) for p in places])}")
+        say(
+            f"restored {len(done)} partitions, {events:,} events into"
+            f" {_listed([str(p.path) for p in places])}"
+        )
         for line in _guarantee(point, omitted, rewound):
             say(line)
         for path, numbers in restoring.ignored.items():
@@ -138,7 +141,7 @@ def _guarantee(point: RestorePoint, omitted: int, rewound: Sequence[str]) -> Ite
 
 
 def _obstacles(settings: Settings, file: Path, node_ids: Sequence[str]) -> Iterator[str]:
-    """What is wrong with the files that these nodes need and that no checkpoint contains."""
+    """Describe problems with the files that these nodes need and that checkpoints do not contain."""
     if settings.tls.is_on:
         from allsource.cli.certs.checking import check
         from allsource.cli.certs.places import places_of
@@ -160,22 +163,22 @@ def _obstacles(settings: Settings, file: Path, node_ids: Sequence[str]) -> Itera
 
 
 def _check(settings: Settings, file: Path, source: Format) -> None:
-    """Raise `UsageError` if FILE is not for a cluster that can be made of these checkpoints."""
+    """Raise `UsageError` if these checkpoints cannot be restored into the cluster of FILE."""
     if not settings.storage.traits.in_data_dir:
         raise click.UsageError(
-            f"{file} has the storage backend {settings.storage.backend}; checkpoints are restored into data"
-            " directories, which are rocksdb's"
+            f"{file} uses the storage backend {settings.storage.backend}; checkpoints can only be restored"
+            " to rocksdb"
         )
     if settings.partitions != source.partitions:
         raise click.UsageError(
             f"the checkpoints have {source.partitions} partitions and {file} has {settings.partitions};"
-            f" every event's place depends on it. Write `partitions: {source.partitions}` there"
+            f" the number cannot change. Set `partitions: {source.partitions}` in the file"
         )
     if settings.cluster_id == source.cluster_id:
         raise click.UsageError(
-            f"{file} is the old cluster's: its nodes would take the new ones for old ones. Give the new"
-            f" cluster an id of its own, such as `cluster_id: {uuid4()}`, in the file of every node."
-            " Another `cluster_name` works too, but TLS certificates are valid for one name only"
+            f"{file} has the old cluster's id, so old nodes would mistake the new nodes for their peers."
+            f" Set a new id, such as `cluster_id: {uuid4()}`, in every node's config file. A new"
+            " `cluster_name` also works, but TLS certificates are valid for one name only"
         )
 
 

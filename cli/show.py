@@ -1,7 +1,7 @@
-"""An event as a line of text, and as the JSON object that the HTTP door shows.
+"""Formats an event as a line of text, or as the JSON object of the HTTP API.
 
-JSON data stands in both as it was written, digit for digit: what a parser would make of it is not the data.
-In the line for people everything that is not printable is escaped; the JSON for programs is pure ASCII.
+Both formats keep JSON data as written, digit for digit, because parsing could change it. The text format
+escapes unprintable characters; the JSON format is pure ASCII.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def _line(begin: str, event: Event) -> str:
 
 
 def event_json(event: Event) -> str:
-    """The event as DESIGN's JSON on one line; what is not JSON goes as base64 and says so."""
+    """The event as one line of JSON. Data that is not JSON is base64-encoded and labelled so."""
     facts = {
         "id": str(event.uuid),
         "stream": event.stream,
@@ -68,9 +68,9 @@ def _json_members(key: str, encoding_key: str, raw: bytes, *, binary: bool) -> l
 
 
 def _text(raw: bytes, *, binary: bool) -> str | None:
-    """The JSON text on one line, None if it is none. No bytes at all are null."""
+    """The JSON text on one line, or None if it is not JSON. Empty data is `null`."""
     if binary:
         return None
     if not raw:
         return "null"
-    return one_line(raw.decode()) if is_json(raw) else None  # a client may call anything JSON
+    return one_line(raw.decode()) if is_json(raw) else None  # clients can label any bytes as JSON

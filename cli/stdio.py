@@ -1,7 +1,7 @@
-"""Standard input, output and error of a process that was started without some of them (`>&-`).
+"""Protects a process that was started with a standard stream closed (`>&-`).
 
-The next thing that is opened gets the number of one that is missing. That may be a file of the database,
-into which a library then prints, or the event loop, which ends the process when it has to close it.
+The next file opened would get the missing descriptor. That could be a database file, which a library then
+prints into, or the event loop, which aborts the process when it closes that descriptor.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ _HIGHEST = 2
 
 
 def fill_standard_streams() -> None:
-    """Put the null device where one is missing. To be called before anything else is opened.
+    """Open the null device for each missing stream. Call this before anything else is opened.
 
-    `sys.stdin` stays None, by which commands know that nothing is piped in."""
+    `sys.stdin` stays None, which tells commands that nothing is piped in.
+    """
     while (number := os.open(os.devnull, os.O_RDWR)) <= _HIGHEST:
         os.set_inheritable(number, True)
     os.close(number)

@@ -1,4 +1,4 @@
-"""`allsource streams`: which streams there are."""
+"""`allsource streams`: lists streams."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""Which cluster a command means, and how to talk to it.
+"""The options that select a cluster and the credentials for it.
 
-`--config FILE` names the cluster by its file. `--node HOST:PORT` (a node's peer protocol port) names it
-by a node. Without either, `config/three-nodes.yaml` is meant, if the current directory has it.
+`--config FILE` selects the cluster by its config file, and `--node HOST:PORT` by a node's peer port. The
+default is `config/three-nodes.yaml`, if it exists.
 
-Who asks is said by a user's token or the clients' key, in `--secret-file` or the environment, or by a
-certificate; without them, the keys that are in the cluster's file speak.
+The caller authenticates with an access token or the client secret (from `--secret-file` or the
+environment), or with a certificate. Without these, the secrets in the config file are used.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ config_option = click.option(
 
 
 class Duration(click.FloatRange):
-    """A time that an option gives. click's range lets `nan` pass, which is never too long or too short."""
+    """A duration option. Unlike click's range, it rejects `nan`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
         number: float = super().convert(value, param, ctx)
@@ -46,12 +46,12 @@ class Duration(click.FloatRange):
 
 
 class TlsFiles(NamedTuple):
-    """Files in PEM that options name, for nodes that speak TLS."""
+    """The PEM files from the TLS options."""
 
     ca: Path | None = None
-    """The authorities of the nodes' certificates; by default those that the cluster's file names."""
+    """The CAs of the nodes' certificates; by default those in the config file."""
     cert: Path | None = None
-    """A client's certificate, which speaks for its user."""
+    """A client certificate, which authenticates its user."""
     key: Path | None = None
 
 
@@ -60,19 +60,19 @@ NO_TLS_FILES = TlsFiles()
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A cluster to talk to."""
+    """A cluster to connect to, with credentials."""
 
     addresses: tuple[str, ...]
     secret: str
-    """A user's token, or the clients' key; empty, if a certificate speaks for the user."""
+    """An access token or the client secret; empty if a certificate authenticates the user."""
     cluster_id: str = ""
-    """Empty: any cluster that knows the key."""
+    """Empty: accept any cluster that knows the secret."""
     timeout_s: float = 5.0
     web: Web = PLAIN
-    """How to ask its HTTP doors."""
+    """How to reach the HTTP API."""
 
     def connect(self) -> Client:
-        """A client of the cluster, to be entered."""
+        """A client for the cluster; use it as an async context manager."""
         return Client(
             self.addresses,
             secret=self.secret,
@@ -83,12 +83,12 @@ class Target:
 
 
 def connect(settings: Settings) -> Client:
-    """A client of the cluster with these settings, to be entered."""
+    """A client for the cluster with these settings; use it as an async context manager."""
     return _target_of(settings).connect()
 
 
 def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Give a command the options that name a cluster; it gets them as one `target`."""
+    """Add the connection options to a command, which receives them as one `target`."""
 
     @click.option("--config", type=_FILE, help=f"The config file; by default {DEFAULT_CONFIG}.")
     @click.option(
@@ -141,7 +141,7 @@ def find_target(
     timeout_s: float,
     papers: TlsFiles = NO_TLS_FILES,
 ) -> Target:
-    """The cluster that the options mean; a `UsageError` says what is missing."""
+    """Resolve the connection options. Raises `UsageError` if something is missing."""
     if config is None and not nodes:
         if not DEFAULT_CONFIG.exists():
             raise click.UsageError(
@@ -174,9 +174,10 @@ def find_target(
 
 
 def given_secret(file: Path | None = None) -> str:
-    """The token or key that a person gave, in a file or in the environment; empty if none.
+    """The token or secret from the file or the environment; empty if there is none.
 
-    Raises `UsageError` for a file without one: to go on would be to speak for somebody else."""
+    Raises `UsageError` for a file without one, because falling back would authenticate as someone else.
+    """
     if file is None:
         return os.environ.get(SECRET_VARIABLE, "").strip()
     try:

@@ -1,5 +1,4 @@
-"""Whose answers the command line trusts: those of nodes whose certificates are from the authorities that
-the cluster's file names."""
+"""The TLS context for commands, which trusts the nodes' CAs from the config file."""
 
 from __future__ import annotations
 
@@ -11,8 +10,7 @@ from allsource.config.values import file_of
 
 
 def trust_of(settings: Settings) -> ssl.SSLContext | None:
-    """For connections to the nodes of this cluster; None if they are not encrypted. Raises
-    `InvalidRequest`."""
+    """The TLS context for connecting to this cluster, or None without TLS. Raises `InvalidRequest`."""
     if not settings.tls.is_on:
         return None
     return tls_context(file_of(settings.tls.peer_ca, settings.nodes[0].id))

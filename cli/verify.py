@@ -1,7 +1,7 @@
-"""`allsource verify`: walk everything that was stored, and say whether it is whole.
+"""`allsource verify`: reads all stored data and reports corruption.
 
-Nothing is written into a RocksDB directory, so it may be on a read-only file system, and a corrupt one
-stays as it was found.
+The command never writes to a RocksDB directory, so it works on a read-only file system and leaves a corrupt
+directory unchanged.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.errors import BEGIN_ANEW, Corrupt, StorageFault
 
 FAULTS_SHOWN = 20
-"""Faults of one partition that are printed in words; the rest are counted."""
+"""How many faults per partition are printed; the rest are only counted."""
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _DIRECTORY = click.Path(exists=True, file_okay=False, path_type=Path)
@@ -76,25 +76,25 @@ def verify(file: Path | None, node_id: str | None, data_dir: Path | None, as_jso
 
 
 class Subject(NamedTuple):
-    """What is to be checked."""
+    """The store to check."""
 
     name: str
     facts: dict[str, Any]
     """The first keys of the JSON report."""
     partitions: int
-    """Of streams; the control partition is checked as well."""
+    """The number of data partitions. The control partition is checked too."""
     open: Callable[[], Storage]
     if_broken: str
-    """What to do with it if it is not whole."""
+    """The advice to print if it is corrupt."""
 
 
 class Finding(NamedTuple):
-    """What was found in a partition."""
+    """The result for one partition."""
 
     partition: int
     entries: int
     events: int
-    """0, like `entries`, if it cannot be told where the log ends."""
+    """0, like `entries`, if the end of the log cannot be determined."""
     faults: list[str]
 
 
@@ -163,7 +163,7 @@ def _open(directory: DataDirectory) -> Storage:
 
 
 def _faults_of_meta(storage: Storage) -> list[str]:
-    """Of what a node has noted of itself and its peers: it does not start without that."""
+    """Faults in the node's metadata about itself and its peers, without which it cannot start."""
     from allsource.storage.rocksdb.storage import RocksStorage
 
     try:
@@ -175,7 +175,7 @@ def _faults_of_meta(storage: Storage) -> list[str]:
 
 
 def _walk(storage: Storage, partitions: int) -> Iterator[Finding]:
-    # Also those that the node does not keep: they are empty, or what is left in them is worth a look.
+    # Include partitions that the node does not host: they are empty, or their leftovers are worth checking.
     ends = {partition: _end(storage, partition) for partition in range(partitions + 1)}
     progress = Progress(console=Console(stderr=True), disable=not sys.stderr.isatty(), transient=True)
     with progress:
@@ -184,7 +184,7 @@ def _walk(storage: Storage, partitions: int) -> Iterator[Finding]:
         for partition, (entries, events) in ends.items():
             progress.update(task, description=f"partition {partition}")
             faults = list(storage.verify(partition))
-            with suppress(Corrupt):  # of the node's notes, which was told before
+            with suppress(Corrupt):  # corrupt metadata was already reported
                 if faults and (found := remembered(storage, partition)):
                     faults.append(f"partition {partition}: quarantined by its node: {found}")
             yield Finding(partition, entries, events, faults)
@@ -192,7 +192,7 @@ def _walk(storage: Storage, partitions: int) -> Iterator[Finding]:
 
 
 def _end(storage: Storage, partition: int) -> tuple[int, int]:
-    """How many entries and events a partition's log has, 0 if that cannot be told."""
+    """The number of entries and events in a partition's log; 0 if unknown."""
     try:
         state = storage.load(partition)
     except StorageFault:

@@ -1,5 +1,5 @@
-"""Requests of the command line to the nodes' HTTP doors: over TLS where the cluster speaks it; with
-the token of the user who asks, or sealed with the nodes' key where the cluster's file is at hand."""
+"""HTTP sessions for commands. They use TLS if the cluster does, and authenticate with the user's token or
+by signing each request with the cluster secret."""
 
 from __future__ import annotations
 
@@ -16,34 +16,34 @@ from allsource.config.admin_key import SIGNATURE_HEADER, signature
 from allsource.config.schema import Settings
 
 PATIENT = aiohttp.ClientTimeout()
-"""For requests that say their own time."""
+"""No timeout, for requests that set their own."""
 
 
 class Web(NamedTuple):
-    """How to ask the nodes of a cluster."""
+    """The TLS settings and credentials for a cluster's HTTP API."""
 
     tls: ssl.SSLContext | None = None
     """None: nothing is encrypted."""
     secret: str = ""
-    """The nodes' key, to seal each request with (`config.admin_key`); empty: unknown here."""
+    """The cluster secret, which signs each request (`config.admin_key`); empty if unknown."""
     token: str = ""
-    """What to show instead: a user's token, or the clients' key."""
+    """A bearer credential to use instead: an access token or the client secret."""
 
     def speaking_for(self, given: str) -> Web:
-        """With what a person gave to be known by. A user's token comes before the nodes' key: what is done
-        with it is written down under the user's name."""
+        """A copy that uses the given credential. An access token takes precedence over the cluster secret,
+        so that the audit log names the user."""
         if given and (not self.secret or read_access_token(given)):
             return self._replace(secret="", token=given)
         return self
 
     def url(self, address: str, path: str = "") -> str:
-        """Something behind the HTTP door at `host:port`."""
+        """The URL of `path` on the HTTP listener at `host:port`."""
         return f"{'http' if self.tls is None else 'https'}://{address}{path}"
 
     def session(
         self, timeout: aiohttp.ClientTimeout = PATIENT, founding_id: str = ""
     ) -> aiohttp.ClientSession:
-        """A session, to be entered. Nodes with another `founding_id` than a given one refuse it."""
+        """A new session. If `founding_id` is given, nodes with another one reject its requests."""
         bearer = {"Authorization": f"Bearer {self.token}"} if self.token else {}
         return aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=True if self.tls is None else self.tls),
@@ -58,7 +58,7 @@ class Web(NamedTuple):
             self.secret, request.method, request.url.raw_path_qs, body
         )
         answer = await send(request)
-        if answer.status in _REDIRECTS:  # followed, it would have us seal whatever the other side likes
+        if answer.status in _REDIRECTS:  # following it would sign a request that the server chose
             answer.close()
             raise aiohttp.ClientConnectionError(
                 f"{request.url.host} responded with a redirect, so it is not a node"
@@ -69,14 +69,15 @@ class Web(NamedTuple):
 _REDIRECTS = (301, 302, 303, 307, 308)
 
 PLAIN = Web()
-"""Without TLS, and without the nodes' key."""
+"""No TLS and no credentials."""
 
 
 def only_for(founding_id: str) -> dict[str, str]:
-    """Request headers that make nodes with another founding id refuse; none if the id is empty."""
+    """Request headers that make nodes with another founding id reject the request; none if the id is
+    empty."""
     return {FOUNDING_HEADER: founding_id} if founding_id else {}
 
 
 def web_of(settings: Settings) -> Web:
-    """How to ask the nodes of the cluster with these settings."""
+    """The HTTP settings for the cluster with this configuration."""
     return Web(trust_of(settings), settings.secret)

@@ -1,6 +1,10 @@
-"""`allsource bench`: how fast a cluster is, measured the way that its users would feel it.
+"""`allsource bench`: measures a cluster's performance as its clients see it.
 
-Every figure comes from the client library against real processes. Closed loops: a worker sends its next
-request when its last one was answered, so latencies hide no waiting. CPU time is the kernel's own
-account (`/proc/PID/stat`), of the servers and of the client apart.
+- `command` runs the `workloads`, or the `growth` measurement.
+- `events` generates the data, and `measure` times it.
+- `environment` describes the machine, and `report` formats the results.
+
+All results come from the client library and real processes. The loops are closed: a worker sends its next
+request when the previous one returns. CPU time comes from the kernel (`/proc/PID/stat`), separately for the
+servers and the client.
 """

@@ -1,4 +1,4 @@
-"""`allsource bench`: start a cluster (or take a running one), run the workloads, tell the figures."""
+"""`allsource bench`: starts a cluster or uses a running one, runs the workloads, and prints the results."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ def _tell_growth(facts: dict[str, str], grown: list[Grown], *, json_: bool, mark
 async def _with_cluster(
     config: Path, seconds: float, work: Callable[[Bench], Awaitable[_T]], *, running: bool = False
 ) -> _T:
-    """What `work` finds on a new cluster of this file, or on the one that runs from it."""
+    """Run `work` on a new cluster from this config file, or on the running one."""
     adopted = _adopted(config) if running else None
     async with ClusterProcess(config, nodes=adopted) as cluster:
         if adopted is None:
@@ -184,7 +184,7 @@ async def _run(bench: Bench, *, names: list[str], rounds: int) -> list[Measured]
 
 
 def _adopted(config: Path) -> dict[str, Node]:
-    """The nodes that run on this machine; none of them, unless all do (their CPU time is a sum)."""
+    """The running nodes if all are on this machine, otherwise none, because their CPU times are summed."""
     found: dict[str, Node] = {}
     with contextlib.suppress(LookupError):
         for node in load_settings(config).nodes:

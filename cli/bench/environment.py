@@ -1,4 +1,4 @@
-"""On what a benchmark ran: without it no figure means anything."""
+"""Describes the machine and settings of a benchmark, which its results depend on."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""Events for benchmarks as applications write them: several shapes of JSON, each with its own entropy.
+"""Generates realistic benchmark events: several JSON shapes with random values.
 
-Padding would flatter whatever compresses. So the values are drawn at random: names and words from lists,
-as people's are, amounts and times as numbers, references as random digits. No two of the bodies are the
-same, and a chunk never holds one twice.
+Padding would make compression look too good. Names and words are therefore drawn from lists, and amounts,
+times and references are random. All bodies differ, and a chunk never contains one twice.
 """
 
 from __future__ import annotations
@@ -18,9 +17,9 @@ from uuid import UUID
 from allsource.storage.model.events import NewEvent
 
 BODIES = 8192
-"""Different events; they come in turn."""
+"""The number of distinct event bodies, which are used in rotation."""
 STREAM_EVENTS = 500
-"""In each stream that `fill` makes."""
+"""The number of events in each stream that `fill` creates."""
 
 _CITIES = ("Berlin", "Lyon", "Porto", "Gdańsk", "Malmö", "Leeds", "Turin", "Graz", "Utrecht", "Ghent")
 _STREETS = ("Main", "Station", "Church", "Mill", "School", "Park", "Bridge", "Market", "Garden", "Hill")
@@ -95,7 +94,7 @@ _SHAPES: dict[str, Callable[[Random], dict[str, Any]]] = {
 
 
 async def fill(append: Callable[[str, list[NewEvent]], Awaitable[object]], count: int) -> None:
-    """Have so many events to read, in streams of `STREAM_EVENTS`."""
+    """Append `count` events in streams of `STREAM_EVENTS`."""
     events, streams = Events(), iter(range(count // STREAM_EVENTS))
 
     async def work() -> None:
@@ -106,7 +105,7 @@ async def fill(append: Callable[[str, list[NewEvent]], Awaitable[object]], count
 
 
 class Events:
-    """The events of a run, one after the other; the same for the same seed, but for their ids."""
+    """An endless source of events. The same seed gives the same events, except for their ids."""
 
     def __init__(self, seed: int = 1, bodies: int = BODIES) -> None:
         random = Random(seed)
@@ -119,7 +118,7 @@ class Events:
 
     @property
     def average_bytes(self) -> int:
-        """Of an event's data."""
+        """The average size of an event's data."""
         return sum(len(data) for _, data in self._bodies) // len(self._bodies)
 
     def next(self) -> NewEvent:
@@ -130,5 +129,5 @@ class Events:
         return NewEvent(kind, data)
 
     def some(self, count: int) -> list[NewEvent]:
-        """Several."""
+        """The next `count` events."""
         return [self.next() for _ in range(count)]

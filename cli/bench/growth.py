@@ -1,10 +1,10 @@
-"""What a cluster costs as it fills: appends, reads, a restart, a failover and memory, at each size.
+"""Measures appends, reads, failover, restart and memory as a cluster fills.
 
-Cost must not grow with what is stored. So the log is filled with many small streams, as applications have
-them (`_STREAM_EVENTS` events each, which come `_STREAMS_AT_ONCE` streams at a time). At each size, once
-the nodes have digested the filling, the same few things are measured: appends to new streams; reads of the
-thousand oldest streams, which stay in memory; reads of any stream, of which ever fewer do; the longest wait
-of writers whose owner is killed, and how long that node takes to be back.
+Costs should not grow with the amount of data. The cluster is filled with many small streams, as in real
+applications: `_STREAM_EVENTS` events each, `_STREAMS_AT_ONCE` streams per append. At each size, once the
+nodes are idle, the benchmark measures appends to new streams, reads of the thousand oldest streams (which
+stay cached), reads of random streams (fewer and fewer of which do), the longest write latency when a leader
+is killed, and that node's restart time.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _APPEND_EVENTS = _STREAM_EVENTS * _STREAMS_AT_ONCE
 _WORKERS = 64
 _APPENDS_REREAD = 100
 _AT_REST_CORES = 0.1
-"""A node that takes less has no compactions left to do."""
+"""A node that uses less CPU than this has finished its compactions."""
 _REST_S_MAX = 60
 _UNITS = {"k": 1_000, "m": 1_000_000}
 
@@ -54,7 +54,7 @@ COLUMNS = (
 
 
 def sizes(context: click.Context, option: click.Parameter, value: str | None) -> list[int]:
-    """Numbers of events, ascending, as they are given to a command: `100k,1M,10M`."""
+    """Parse increasing event counts such as `100k,1M,10M`."""
     found = []
     for word in (value or "").lower().split(",") if value is not None else ():
         digits, unit = (word[:-1], _UNITS[word[-1]]) if word[-1:] in _UNITS else (word, 1)
@@ -66,7 +66,7 @@ def sizes(context: click.Context, option: click.Parameter, value: str | None) ->
 
 @dataclass(frozen=True, slots=True)
 class Grown:
-    """What was measured at one size. `memory_mib` is the largest node's, `disk_mib` that of all."""
+    """The results at one size. `memory_mib` is for the largest node, and `disk_mib` is the total."""
 
     events: int
     appends: Measured
@@ -90,7 +90,7 @@ class Grown:
         ]
 
     def as_json(self) -> dict[str, Any]:
-        """Its figures for programs."""
+        """The results as JSON."""
         return {
             "events": self.events,
             **{f"append_{name}": value for name, value in _figures(self.appends).items()},
@@ -122,8 +122,7 @@ def _figures(measured: Measured) -> dict[str, float | None]:
 
 
 async def grow(bench: Bench, wanted: Sequence[int], minutes: float) -> list[Grown]:
-    """Fill the cluster to each of these sizes and measure. When `minutes` are over, the size that was
-    reached is the last one."""
+    """Fill the cluster to each size and measure. After `minutes`, the size reached is the last one."""
     growth, end = Growth(bench), time.monotonic() + 60 * minutes
     found = []
     for size in wanted:
@@ -137,7 +136,7 @@ async def grow(bench: Bench, wanted: Sequence[int], minutes: float) -> list[Grow
 
 
 async def _come_to_rest(bench: Bench) -> None:
-    """What is left to do of a filling at full speed is no cost of the appends that come next."""
+    """Wait for the background work from filling, so that it does not count against the next appends."""
     for _ in range(_REST_S_MAX):
         meter = Meter(bench.nodes)
         await asyncio.sleep(1)
@@ -155,7 +154,7 @@ class Growth:
         self._random = Random(1)
 
     async def fill(self, size: int, end: float) -> None:
-        """Append until so many events are stored, or until `end`; then let the nodes digest them."""
+        """Append until `size` events are stored or until `end`, then wait for the nodes to become idle."""
         await asyncio.gather(*[self._fill(size, end) for _ in range(_WORKERS)])
         await _come_to_rest(self._bench)
 
@@ -169,11 +168,11 @@ class Growth:
             )
 
     def _streams(self, append: int) -> list[str]:
-        """The streams that an append has begun, all in one partition."""
+        """The streams that one append creates, all in one partition."""
         return [f"grow-{self._bench.run}-{{{append}}}-{number}" for number in range(_STREAMS_AT_ONCE)]
 
     async def measure(self) -> Grown:
-        """What things cost now."""
+        """Run all measurements at the current size."""
         bench = self._bench
         return Grown(
             self._appends * _APPEND_EVENTS,
@@ -186,7 +185,7 @@ class Growth:
         )
 
     async def appends(self) -> Measured:
-        """One event each, to new streams."""
+        """Measure single-event appends to new streams."""
         bench = self._bench
 
         async def append(worker: int) -> int:
@@ -197,11 +196,11 @@ class Growth:
         return await bench.loop("append", "append", _WORKERS, append)
 
     async def rereads(self) -> Measured:
-        """Of the thousand oldest streams."""
+        """Measure reads of the thousand oldest streams."""
         return await self._reads("reread", min(_APPENDS_REREAD, self._appends))
 
     async def reads(self) -> Measured:
-        """Of any stream."""
+        """Measure reads of random streams."""
         return await self._reads("read", self._appends)
 
     async def _reads(self, name: str, appends: int) -> Measured:
@@ -229,7 +228,7 @@ def _memory_mib(bench: Bench) -> int:
 
 
 def _disk_mib(bench: Bench) -> int:
-    """Of the data directories of all nodes; files that go away meanwhile do not count."""
+    """The total size of the data directories. Files that are deleted during the scan are skipped."""
     size = 0
     for node in bench.cluster.settings.nodes:
         for path in node.data_dir.rglob("*"):

@@ -1,4 +1,4 @@
-"""Closed loops, their clocks, and what they cost the CPU."""
+"""Runs closed loops and measures their latency and CPU time."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from allsource.cli.control.cluster import Node
 from allsource.cli.numbers import percentile
 
 Operation = Callable[[int], Awaitable[int]]
-"""One request of a worker (its number is given); how many units it was (events, reads)."""
+"""Makes one request for the given worker number, and returns how many units (events, reads) it handled."""
 
 
 @dataclass(frozen=True, slots=True)
 class Measured:
-    """What a workload did. Times in seconds; CPU seconds are of all servers, and of this process."""
+    """The result of a workload. Times are in seconds; `server_cpu` is the sum over all servers."""
 
     workload: str
     unit: str
     units: int
     seconds: float
     latencies: Sequence[float]
-    """Of each request, from its call to its answer."""
+    """The latency of each request."""
     server_cpu: float | None
     """None if the servers are not on this machine."""
     client_cpu: float
 
     @property
     def per_second(self) -> float:
-        """Units in a second."""
+        """Units per second."""
         return self.units / self.seconds if self.seconds else 0.0
 
     def cpu_per_1000(self, cpu: float | None) -> float | None:
@@ -43,7 +43,7 @@ class Measured:
 
 
 def median_round(rounds: Sequence[Measured]) -> Measured:
-    """Of several rounds of a workload the one with the median rate (the slower of two)."""
+    """The round with the median rate; the slower one if there are two."""
     return sorted(rounds, key=lambda measured: measured.per_second)[(len(rounds) - 1) // 2]
 
 
@@ -76,11 +76,11 @@ async def closed_loop(
     nodes: Sequence[Node],
     clock: Callable[[], float] = time.perf_counter,
 ) -> Measured:
-    """Let `workers` repeat the operation, each its next one when the last was answered. `clock`: seconds.
+    """Run `workers` loops that each repeat the operation as soon as it returns. `clock` gives seconds.
 
-    Counted is what ends within the `seconds` behind the warm-up, whenever it began: else a short run would
-    lose one latency of its time, and a slow store more than a quick one. What is under way at the end is
-    awaited, and not counted.
+    An operation counts if it ends within `seconds` after the warm-up, whenever it began. Otherwise a short
+    run would lose one latency of its time, which would penalize a slow store more than a fast one.
+    Operations in flight at the end are awaited but not counted.
     """
     latencies: list[float] = []
     units = 0

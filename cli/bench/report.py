@@ -1,4 +1,4 @@
-"""The figures of a benchmark as rows, as JSON, and as a table for the documents."""
+"""Formats benchmark results as rows, JSON and Markdown."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def row(measured: Measured) -> list[str]:
 
 
 def as_json(measured: Measured) -> dict[str, Any]:
-    """A workload's figures for programs."""
+    """A workload's results as JSON."""
     servers = measured.cpu_per_1000(measured.server_cpu)
     client = measured.cpu_per_1000(measured.client_cpu)
     return {
@@ -70,7 +70,7 @@ def earlier_figures(name: str, text: str) -> dict[str, dict[str, Any]]:
 
 
 def ratios(measured: Measured, before: Mapping[str, Mapping[str, Any]]) -> list[str]:
-    """A workload's line of `RATIOS`: today's figures, each divided by the earlier one."""
+    """A workload's row of `RATIOS`: each result divided by the earlier one."""
     earlier, today = before.get(measured.workload, {}), as_json(measured)
     return [measured.workload, *(_ratio(today[figure], earlier.get(figure)) for figure in _COMPARED)]
 
@@ -82,7 +82,7 @@ def _ratio(today: float | None, earlier: object) -> str:
 
 
 def markdown(facts: Mapping[str, str], columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """Facts and figures for a document."""
+    """The setup and results as Markdown."""
     lines = [f"- {name}: {value}" for name, value in facts.items()]
     return "\n".join([*lines, "", markdown_table(columns, rows)])
 

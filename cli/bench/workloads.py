@@ -1,8 +1,8 @@
 """The workloads: small closed loops over the client library, one function each.
 
-The events are like those of applications (`events`), on streams that spread over all partitions. Most
-appends expect nothing of the version; those of `64-writers-exact` expect it exactly, over thousands of
-streams, as aggregates do. `--help` lists them.
+They write realistic events (`events`) to streams spread over all partitions. Most appends have no expected
+version; `64-writers-exact` uses exact versions over thousands of streams, as aggregates do. The first line
+of each function's docstring is printed when it runs.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _KILL_PAUSE_S = 0.02
 
 @dataclass(slots=True)
 class Bench:
-    """What every workload works with."""
+    """The context that all workloads share."""
 
     client: Client
     cluster: ClusterProcess
@@ -235,10 +235,10 @@ async def kill(bench: Bench) -> Measured:
 
 
 class Killed(NamedTuple):
-    """What came of a node's death by SIGKILL."""
+    """The measurements from killing one node with SIGKILL."""
 
     longest_wait_s: float
-    """Of 64 writers, for one append."""
+    """The longest latency of one append, over 64 writers."""
     restart_s: float
     """How long the node took to be ready again."""
 
@@ -285,4 +285,4 @@ WORKLOADS: dict[str, Callable[[Bench], Awaitable[Measured]]] = {
     "scan": scan,
     "kill-owner": kill,
 }
-"""In the order in which they are run: those that read come behind those that write."""
+"""In execution order: reads come after writes."""

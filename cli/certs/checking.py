@@ -1,4 +1,4 @@
-"""Looks at all files that `tls` names, and finds what is wrong with them before a node or a client does."""
+"""Finds problems in the files that `tls` names, before a node or a client runs into them."""
 
 from __future__ import annotations
 
@@ -24,55 +24,55 @@ from allsource.config.schema import NodeSettings
 Content = TypeVar("Content")
 
 _DATES = (9, 10)
-"""What OpenSSL says of what is not valid yet, or no more (`X509_V_ERR_...`)."""
+"""OpenSSL's `X509_V_ERR_...` codes for a certificate that is not yet valid or has expired."""
 _UNKNOWN = (2, 18, 19, 20, 21)
-"""What it says when it finds no way from a certificate to an authority that is trusted."""
+"""The codes for a certificate with no chain to a trusted CA."""
 _PURPOSE = 26
-"""What it says when a certificate is for something else."""
+"""The code for a certificate with the wrong purpose."""
 
 
 class Seen(NamedTuple):
-    """A certificate that was looked at."""
+    """A certificate that was checked."""
 
     of: str
-    """A node's id, or whose authorities are in the file."""
+    """A node id, or the side whose CAs the file contains."""
     path: Path
     until: datetime
     signed_by: str
 
 
 class Fault(NamedTuple):
-    """What is wrong with a file."""
+    """A problem with a file."""
 
     of: str
     path: Path
     trouble: str
-    """Goes on where the path ends."""
+    """The rest of a sentence that starts with the path."""
     remedy: str
     """What to do."""
 
 
 class Findings:
-    """All that was found about a node, or about the authorities of one side."""
+    """The results for one node, or for the CAs of one side."""
 
     def __init__(self, of: str, remedy: str) -> None:
-        """`remedy`: what helps against most."""
+        """`remedy` is the default advice for a fault."""
         self.seen: list[Seen] = []
         self.faults: list[Fault] = []
         self._of = of
         self._remedy = remedy
 
     def saw(self, path: Path, certificate: x509.Certificate) -> None:
-        """Remember a certificate."""
+        """Record a certificate."""
         issuer = certificate.issuer.rfc4514_string()
         self.seen.append(Seen(self._of, path, certificate.not_valid_after_utc, issuer))
 
     def blame(self, path: Path, trouble: str, remedy: str = "") -> None:
-        """Remember a fault."""
+        """Record a fault."""
         self.faults.append(Fault(self._of, path, trouble, remedy or self._remedy))
 
     def read(self, reader: Callable[[Path], Content], path: Path) -> Content | None:
-        """What is in a file; None, and a fault, if it cannot be read."""
+        """Read a file. Records a fault and returns None if that fails."""
         try:
             return reader(path)
         except FileNotFoundError:
@@ -87,7 +87,7 @@ class Findings:
 
 
 def check(places: Places, node_ids: Sequence[str], now: datetime) -> list[Findings]:
-    """Look at whom all trust, and at what these nodes (by default all) show."""
+    """Check the trusted CAs and the certificates of these nodes (by default all)."""
     authorities = [_check_authorities(places, side, now) for side in places.sides]
     usable = {one.path for one in authorities[0].seen}
     return [
@@ -101,7 +101,7 @@ def _check_authorities(places: Places, side: Side, now: datetime) -> Findings:
     for path in places.trusted(side):
         known = findings.read(read_certificates, path) or []
         troubles = [trouble_with_dates(one, now) for one in known]
-        # An old one that expires is taken out, if there is another that does not.
+        # An expiring CA can be dropped if another one stays valid.
         command = "drop-authority" if None in troubles else "new-authority"
         for one, trouble in zip(known, troubles, strict=True):
             findings.saw(path, one)
@@ -112,7 +112,7 @@ def _check_authorities(places: Places, side: Side, now: datetime) -> Findings:
 
 
 def _check_node(places: Places, node: NodeSettings, authorities: set[Path], now: datetime) -> Findings:
-    """`authorities`: the files of nodes' authorities that can be read."""
+    """`authorities`: the readable files of the nodes' CAs."""
     findings = Findings(node.id, f"run: {to_type('certs', 'node', places.file, node.id)}")
     cert, key = places.pair(node.id)
     chain, private = findings.read(read_certificates, cert), findings.read(read_key, key)
@@ -137,8 +137,8 @@ def _check_node(places: Places, node: NodeSettings, authorities: set[Path], now:
 
 
 def _refusals(cert: Path, key: Path, authorities: set[Path]) -> Iterator[tuple[int, str]]:
-    """Why those who trust these authorities would refuse the certificate, whomever it names; with OpenSSL's
-    number of the reason."""
+    """Yield OpenSSL's code and the reason why each CA file rejects the certificate. Names are not
+    checked."""
     for trusted in sorted(authorities):
         speaker = Speaker(cert, key, trusted)
         try:

@@ -1,7 +1,7 @@
-"""`allsource certs`: what people type.
+"""The subcommands of `allsource certs`.
 
-What needs `cryptography` is imported inside the commands, since `allsource --help` imports every module of
-them.
+Modules that need `cryptography` are imported inside the commands, because `allsource --help` imports every
+command module.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def certs() -> None:
 
 
 def _named_by_kind(kind: Host | Name) -> Callable[..., Any]:
-    """A check of arguments, by what the configuration allows."""
+    """A click callback that validates values as the config file does."""
 
     def checked(_context: click.Context, _parameter: click.Parameter, value: Any) -> Any:
         try:

@@ -1,4 +1,4 @@
-"""Files in PEM: what is in them, and how certificates and keys are put in place."""
+"""Reads and writes PEM files of certificates and keys."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ PUBLIC_MODE = 0o644
 
 
 class BadFile(click.ClickException):
-    """A file that holds something else than it should."""
+    """A file with invalid content."""
 
     def __init__(self, path: Path, trouble: str) -> None:
-        """`trouble` goes on where the path ends."""
+        """`trouble` is the rest of a sentence that starts with the path."""
         super().__init__(f"{shown(path)} {trouble}")
         self.trouble = trouble
 
@@ -38,7 +38,7 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
     try:
         found = x509.load_pem_x509_certificates(path.read_bytes())
         for certificate in found:
-            _ = certificate.extensions  # read here, so that a malformed one is found here
+            _ = certificate.extensions  # parsed lazily; detect a malformed one now
     except ValueError as error:
         raise BadFile(path, "contains no readable PEM certificate") from error
     return found
@@ -55,7 +55,7 @@ def read_key(path: Path) -> PrivateKeyTypes:
 
 
 def read_authority(path: Path) -> Authority:
-    """An authority, as `write_authority` has written it. Raises `OSError`, `BadFile`."""
+    """Read a CA that `write_authority` wrote. Raises `OSError`, `BadFile`."""
     key, (certificate, *vouched) = read_key(path), read_certificates(path)
     if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
         raise BadFile(path, "is not a CA created by `allsource certs`")
@@ -63,26 +63,26 @@ def read_authority(path: Path) -> Authority:
 
 
 def write_authority(path: Path, authority: Authority) -> None:
-    """Write an authority into one file, for this user alone. Raises `OSError`."""
+    """Write a CA to one file that only this user can read. Raises `OSError`."""
     path.parent.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
     certificates = certificates_pem([authority.certificate, *authority.vouched])
     put(NewFile(path, key_pem(authority.key) + certificates, FILE_MODE))
 
 
 def write_pair(cert: Path, key: Path, chain: Iterable[x509.Certificate], private: PrivateKeyTypes) -> None:
-    """Put a certificate and its key in place. Raises `OSError`.
+    """Write a certificate and its key. Raises `OSError`.
 
-    The key comes first: who sees the new certificate finds its key there already. A node that looks between
-    the two finds that they do not fit, and goes on with those that it has read before.
+    The key is replaced first, so a reader that sees the new certificate also finds its key. A node that
+    reads in between sees a mismatch and keeps the pair that it has.
     """
     put(NewFile(key, key_pem(private), FILE_MODE), NewFile(cert, certificates_pem(chain), PUBLIC_MODE))
 
 
 def certificates_pem(certificates: Iterable[x509.Certificate]) -> bytes:
-    """Certificates as they stand in a file."""
+    """Encode certificates as PEM."""
     return b"".join(one.public_bytes(Encoding.PEM) for one in certificates)
 
 
 def key_pem(key: PrivateKeyTypes) -> bytes:
-    """A private key as it stands in a file, not encrypted."""
+    """Encode a private key as unencrypted PEM."""
     return key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())

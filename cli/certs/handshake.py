@@ -1,4 +1,4 @@
-"""Two who show each other their certificates: what OpenSSL says is what nodes and clients will say."""
+"""An in-memory mutual TLS handshake, which predicts what nodes and clients will accept."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ class Speaker(NamedTuple):
     cert: Path
     key: Path
     trusted: Path
-    """The authorities that it trusts."""
+    """The file of trusted CAs."""
 
 
 def introduce(server: Speaker, client: Speaker) -> None:
-    """Have two verify each other, as strictly as Python does since 3.13. Host names are not looked at.
+    """Run a handshake with the strict verification of Python 3.13. Host names are not checked.
 
-    Raises `ssl.SSLError`, of which `SSLCertVerificationError` says why one refuses the other.
+    Raises `ssl.SSLError`; its subclass `SSLCertVerificationError` gives the reason for a rejection.
     """
     greet(_context(ssl.PROTOCOL_TLS_SERVER, server), _context(ssl.PROTOCOL_TLS_CLIENT, client))
 
@@ -30,7 +30,7 @@ def _context(protocol: int, speaker: Speaker) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
-    # An authority may be one below another, as nodes and Python since 3.13 allow it.
+    # Accept an intermediate CA as a trust anchor, as the nodes and Python 3.13 do.
     context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
     context.load_cert_chain(speaker.cert, speaker.key)
     context.load_verify_locations(speaker.trusted)

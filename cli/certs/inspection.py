@@ -1,4 +1,4 @@
-"""What a certificate says, and what it lacks: for a node of this name, at this host, at this moment."""
+"""Reads a certificate's names and checks it against a node, a host and a time. Pure."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from cryptography import x509
 from allsource.cluster.protocol.certificate_names import Certified
 
 SOON = timedelta(days=30)
-"""What expires within this time is to be replaced now."""
+"""A certificate that expires within this time should be replaced now."""
 
 
 def trouble_with_dates(certificate: x509.Certificate, now: datetime) -> str | None:
-    """Why the certificate is not valid now, or will not be for long; None if all is well."""
+    """Describe why the certificate is invalid now or expires soon; None if neither applies."""
     begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     if now < begin:
         return f"is not valid before {begin:%Y-%m-%d %H:%M} UTC; check this machine's clock"
@@ -27,7 +27,7 @@ def trouble_with_dates(certificate: x509.Certificate, now: datetime) -> str | No
 
 
 def trouble_with_names(certificate: x509.Certificate, whom: Certified, host: str | None) -> Iterator[str]:
-    """Which names the certificate lacks. `host`: where the node is reached; None if it cannot be told."""
+    """Describe the names that the certificate lacks. `host` is the node's address, or None if unknown."""
     if whom.uri not in (uris := uris_in(certificate)):
         yield f"does not name {whom.name}: it needs the URI {whom.uri}, and has {_listed(uris)}"
     hosts = hosts_in(certificate)

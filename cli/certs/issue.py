@@ -1,6 +1,6 @@
-"""Certificates as RFC 5280 wants them, and as OpenSSL does at its strictest (Python's default since 3.13).
+"""Builds certificates that satisfy RFC 5280 and OpenSSL's strict mode, the default since Python 3.13.
 
-No file and no clock; the only chance is in the signatures.
+Uses no files and no clock. Only the signatures are random.
 """
 
 from __future__ import annotations
@@ -48,25 +48,25 @@ _HOLDER: list[tuple[x509.ExtensionType, bool]] = [
     (x509.BasicConstraints(ca=False, path_length=None), True),
     (_key_usage(signs_certificates=False), True),
 ]
-"""What certificates say of themselves. True: who does not understand it must refuse the certificate."""
+"""Certificate extensions, each with its `critical` flag."""
 
 
 class Period(NamedTuple):
-    """How long a certificate is valid; both in UTC."""
+    """A validity period, in UTC."""
 
     begin: datetime
     end: datetime
 
 
 class Authority(NamedTuple):
-    """Who signs certificates."""
+    """A certificate authority (CA)."""
 
     key: ec.EllipticCurvePrivateKey
     certificate: x509.Certificate
-    """Signed with its own key: what others trust."""
+    """The self-signed certificate that others trust."""
     vouched: tuple[x509.Certificate, ...] = ()
-    """The way to it from the authorities before it: its own name and key, signed by the one before it,
-    and so on. It goes along with what is signed, for those who trust only an older one."""
+    """The chain to earlier CAs: this CA signed by its predecessor, and so on. It is included with issued
+    certificates, for peers that trust only an older CA."""
 
 
 def found_authority(
@@ -76,9 +76,9 @@ def found_authority(
     period: Period,
     elder: Authority | None = None,
 ) -> Authority:
-    """A new authority for one `side` of a cluster. `elder`: the one before it, which vouches for it."""
+    """Create a CA for one `side` of a cluster. Its `predecessor`, if given, cross-signs it."""
     number = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:8]
-    name = _name(cluster_name, f"authority of {side} {number}")  # no two have the same
+    name = _name(cluster_name, f"authority of {side} {number}")  # unique per CA
     certificate = _signed(key, name, name, key.public_key(), period, _AUTHORITY)
     if elder is None:
         return Authority(key, certificate)
@@ -95,7 +95,7 @@ def issue(
     hosts: Iterable[str],
     period: Period,
 ) -> list[x509.Certificate]:
-    """A certificate for a node or a user, and what is to be shown with it. `hosts`: names and addresses."""
+    """Issue a certificate chain for a node or a user. `hosts` are DNS names and IP addresses."""
     names = [x509.UniformResourceIdentifier(whom.uri), *map(_host, hosts)]
     extensions: list[tuple[x509.ExtensionType, bool]] = [
         *_HOLDER,
@@ -108,14 +108,14 @@ def issue(
 
 
 def hosts_of(host: str, further: Sequence[str]) -> list[str]:
-    """The names under which a node that listens on `host` is reached, `further` ones included."""
+    """The names of a node that listens on `host`, including the `further` ones."""
     own = [] if is_wildcard(host) else [host.removesuffix(".")]
     local = LOOPBACK if is_wildcard(host) or is_loopback(host) else ()
     return list(dict.fromkeys([*own, *local, *further]))
 
 
 def is_wildcard(host: str) -> bool:
-    """Whether this stands for all addresses of a machine, and so for no name."""
+    """Whether `host` is a wildcard address such as 0.0.0.0."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
@@ -130,7 +130,7 @@ def _signed(
     period: Period,
     extensions: Iterable[tuple[x509.ExtensionType, bool]],
 ) -> x509.Certificate:
-    """A certificate with these extensions. Its number is its key's: no two have the same key."""
+    """Sign a certificate. The serial number is derived from the subject's key, which is unique."""
     key_id = x509.SubjectKeyIdentifier.from_public_key(public_key)
     builder = (
         x509.CertificateBuilder()

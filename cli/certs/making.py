@@ -1,4 +1,4 @@
-"""Makes certificates and puts them in place: for nodes that have none, instead of old ones, for clients."""
+"""Creates and renews the certificate files of nodes and clients."""
 
 from __future__ import annotations
 
@@ -30,31 +30,31 @@ from allsource.config.schema import NodeSettings
 
 AUTHORITY_DAYS = 3650
 _CLOCKS_DIFFER = timedelta(hours=1)
-"""A certificate is valid from a little before it was made, for machines whose clocks are late."""
+"""Certificates are backdated by this much, for machines whose clocks are slow."""
 
 
 class Terms(NamedTuple):
-    """How certificates are to be made."""
+    """The parameters for new certificates."""
 
     now: datetime
     """In UTC."""
     days: int
     """How long they are valid."""
     further: tuple[str, ...] = ()
-    """Names of a node's host besides its own."""
+    """Additional host names for a node."""
 
 
 class Done(NamedTuple):
-    """A file, and what became of it."""
+    """A file that a command created or left unchanged."""
 
     of: str
     path: Path
     until: datetime | None
-    """When what was made now expires; None: the file was there, and stays as it is."""
+    """The expiry of the new certificate; None if the file is unchanged."""
 
 
 def make_missing(places: Places, terms: Terms) -> list[Done]:
-    """Whatever is not there yet: authorities, and the certificates of nodes. Nothing is replaced."""
+    """Create the missing CAs and node certificates. Never replaces a file."""
     places.require_apart()
     hosts = {
         node.id: _hosts(node, terms.further)
@@ -62,7 +62,7 @@ def make_missing(places: Places, terms: Terms) -> list[Done]:
         if not _is_there(places.pair(node.id), to_type("certs", "node", places.file, node.id))
     }
     if hosts and any(path.exists() for path in places.trusted("nodes")):
-        signer_of(places, "nodes")  # it is too late to make one
+        signer_of(places, "nodes")  # a CA is already trusted, so its key must exist
     done = [one for side in places.sides for one in _make_authority(places, side, terms)]
     for node in places.settings.nodes:
         if node.id in hosts:
@@ -73,7 +73,7 @@ def make_missing(places: Places, terms: Terms) -> list[Done]:
 
 
 def renew(places: Places, node_ids: Sequence[str], terms: Terms) -> list[Done]:
-    """New certificates and keys for these nodes, in place of those that they have."""
+    """Replace the certificates and keys of these nodes."""
     places.require_apart()
     signer_of(places, "nodes")
     hosts = {}
@@ -84,7 +84,7 @@ def renew(places: Places, node_ids: Sequence[str], terms: Terms) -> list[Done]:
 
 
 def make_client(places: Places, name: str, folder: Path, terms: Terms) -> Done:
-    """A client's certificate and key, in place of an earlier one of the same name alone."""
+    """Create a client's certificate and key. Existing files are replaced only if they are that client's."""
     if "clients" not in places.sides:
         raise click.UsageError(
             f"{places.file} has no `tls.ca`, so its nodes do not request client certificates. Set `tls.ca`"
@@ -103,8 +103,7 @@ def make_client(places: Places, name: str, folder: Path, terms: Terms) -> Done:
 
 
 def signer_of(places: Places, side: Side) -> Authority:
-    """The authority that signs for this side now; raises `ClickException` if it is not here, or not
-    trusted."""
+    """The current CA of this side. Raises `ClickException` if it is missing or not trusted."""
     file = places.authority(side)
     try:
         authority = read_authority(file)
@@ -129,31 +128,31 @@ def new_key() -> ec.EllipticCurvePrivateKey:
 
 
 def period(days: int, now: datetime) -> Period:
-    """So many days from now on."""
+    """A validity period that ends `days` from now."""
     return Period(now - _CLOCKS_DIFFER, now + timedelta(days=days))
 
 
 def trust(side: Side, path: Path, authorities: bytes) -> Done:
-    """Write the file that says which authorities are trusted for one side."""
+    """Write the file of trusted CAs for one side."""
     put(NewFile(path, authorities, PUBLIC_MODE))
     until = max(one.not_valid_after_utc for one in read_certificates(path))
     return Done(f"trusted for {side}", path, until)
 
 
 def _make_authority(places: Places, side: Side, terms: Terms) -> Iterator[Done]:
-    """The authority of one side, and the files that say that it is trusted."""
+    """Create one side's CA and its trust files, where missing."""
     file, trusted = places.authority(side), places.trusted(side)
     there = [path for path in trusted if path.exists()]
     if file.exists():
         yield Done(f"signs for {side}", file, None)
-    elif not there:  # else it is kept elsewhere, or is none of ours
+    elif not there:  # otherwise the CA is kept elsewhere or is external
         lasts = period(AUTHORITY_DAYS, terms.now)
         write_authority(file, found_authority(new_key(), places.settings.cluster_name, side, lasts))
         yield Done(f"signs for {side}", file, lasts.end)
     for path in trusted:
         if path in there:
             yield Done(f"trusted for {side}", path, None)
-        elif there:  # the same as the other nodes: there may be an older authority besides
+        elif there:  # copy another node's file, which may also list an older CA
             yield trust(side, path, there[0].read_bytes())
         else:
             yield trust(side, path, certificates_pem([read_authority(file).certificate]))
@@ -181,7 +180,7 @@ def _make_pair(
 
 
 def _is_there(pair: Pair, remedy: str) -> bool:
-    """Whether there are a certificate and its key; raises `ClickException` if there is only one of them."""
+    """Whether a certificate and its key exist. Raises `ClickException` if only one does."""
     there = [path for path in pair if path.exists()]
     if len(there) == 1:
         (missing,) = set(pair) - set(there)
@@ -201,7 +200,7 @@ def _hosts(node: NodeSettings, further: Sequence[str]) -> list[str]:
 
 
 def _before(path: Path) -> x509.Certificate | None:
-    """The certificate that a new one takes the place of, if there is one that can be read."""
+    """The existing certificate at `path`, if it is readable."""
     try:
         return read_certificates(path)[0]
     except (FileNotFoundError, BadFile):

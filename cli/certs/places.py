@@ -1,4 +1,4 @@
-"""Where certificates and keys are: those of nodes where `tls` says, those that sign in a place apart."""
+"""Locates a cluster's certificates and keys: the nodes' from `tls`, the CA keys in their own directory."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from allsource.config.schema import NodeSettings, Settings, TlsSettings
 from allsource.config.values import NODE_IN_PATH, file_of
 
 Side = Literal["nodes", "clients"]
-"""Each has an authority of its own."""
+"""Each side has its own CA."""
 
 
 class Pair(NamedTuple):
@@ -28,32 +28,32 @@ class Pair(NamedTuple):
 
 @dataclass(frozen=True)
 class Places:
-    """The files of one cluster."""
+    """The paths of one cluster's TLS files."""
 
     file: Path
-    """Its configuration."""
+    """The config file."""
     settings: Settings
     authorities: Path
-    """The directory of those who sign. No node needs it."""
+    """The directory of the CA keys. Nodes do not need it."""
     unwritten: Mapping[str, str] = field(default_factory=dict)
-    """What the section `tls` of the file has yet to say: keys and paths."""
+    """The keys and paths that must still be added to the file's `tls` section."""
 
     @property
     def sides(self) -> list[Side]:
-        """For whom there are authorities."""
+        """The sides that have a CA."""
         return ["nodes", "clients"] if self.settings.tls.ca else ["nodes"]
 
     def authority(self, side: Side) -> Path:
-        """The file of the authority that signs for this side: its private key and its certificate."""
+        """The file with the private key and certificate of this side's CA."""
         return self.authorities / f"{side}.key"
 
     def trusted(self, side: Side) -> list[Path]:
-        """The files that say which authorities are trusted for this side: one, or one for each node."""
+        """The files of trusted CAs for this side: one shared file, or one per node."""
         path = self.settings.tls.peer_ca if side == "nodes" else self.settings.tls.ca
         return list(dict.fromkeys(file_of(path, node.id) for node in self.settings.nodes))
 
     def pair(self, node_id: str) -> Pair:
-        """What this node shows."""
+        """The node's certificate and key."""
         tls = self.settings.tls
         return Pair(file_of(tls.cert, node_id), file_of(tls.key, node_id))
 
@@ -65,7 +65,7 @@ class Places:
             raise click.UsageError(str(error)) from None
 
     def require_apart(self) -> None:
-        """Raise `UsageError` if one file is to hold what has to be in several."""
+        """Raise `UsageError` if the settings use one path for files that must be separate."""
         tls = self.settings.tls
         for key, path in (("cert", tls.cert), ("key", tls.key)):
             if len(self.settings.nodes) > 1 and NODE_IN_PATH not in path:
@@ -81,7 +81,7 @@ class Places:
 
 
 def places_of(file: Path, authorities: Path | None = None) -> Places:
-    """The places that a cluster's file names; raises `UsageError` if it names none."""
+    """The paths in a config file. Raises `UsageError` if it has no `tls` section."""
     settings = load_unfinished(file)
     if not settings.tls.is_on:
         raise click.UsageError(
@@ -92,7 +92,7 @@ def places_of(file: Path, authorities: Path | None = None) -> Places:
 
 
 def places_to_be(file: Path, authorities: Path | None = None) -> Places:
-    """The places that a cluster's file names, or (`unwritten`) should name."""
+    """The paths in a config file, or proposed ones (see `unwritten`) if it has no `tls` section."""
     settings = load_unfinished(file)
     unwritten = {} if settings.tls.is_on else _proposed(settings.cluster_name)
     if unwritten:
@@ -103,7 +103,7 @@ def places_to_be(file: Path, authorities: Path | None = None) -> Places:
 
 
 def _proposed(cluster_name: str) -> dict[str, str]:
-    """Places beside a cluster's file."""
+    """Default paths, relative to the config file."""
     folder = f"certs/{cluster_name}"
     return {
         "cert": f"{folder}/{NODE_IN_PATH}.pem",
@@ -118,5 +118,5 @@ def _authorities(file: Path, settings: Settings) -> Path:
 
 
 def _folder(file: Path) -> Path:
-    """Where relative paths in a cluster's file begin."""
+    """The directory that relative paths in the config file are resolved against."""
     return Path(os.path.abspath(file)).parent

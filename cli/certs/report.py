@@ -1,4 +1,4 @@
-"""How `allsource certs` tells what it made, and what it found."""
+"""Prints the results of `allsource certs`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 def show_done(done: Sequence[Done]) -> None:
-    """What was made, and what was left."""
+    """Print which files were created and which are unchanged."""
     rows = [
         [one.of, shown(one.path), f"new, until {one.until:%Y-%m-%d}" if one.until else "unchanged"]
         for one in done
@@ -22,7 +22,7 @@ def show_done(done: Sequence[Done]) -> None:
 
 
 def show_findings(found: Sequence[Findings]) -> None:
-    """Every fault with what to do; if there is none, who has a certificate, and until when."""
+    """Print each fault with its remedy, or the certificates and their expiry if there is no fault."""
     faults = [fault for one in found for fault in one.faults]
     for fault in faults:
         say(f"{fault.of}: {shown(fault.path)} {fault.trouble}; {fault.remedy}")
@@ -33,7 +33,7 @@ def show_findings(found: Sequence[Findings]) -> None:
 
 
 def findings_json(found: Sequence[Findings]) -> dict[str, Any]:
-    """The same for programs."""
+    """The findings as JSON."""
     faults = [fault for one in found for fault in one.faults]
     return {
         "ok": not faults,

@@ -1,12 +1,12 @@
-"""From one authority to the next, while the cluster runs and refuses nobody.
+"""Replaces a CA while the cluster keeps serving.
 
-1. `succeed`: a new authority signs from now on, and both are trusted. The old one vouches for the new
-   one: it signs its certificate, which goes along with all that the new one signs. So those who have not
-   heard of the new one yet accept its certificates too.
-2. `making.renew`, `making.make_client`: each node, or each client, gets a certificate of the new authority,
-   in any order.
-3. `drop`: only the new one is trusted. Who still shows a certificate of the old one is refused from now on.
-   The files say whether a node would be; of clients nobody can tell.
+1. `start_rotation` creates a new CA and trusts both. The old CA cross-signs the new one, so peers that do
+not know the new CA yet also accept its certificates.
+
+2. `making.renew` and `making.make_client` issue new certificates, in any order.
+
+3. `drop` trusts only the new CA, so old certificates are rejected. The files show whether a node still has
+one; for clients this cannot be checked.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from allsource.cli.output import to_type
 
 
 def succeed(places: Places, side: Side, now: datetime) -> tuple[list[Done], bool]:
-    """A new authority, which signs from now on and is trusted beside those before it; and whether the one
-    before it vouches for it. If not (it is lost, or has expired), who does not trust the new one yet
-    refuses what it signs."""
+    """Create a CA that signs from now on and is trusted along with the earlier ones. Also returns whether
+    the previous CA cross-signed it. If not, because that CA is lost or expired, peers reject the new
+    certificates until they trust the new CA."""
     elder = _elder(places.authority(side), now)
     lasts = period(AUTHORITY_DAYS, now)
     authority = found_authority(new_key(), places.settings.cluster_name, side, lasts, elder)
@@ -47,8 +47,8 @@ def succeed(places: Places, side: Side, now: datetime) -> tuple[list[Done], bool
 
 
 def to_drop(places: Places, side: Side) -> list[x509.Certificate]:
-    """The authorities that are trusted besides the one that signs now. Raises `ClickException` if a node
-    still has a certificate of one of them."""
+    """The trusted CAs other than the current one. Raises `ClickException` if a node still has a certificate
+    from one of them."""
     newest = signer_of(places, side).certificate
     known = [one for path in places.trusted(side) for one in read_certificates(path)]
     old = [one for one in dict.fromkeys(known) if one != newest]
@@ -58,13 +58,13 @@ def to_drop(places: Places, side: Side) -> list[x509.Certificate]:
 
 
 def drop(places: Places, side: Side) -> list[Done]:
-    """Trust the authority that signs now, and no other."""
+    """Trust only the current CA."""
     newest = certificates_pem([signer_of(places, side).certificate])
     return [trust(side, path, newest) for path in places.trusted(side)]
 
 
 def _elder(path: Path, now: datetime) -> Authority | None:
-    """The authority that signs so far, if it is here and can still vouch for another."""
+    """The current CA, if it exists and has not expired."""
     if not path.exists():
         return None
     elder = read_authority(path)
@@ -87,6 +87,6 @@ def _require_renewed(places: Places, newest: x509.Certificate) -> None:
 def _is_signed_by(authority: x509.Certificate, certificate: x509.Certificate) -> bool:
     try:
         certificate.verify_directly_issued_by(authority)
-    except (InvalidSignature, ValueError, TypeError):  # the last two: another name, another kind of key
+    except (InvalidSignature, ValueError, TypeError):  # the last two: another issuer or key type
         return False
     return True

@@ -1,6 +1,7 @@
-"""control: nodes as processes of this machine, for `launch`, the drills, the benchmark and the tests.
+"""Runs nodes as local processes, for `launch`, the drills, the benchmark and the tests.
 
-`processes` starts, signals and watches one node, `cluster` a whole cluster of them; `adopted` finds a
-node that somebody else started; `picture` reads what a node says of the cluster; `scratch` is a copy of
-a cluster for the length of one command, on `ports` that are free.
+- `processes` starts, signals and monitors one node; `cluster` does so for a whole cluster.
+- `adopted` finds a node that another program started.
+- `status` parses a node's cluster status.
+- `scratch` creates a temporary cluster for one command; `ports` finds free ports for it.
 """

@@ -1,12 +1,12 @@
-"""A node that somebody else started on this machine: found by the port that it listens on.
+"""Controls a local node that another program started, for drills against a running cluster.
 
-For drills against a running cluster. Who listens is the kernel's knowledge (`/proc/net/tcp`), so no pid
-file can be wrong about whom a drill kills. A killed node is left to its supervisor; if nobody starts it
-again, the drill does, and leaves it running.
+The process is found by its listening port in `/proc/net/tcp`, so a stale pid file cannot make a drill kill
+the wrong process. A killed node is left to its supervisor. If nothing restarts it, the drill does, and
+leaves it running.
 
-A supervisor that is known (`launch --restart`, the parent of the node) is waited for as long as it lives:
-how long it takes is a matter of its back-off and of how busy the machine is, and a node that the drill
-starts beside it would take its ports and directory. Others (systemd) get a moment.
+If the node's parent is `launch --restart`, the drill waits as long as that parent lives: the delay depends
+on its backoff and on the load, and a second node would take the ports and the directory. Other supervisors,
+such as systemd, get a few seconds.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from allsource.config.schema import NodeSettings
 
 _LISTEN = "0A"
 _SUPERVISOR_S = 3.0
-"""For a supervisor that cannot be told from somebody who just started a process."""
+"""How long to wait for an unknown supervisor, which may not exist."""
 _LISTENS_S = 60.0
-"""For a node to come back, its supervisor's back-off (10 s at most) and a busy machine included."""
+"""How long a restart may take, including the supervisor's backoff (at most 10 s) on a busy machine."""
 _GONE_S = 10.0
 _POLL_S = 0.02
 
@@ -90,7 +90,7 @@ def _lives(pid: int) -> bool:
 
 
 class AdoptedNode:
-    """A running node of somebody else's; the same handles as `processes.NodeProcess`."""
+    """A node that another program started, with the interface of `processes.NodeProcess`."""
 
     def __init__(self, settings: NodeSettings, config: Path) -> None:
         """Raises `LookupError` if nobody listens on the node's port here."""
@@ -116,11 +116,11 @@ class AdoptedNode:
 
     @property
     def exit_status(self) -> None:
-        """Its parent's to know."""
+        """Always None: only the parent can know the status."""
         return None
 
     def start(self) -> None:
-        """Wait for its supervisor to start it again; else start it, detached from this process."""
+        """Wait for its supervisor to restart it; otherwise start it as a detached process."""
         if not self._is_started_again():
             self._log.parent.mkdir(parents=True, exist_ok=True)
             with self._log.open("ab") as log:

@@ -1,7 +1,7 @@
-"""A whole cluster as child processes of this one: for the drills, the benchmark and the integration tests.
+"""A cluster of child processes, for the drills, the benchmark and the integration tests.
 
-`ClusterProcess` knows how to start nodes, hurt them and ask them how they are, through the same files,
-signals and HTTP answers that an operator has. What happened is for its callers to judge.
+`ClusterProcess` starts nodes, injects faults and polls their status, using only the files, signals and HTTP
+API that an operator has. The caller judges the results.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from allsource.config.schema import Settings
 from allsource.config.values import written_address
 
 READY_TIMEOUT_S = 60.0
-"""For a whole cluster to start on a busy machine; nothing waits this long unless something is wrong."""
+"""How long a cluster may take to start on a busy machine. It is reached only when something is wrong."""
 
 _POLL_S = 0.02
 _STOP_GRACE_S = 10.0
@@ -36,11 +36,11 @@ _HTTP_TIMEOUT = aiohttp.ClientTimeout(total=10)
 
 
 class ClusterFault(click.ClickException):
-    """The cluster did not do what was waited for; the message says what, and what its log said last."""
+    """The cluster did not reach an expected state. The message includes the last lines of its logs."""
 
 
 class Node(Protocol):
-    """What can be done to a node's process; see `processes.NodeProcess`."""
+    """The operations on a node's process; see `processes.NodeProcess`."""
 
     node_id: str
 
@@ -88,14 +88,14 @@ def write_config(directory: Path, node_ids: list[str], **settings: Any) -> Path:
 
 
 class ClusterProcess:
-    """The nodes of one configuration file. An async context: leaving it ends every process."""
+    """The nodes of one config file. An async context manager that kills its own processes on exit."""
 
     def __init__(
         self, config: Path, *, nodes: dict[str, Node] | None = None, poll_s: float = _POLL_S
     ) -> None:
-        """`nodes`: processes that somebody else started; by default new ones, that log beside the file.
-        `poll_s`: how often the nodes are asked while something is waited for. The default is quick, and a
-        load of its own: an answer takes a node a millisecond or more."""
+        """`nodes`: existing processes to use; by default new ones, which log next to the config file.
+        `poll_s`: the polling interval while waiting. The short default adds load, since each response takes
+        a node a millisecond or more."""
         self._poll_s = poll_s
         self.config = config
         self.settings: Settings = load_settings(config)
@@ -132,7 +132,7 @@ class ClusterProcess:
 
     @property
     def http(self) -> aiohttp.ClientSession:
-        """A session for requests to the nodes' HTTP doors."""
+        """A session for the nodes' HTTP API."""
         assert self._http is not None, "use the cluster as an async context"
         return self._http
 
@@ -143,7 +143,7 @@ class ClusterProcess:
 
     @property
     def present(self) -> list[str]:
-        """Those of them that were not lost for good."""
+        """The ids of the nodes that are not permanently lost."""
         return [node_id for node_id in self.ids if node_id not in self._gone]
 
     @property
@@ -152,21 +152,21 @@ class ClusterProcess:
         return [written_address(node.host, node.port) for node in self.settings.nodes]
 
     def url(self, node_id: str, path: str = "") -> str:
-        """The address of something behind a node's HTTP door."""
+        """The URL of `path` on a node's HTTP listener."""
         node = self.settings.node(node_id)
         return self._web.url(written_address(node.host, node.http_port), path)
 
     def replicas(self) -> ReplicaSets:
-        """Who is to keep each partition, by the newest cluster map that a `picture` has shown; the first of
-        each is its preferred owner."""
+        """Each partition's target replicas in the newest cluster map seen so far, preferred leader
+        first."""
         return self._replicas
 
     def log(self, node_id: str) -> str:
-        """All that a node of ours has said."""
+        """The complete output of a node that we started."""
         path = self._log_path(node_id)
         return path.read_text(errors="replace") if path.exists() else ""
 
-    # -- doing
+    # -- actions
 
     def start(self, *node_ids: str) -> None:
         """Start these nodes (all, if none is named)."""
@@ -178,32 +178,32 @@ class ClusterProcess:
         kill_all([self.nodes[node_id] for node_id in node_ids or self.ids])
 
     def lose(self, *node_ids: str) -> None:
-        """These nodes will not be started again: nothing waits for them from now on."""
+        """Mark these nodes as permanently lost, so that nothing waits for them."""
         self._gone.update(node_ids)
 
     def read_again(self) -> None:
-        """The file names further nodes by now."""
+        """Reload the config file, which may list more nodes."""
         self.settings = load_settings(self.config)
         self.nodes = {**self._own_nodes(), **self.nodes}
 
     def found(self, *node_ids: str) -> None:
-        """These nodes, which were lost or have not been there yet, are waited for from now on."""
+        """Mark these lost or new nodes as present, so that waits include them."""
         self._gone.difference_update(node_ids)
 
     async def start_all(self) -> None:
-        """Start every node and wait until the cluster serves as it should."""
+        """Start every node and wait until the cluster has settled."""
         self.start()
         await self.settled()
 
     async def stop(self) -> list[str]:
-        """Stop all nodes in order; the ids of those that had to be killed."""
+        """Stop all nodes gracefully. Returns the ids of those that had to be killed."""
         own = [node for node in self.nodes.values() if isinstance(node, NodeProcess)]
         return await stop_all(own, _STOP_GRACE_S)
 
-    # -- asking
+    # -- queries
 
     async def get(self, node_id: str, path: str) -> tuple[int, Any] | None:
-        """Status and JSON of a GET at a node; None if it does not answer."""
+        """The HTTP status and JSON body of a GET; None if the node does not respond."""
         try:
             async with self.http.get(self.url(node_id, path)) as response:
                 return response.status, await response.json()
@@ -231,7 +231,7 @@ class ClusterProcess:
     async def until(
         self, condition: Callable[[], Awaitable[bool]], what: str, timeout_s: float = READY_TIMEOUT_S
     ) -> float:
-        """Wait for a condition; how long it took, in seconds. Raises `ClusterFault`."""
+        """Wait for a condition and return the seconds it took. Raises `ClusterFault`."""
         started = time.monotonic()
         while not await condition():
             if time.monotonic() - started > timeout_s:
@@ -244,14 +244,16 @@ class ClusterProcess:
         return "".join(f"\n  {node_id}: {line}" for node_id, lines in tails for line in lines)
 
     async def ready(self, *node_ids: str, timeout_s: float = READY_TIMEOUT_S) -> float:
-        """Wait until these nodes (all present) are ready; one that ends meanwhile is a `ClusterFault`."""
+        """Wait until these nodes (by default all present) are ready. Raises `ClusterFault` if one exits."""
         wanted = node_ids or tuple(self.present)
 
         async def condition() -> bool:
             for node_id in wanted:
                 if not self.nodes[node_id].running:
                     status = self.nodes[node_id].exit_status
-                    raise ClusterFault(f"{node_id} ended while starting: {status}{self._last_words()}")
+                    raise ClusterFault(
+                        f"{node_id} exited during startup with status {status}{self._last_words()}"
+                    )
             return all(await asyncio.gather(*[self.is_ready(node_id) for node_id in wanted]))
 
         return await self.until(condition, f"{', '.join(wanted)} to be ready", timeout_s)
@@ -265,8 +267,8 @@ class ClusterProcess:
         await self.until(condition, f"{', '.join(node_ids)} to end", _STOP_GRACE_S)
 
     async def settled(self, timeout_s: float = READY_TIMEOUT_S) -> float:
-        """Wait until every node is ready and sees every partition with its preferred owner, or, where that
-        one was killed for good, with the same other one as every node."""
+        """Wait until all nodes are ready and agree on the leaders. Each partition must be led by its
+        preferred leader, unless that node is permanently lost."""
         taken = await self.ready(timeout_s=timeout_s)
 
         async def condition() -> bool:
@@ -277,15 +279,17 @@ class ClusterProcess:
             preferred = [group[0] for group in self.replicas()]
             return len(owners) == 1 and all(map(self._is_placed, owners.pop(), preferred))
 
-        return taken + await self.until(condition, "each partition to be with its owner", timeout_s)
+        return taken + await self.until(
+            condition, "each partition to be on its preferred leader", timeout_s
+        )
 
     def _is_placed(self, owner: str | None, preferred: str) -> bool:
         return owner == preferred if preferred in self.present else owner in self.present
 
     async def caught_up(self, node_id: str, timeout_s: float = READY_TIMEOUT_S) -> float:
-        """Wait until the node's replicas hold all that was committed when this was called.
+        """Wait until the node's replicas hold everything that was committed before this call.
 
-        The mark is the highest commit index that any other replica knows of, for each partition.
+        Each partition's target is the highest commit index that another replica reports.
         """
         others = [other for other in self.present if other != node_id]
         pictures = [p for p in await asyncio.gather(*[self.picture(other) for other in others]) if p]

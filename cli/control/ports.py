@@ -1,4 +1,4 @@
-"""Free loopback ports for clusters that live for the length of a drill, a benchmark or a test."""
+"""Finds free loopback ports for the temporary clusters of drills, benchmarks and tests."""
 
 from __future__ import annotations
 
@@ -12,11 +12,10 @@ _LOWEST = 10_000
 
 
 def free_ports(count: int) -> list[int]:
-    """`count` different ports on which nobody listens now, outside the ports that `connect` uses.
+    """Return `count` distinct unused ports outside the ephemeral range.
 
-    Not `bind(0)`: such a port is one that the kernel also gives to outgoing connections. While a node
-    is down, its peers dial its port again and again; one of those attempts may be given that very
-    port as its own end, connect to itself, and keep the node from coming back.
+    `bind(0)` would return ephemeral ports. While a node is down, its peers keep dialling its port. One
+    attempt may get that same port as its source, connect to itself, and stop the node from restarting.
     """
     highest = _first_ephemeral_port() - 1
     found: set[int] = set()
@@ -30,7 +29,7 @@ def free_ports(count: int) -> list[int]:
 def _first_ephemeral_port() -> int:
     try:
         first = int(_RANGE.read_text().split()[0])
-    except OSError:  # not Linux; IANA's range is what others use
+    except OSError:  # not Linux; assume IANA's range
         first = 49_152
     return first if first > _LOWEST + 2_000 else 65_536
 

@@ -1,8 +1,8 @@
-"""A node as a child process: start it, signal it, watch it, and never leave one behind.
+"""Runs a node as a child process that never outlives its parent.
 
-`launch`, the drills, the benchmark and the integration tests all start nodes through `NodeProcess`, so
-that what is killed in a test is what a user runs. Linux is where the figures (`cpu_seconds`) and the
-promise that no child outlives its parent come from; elsewhere the rest works.
+`launch`, the drills, the benchmark and the integration tests all use `NodeProcess`, so tests kill the same
+process that users run. Process statistics and the automatic kill when the parent dies need Linux; the rest
+is portable.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ def node_command(config: Path, node_id: str) -> list[str]:
 
 
 def die_with_parent() -> bool:
-    """In a child whose parent set `PARENT_VARIABLE`: ask the kernel to kill us when the parent is gone.
-    Whether we have such a parent.
+    """If the parent set `PARENT_VARIABLE`, ask the kernel to kill this process when the parent exits.
+    Returns whether there is such a parent.
 
-    SIGKILL, because a paused process would keep SIGTERM waiting for ever, and because the store
-    survives it: that is its purpose. The child asks itself, after `exec`, so that the parent needs
-    no code between `fork` and `exec`; a parent that died before we asked is noticed by its pid.
+    The signal is SIGKILL, because a paused process would never handle SIGTERM, and the store is designed to
+    survive it. The child makes the call after `exec`, so the parent runs no code between `fork` and `exec`.
+    Comparing the parent's pid detects a parent that died before the call.
     """
     parent = os.environ.pop(PARENT_VARIABLE, None)
     if parent is None:
@@ -75,12 +75,12 @@ class Killable(Protocol):
 
 
 class NodeProcess:
-    """One node of a cluster as a child of this process; it can be started again after it has ended."""
+    """One node as a child process. It can be restarted after it exits."""
 
     def __init__(
         self, node_id: str, command: Sequence[str], *, output: int | Path = subprocess.DEVNULL
     ) -> None:
-        """`output`: where standard output and error go together, a file to append to or `PIPE`."""
+        """`output` receives standard output and standard error: a file to append to, or `PIPE`."""
         self.node_id = node_id
         self._command = list(command)
         self._output = output
@@ -97,7 +97,7 @@ class NodeProcess:
             self._process = self._spawn(environment, self._output)
 
     def _spawn(self, environment: dict[str, str], output: int | IO[bytes]) -> subprocess.Popen[bytes]:
-        # A process group of its own: Ctrl-C at the terminal is for us, who then stop the nodes in order.
+        # A separate process group: Ctrl-C reaches only the parent, which then stops the nodes gracefully.
         return subprocess.Popen(
             self._command,
             stdin=subprocess.DEVNULL,
@@ -135,17 +135,17 @@ class NodeProcess:
         self._signal(signal.SIGKILL)
 
     def reap(self) -> None:
-        """Wait until the kernel has taken a killed process away: its ports are free, its locks gone."""
+        """Wait until a killed process is gone, so that its ports and locks are free."""
         if self._process is not None:
             self._process.wait()
 
     def terminate(self) -> None:
-        """Ask it to leave in order (SIGTERM); a paused process is woken to hear it."""
+        """Request a graceful shutdown with SIGTERM. A paused process is resumed to receive it."""
         self._signal(signal.SIGTERM)
         self._signal(signal.SIGCONT)
 
     def pause(self) -> None:
-        """SIGSTOP: it keeps its memory, its sockets and its beliefs, and does nothing."""
+        """SIGSTOP: the process keeps its memory and sockets but does not run."""
         self._signal(signal.SIGSTOP)
 
     def resume(self) -> None:
@@ -157,7 +157,7 @@ class NodeProcess:
             self._process.send_signal(number)
 
     async def ended(self, timeout_s: float) -> int:
-        """Wait until the process has ended; its exit status. Raises `TimeoutError`."""
+        """Wait for the process to exit and return its status. Raises `TimeoutError`."""
         await until(lambda: not self.running, timeout_s, f"{self.node_id} to end")
         status = self.exit_status
         assert status is not None
@@ -169,7 +169,7 @@ class NodeProcess:
 
 
 async def stop_all(nodes: Sequence[NodeProcess], grace_s: float) -> list[str]:
-    """SIGTERM to all, wait, SIGKILL to those that are still there after `grace_s`; who had to be killed."""
+    """Send SIGTERM to all nodes, and SIGKILL after `grace_s`. Returns the ids of the killed nodes."""
     for node in nodes:
         node.terminate()
     with contextlib.suppress(TimeoutError):

@@ -1,7 +1,7 @@
-"""A copy of a cluster for the length of one command: on free ports, with data of its own that is removed.
+"""A temporary cluster for one command, on free ports and with its own data.
 
-On PostgreSQL the data is in schemas of its own (`drill_...`) in the server that the file names. They are
-dropped together with the directory, also when the command is interrupted; `keep` spares both.
+On PostgreSQL the data is in separate schemas (`drill_...`) on the configured server. The schemas and the
+directory are removed at the end, even after an interrupt, unless `keep` was called.
 """
 
 from __future__ import annotations
@@ -26,16 +26,17 @@ from allsource.storage.postgres.driver import Target, connect, node_target, quot
 _DSN_VARIABLE = "ALLSOURCE__STORAGE__DSN"
 _BACKEND_VARIABLE = "ALLSOURCE__STORAGE__BACKEND"
 _LOCK_TIMEOUT = "10s"
-"""For the server to notice that a killed node is gone, whose last statement may still run."""
+"""How long the server may take to notice a killed node whose last statement is still running."""
 
 
 class Scratch:
-    """A context around everything that is done with the copy: its processes must be gone before it ends."""
+    """A context manager for the temporary cluster's data. Its processes must end before the context
+    does."""
 
     def __init__(
         self, source: Path, purpose: str, *, backend: str | None = None, within: Path | None = None
     ) -> None:
-        """`backend` instead of the one in `source`; `within`: where its directory goes."""
+        """`backend` overrides the one in `source`. `within` is the parent of the temporary directory."""
         self.directory = Path(tempfile.mkdtemp(prefix=f"allsource-{purpose}-", dir=within))
         self._kept = False
         try:
@@ -60,7 +61,7 @@ class Scratch:
         shutil.rmtree(self.directory)
 
     def keep(self) -> None:
-        """Leave everything where it is, for somebody to look at, and say where."""
+        """Keep the data for inspection, and print its location on exit."""
         self._kept = True
 
     def _schemas(self) -> list[Target]:
@@ -71,16 +72,16 @@ class Scratch:
 
 
 def copy_config(source: Path, directory: Path, backend: str | None = None) -> Path:
-    """The same cluster as in `source`, on free loopback ports and with its data in `directory`, or, on
-    PostgreSQL, in schemas that nobody else has. Raises `ClusterFault` if the environment forbids it."""
+    """Copy the config file `source`, with free loopback ports and the data in `directory` or in new
+    PostgreSQL schemas. Raises `ClusterFault` if an environment variable would override that."""
     settings = load_settings(source)
     if not backend:
         require_driver(settings)
     keys = yaml.safe_load(source.read_text())
     del keys["nodes"]
     for section in ("tls", "auth"):
-        keys.pop(section, None)  # nobody else is served, and certificates name other places
-    keys["secret"] = settings.secret  # its file may be named relative to somewhere else
+        keys.pop(section, None)  # no other clients, and the certificates name other hosts
+    keys["secret"] = settings.secret  # a secret file's path may be relative to `source`
     keys["client_secret"] = settings.client_secret
     storage = keys.get("storage") or {}
     if backend:
@@ -88,7 +89,7 @@ def copy_config(source: Path, directory: Path, backend: str | None = None) -> Pa
             raise ClusterFault(f"unset {_BACKEND_VARIABLE}, or leave out --backend")
         storage = {**storage, "backend": backend}
     if BACKENDS[backend or settings.storage.backend].in_server:
-        if _DSN_VARIABLE in os.environ:  # it would beat the file, and send the nodes to the real schemas
+        if _DSN_VARIABLE in os.environ:  # it would override the file and select the real schemas
             raise ClusterFault(f"unset {_DSN_VARIABLE} and name the dsn in {source}")
         schema = f"drill_{os.urandom(4).hex()}"
         storage = {**storage, "dsn": with_schema(settings.storage.dsn, schema)}
@@ -100,7 +101,7 @@ def copy_config(source: Path, directory: Path, backend: str | None = None) -> Pa
 
 
 def _drop(schemas: list[Target]) -> None:
-    """Drop them all; what cannot be dropped is named, for the command's own result matters more."""
+    """Drop the schemas. A failure is only reported, so that it does not hide the command's result."""
     try:
         run_loop(_drop_all(schemas))
     except AllsourceError as error:

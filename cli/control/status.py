@@ -1,4 +1,4 @@
-"""The cluster as one node draws it: `GET /v1/cluster`, read into values that commands can work with."""
+"""Parses `GET /v1/cluster`, one node's view of the cluster, into typed values."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from allsource.cluster.membership.liveness import DOWN
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """A member as the asked node sees it. `state`: up, suspect or down; `yields`: its disk is nearly
-    full, so that others lead in its place; `damaged`: the partitions whose copy there is damaged;
+    """A member as the responding node sees it. `state`: up, suspect or down. `yields`: its disk is nearly
+    full, so it gives up its leaderships. `damaged`: the partitions whose replica on it is corrupt.
     `membership`: joining, member or leaving."""
 
     id: str
@@ -26,24 +26,25 @@ class NodeStatus:
     membership: str = "member"
     zone: str = ""
     silent_s: int = 0
-    """For how long the asked node has not heard of it."""
+    """Seconds since the responding node last heard from it."""
 
 
 @dataclass(frozen=True, slots=True)
 class MoveStatus:
-    """A partition that the asked node leads, whose copies are not yet where the cluster map wants them."""
+    """A partition that the responding node leads and whose replicas do not match the cluster map yet."""
 
     partition: int
     voters: tuple[str, ...]
-    """The nodes whose copies count now."""
+    """The nodes that currently vote."""
     wanted: tuple[str, ...]
     catching_up: Mapping[str, int | None]
-    """By node, how many entries its new copy still lacks; None: nothing has been heard of it."""
+    """By node, how many entries its new replica lacks; None if it has not responded."""
 
 
 @dataclass(frozen=True, slots=True)
 class PartitionStatus:
-    """A partition as the asked node sees it; the indexes are of its own replica (0: it has none)."""
+    """A partition as the responding node sees it. The indexes are those of its replica, or 0 without
+    one."""
 
     partition: int
     owner: str | None
@@ -52,37 +53,37 @@ class PartitionStatus:
     commit_index: int
     last_position: int
     wanted: tuple[str, ...] = ()
-    """Who is to keep it by the cluster map, the preferred owner first; `replicas` are those that do."""
+    """The target replicas in the cluster map, preferred leader first. `replicas` are the current ones."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterStatus:
-    """All that `GET /v1/cluster` tells."""
+    """The response of `GET /v1/cluster`."""
 
     node: str
     pid: int
-    """The process that answered, on its own machine."""
+    """The process id of the responding node."""
     cluster: str
     storage: str
     """The backend: rocksdb, postgres or memory."""
     durability: str
-    """What an acknowledgement rests on: fsync, os or memory."""
+    """The durability of an acknowledged write: fsync, os or memory."""
     durability_means: str
-    """The same as a sentence."""
+    """A sentence that explains `durability`."""
     nodes: tuple[NodeStatus, ...]
     partitions: tuple[PartitionStatus, ...]
     map_version: int = 0
     stored_bytes: int = 0
-    """On the asked node's disk; 0 where its storage does not know."""
+    """The size of the responding node's store; 0 if the backend cannot tell."""
     moves: tuple[MoveStatus, ...] = ()
     open_to_others: str = ""
-    """What others on the network can do, as a sentence; empty if nothing."""
+    """A warning about what anyone on the network can do; empty if there is none."""
     founding_id: str = ""
     """Empty if the node is not a member yet, or runs a version without founding ids."""
 
     @classmethod
     def read(cls, value: Mapping[str, Any]) -> ClusterStatus:
-        """From the JSON of the answer. A node of a version before may not say all of it."""
+        """Parse the JSON response. Older nodes omit some fields."""
         return cls(
             value["node"],
             value["pid"],
@@ -101,20 +102,20 @@ class ClusterStatus:
 
     @property
     def lacking(self) -> int:
-        """Entries that new copies do not have yet, as far as it is known."""
+        """How many entries the new replicas are known to lack."""
         return sum(lacks or 0 for move in self.moves for lacks in move.catching_up.values())
 
     def owners(self) -> tuple[str | None, ...]:
-        """Who owns each partition, by its number."""
+        """The leader of each partition, by partition number."""
         return tuple(one.owner for one in self.partitions)
 
     def ownerless(self) -> list[int]:
-        """The partitions that nobody leads, so that nothing can be appended to them."""
+        """The partitions that have no leader and so cannot accept appends."""
         down = {node.id for node in self.nodes if node.state == DOWN}
         return [one.partition for one in self.partitions if one.owner is None or one.owner in down]
 
     def owned_by(self, node_id: str) -> list[int]:
-        """The partitions that a node owns."""
+        """The partitions that a node leads."""
         return [one.partition for one in self.partitions if one.owner == node_id]
 
 
@@ -174,8 +175,8 @@ def founding_conflict(pictures: Iterable[ClusterStatus | None], known: str = "")
 
 
 def together(pictures: Sequence[ClusterStatus]) -> ClusterStatus | None:
-    """What several nodes know together: the newest picture (a node that was cut off has an old one, and one
-    that is new to the cluster an empty one), with copies and moves as the owner of each partition tells."""
+    """Merge the statuses of several nodes. The newest one is the base, since an isolated node's is stale
+    and a new node's is empty. Replicas and moves come from each partition's leader."""
     newest = max(
         pictures, key=lambda one: (one.map_version, sum(p.term for p in one.partitions)), default=None
     )
@@ -226,8 +227,8 @@ NODE_COLUMNS = ("node", "state", "address", "http", "incarnation", "owns", "part
 
 
 def owner_map(owners: Sequence[str | None], width: int) -> list[str]:
-    """The owners in short: ` 0 n1   1 n2   2 n3 ...`; `-` for none. As many partitions stand on a line as
-    `width` characters have room for, of 16, 8, 4, 2 and 1."""
+    """Format the owners as ` 0 n1   1 n2   2 n3 ...`, with `-` for none. Each line holds 16, 8, 4, 2 or 1
+    partitions, the most that fit into `width`."""
     longest = max((len(owner) for owner in owners if owner), default=1)
     cells = [f"{number:>3} {owner or '-':<{longest}}" for number, owner in enumerate(owners)]
     columns = next((n for n in (16, 8, 4, 2) if n * (longest + 6) - 2 <= width), 1)

@@ -1,10 +1,13 @@
-"""Drills: hurt a real cluster while it is written to, then compare what it holds with what it said.
+"""Drills: inject faults into a real cluster under load, then compare its data with its acknowledgements.
 
-`writers` write and record (`history`), `rounds` hurts and waits, `readback` reads every replica, `checks`
-judges (pure), `report` tells. A drill uses what users use: the client library, signals, the HTTP door.
-It trusts nothing that the cluster says about itself, except when it waits for the cluster to be well.
+- `command` runs a drill, and `rounds` injects each fault and waits for recovery.
+- `writers` append events and record the results in a `history`.
+- `readback` reads every replica, `checks` finds violations (pure), and `report` prints them.
 
-Unless it is told to take a running one, it hurts a copy of the cluster, and leaves nothing of that behind
-(`scratch`, beside this folder), except after a failure. On storage in memory what is killed stays dead: a
-node that has forgotten its votes is refused by its peers, so the drill ends while a majority is left.
+A drill uses only the client library, signals and the HTTP API. It relies on the cluster's own status only
+to wait for recovery.
+
+By default a drill uses a temporary cluster (`control.scratch`), which is kept only after a failure. With
+in-memory storage a killed node stays down, because its peers reject a node that has lost its Raft votes;
+the drill ends while a majority is left.
 """

@@ -1,8 +1,7 @@
-"""The judge: from what writers were told and what every replica holds, what went wrong.
+"""Finds violations by comparing the writers' results with the content of every replica.
 
-Pure, and therefore itself tried with histories that are wrong on purpose
-(tests/cli/test_cli_checks.py): a checker that cannot fail is a defect. Numbers in parentheses are
-the checkers of RULES.md.
+The checks are pure, so tests/cli/test_cli_checks.py can prove with deliberately wrong histories that each
+one can fail. Numbers in parentheses refer to the checkers in RULES.md.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ Log = Sequence[Event]
 
 
 class Fault(NamedTuple):
-    """Something that must never happen, and a sentence that shows where it did."""
+    """A violation, with a description of where it occurred."""
 
     kind: str
     detail: str
@@ -53,7 +52,7 @@ KINDS = {
 
 
 def compare(partition: int, by_reader: Mapping[str, Log]) -> list[Fault]:
-    """(3) The same position holds the same bytes, whoever was asked. Keys are the names of the readers."""
+    """(3) Every replica has the same bytes at each position. The keys name the readers."""
     faults = []
     readers = list(by_reader)
     for other in readers[1:]:
@@ -71,9 +70,9 @@ def compare(partition: int, by_reader: Mapping[str, Log]) -> list[Fault]:
 
 
 def judge(history: History, logs: Mapping[int, Log]) -> list[Fault]:
-    """Every fault that a finished drill's history and the stored events (by partition) show together.
+    """All violations in a finished drill's history and the stored events, given by partition.
 
-    Events of streams that the drill did not write to are looked at for gaps alone.
+    Streams that the drill did not write are checked only for gaps.
     """
     faults: list[Fault] = []
     for partition, log in sorted(logs.items()):
@@ -94,7 +93,7 @@ def _gaps(partition: int, log: Log) -> Iterator[Fault]:
             yield Fault(
                 "gap", f"partition {partition}: position {event.position} where {expected} should be"
             )
-            return  # everything behind it is off by as much
+            return  # all later positions are off by the same amount
         versions[event.stream] += 1
         if event.version != versions[event.stream]:
             yield Fault(
@@ -106,7 +105,8 @@ def _gaps(partition: int, log: Log) -> Iterator[Fault]:
 
 
 def _against_history(history: History, stored: Sequence[Event]) -> Iterator[Fault]:
-    """(2, 4, 7) Acknowledged is stored, rejected is not, nothing twice, nothing else, nothing in part."""
+    """(2, 4, 7) Acknowledged events are stored and rejected ones are not. Nothing is duplicated, invented
+    or partially stored."""
     copies: dict[bytes, list[Event]] = {}
     for event in stored:
         copies.setdefault(event.id, []).append(event)
@@ -161,7 +161,7 @@ def _contiguous(events: Sequence[Event]) -> bool:
 
 
 def _winners(attempts: Sequence[Attempt]) -> Iterator[Fault]:
-    """(1) Each version of a stream was acknowledged to one writer, and to who expected the one before."""
+    """(1) Each version was acknowledged to one writer, and that writer expected the previous version."""
     holders: dict[tuple[str, int], Attempt] = {}
     for attempt in attempts:
         for written, place in zip(attempt.events, attempt.places, strict=False):
@@ -182,7 +182,7 @@ def _winners(attempts: Sequence[Attempt]) -> Iterator[Fault]:
 
 
 def _by_stream(attempts: Sequence[Attempt]) -> dict[str, list[Attempt]]:
-    """Attempts on one stream each (an append to several has an order of its own), by stream."""
+    """Group the attempts by the stream of their first event."""
     found: dict[str, list[Attempt]] = {}
     for attempt in attempts:
         found.setdefault(attempt.stream, []).append(attempt)
@@ -190,7 +190,7 @@ def _by_stream(attempts: Sequence[Attempt]) -> dict[str, list[Attempt]]:
 
 
 def _order(attempts: Sequence[Attempt]) -> Iterator[Fault]:
-    """(1) A write that began after another one was acknowledged stands behind it."""
+    """(1) A write that began after another was acknowledged has a higher version."""
     acknowledged = [attempt for attempt in attempts if attempt.places]
     for attempt, before in _newest_before(acknowledged, acknowledged):
         version = attempt.last_version
@@ -203,8 +203,8 @@ def _order(attempts: Sequence[Attempt]) -> Iterator[Fault]:
 
 
 def _conflicts(attempts: Sequence[Attempt]) -> Iterator[Fault]:
-    """(1) Who lost a version lost it to somebody: the version named is not the one expected, not
-    older than what was acknowledged before, and not newer than anybody had tried to write by then."""
+    """(1) Every conflict is real: the reported version differs from the expected one, is not older than an
+    earlier acknowledgement, and is not newer than anything attempted by then."""
     acknowledged = [attempt for attempt in attempts if attempt.places]
     losers = [attempt for attempt in attempts if attempt.outcome == CONFLICT]
     tries = sorted((a.started, len(a.events)) for a in attempts if a.outcome in (ACKNOWLEDGED, UNKNOWN))

@@ -1,4 +1,4 @@
-"""`allsource drill`: the commands, and the order of a drill's acts."""
+"""The subcommands of `allsource drill`, and the steps of a drill."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from allsource.config.load import load_settings
 from allsource.storage.model.errors import AllsourceError
 
 _WRITE_PAUSE_S = 0.04
-"""Between two writes of one writer: some 90 writes a second and partition, all in all."""
+"""The pause between one writer's appends, which gives about 90 writes per second per partition."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Plan:
-    """What the caller asked for."""
+    """The drill's options."""
 
     injury: InjectedFault
     config: Path
@@ -156,7 +156,7 @@ def _tell(report: Report, *, as_json: bool) -> int:
 
 
 def _feasible(plan: _Plan) -> _Plan:
-    """The plan, or what of it this cluster can survive; refuses what none could: it would test nothing."""
+    """Reduce the plan to what the cluster can survive. Raises `UsageError` if no round is possible."""
     settings = load_settings(plan.config)
     spared = losses_survived(settings)
     if plan.victims > spared:
@@ -183,7 +183,7 @@ def _feasible(plan: _Plan) -> _Plan:
 
 
 async def _perform(plan: _Plan, config: Path) -> Report:
-    """The acts: start, write, hurt and heal, stop writing, read everything back, judge."""
+    """Start the cluster and the writers, run the rounds, stop writing, then read back and check."""
     async with ClusterProcess(config, nodes=_adopted(config) if plan.running else None) as cluster:
         report = Report(
             plan.injury.name,

@@ -1,8 +1,7 @@
-"""What the drill's writers tried and what they were told: the evidence that `checks` judges.
+"""The record of the writers' attempts and their outcomes, which `checks` evaluates.
 
-Times are seconds of the drill's one monotonic clock. An attempt that was answered says so by its
-outcome; the four outcomes are the contract's three (committed, rejected, unknown), with the rejection
-that matters most, a version conflict, told apart.
+Times are seconds on the drill's monotonic clock. The outcomes are the contract's three (acknowledged,
+rejected, unknown), with version conflicts counted separately from other rejections.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ class Written(NamedTuple):
 
 
 class Place(NamedTuple):
-    """Where an acknowledgement says that an event is."""
+    """An event's version and position according to its acknowledgement."""
 
     version: int
     position: int
@@ -32,7 +31,7 @@ class Place(NamedTuple):
 
 @dataclass(slots=True)
 class Attempt:
-    """One append. `expected` holds the exact version asked for, or None if the writer did not care."""
+    """One append. `expected` is the exact expected version, or None for any."""
 
     writer: str
     partition: int
@@ -81,7 +80,7 @@ class History:
         return moments[bisect_left(moments, start) :]
 
     def count(self, outcome: str) -> int:
-        """How many attempts ended so."""
+        """How many attempts had this outcome."""
         return sum(attempt.outcome == outcome for attempt in self.attempts)
 
     def streams(self) -> set[str]:

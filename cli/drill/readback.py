@@ -1,7 +1,7 @@
-"""Reading everything back: each partition from its owner, and from each of its replicas alone.
+"""Reads every partition back from its leader and from each replica.
 
-The client library sends a read wherever it can be answered. Here it matters *who* answers, so these
-reads go to one node over a connection of their own: the same frames, nothing in between.
+The client library chooses the node for a read. A drill must choose it, so these reads use a direct
+connection to each node, with the same protocol.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _CHUNK = 1 << 18
 
 
 class DirectReader:
-    """One node and one question at a time. An async context."""
+    """Sends one request at a time to one node. An async context manager."""
 
     def __init__(
         self, host: str, port: int, secret: str, cluster_id: str, tls: ssl.SSLContext | None = None
@@ -52,7 +52,7 @@ class DirectReader:
         await self._writer.wait_closed()
 
     async def log(self, partition: int, *, local: bool) -> list[Event]:
-        """All events of a partition as this node has them (`local`), or as its owner has."""
+        """All events of a partition, from this node's replica (`local`) or from the leader."""
         found: list[Event] = []
         position = 1
         while True:
@@ -85,20 +85,20 @@ class DirectReader:
 
 
 class Copies(NamedTuple):
-    """What reading back brought."""
+    """The result of reading back."""
 
     logs: Mapping[int, Log]
-    """The events of each partition as its owner has them."""
+    """The events of each partition, from its leader."""
     compared: int
-    """How many copies were held against each other."""
+    """How many logs were compared."""
     faults: list[Fault]
-    """Copies that differ."""
+    """The differences between them."""
 
 
 async def read_back(cluster: ClusterProcess) -> Copies:
-    """Read every partition linearizably, and locally from each of its replicas, and compare.
+    """Read every partition linearizably and from each replica, and compare the results.
 
-    Nobody may write meanwhile, and every replica must have caught up, except those that are gone for good.
+    Writes must have stopped, and all replicas that are not permanently lost must have caught up.
     """
     readers = {}
     async with AsyncExitStack() as closing:

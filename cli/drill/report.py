@@ -1,4 +1,4 @@
-"""What a drill tells: a line for each round while it runs, and the verdict in the end."""
+"""The output of a drill: a line per round, and the final verdict."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _SHOWN_PER_KIND = 5
 
 @dataclass(slots=True)
 class Report:
-    """Everything that a finished drill knows."""
+    """The results of a drill."""
 
     name: str
     nodes: int
@@ -25,49 +25,49 @@ class Report:
     storage: str = "rocksdb"
     """The nodes' backend."""
     within_ms: float | None = None
-    """The longest silence after an injury that is still a success, if the caller set one."""
+    """The longest acceptable write outage after a fault, if set."""
     rounds: list[Round] = field(default_factory=list)
     attempts: dict[str, int] = field(default_factory=dict)
     """How many writes had each outcome."""
     events: int = 0
     """Events read back."""
     replicas: int = 0
-    """Copies of partitions that were compared."""
+    """How many partition logs were compared."""
     faults: list[Fault] = field(default_factory=list)
     remark: str = ""
-    """Why the drill was another one than was asked for, if so."""
+    """Why the drill differs from the requested one, if it does."""
     stopped: str = ""
-    """Why the drill could not go on, if so."""
+    """Why the drill was aborted, if it was."""
 
     def count(self, history: History) -> None:
-        """Take over the numbers of attempts."""
+        """Count the attempts by outcome."""
         self.attempts = {kind: history.count(kind) for kind in (ACKNOWLEDGED, CONFLICT, REJECTED, UNKNOWN)}
 
     def takeovers(self) -> list[float]:
-        """Silence of each partition whose owner was hurt, of all rounds, in seconds."""
+        """The write outages of partitions whose leader failed, over all rounds, in seconds."""
         return [round_.takeover[p] for round_ in self.rounds for p in round_.owned]
 
     def bystanders(self) -> list[float]:
-        """Silence of the partitions whose owners were left alone, of all rounds."""
+        """The write outages of the other partitions, over all rounds."""
         return [s for r in self.rounds for p, s in r.takeover.items() if p not in r.owned]
 
     def returns(self) -> list[float]:
-        """Silence of each hurt partition while it went back to its owner, of all rounds."""
+        """The write outages while partitions returned to their preferred leader, over all rounds."""
         return [r.return_[p] for r in self.rounds for p in r.owned if p in r.return_]
 
     @property
     def too_slow(self) -> bool:
-        """Whether some partition was silent for longer than allowed."""
+        """Whether a write outage exceeded `within_ms`."""
         return self.within_ms is not None and max(self.takeovers(), default=0.0) * 1000 > self.within_ms
 
     @property
     def ok(self) -> bool:
-        """Whether nothing at all was wrong."""
+        """Whether the drill passed."""
         return not (self.faults or self.stopped or self.too_slow)
 
 
 def round_line(round_: Round, rounds: int, past: str) -> str:
-    """A round in a line."""
+    """A one-line summary of a round."""
     silences = [round_.takeover[p] for p in round_.owned]
     return (
         f"round {round_.number}/{rounds}: {', '.join(round_.victims)} {past};"
@@ -78,7 +78,7 @@ def round_line(round_: Round, rounds: int, past: str) -> str:
 
 
 def verdict_lines(report: Report) -> list[str]:
-    """The report for people."""
+    """The report as text."""
     lines = [_silence_line("time without writes, leader failed", report.takeovers())]
     lines.append(_silence_line("time without writes, leader returned", report.returns()))
     lines.append(_silence_line("time without writes, other partitions", report.bystanders()))
@@ -113,7 +113,7 @@ def _silence_line(what: str, seconds: Sequence[float]) -> str:
 
 
 def report_json(report: Report) -> dict[str, Any]:
-    """The report for programs; times in milliseconds."""
+    """The report as JSON, with times in milliseconds."""
     return {
         "ok": report.ok,
         "drill": report.name,

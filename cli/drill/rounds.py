@@ -1,9 +1,8 @@
-"""One round of a drill: hurt some owners, wait until every partition takes writes, heal, wait again.
+"""One round of a drill: fail some leaders, wait for writes to resume, recover the nodes, and wait again.
 
-What is measured is silence: the longest time in which a partition acknowledged nothing although its
-writers kept trying. It is looked for from the moment of the injury until every partition had accepted a
-write that began after it, and once more from the healing until the partitions were back (giving them
-back costs a moment too). Figures therefore contain the writers' own pauses, some 10 ms.
+The round measures each partition's write outage: the longest time without an acknowledgement while its
+writers kept trying. It does so twice: from the fault until every partition has accepted a new write, and
+from the recovery until leadership has returned. The results include the writers' own pauses of about 10 ms.
 """
 
 from __future__ import annotations
@@ -18,25 +17,25 @@ from allsource.cli.drill.writers import Writers
 from allsource.cli.numbers import ranges
 
 ACCEPT_TIMEOUT_S = 30.0
-"""A partition that takes no writes for so long, though a majority is up, has failed the drill."""
+"""The drill fails if a partition with a quorum accepts no writes for this long."""
 
 
 @dataclass(frozen=True, slots=True)
 class InjectedFault:
-    """What is done to the victims, and what undoes it."""
+    """A fault to inject, and how to undo it."""
 
     name: str
     past: str
     """As in "n2 *killed*"."""
     hurt: Callable[[ClusterProcess, Sequence[str]], None]
     heal: Callable[[ClusterProcess, Sequence[str]], None] | None
-    """None: nothing does, and the cluster goes on without them."""
+    """None: the fault is permanent."""
     ends: bool
-    """Whether their processes end, so that healing is a new start."""
+    """Whether the processes exit, so that healing restarts them."""
 
     def for_good(self) -> InjectedFault:
-        """The same for storage in memory: a node that is started again has forgotten its votes, and is
-        refused."""
+        """The permanent form of this fault, for in-memory storage: a restarted node has lost its Raft votes
+        and is rejected."""
 
         def hurt(cluster: ClusterProcess, victims: Sequence[str]) -> None:
             self.hurt(cluster, victims)
@@ -75,20 +74,20 @@ PAUSE = InjectedFault("pause-node", "paused", _pause, _resume, ends=False)
 
 @dataclass(frozen=True, slots=True)
 class Round:
-    """What a round measured. Times in seconds; the silences by partition."""
+    """The measurements of one round, in seconds. Outages are by partition."""
 
     number: int
     victims: tuple[str, ...]
     owned: tuple[int, ...]
-    """The partitions that the victims owned when they were hurt."""
+    """The partitions that the victims led when the fault was injected."""
     takeover: dict[int, float]
-    """Longest silence from the injury until every partition accepted writes."""
+    """The longest outage from the fault until every partition accepted writes."""
     return_: dict[int, float]
-    """Longest silence from the healing until the partitions were back; empty if nothing was healed."""
+    """The longest outage from the healing until leadership returned; empty without healing."""
     accept_s: float
-    """From the injury until every partition had acknowledged a write that began after it."""
+    """From the fault until every partition had acknowledged a write that began after it."""
     back_s: float | None
-    """From the healing until the victims had caught up and their partitions back; None: never."""
+    """From the healing until the victims had caught up and led again; None without healing."""
 
 
 async def run_round(

@@ -1,11 +1,11 @@
-"""The writers of a drill: on every partition, all the time, each writing down what it tried and was told.
+"""The writers of a drill, which append to every partition continuously and record each outcome.
 
-Four to a partition, in two kinds. A *plain* writer appends to streams of its own without caring for
-versions: one event, several events, and one event each to two streams. A *compare-and-set* writer
-expects an exact version; one has a stream to itself and two share one, so that one of them must lose.
+Each partition has four writers. One *plain* writer appends without an expected version: one event, several
+events, or one event each to two streams. Three *compare-and-set* writers expect an exact version. One has
+its own stream, and two share a stream so that they conflict.
 
-A writer never has two appends in flight. Pauses between its writes keep the machine free to show how long a
-takeover takes, rather than how well it does without CPU.
+A writer has at most one append in flight. It pauses between writes, so that the drill measures failover
+time and not CPU contention.
 """
 
 from __future__ import annotations
@@ -88,11 +88,11 @@ class Writers:
             self._writers += _writers_of(client, partition, tag, self)
 
     def start(self) -> None:
-        """Begin to write."""
+        """Start writing."""
         self._tasks = [asyncio.create_task(self._run(writer)) for writer in self._writers]
 
     async def stop(self) -> None:
-        """Let every write that is under way end, and write no more."""
+        """Stop writing, and wait for the appends in flight."""
         self._stopping = True
         await asyncio.gather(*self._tasks)
 
@@ -101,7 +101,7 @@ class Writers:
         return self._clock()
 
     def record(self, attempt: Attempt) -> None:
-        """Take down a finished attempt."""
+        """Record a finished attempt."""
         self.history.add(attempt)
         if attempt.outcome == ACKNOWLEDGED:
             self._begun[attempt.partition] = max(self._begun[attempt.partition], attempt.started)
@@ -139,7 +139,7 @@ def _writers_of(client: Appender, partition: int, tag: str, writers: Writers) ->
 
 
 class _Writer(ABC):
-    """One writer. Subclasses say what the next append is, and learn from its outcome."""
+    """One writer. Subclasses choose the next append and update their state from its outcome."""
 
     def __init__(
         self, name: str, client: Appender, partition: int, streams: tuple[str, ...], writers: Writers
@@ -152,7 +152,7 @@ class _Writer(ABC):
         self._sequence = 0
 
     async def write(self) -> None:
-        """Make one append and record what became of it."""
+        """Make one append and record its outcome."""
         appends, expected = self._next()
         written = tuple(
             Written(stream, event.id, event.data) for stream, events, _ in appends for event in events
@@ -201,7 +201,7 @@ class _PlainWriter(_Writer):
                 return [(one, [self._event()], "any"), (other, [self._event()], "any")], None
 
     def _learn(self, attempt: Attempt) -> None:
-        """It appends whatever the version is."""
+        """A plain writer has no version to track."""
 
 
 class _CasWriter(_Writer):

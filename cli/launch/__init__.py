@@ -1,7 +1,10 @@
-"""`allsource launch`: every node of a file as a child process of one command, on one machine.
+"""`allsource launch`: runs every node of a config file as a child process on one machine.
 
-`supervisor` starts, watches, restarts and stops the children and says what happens (events);
-`watch` asks the nodes how they are; `table` and `lines` show it to people, or to pipes: `sight` reads what
-the kernel and the disk know besides, and `overview` and `layout` (pure) work out what the table says.
-For production, run `allsource node` under the machine's own supervisor, one for each node.
+- `command` connects the parts.
+- `supervisor` starts, restarts and stops the children, and reports to a display.
+- `watch` polls the nodes' status; `sampling` adds process and disk statistics.
+- `lines` is the display for pipes and JSON; `table` is the display for terminals.
+- `overview` and `layout` (both pure) compute the table's content.
+
+In production, run each `allsource node` under the machine's own supervisor.
 """

@@ -1,4 +1,4 @@
-"""`allsource launch`: wire supervisor, watch and display together, and obey signals."""
+"""`allsource launch`: connects the supervisor, the polling and the display, and handles signals."""
 
 from __future__ import annotations
 
@@ -91,6 +91,6 @@ def _display(
         return JsonDisplay(settings)
     if not sys.stdout.isatty():
         return PlainDisplay(settings, config)
-    from allsource.cli.launch.table import TableDisplay  # rich, which pipes do without
+    from allsource.cli.launch.table import TableDisplay  # imports rich, which pipes do not need
 
     return stack.enter_context(TableDisplay(settings, config, children))

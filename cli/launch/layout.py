@@ -1,6 +1,6 @@
-"""An `Overview` as lines of text with styles, for a terminal of some width. Pure, like what it writes.
+"""Lays out an `Overview` as styled lines for a given terminal width. Pure.
 
-Columns that do not fit are left out, the least important first; none is cut.
+Columns that do not fit are omitted, least important first. No column is truncated.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from allsource.cluster.membership.liveness import UP
 GOOD, DOUBT, BAD, HEAD, FAINT = "green", "yellow", "bold red", "bold", "dim"
 
 COMPLAINT_S = 30.0
-"""How long a warning of a node that serves is shown: what still holds is said again."""
+"""How long a running node's warning is shown. The node repeats a warning that still applies."""
 
 _GAP = 2
 _TIME_AND_LEVEL = re.compile(r"^\S+Z\s+\[\w+\s*\]\s+")
@@ -54,7 +54,7 @@ _BY_IMPORTANCE = (
 
 
 class Span(NamedTuple):
-    """Some characters in one style (a name that rich knows, or none)."""
+    """Text in one style: a rich style name, or none."""
 
     text: str
     style: str = ""
@@ -64,7 +64,7 @@ Line = list[Span]
 
 
 def lines(overview: Overview, width: int) -> list[Line]:
-    """The table, what is wrong, and who owns what, no line longer than `width` but for messages."""
+    """The alarms, the node table and the owner map. Only messages can be longer than `width`."""
     told: list[Line] = [[Span(f"ALARM: {alarm}", BAD)] for alarm in overview.alarms()]
     if overview.picture is not None and overview.picture.open_to_others:
         told.append([Span(f"INSECURE: {overview.picture.open_to_others}", DOUBT)])
@@ -76,9 +76,9 @@ def lines(overview: Overview, width: int) -> list[Line]:
 
 
 def fitting(rows: Sequence[Mapping[str, Span]], width: int) -> list[str]:
-    """The columns that fit into `width` characters, in the order in which they are shown.
+    """The columns that fit into `width` characters, in display order.
 
-    A column without anything in it is left out; node and state always stay.
+    Empty columns are omitted; node and state are always shown.
     """
     chosen: list[str] = []
     room = width + _GAP
@@ -134,7 +134,7 @@ def _cells(overview: Overview, node: NodeSeen) -> dict[str, Span]:
 
 
 def _state(overview: Overview, node: NodeSeen) -> Span:
-    """One or two words of how a node is."""
+    """A node's state in a word or two."""
     if node.picture is not None:
         word = "ready" if node.is_ready else "running"
         if node.by_hand:
@@ -159,7 +159,7 @@ def _state(overview: Overview, node: NodeSeen) -> Span:
         return Span("ended", BAD)
     if node.state is ChildState.STARTING:
         return Span("starting", DOUBT)
-    return Span("silent", BAD)  # its process is there and does not answer
+    return Span("silent", BAD)  # the process exists but does not respond
 
 
 def _pictured(overview: Overview) -> tuple[NodeStatus, ...]:
@@ -167,7 +167,7 @@ def _pictured(overview: Overview) -> tuple[NodeStatus, ...]:
 
 
 def _still_holds(node: NodeSeen) -> bool:
-    """Whether what a node complained of, or how it ended, is still news."""
+    """Whether a node's last warning or exit message should still be shown."""
     if node.picture is None or not node.complaint:
         return bool(node.complaint)
     return not node.by_hand and (not node.is_ready or node.complaint_age_s <= COMPLAINT_S)
@@ -181,13 +181,13 @@ def _complaint(node: NodeSeen) -> Line:
 
 
 def brief(line: str, node_id: str) -> str:
-    """What a log line says: without its time, its level, its padding and the node's own name."""
+    """A log line without its time, level, padding and node id."""
     words = _TIME_AND_LEVEL.sub("", line).split()
     return " ".join(word for word in words if word != f"node={node_id}")
 
 
 def _map(overview: Overview, picture: ClusterStatus, width: int) -> list[Line]:
-    """Who owns each partition; `!` where some copy is on a node that is not up, `-` for no owner."""
+    """Each partition's owner. `!` marks a replica on a node that is not up; `-` means no owner."""
     missing = overview.missing()
     marked = [
         (one.owner or "-") + ("!" if up(one.replicas, missing) < len(one.replicas) else "")

@@ -1,4 +1,4 @@
-"""A launch told in lines: for pipes and log files, for programs, and (above the table) for terminals."""
+"""The line output of `launch`: for pipes, log files and programs, and above the terminal table."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from allsource.node.replica.exit import NOT_AGAIN
 
 
 def how_it_ended(child: Child) -> str:
-    """An ending in words, with the child's last ones if they are the reason and were not told before."""
+    """Describe a child's exit, with its last output line if that gives a new reason."""
     status = child.exit_status or 0
     if status < 0:
-        return f"was killed by signal {-status}"  # its last words were about something else
+        return f"was killed by signal {-status}"  # its last line is unrelated
     how = f"ended with status {status}"
     if child.ended_as_before:
         return f"{how} again"
@@ -31,12 +31,12 @@ def how_it_ended(child: Child) -> str:
 
 
 def refuses(child: Child, line: str) -> bool:
-    """Whether a line is what a node says when it cannot go on: its last one, and why it ends."""
+    """Whether a line is a node's fatal error message, the last line before it exits."""
     return line.startswith(_refusal(child))
 
 
 def bare(child: Child, line: str) -> str:
-    """A refusal without the names of the program and the node, which stand before it anyway."""
+    """A fatal error message without its prefix of program name and node id."""
     return line.removeprefix(_refusal(child))
 
 
@@ -45,7 +45,7 @@ def _refusal(child: Child) -> str:
 
 
 def what_now(child: Child, again_in_s: float | None) -> str:
-    """What the launch does about an ending, to be put behind it."""
+    """What `launch` does after an exit, as a suffix for the exit message."""
     if again_in_s is not None:
         return f"; it is started again in {again_in_s:g} s"
     if child.exit_status in NOT_AGAIN:
@@ -56,7 +56,7 @@ def what_now(child: Child, again_in_s: float | None) -> str:
 
 
 def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[str]) -> list[str]:
-    """That the cluster is ready, with these nodes, what to try, and what may be lost, if anything may."""
+    """The ready message, with commands to try and any durability or security warnings."""
     promise = promise_of(settings)
     warnings = [f"{promise.durability}: {promise.meaning}"] if promise.is_less else []
     if is_open := openness_of(settings):
@@ -81,7 +81,7 @@ def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[st
 
 
 def unlaunched(children: Sequence[Child], config: Path) -> str:
-    """What to do about members of the cluster that the file does not name; "" if it names them all."""
+    """Advice about members that the config file does not list; "" if it lists them all."""
     picture = together([child.picture for child in children if child.picture is not None])
     here = {child.id for child in children}
     others = [one for one in picture.nodes if one.id not in here] if picture is not None else []
@@ -95,7 +95,7 @@ def unlaunched(children: Sequence[Child], config: Path) -> str:
 
 
 def our_command() -> str:
-    """What to type for `allsource` here: its path, unless the shell finds it by its name."""
+    """The command that runs `allsource` here: its name if it is on the PATH, otherwise its path."""
     ours = Path(sys.executable).with_name("allsource")
     found = shutil.which("allsource")
     if not ours.exists() or (found is not None and ours.samefile(found)):
@@ -104,7 +104,8 @@ def our_command() -> str:
 
 
 class PlainDisplay:
-    """One line for everything, what a node says behind its id. Why it ended is said once, with its end."""
+    """Prints plain lines, with each node's output prefixed by its id. A fatal error is printed once, with
+    the exit."""
 
     def __init__(self, settings: Settings, config: Path) -> None:
         self._settings = settings
@@ -135,7 +136,7 @@ class PlainDisplay:
 
 
 class JsonDisplay:
-    """One JSON object a line: `{"happened": ..., ...}`."""
+    """Prints one JSON object per line: `{"happened": ..., ...}`."""
 
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
@@ -172,7 +173,7 @@ class JsonDisplay:
 
 
 def nobody_left(children: Sequence[Child]) -> str:
-    """That a launch is over that nobody stopped; why was said as each node ended."""
+    """The final message when all nodes exit on their own. Each reason was already printed."""
     if any(child.was_live for child in children):
         return "all nodes have ended"
     return "no node could be started"

@@ -1,10 +1,9 @@
-"""What the live table says, worked out from what is known of the nodes: no terminal, no clock, no process.
+"""Computes the content of the live table from samples of the nodes. Pure.
 
-`NodeSeen` is all that is known of one node at one moment, `Overview` what follows from all of them. How it
-is written is `layout`'s.
+`NodeSample` describes one node at one moment, and `Overview` combines the samples. `layout` formats it.
 
-Whom the table believes: a node that answers at its address is up, whoever started it, unless the others
-miss it. That our own process ended, and its last words, count only as long as nobody serves in its place.
+A node that responds at its address counts as up, whoever started it, unless its peers report otherwise. The
+exit of our own child is shown only while no other process serves in its place.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from allsource.cluster.membership.liveness import UP
 
 
 class ChildState(Enum):
-    """What a launch knows of its own child."""
+    """The state of a child process."""
 
     STARTING = "its process runs, and has not answered yet"
     RUNNING = "it answers, and is not ready"
@@ -38,20 +37,20 @@ class NodeSeen:
     address: str
     http: str
     state: ChildState
-    """Of the launch's own child."""
+    """The state of our own child."""
     pid: int | None = None
-    """Of the process that serves, or that should; None if there is none."""
+    """The process that serves or should serve; None if there is none."""
     by_hand: bool = False
-    """Whether somebody else's process serves at its address."""
+    """Whether a process that we did not start serves at this address."""
     is_ready: bool = False
     picture: ClusterStatus | None = None
-    """The cluster as it sees it; None if it does not answer."""
+    """The cluster status that it reports; None if it does not respond."""
     given_up: bool = False
     exit_signal: int = 0
     """The signal that ended our child, 0 if none did."""
     starts: int = 0
     complaint: str = ""
-    """Its last warning, or why it ended."""
+    """Its last warning, or the reason for its exit."""
     complaint_age_s: float = 0.0
     uptime_s: float | None = None
     disk_used: int | None = None
@@ -65,11 +64,11 @@ class Overview:
 
     nodes: Sequence[NodeSeen]
     rates: Mapping[int, float] = field(default_factory=dict)
-    """Events a second, by partition."""
+    """Events per second, by partition."""
 
     @cached_property
     def picture(self) -> ClusterStatus | None:
-        """What those that answer know together."""
+        """The merged status of the nodes that respond."""
         return together([node.picture for node in self.nodes if node.picture is not None])
 
     def membership(self, node_id: str) -> str:
@@ -79,7 +78,7 @@ class Overview:
         return next((one.membership for one in self.picture.nodes if one.id == node_id), "")
 
     def verdict(self, node_id: str) -> str:
-        """What most of the other nodes say of this one: up, suspect or down; "" if none of them answers."""
+        """The state that most peers report for this node: up, suspect or down; "" if none responds."""
         said = Counter(
             one.state
             for node in self.nodes
@@ -90,7 +89,7 @@ class Overview:
         return said.most_common(1)[0][0] if said else ""
 
     def isup(self, node: NodeSeen) -> bool:
-        """Whether a node takes part, as far as can be told: it answers, and the others do not miss it."""
+        """Whether a node responds and its peers consider it up."""
         return node.picture is not None and self.verdict(node.id) in ("", UP)
 
     def missing(self) -> frozenset[str]:
@@ -98,7 +97,7 @@ class Overview:
         return frozenset(node.id for node in self.nodes if not self.isup(node))
 
     def behind(self, node: NodeSeen) -> int | None:
-        """Entries of all its partitions that others know to be committed, and this node does not."""
+        """The node's lag: entries of its partitions that only other nodes know to be committed."""
         if node.picture is None:
             return None
         pictures = [other.picture for other in self.nodes if other.picture is not None]
@@ -109,7 +108,7 @@ class Overview:
         )
 
     def alarms(self) -> list[str]:
-        """What stops writes or is about to, a sentence each."""
+        """One sentence for each problem that stops writes or is about to."""
         picture, missing = self.picture, self.missing()
         if picture is None:
             return []
@@ -144,14 +143,14 @@ def _partitions(numbers: Sequence[int]) -> str:
 
 
 class Rates:
-    """Events a second, from the positions that partitions had at several moments of the last seconds."""
+    """Computes events per second from the partitions' positions over a sliding window."""
 
     def __init__(self, window_s: float = 3.0) -> None:
         self._window_s = window_s
         self._seen: list[tuple[float, dict[int, int]]] = []
 
     def add(self, now_s: float, pictures: Sequence[ClusterStatus]) -> None:
-        """Take down how far each partition is, as the node says that is furthest."""
+        """Record each partition's highest reported position."""
         positions: dict[int, int] = dict(self._seen[-1][1]) if self._seen else {}
         for picture in pictures:
             for one in picture.partitions:
@@ -161,7 +160,7 @@ class Rates:
             self._seen.pop(0)
 
     def by_partition(self) -> dict[int, float]:
-        """The rate of each partition; empty until two moments are known."""
+        """The rate of each partition; empty until there are two samples."""
         if len(self._seen) < 2 or self._seen[-1][0] <= self._seen[0][0]:
             return {}
         (then_s, before), (now_s, after) = self._seen[0], self._seen[-1]

@@ -1,4 +1,4 @@
-"""From the children to `overview`: reads what the kernel and the disk know of them."""
+"""Builds an `Overview` from the children, adding process and disk statistics."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _RATES_EVERY_S = 0.5
 
 
 class Sampler:
-    """What is known of the children now. `look_at_disks` runs beside it until it is cancelled."""
+    """Samples the children. Run `poll_disks` as a background task to keep the disk sizes current."""
 
     def __init__(self, children: Sequence[Child]) -> None:
         self._children = children
@@ -29,7 +29,7 @@ class Sampler:
         self._free: dict[str, int] = {}
 
     def overview(self) -> Overview:
-        """The moment that it is called."""
+        """The current state of all children."""
         now = time.monotonic()
         pictures = [child.picture for child in self._children if child.picture is not None]
         if pictures and now - self._rated_at >= _RATES_EVERY_S:
@@ -61,7 +61,7 @@ class Sampler:
         )
 
     async def look_at_disks(self) -> None:
-        """Keep the sizes of the data directories fresh until cancelled."""
+        """Refresh the sizes of the data directories until cancelled."""
         while True:
             for child in self._children:
                 if child.data_dir is not None and child.data_dir.is_dir():
@@ -71,7 +71,7 @@ class Sampler:
 
 
 def _sizes(directory: Path) -> tuple[int, int]:
-    """Bytes that a directory's files take on the disk, each file once, and bytes free there."""
+    """The disk usage of a directory, counting hard links once, and the free space there, in bytes."""
     counted: dict[tuple[int, int], int] = {}
     for place, _, names in os.walk(directory):
         for name in names:

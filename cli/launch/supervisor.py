@@ -1,10 +1,9 @@
-"""Starting the nodes of a file, watching them, starting them again, and stopping them in order.
+"""Starts, monitors, restarts and gracefully stops the nodes of a config file.
 
-Each child has one task that tends it for as long as the launch lives: start it, pass on what it
-says, note how it ended, and with `restart` begin again after a growing wait, until it has failed
-`FAILURES_MAX` times in a row: what it says about a taken port or a damaged directory will be the same the
-next time. One whose status says that a person is needed is given up at once. What happens is told to a
-`Display`; the supervisor itself prints nothing.
+Each child has one task, which starts it, forwards its output and records its exit. With `restart`, the task
+starts it again with exponential backoff, until it has failed `FAILURES_MAX` times in a row: an error such
+as a port in use or a corrupt directory will not go away. A child whose exit status calls for an operator is
+never restarted. The supervisor reports to a `Display` and prints nothing itself.
 """
 
 from __future__ import annotations
@@ -24,15 +23,14 @@ from allsource.cli.launch.overview import ChildState
 from allsource.node.replica.exit import EXIT_LEFT, NOT_AGAIN
 
 STOP_GRACE_S = 15.0
-"""A node gives its leaderships away before it leaves; after this long it is killed."""
+"""A stopping node transfers its leaderships first. It is killed if that takes longer than this."""
 
 _BACKOFF_FIRST_S, _BACKOFF_MAX_S = 0.5, 10.0
 _WELL_AFTER_S = 30.0
-"""A child that lived this long starts again without the wait that its earlier deaths had earned."""
+"""A child that ran this long restarts with the backoff reset."""
 FAILURES_MAX = 5
-"""How often in a row a child may end itself with an error soon after its start until it is given up. The
-waits between are 7.5 s together: long enough for a port that an earlier process is about to free. A child
-that somebody killed did not fail."""
+"""How many quick error exits in a row make the supervisor give up. The delays between them total 7.5 s,
+enough for an earlier process to free a port. Being killed does not count as a failure."""
 
 _LINE_BYTES_MAX = 64 * 1024
 _COMPLAINT = re.compile(r'\[(warning|error|critical)\s*\]|"level":\s*"(warning|error|critical)"')
@@ -40,34 +38,33 @@ _COMPLAINT = re.compile(r'\[(warning|error|critical)\s*\]|"level":\s*"(warning|e
 
 @dataclass(slots=True)
 class Child:
-    """A node as the launch sees it."""
+    """The supervisor's record of one node."""
 
     node: NodeProcess
     address: str
     http_url: str
     data_dir: Path | None = None
-    """Where its events are, if that is a directory of this machine."""
+    """Its data directory, if the backend uses one."""
     state: ChildState = ChildState.STARTING
     starts: int = 0
     failures: int = 0
-    """How often in a row it has ended itself with an error, soon after it was started."""
+    """How many times in a row it has exited with an error soon after starting."""
     ended_as_before: bool = False
-    """Whether its last end was like the one before: the same status, the same words."""
+    """Whether its last exit had the same status and message as the one before."""
     _ending: tuple[int | None, str] | None = None
     was_live: bool = False
-    """Whether it has ever answered."""
+    """Whether it has ever responded."""
     exit_status: int | None = None
     last_words: str = ""
-    """The last line that it said."""
+    """Its last output line."""
     last_complaint: str = ""
-    """The last warning or error that it logged; once it has ended, its last words, or the signal that
-    killed it."""
+    """Its last logged warning or error. After an exit: its last line, or the signal that killed it."""
     complained_at: float = 0.0
-    """When it did, in seconds of the monotonic clock."""
+    """When that was recorded, in seconds of the monotonic clock."""
     picture: ClusterStatus | None = None
-    """The cluster as the node at its address sees it, whoever started that; None if none answers."""
+    """The status reported by the node at this address, whoever started it; None without a response."""
     is_ready: bool = False
-    """Whether that node says that it is ready."""
+    """Whether that node reports that it is ready."""
 
     @property
     def id(self) -> str:
@@ -80,26 +77,26 @@ class Child:
 
     @property
     def is_by_hand(self) -> bool:
-        """Whether the node at its address is another process than ours."""
+        """Whether a process other than our child serves at this address."""
         return self.picture is not None and self.picture.pid != self.node.pid
 
     @property
     def serves(self) -> bool:
-        """Whether its process has answered that it is ready."""
+        """Whether our child has reported that it is ready."""
         return self.state is ChildState.READY
 
     @property
     def has_left(self) -> bool:
-        """Whether the cluster has taken it out."""
+        """Whether it was removed from the cluster."""
         return self.exit_status == EXIT_LEFT
 
     @property
     def is_given_up(self) -> bool:
-        """Whether it is not to be started again: it has failed too often, or needs a person."""
+        """Whether it must not be restarted: it has failed too often, or needs an operator."""
         return self.failures >= FAILURES_MAX or self.exit_status in NOT_AGAIN
 
     def seen(self, *, is_ready: bool, picture: ClusterStatus | None) -> None:
-        """What the node at its address has just answered, if any has."""
+        """Record the latest response from this address, if any."""
         self.is_ready, self.picture = is_ready, picture
         if not self.is_up:
             return
@@ -110,7 +107,7 @@ class Child:
             self.state = ChildState.RUNNING
 
     def has_ended(self, lived_s: float) -> None:
-        """Count an ending, after so long a life."""
+        """Record an exit after running for `lived_s` seconds."""
         ending = (self.exit_status, self.last_words)
         self.ended_as_before = ending == self._ending
         self._ending = ending
@@ -119,26 +116,26 @@ class Child:
 
 
 class Display(Protocol):
-    """Who is told what happens."""
+    """Receives the supervisor's notifications."""
 
     def started(self, child: Child) -> None: ...
 
     def said(self, child: Child, line: str) -> None: ...
 
     def ended(self, child: Child, again_in_s: float | None) -> None:
-        """`again_in_s`: after what wait it will be started again, None if it will not."""
+        """`again_in_s`: the delay before the restart; None if there is no restart."""
 
     def ready(self, seconds: float, nodes: Sequence[str]) -> None:
-        """All of these nodes are: those of the launch that belong to the cluster."""
+        """All launched nodes that are cluster members are ready."""
 
     def advise(self, line: str) -> None:
-        """What the user may want to do."""
+        """Show a suggestion to the user."""
 
     def stopping(self) -> None: ...
 
 
 class Supervisor:
-    """See the module's page. `run` does everything; `stop` and `hurry` are for signal handlers."""
+    """Runs the children until `stop` is called, usually by a signal handler."""
 
     def __init__(self, children: Sequence[Child], display: Display, *, restart: bool) -> None:
         self.children = list(children)
@@ -147,14 +144,14 @@ class Supervisor:
         self._stop = asyncio.Event()
 
     def stop(self) -> None:
-        """Stop all children in order; a second call no longer waits for them."""
+        """Stop all children gracefully. A second call kills them."""
         if self._stop.is_set():
             for child in self.children:
                 child.node.kill()
         self._stop.set()
 
     async def run(self) -> int:
-        """Run until `stop`, or until no child is left; the exit status of the launch."""
+        """Run until `stop` is called or no child is left. Returns the exit status of `launch`."""
         tending = [asyncio.create_task(self._tend(child)) for child in self.children]
         stopped = asyncio.create_task(self._stop.wait())
         try:
@@ -171,7 +168,7 @@ class Supervisor:
             kill_all([child.node for child in self.children])
 
     async def _until_over(self, tasks: list[asyncio.Task[None]], stopped: asyncio.Task[bool]) -> None:
-        """Wait until we are asked to stop, or all children are gone for good."""
+        """Wait until `stop` is called or all children have exited permanently."""
         tending = set(tasks)
         while tending and not stopped.done():
             waiting: set[asyncio.Task[Any]] = {stopped, *tending}
@@ -192,7 +189,7 @@ class Supervisor:
             if lived_s > _WELL_AFTER_S:
                 backoff = _BACKOFF_FIRST_S
             status = child.exit_status or 0
-            # Who was killed had no time to say why: what it said before is about something else.
+            # A killed process could not report a reason, so its last line is unrelated.
             self._complained(child, child.last_words if status >= 0 else f"killed by signal {-status}")
             again = self._restart and not child.is_given_up
             self._display.ended(child, backoff if again else None)
@@ -204,7 +201,7 @@ class Supervisor:
             backoff = min(2 * backoff, _BACKOFF_MAX_S)
 
     async def _live_through(self, child: Child) -> None:
-        """One life of a child, from its start until it has ended."""
+        """Run a child once, from start to exit."""
         child.node.start()
         child.starts += 1
         child.state, child.exit_status, child.picture = ChildState.STARTING, None, None
@@ -223,7 +220,7 @@ class Supervisor:
 
 
 async def _lines(node: NodeProcess) -> AsyncIterator[str]:
-    """What the process says, line by line, until it has ended; a line without end is cut."""
+    """Yield the process's output lines until it exits. An overlong line is split."""
     loop = asyncio.get_running_loop()
     reader = asyncio.StreamReader(limit=_LINE_BYTES_MAX)
     transport, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), node.output)

@@ -1,7 +1,6 @@
-"""A launch shown on a terminal: a table of the nodes, a map of the partitions, and news above them.
+"""The terminal display of `launch`: a node table and a partition map, with messages above them.
 
-What it says is `overview`'s and `layout`'s; here it gets onto the terminal. Colours are rich's, who
-knows `NO_COLOR`.
+`overview` and `layout` compute the content. rich draws it and honours `NO_COLOR`.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _REFRESH_PER_S = 4
 
 
 class TableDisplay:
-    """A context: inside it the terminal shows the launch, and is left as it was found."""
+    """A context manager that shows the live table and restores the terminal on exit."""
 
     def __init__(self, settings: Settings, config: Path, children: Sequence[Child]) -> None:
         self._settings = settings
@@ -88,7 +87,7 @@ def draw(overview: Overview, width: int) -> Group:
 
 
 def where(settings: Settings) -> str:
-    """The data directories of the nodes, in full; empty where the events are in no directory."""
+    """The absolute paths of the data directories; empty if the backend has none."""
     if not settings.storage.traits.in_data_dir:
         return ""
     places = [node.data_dir.resolve() for node in settings.nodes]

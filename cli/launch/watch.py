@@ -1,8 +1,8 @@
-"""Asking the nodes how they are, through the HTTP door that everyone has.
+"""Polls the nodes' status through the public HTTP API.
 
-Behind a child's address another process may answer: one that somebody started by hand after our child had
-ended, or that of another launch of the same file, which has the ports already. What it says of the cluster
-is as good as our child's; that our child is well it does not say.
+Another process may respond at a child's address: one started by hand after our child exited, or one from
+another launch of the same file that already holds the ports. Its cluster status is valid, but it does not
+show that our child is healthy.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ _TIMEOUT = aiohttp.ClientTimeout(total=2)
 
 
 async def watch(children: Sequence[Child], display: Display, web: Web, config: Path) -> None:
-    """Keep the children's states and pictures fresh until cancelled; tell when all are ready at last.
-    `config`: the file that names them."""
+    """Refresh the children's states until cancelled, and report once when all are ready. `config` is their
+    config file."""
     begun, told, reported = time.monotonic(), False, ""
     async with web.session(_TIMEOUT) as http:
         while True:
@@ -44,26 +44,25 @@ async def watch(children: Sequence[Child], display: Display, web: Web, config: P
 
 
 def _members(children: Sequence[Child]) -> list[str]:
-    """Those that belong to the cluster. One that was taken out may serve for a moment, until it hears of
-    it."""
+    """The children that are members. A removed node may serve briefly until it learns of its removal."""
     picture = together([child.picture for child in children if child.picture is not None])
     members = {node.id for node in picture.nodes} if picture is not None else set()
     return [child.id for child in children if child.id in members]
 
 
 async def _look(child: Child, http: aiohttp.ClientSession) -> None:
-    """Ask the node at a child's address; of one that does not answer the process is all that is known."""
+    """Poll the node at a child's address and record the result."""
     life = child.starts
     ready, picture = await _ask(child, http)
     if child.starts != life or not life:
-        return  # what was asked may have been its last life
+        return  # the response may come from before a restart
     if picture is not None and picture.pid == child.node.pid and not child.is_up:
         ready, picture = False, None  # it has ended since
     child.seen(is_ready=ready, picture=picture)
 
 
 async def _ask(child: Child, http: aiohttp.ClientSession) -> tuple[bool, ClusterStatus | None]:
-    """Whether the node at the address is ready, and its picture, if it is the node that belongs there."""
+    """Return the readiness and status of the node at the address, if it is the expected node."""
     try:
         async with http.get(f"{child.http_url}/health/ready") as answer:
             ready = answer.status == 200

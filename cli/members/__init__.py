@@ -1,7 +1,9 @@
-"""`allsource cluster ...`: who belongs to the cluster, and how it gets there.
+"""`allsource cluster`: shows and changes the cluster's membership.
 
-`command` is what people type, `door` asks the nodes (over HTTP, with a user's token or signed with the
-nodes' key, which is in the cluster's file), `progress` works out from what they say how far the cluster is,
-`words` says it, and `screen` keeps it on the terminal. Nothing here moves anything: whoever stops watching
-stops nothing.
+- `command` defines the subcommands.
+- `api` calls the nodes over HTTP, with an access token or signed with the cluster secret.
+- `progress` computes from their responses how far a change is.
+- `report` formats plans and progress, and `screen` displays them.
+
+The cluster moves the replicas itself, so a change continues when the command exits.
 """

@@ -1,4 +1,4 @@
-"""Asking a cluster about its members, and to change them, through the HTTP doors of its nodes."""
+"""Queries and changes a cluster's membership through the nodes' HTTP API."""
 
 from __future__ import annotations
 
@@ -27,13 +27,12 @@ _VIEW = "/v1/cluster"
 
 
 class Silence(click.ClickException):
-    """No node answers, now."""
+    """No node responds at the moment."""
 
 
 class ClusterApi:
-    """A context: inside it, all nodes that are known can be asked. Whom the file names is known at first,
-    then the other members, at the addresses that the cluster reports.
-    All of them must have one founding id."""
+    """An async context manager that sends requests to all known nodes. It starts with the nodes in the
+    config file and adds the members that the cluster reports. All must have the same founding id."""
 
     def __init__(self, settings: Settings, founding_id: str = "") -> None:
         """`founding_id`: that of the cluster which an earlier step of the command reached."""
@@ -52,8 +51,8 @@ class ClusterApi:
         await self._http.close()
 
     async def map(self) -> ClusterMap:
-        """The newest cluster map that any node knows. Raises a `ClickException` if it is another's
-        or two clusters answer, and `Silence` if there is none."""
+        """The newest cluster map that any node knows. Raises `ClickException` if it belongs to another
+        cluster or two clusters respond, and `NoResponse` if no node responds."""
         pictures = await self.pictures()  # maps do not say which founding they belong to
         found: list[ClusterMap] = []
         for body in await self._ask_all("/v1/cluster/map"):
@@ -62,7 +61,7 @@ class ClusterApi:
             except Corrupt:  # another program at that port
                 continue
         if not found:
-            raise Silence(f"no node of the cluster answers; asked {self._asked()}")
+            raise Silence(f"no node of the cluster responds; tried {self._asked()}")
         for one in found:
             _check_same(one, self._settings)
         newest = max(found, key=lambda one: one.version)
@@ -73,7 +72,7 @@ class ClusterApi:
         return newest
 
     async def pictures(self) -> list[ClusterStatus]:
-        """The cluster as each node that answers sees it. Raises a `ClickException` if two clusters do."""
+        """The status from each node that responds. Raises `ClickException` if two clusters respond."""
         found: list[ClusterStatus] = []
         for body in await self._ask_all(_VIEW):
             try:
@@ -86,11 +85,11 @@ class ClusterApi:
         return found
 
     async def change(self, name: str, wish: Mapping[str, Any]) -> ClusterMap:
-        """Have one node change the map. Raises a `ClickException` with what the cluster said against it."""
+        """Ask one node to change the map. Raises `ClickException` with the reason if it is rejected."""
         path, body = f"/v1/cluster/{name}", json.dumps(wish).encode()
         headers = {"Content-Type": "application/json", **only_for(self.founding_id)}
         timeout = aiohttp.ClientTimeout(total=CHANGE_TIMEOUT_S, sock_connect=LOOK_TIMEOUT_S)
-        refusal = f"no node of the cluster answers; asked {self._asked()}"
+        refusal = f"no node of the cluster responds; tried {self._asked()}"
         for address in self._addresses.values():
             url = self._web.url(address, path)
             try:
@@ -101,13 +100,13 @@ class ClusterApi:
             except (aiohttp.ClientError, TimeoutError) as error:
                 reason = str(error) or type(error).__name__
                 raise click.ClickException(
-                    f"no answer from {address} ({reason}): it may have been done all the same."
-                    " `allsource cluster status` shows it, and to repeat the command is safe"
+                    f"no response from {address} ({reason}); the change may have been applied. Check with"
+                    " `allsource cluster status`. It is safe to repeat the command"
                 ) from None
             if answer.ok:
                 return ClusterMap.decode(said)
             refusal = _refusal(said, answer.status)
-            if answer.status != 503:  # else another node may be able to
+            if answer.status != 503:  # after a 503, another node may succeed
                 break
         raise click.ClickException(refusal)
 
@@ -115,7 +114,7 @@ class ClusterApi:
         return ", ".join(self._addresses.values())
 
     async def _ask_all(self, path: str) -> list[bytes]:
-        """The bodies of the answers of all nodes that give one."""
+        """The response bodies of all nodes that respond successfully."""
         headers = {} if path == _VIEW else only_for(self.founding_id)  # a view says its founding id
         asked = [self._ask(self._web.url(address, path), headers) for address in self._addresses.values()]
         return [body for body in await asyncio.gather(*asked) if body is not None]
@@ -134,15 +133,16 @@ class ClusterApi:
 
 
 def _check_same(now: ClusterMap, settings: Settings) -> None:
-    """Addresses and keys do not tell clusters apart: one may stand where another stood."""
+    """Check the cluster's identity. Addresses and secrets are not enough: a new cluster may reuse them."""
     if settings.cluster_id != now.cluster_id:
         raise click.ClickException(
-            f"the file describes another cluster, {settings.cluster_name!r}, whose id is"
-            f" {settings.cluster_id}: the one that answers has the id {now.cluster_id}"
+            f"the config file describes another cluster: {settings.cluster_name!r} has the id"
+            f" {settings.cluster_id}, but the responding cluster has the id {now.cluster_id}"
         )
     if settings.partitions != now.partitions:
         raise click.ClickException(
-            f"the cluster has {now.partitions} partitions for its life, not {settings.partitions}"
+            f"the cluster has {now.partitions} partitions, not {settings.partitions}; the number cannot"
+            " change"
         )
 
 
@@ -151,4 +151,4 @@ def _refusal(said: bytes, status: int) -> str:
         body = json.loads(said)
         return f"{body['message']} [{body['error']}]"
     except (ValueError, KeyError, TypeError):
-        return f"the node answered with HTTP status {status}"
+        return f"the node responded with HTTP status {status}"

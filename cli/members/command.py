@@ -34,7 +34,7 @@ def cluster() -> None:
 
 
 def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """What every change can be told."""
+    """Add the options that all membership changes share."""
     for option in (
         click.option(
             "--json", "as_json", is_flag=True, help="Print the plan as JSON. Changes nothing without --yes."
@@ -145,7 +145,7 @@ async def _status(settings: Settings, *, keeps_on: bool, as_json: bool) -> int:
 
 
 class _Change:
-    """A change that an operator wants."""
+    """A requested membership change."""
 
     def __init__(
         self,
@@ -159,14 +159,14 @@ class _Change:
         yes: bool,
         only_plan: bool,
     ) -> None:
-        """`file` names the cluster. `make` is what it will do with the `wish`, given the map and what the
-        nodes report."""
+        """`file` is the config file. `make` predicts the map after `request`, from the current map and the
+        nodes' statuses."""
         self.file, self.settings = file, load_settings(file, as_client=True)
         self.name, self.wish, self.make = name, wish, make
         self.as_json, self.waits, self.asks = as_json, not no_wait, not yes
-        self.only_plan = only_plan or (as_json and not yes)  # a program cannot be asked
+        self.only_plan = only_plan or (as_json and not yes)  # a program cannot answer a prompt
         self.founding_id = ""
-        """That of the cluster which the plan was made for."""
+        """The founding id of the cluster that the plan was made for."""
 
 
 def _run(change: _Change) -> int:
@@ -176,7 +176,7 @@ def _run(change: _Change) -> int:
     version = plan.before.version
     if plan.is_news:
         if change.asks:
-            _ask()  # not inside a loop, where Ctrl-C would wait for the answer
+            _ask()  # outside the event loop, where Ctrl-C would wait for the answer
         version = run_loop(_make(change, plan.before))
     if not change.waits:
         return 0
@@ -196,7 +196,7 @@ class _Plan(NamedTuple):
 
 
 async def _plan(change: _Change) -> _Plan:
-    """Show what the change would mean."""
+    """Compute and show the plan."""
     async with ClusterApi(change.settings) as door:
         before, pictures = await door.map(), await door.pictures()
         change.founding_id = door.founding_id
@@ -205,7 +205,7 @@ async def _plan(change: _Change) -> _Plan:
     except InvalidRequest as refusal:
         if "node" in change.wish and before.member(change.wish["node"]) is None:
             raise
-        # Not what was typed is wrong, but the moment.
+        # The arguments are valid; the cluster's current state prevents the change.
         raise click.ClickException(refusal.message) from None
     planned = Planned.of(before, after, pictures, change.settings.storage.catch_up_bytes_per_s)
     plan = _Plan(before, after is not before)
@@ -226,9 +226,9 @@ async def _plan(change: _Change) -> _Plan:
 
 
 async def _make(change: _Change, before: ClusterMap) -> int:
-    """Have it done, if the map is still the one that was planned with: the version to wait for."""
+    """Apply the change if the map has not changed since the plan. Returns the version to wait for."""
     async with ClusterApi(change.settings, change.founding_id) as door:
-        await door.map()  # who is a member can be asked, too
+        await door.map()  # learns the addresses of members that the file lacks
         made = await door.change(change.name, {"map_version": before.version, **change.wish})
     return made.version
 

@@ -1,4 +1,4 @@
-"""How far a cluster is from what its map wants, worked out from what its nodes say. Pure."""
+"""Computes from the nodes' statuses how far the cluster is from its target map. Pure."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from allsource.cluster.membership.liveness import DOWN
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """One look at the cluster."""
+    """A snapshot of the cluster's progress."""
 
     newest: ClusterStatus
-    """What all who answered know together."""
+    """The merged status of all nodes that responded."""
     late: tuple[str, ...]
-    """Nodes that answered and do not know the newest map yet."""
+    """Nodes that responded with an older map."""
     silent: tuple[str, ...]
-    """Members that did not answer."""
+    """Members that did not respond."""
 
     @property
     def awaited(self) -> list[str]:
-        """Members that join, and whose nodes have not come."""
+        """Joining members that do not respond yet."""
         return [
             node.id for node in self.newest.nodes if node.membership == "joining" and node.id in self.silent
         ]
 
     @property
     def under_way(self) -> list[NodeStatus]:
-        """Members that join or leave."""
+        """Members that are joining or leaving."""
         return [node for node in self.newest.nodes if node.membership != "member"]
 
     @property
@@ -43,7 +43,7 @@ class Progress:
 
     @property
     def strayed(self) -> list[PartitionStatus]:
-        """Partitions that are led by another node than the map prefers, although that one could."""
+        """Partitions that are not led by their preferred leader, although it is available."""
         able = {node.id for node in self.newest.nodes if node.state != DOWN and not node.yields}
         ownerless = self.newest.ownerless()
         return [
@@ -57,14 +57,14 @@ class Progress:
 
     @property
     def is_done(self) -> bool:
-        """Whether everything is as the map wants it: copied, caught up, and led as planned."""
+        """Whether all replicas have moved and caught up, and all preferred leaders lead."""
         return not (
             self.newest.moves or self.late or self.under_way or self.strayed or self.newest.ownerless()
         )
 
 
 def progress(pictures: Sequence[ClusterStatus], version: int = 0) -> Progress | None:
-    """What the pictures say together; None while nobody knows this version of the map."""
+    """Merge the statuses. Returns None while no node knows this version of the map."""
     newest = together(pictures)
     if newest is None or newest.map_version < version:
         return None
@@ -80,8 +80,8 @@ def progress(pictures: Sequence[ClusterStatus], version: int = 0) -> Progress | 
 
 
 def living(pictures: Sequence[ClusterStatus]) -> frozenset[str]:
-    """The members that are not down. A node with an empty directory answers us, and is no member: so the
-    others are believed."""
+    """The members that are not down, according to their peers. A node with an empty directory responds to
+    us but is not a member."""
     newest = together(pictures)
     return frozenset(node.id for node in newest.nodes if node.state != DOWN) if newest else frozenset()
 
@@ -106,22 +106,22 @@ def voters(pictures: Sequence[ClusterStatus]) -> dict[int, tuple[str, ...]]:
 
 
 class Pace:
-    """How long it will take, from how fast the missing entries have become fewer."""
+    """Estimates the remaining time from the rate at which the missing entries decrease."""
 
     def __init__(self, window_s: float = 10.0) -> None:
         self._window_s = window_s
         self._seen: list[tuple[float, int]] = []
 
     def add(self, now_s: float, lacking: int) -> None:
-        """So many entries are missing now."""
-        if self._seen and lacking > self._seen[-1][1]:  # more copies have begun
+        """Record the current number of missing entries."""
+        if self._seen and lacking > self._seen[-1][1]:  # more replicas have started to catch up
             self._seen.clear()
         self._seen.append((now_s, lacking))
         while len(self._seen) > 2 and self._seen[1][0] <= now_s - self._window_s:
             self._seen.pop(0)
 
     def left_s(self) -> float | None:
-        """Seconds until all are there; None if that cannot be told."""
+        """The estimated seconds left, or None if unknown."""
         if len(self._seen) < 2:
             return None
         (then_s, before), (now_s, lacking) = self._seen[0], self._seen[-1]

@@ -1,4 +1,4 @@
-"""What `allsource cluster` says: a plan, the state of the members, and how far a change is. Pure."""
+"""Formats the output of `allsource cluster`: plans, member status and progress. Pure."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ MOVE_COLUMNS = ("partition", "now", "wanted", "missing entries")
 
 
 class Planned(NamedTuple):
-    """A change before it is made."""
+    """The plan for a membership change."""
 
     plan: Plan
     after: ClusterMap
     bytes: int
     seconds: float
     bytes_per_s: int
-    """At most so much is read for new copies at each node, beside its other work."""
+    """Each node's rate limit for reading data for new replicas."""
 
     @classmethod
     def of(
         cls, before: ClusterMap, after: ClusterMap, pictures: Sequence[ClusterStatus], bytes_per_s: int
     ) -> Planned:
-        """What the change from `before` to `after` means for the data that the pictures show."""
+        """Plan the change from `before` to `after`, using the data sizes in the statuses."""
         plan, sizes = difference(before, after), sizes_in(pictures)
         seconds = plan.bytes_of_one_sender(sizes) / bytes_per_s
         return cls(plan, after, plan.bytes(sizes), seconds, bytes_per_s)
@@ -62,7 +62,7 @@ class Planned(NamedTuple):
         ]
 
     def summary(self) -> str:
-        """What is copied, and how long it will take."""
+        """Describe how much is copied and how long it will take."""
         count, fewest = len(self.plan.moves), min(map(len, self.after.replicas[:-1]))
         told = f"{count} {'replica' if count == 1 else 'replicas'} to create" if count else ""
         if count and self.bytes:
@@ -76,7 +76,7 @@ class Planned(NamedTuple):
         return told or "nothing has to be copied"
 
     def as_json(self) -> dict[str, Any]:
-        """The same for programs."""
+        """The plan as JSON."""
         return {
             "map_version": self.after.version,
             "joins": list(self.plan.joins),
@@ -92,8 +92,8 @@ class Planned(NamedTuple):
 
 
 def sizes_in(pictures: Sequence[ClusterStatus]) -> dict[int, int]:
-    """About how many bytes one copy of each partition has: its share of the events of a node, of the bytes
-    that the node has stored."""
+    """Estimate the bytes in one replica of each partition: a node's stored bytes, weighted by the
+    partition's share of its events."""
     sizes: dict[int, int] = {}
     for picture in pictures:
         events = sum(one.last_position for one in picture.partitions)
@@ -126,7 +126,7 @@ def elsewhere(cluster: ClusterMap, pictures: Sequence[ClusterStatus]) -> list[st
 
 
 def head(now: Progress) -> str:
-    """The cluster in a line."""
+    """A one-line summary of the cluster."""
     one = now.newest
     changes = "healthy" if now.is_done else "changes are in progress"
     who = f"cluster {one.cluster!r}: {len(one.nodes)} members, version {one.map_version} of the map"
@@ -134,7 +134,7 @@ def head(now: Progress) -> str:
 
 
 def troubles(now: Progress) -> list[str]:
-    """What somebody should look at, the worst first."""
+    """The problems that need attention, worst first."""
     nodes, ownerless = now.newest.nodes, now.newest.ownerless()
     full = [node.id for node in nodes if node.yields and node.state != DOWN]
     rejecting = [one.partition for one in now.newest.partitions if set(one.replicas) <= set(full)]
@@ -170,7 +170,7 @@ def member_rows(now: Progress) -> list[list[str]]:
 
 
 def move_rows(now: Progress) -> list[list[str]]:
-    """A row for each partition whose copies are not where they should be."""
+    """A row for each partition whose replicas are moving."""
     return [
         [str(move.partition), " ".join(move.voters), " ".join(move.wanted), _missing(move)]
         for move in now.newest.moves
@@ -185,7 +185,7 @@ def _missing(move: MoveStatus) -> str:
 
 
 def short_of_copies(now: Progress) -> list[str]:
-    """Which partitions have fewer copies up than they should have, a line for each node that is missing."""
+    """Describe the partitions that lack replicas, with a line for each node that is down."""
     lines = []
     for node in now.newest.nodes:
         missed = [one.partition for one in now.newest.partitions if node.id in one.replicas]
@@ -208,7 +208,7 @@ def short_of_copies(now: Progress) -> list[str]:
 
 
 def going(now: Progress, left_s: float | None) -> str:
-    """How far a change is, in a line."""
+    """A one-line summary of a change's progress."""
     if now.is_done:
         return "done: all replicas have caught up and leaders are in place"
     told = []
@@ -232,7 +232,7 @@ def going(now: Progress, left_s: float | None) -> str:
 
 
 def status_json(now: Progress) -> dict[str, Any]:
-    """The state of the members for programs."""
+    """The member status as JSON."""
     one = now.newest
     return {
         "cluster": one.cluster,

@@ -1,5 +1,4 @@
-"""Watching a change until it is done: on a terminal a screen that stays where it is, else a line now and
-then."""
+"""Displays a change until it is done: live on a terminal, or as occasional lines in a pipe."""
 
 from __future__ import annotations
 
@@ -23,13 +22,12 @@ from allsource.cli.output import echo_table, note, plain_table, say
 
 LOOK_EVERY_S = 0.5
 LINE_EVERY_S = 5.0
-"""How often a pipe is told how far it is."""
+"""The interval between progress lines in a pipe."""
 _MOVES_SHOWN = 12
 
 
 async def watch(door: ClusterApi, version: int, *, until_done: bool) -> None:
-    """Show how far the cluster is from the map of this version (or a newer one), until it is there, or for
-    ever."""
+    """Show the progress toward this version of the map or a newer one, until done or indefinitely."""
     pace = Pace()
     with _Screen() as screen:
         while True:
@@ -40,14 +38,14 @@ async def watch(door: ClusterApi, version: int, *, until_done: bool) -> None:
                 if until_done and now.is_done:
                     return
             try:
-                await door.map()  # who has joined meanwhile can be asked too
-            except Silence as silence:  # they may be started again: what was begun goes on then
+                await door.map()  # learns the addresses of new members
+            except Silence as silence:  # the change resumes when the nodes restart
                 screen.show_silence(f"{silence.message}; trying again")
             await asyncio.sleep(LOOK_EVERY_S)
 
 
 def show(now: Progress) -> None:
-    """The cluster's members as they are now, on standard output."""
+    """Print the current member status."""
     say(head(now))
     echo_table("", MEMBER_COLUMNS, member_rows(now))
     if now.newest.moves:
@@ -67,13 +65,13 @@ def _lines(now: Progress, left_s: float | None) -> list[str]:
 
 
 class _Screen:
-    """A context: what is shown last stays."""
+    """A context manager for the live display. The last frame stays on the screen."""
 
     def __init__(self) -> None:
         self._live = None
         self._told, self._told_at = "", 0.0
         if sys.stdout.isatty():
-            from rich.live import Live  # pipes do without
+            from rich.live import Live  # not imported for pipes
 
             self._live = Live(auto_refresh=False)
 
@@ -87,15 +85,15 @@ class _Screen:
             self._live.stop()
 
     def show(self, now: Progress, left_s: float | None) -> None:
-        """Show it in the place of what was shown before, or tell it if it is news."""
+        """Update the display, or print a line if the progress has changed."""
         self._show(_lines(now, left_s), going(now, left_s), is_last=now.is_done)
 
     def show_silence(self, sentence: str) -> None:
-        """Say in its place that nobody answers: what was shown before may not hold any more."""
+        """Replace the display with a notice that no node responds, since it may be outdated."""
         self._show([sentence], sentence)
 
     def _show(self, lines: Sequence[str], line: str, *, is_last: bool = False) -> None:
-        """The lines at a terminal; else the one line."""
+        """Show `lines` on a terminal, or `line` in a pipe."""
         if self._live is not None:
             from rich.text import Text
 

@@ -1,13 +1,10 @@
-"""Events out of a running cluster and into one, as lines: `allsource tail`, `export` and `import`.
+"""`allsource tail`, `export` and `import`: move events between a running cluster and lines of text.
 
-choice       which events are meant, where to begin, and where the end is now
-newest       the last events that there are
-tail         `allsource tail`
-lines        an event as a line from which the same event can be made again (pure)
-sections     an export's file: sections that end with a cursor, plain or zstd
-export       `allsource export`
-inflow       a file or a pipe as lines, read ahead within bounds
-storing      events into their streams: in order, at the versions that they had, once
-load         `allsource import`
-pace         how far it is, on standard error
+- `tail`, `export` and `load` (import) are the commands.
+- `selection` selects events and finds their current end; `newest` reads the latest ones.
+- `lines` encodes an event as a lossless line (pure).
+- `sections` reads and writes export files, plain or zstd.
+- `line_reader` reads a file or a pipe with bounded read-ahead.
+- `storing` appends imported events in order, once, at their original versions.
+- `progress` reports progress on standard error.
 """

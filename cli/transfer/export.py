@@ -1,4 +1,4 @@
-"""`allsource export`: events out of a running cluster, as lines."""
+"""`allsource export`: writes the events of a running cluster as JSON lines."""
 
 from __future__ import annotations
 
@@ -41,9 +41,9 @@ from allsource.storage.model.subscriptions import Selection, selection_of
 from allsource.storage.subscriptions.subscription import Start
 
 SECTION_BYTES = 8 << 20
-"""Text after which a section ends, and is synced."""
+"""A section is ended and synced after this many bytes."""
 SECTION_S = 5.0
-"""... or time. So much is done again at most after a power cut."""
+"""A section also ends after this time, which bounds the work repeated after a power cut."""
 
 
 @click.command()
@@ -117,7 +117,7 @@ def _opened(file: Path) -> Iterator[BinaryIO]:
 
 
 def _claim(file: Path, opened: BinaryIO) -> None:
-    """Let no other export write into the same file meanwhile."""
+    """Lock the file against a concurrent export."""
     if sys.platform == "win32":
         return
     import fcntl
@@ -129,7 +129,7 @@ def _claim(file: Path, opened: BinaryIO) -> None:
 
 
 class Export:
-    """The command at work. `what`: the options that chose the events, as the header has them."""
+    """One run of `export`. `what` holds the selection options as the header stores them."""
 
     def __init__(self, selection: Selection, start: Start, what: dict[str, Any]) -> None:
         self.pace = ProgressLine("exported")
@@ -137,7 +137,7 @@ class Export:
         self._start = start
         self._what = what
         self._count = 0
-        """Events in the file, those of earlier runs too."""
+        """The number of events in the file, including earlier runs."""
 
     async def run(self, target: Target, path: Path, file: BinaryIO) -> None:
         async with target.connect() as client:
@@ -154,7 +154,7 @@ class Export:
                     await self._write(events, now, sink)
 
     def _begin(self, path: Path, file: BinaryIO, header: Header) -> tuple[Sink, str]:
-        """Where to write, and the cursor behind what is there already; empty if nothing is."""
+        """Return the sink and the cursor to resume from, which is empty for a new export."""
         if str(path) == "-":
             return PlainSink(file), ""
         found = what_is_in(path, file)
@@ -184,7 +184,7 @@ class Export:
         )
 
     async def _write(self, events: Subscription, now: EndPositions, sink: Sink) -> None:
-        """Write what there is up to now. If it is cancelled, what was written counts all the same."""
+        """Write the events up to `now`. On cancellation, the events written so far are kept."""
         missing = total = now.missing(events.cursor)
         if not total:
             return
@@ -210,7 +210,7 @@ class Export:
 
 
 def _lines(events: Sequence[Event]) -> list[bytes]:
-    """The events' lines, without what the store notes for itself."""
+    """Encode the events, omitting the internal events of consumer groups."""
     return [event_bytes(event) for event in events if not is_group_event(event.stream, event.type)]
 
 

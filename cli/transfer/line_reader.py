@@ -1,7 +1,7 @@
-"""A file or a pipe as lines: read ahead by a thread, and handed over by the handful.
+"""Reads lines from a file or a pipe in a background thread and returns them in batches.
 
-What came while the last lines were being stored is the next handful: so a quick source is taken in large
-portions, and a slow one (`allsource tail -f --json | allsource import -`) without delay.
+Each batch holds the lines that arrived while the previous one was being stored. A fast source therefore
+gives large batches, and a slow one (`allsource tail -f --json | allsource import -`) has no delay.
 """
 
 from __future__ import annotations
@@ -17,28 +17,28 @@ import zstandard
 from allsource.storage.model.errors import InvalidRequest
 
 AHEAD_BYTES_MAX = 8 << 20
-"""Text that is read and not taken yet."""
+"""The limit for text that was read but not yet taken."""
 LINE_BYTES_MAX = 512 << 20
-"""An event may have 256 MiB, and be base64."""
+"""Fits an event of 256 MiB encoded as base64."""
 _BLOCK = 1 << 20
 _FRAME = b"\x28\xb5\x2f\xfd"
 
 
 class Source(Protocol):
-    """A file or what unpacks one."""
+    """A file or a decompressing reader."""
 
     def read1(self, size: int = -1, /) -> bytes: ...
 
 
 class _AsItComes:
-    """A pipe of which a read takes what is there, and does not wait for more."""
+    """Adapts a pipe so that `read` returns the available bytes without waiting for more."""
 
     def __init__(self, file: BufferedReader) -> None:
         self.read = file.read1
 
 
 def unpacked(file: BufferedReader) -> Source:
-    """The text of a file, which may be compressed with zstd: that is told by how it begins."""
+    """Return the file's text, decompressed if it starts with zstd's magic number."""
     if not file.peek(len(_FRAME)).startswith(_FRAME):
         return file
     unpacker = zstandard.ZstdDecompressor()
@@ -46,8 +46,7 @@ def unpacked(file: BufferedReader) -> Source:
 
 
 class LineReader:
-    """Reads a source in a thread of its own, which ends with the source or with the process. `told` is
-    called from that thread whenever there is something to take."""
+    """Reads a source in a daemon thread, which calls `notify` whenever there is something to take."""
 
     def __init__(self, source: Source, told: Callable[[], None]) -> None:
         self._source = source
@@ -61,8 +60,8 @@ class LineReader:
         threading.Thread(target=self._read, name="allsource-inflow", daemon=True).start()
 
     def take(self) -> list[bytes] | None:
-        """The whole lines that have come; none: wait until there is something; None: there will be no more.
-        What stands behind the last line break is a line too. Raises what went wrong."""
+        """Return the complete lines read so far: an empty list if there are none yet, None at the end. Text
+        after the last line break counts as a line. Raises the reading thread's error."""
         with self._change:
             blocks, ended, error = list(self._blocks), self._ended, self._error
             self._blocks.clear()

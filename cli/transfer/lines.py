@@ -1,20 +1,19 @@
-"""An event as a line from which the same event can be made again, and the other lines of an export. Pure.
+"""The lines of an export: a lossless encoding of events, the header, and section ends. Pure.
 
-A line is a JSON object with the members that an event has everywhere. JSON data stands in it as it was
-written, byte for byte, if it fits on a line; so does metadata. What does not goes as base64:
+An event line is a JSON object with the usual event fields. JSON data and metadata are embedded byte for
+byte if they fit on one line. Anything else is base64-encoded:
 
     encoding            data is
-    (none)              the JSON value that stands there
+    (none)              the embedded JSON value
     base64              binary
-    json+base64         JSON text that holds line breaks, or white space around the value; or is no JSON
+    json+base64         labelled as JSON, but has line breaks or surrounding white space, or is invalid
     metadata_encoding   metadata is
-    (none)              the JSON value that stands there; null, or left out: there is none
+    (none)              the embedded JSON value; null or omitted if there is no metadata
     base64              any other bytes
 
-`version`, `position` and `timestamp` say where and when the event was: for the record, and for the order.
+`version`, `position` and `timestamp` record where and when the event was originally stored.
 
-The first line of an export is its `Header`. Behind each of its sections stands a line with the cursor that
-goes on behind it.
+The first line of an export is its `Header`. Each section ends in a line with the cursor to resume from.
 """
 
 from __future__ import annotations
@@ -38,17 +37,17 @@ FORMAT = 1
 
 
 class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
-    """What an export is of."""
+    """The first line of an export."""
 
     allsource_export: int = FORMAT
     export: str
-    """Its UUID, by which a cluster remembers how much of it was imported."""
+    """The export's UUID, under which a cluster records the progress of an import."""
     cluster_id: str
     partitions: int
     events: dict[str, Any]
-    """The options that chose them; none: all."""
+    """The selection options; empty for all events."""
     whole_streams: bool
-    """Whether every stream in it is there from its first event on, without gaps."""
+    """Whether every stream in the export starts at its first event and has no gaps."""
 
 
 def new_export_id(founding_id: str) -> str:
@@ -69,17 +68,17 @@ class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The end of a section."""
 
     cursor: str
-    """Goes on behind the events that stand before it."""
+    """Resumes after the preceding events."""
     count: int
-    """How many events stand before it, from the beginning of the export."""
+    """The number of events since the start of the export."""
 
 
 class Stored(NamedTuple):
-    """An event out of a line."""
+    """An event parsed from a line."""
 
     stream: str
     version: int
-    """That it had; 0 if the line does not say."""
+    """Its original version; 0 if the line has none."""
     event: NewEvent
 
 
@@ -112,8 +111,8 @@ _MARK = b'{"cursor"'
 
 
 def event_bytes(event: Event) -> bytes:
-    """The event's line, with its end."""
-    id_ = event.id.hex()  # `UUID` takes as long as all the rest
+    """Encode an event as a line, including the newline."""
+    id_ = event.id.hex()  # `UUID` would double the time
     tag = b""
     if event.tag_number:
         tag = b',"tag":%b,"tag_number":%d' % (_encode(tag_of(event.stream)), event.tag_number)
@@ -151,7 +150,7 @@ def _metadata(raw: bytes) -> bytes:
 
 
 def _fits(raw: bytes) -> bool:
-    """Whether it is JSON text that is found again, byte for byte, where it stands in a line."""
+    """Whether `raw` is JSON text that survives embedding in a line byte for byte."""
     if b"\n" in raw or b"\r" in raw:
         return False
     try:
@@ -163,7 +162,7 @@ def _fits(raw: bytes) -> bool:
 
 
 def other_bytes(line: Header | SectionEnd) -> bytes:
-    """The line of a header or a mark, with its end."""
+    """Encode a header or a section end as a line, including the newline."""
     return _encode(line) + b"\n"
 
 
@@ -171,7 +170,8 @@ def other_bytes(line: Header | SectionEnd) -> bytes:
 
 
 def header_in(line: bytes) -> Header | None:
-    """The header, None if the line is none; raises `InvalidRequest` for one that cannot be read here."""
+    """Parse a header; None if the line is not one. Raises `InvalidRequest` if it is invalid or
+    unsupported."""
     if not line.startswith(_HEADER):
         return None
     try:
@@ -180,14 +180,13 @@ def header_in(line: bytes) -> Header | None:
         raise InvalidRequest(f"the export's first line cannot be read: {error}") from None
     if header.allsource_export != FORMAT:
         raise InvalidRequest(
-            f"the export has format {header.allsource_export}, but this version of allsource reads only"
-            f" format {FORMAT}"
+            f"the export has format {header.allsource_export}, but this version reads only format {FORMAT}"
         )
     return header
 
 
 def mark_in(line: bytes) -> SectionEnd | None:
-    """The end of a section, None if the line is none."""
+    """Parse a section end; None if the line is not one."""
     if not line.startswith(_MARK):
         return None
     try:
@@ -197,7 +196,7 @@ def mark_in(line: bytes) -> SectionEnd | None:
 
 
 def event_in(line: bytes) -> Stored:
-    """The event of a line; raises `InvalidRequest` that says what is wrong with it."""
+    """Parse an event. Raises `InvalidRequest` if the line is invalid."""
     try:
         found = _line.decode(line)
     except (msgspec.DecodeError, RecursionError) as error:
@@ -213,7 +212,7 @@ def event_in(line: bytes) -> Stored:
     elif (given := bytes(found.metadata)) != b"null":
         metadata = given
     id_ = _id(found.id)
-    if found.encoding == "json+base64":  # whatever bytes were stored as JSON; `NewEvent` would look closer
+    if found.encoding == "json+base64":  # stored as JSON, but `NewEvent` might reject these bytes
         event = NewEvent(found.type, b"null", metadata, JSON, id_)
         return Stored(found.stream, found.version, _with(event, data))
     return Stored(
@@ -224,7 +223,7 @@ def event_in(line: bytes) -> Stored:
 
 
 def _with(event: NewEvent, data: bytes) -> NewEvent:
-    """The event with data that was stored before."""
+    """A copy of the event with previously stored data, which is not validated again."""
     again = Event("", 0, 0, 0, 0, event.id, event.type, data, event.metadata, event.encoding)
     return NewEvent.again(again)
 

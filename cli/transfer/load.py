@@ -1,11 +1,11 @@
-"""`allsource import`: events out of lines into a running cluster.
+"""`allsource import`: appends exported events to a running cluster.
 
-How much of an export is stored, the cluster remembers: a mark that has the export's id moves to the end of
-each section when everything before it is there. So an import goes on where it stopped, from any machine,
-and a cluster that was made anew knows that it has nothing.
+The cluster records the progress in a mark named after the export's id. The mark moves to the end of a
+section once all earlier events are stored. An import can therefore resume from any machine, and a
+re-created cluster starts from the beginning.
 
-Two files may have the same id and other text: one was copied, or lost its end in a power cut, and both were
-exported into again. So the mark also tells by which cursor the section ended.
+Two files can have the same id but different content, if one was copied or truncated by a power cut and both
+were continued. The mark therefore also stores a checksum of the section's last line.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def load(target: Target, file: Path, behind: bool, again: bool) -> int:
     with _opened(file) as opened:
         try:
             run_loop(command.run(target, opened))
-        except InvalidRequest as error:  # of what stands in the file or the cluster, not of what was typed
+        except InvalidRequest as error:  # caused by the file or the cluster, not by the arguments
             raise click.ClickException(error.message) from None
         finally:
             command.pace.end()
@@ -72,12 +72,12 @@ def _opened(file: Path) -> Iterator[BufferedReader]:
         return
     if sys.stdin is None or sys.stdin.isatty():
         raise click.UsageError("no input: pass a FILE, or pipe in an export")
-    # Not `sys.stdin`: a thread may still wait for it when the process ends.
+    # Not `sys.stdin`: the reader thread may still be blocked on it when the process exits.
     yield open(0, "rb", closefd=False)  # noqa: SIM115
 
 
 class Import:
-    """The command at work."""
+    """One run of `import`."""
 
     def __init__(self, *, behind: bool, again: bool) -> None:
         self.pace = ProgressLine("imported")
@@ -89,11 +89,11 @@ class Import:
         self._at = 0
         """Bytes of text that were read."""
         self._known: _Section | None = None
-        """Up to its end the cluster remembers everything; None: what is read now is new."""
+        """The last section that was imported earlier; None once the reader has passed it."""
         self._ended: _Section | None = None
-        """The last one that was read."""
+        """The last section that was read."""
         self._skipped = 0
-        """Events that the cluster remembers."""
+        """The number of events skipped because they were imported earlier."""
 
     def summary(self) -> str:
         """What was done."""
@@ -132,7 +132,7 @@ class Import:
         before = self._ended
         try:
             self._read(lines, events)
-        finally:  # what stands before a line that cannot be read is stored all the same
+        finally:  # still store the events before an invalid line
             await self._storing.store(events)
             if self._place is not None and self._ended is not None and self._ended is not before:
                 await self._place.move(client, self._ended)
@@ -146,7 +146,7 @@ class Import:
             self._known = await self._place.read(client, again=self._again)
 
     def _read(self, lines: list[bytes], events: list[Stored]) -> None:
-        """Add the events of the lines that are not remembered."""
+        """Parse the lines that were not imported earlier into `events`."""
         for line in lines:
             self._line += 1
             self._at += len(line) + 1
@@ -179,9 +179,9 @@ class _Section(NamedTuple):
     """The end of a section."""
 
     size: int
-    """Bytes of text up to there."""
+    """Its offset in the uncompressed text."""
     check: int
-    """Of the line that ends it."""
+    """A checksum of its last line."""
 
     @classmethod
     def ending(cls, size: int, line: bytes) -> _Section:
@@ -189,8 +189,8 @@ class _Section(NamedTuple):
 
 
 class _Place:
-    """How far the cluster has an export. A mark's generation only rises: it is the number of bytes, and in
-    front of that how often it was begun anew. The position, which may be any then, is the check."""
+    """The mark that records an import's progress. Its generation, which only increases, holds the restart
+    count in the high bits and the byte offset in the low bits. Its position holds the checksum."""
 
     def __init__(self, export: str, partitions: int) -> None:
         self._name = f"import:{export}"
@@ -198,7 +198,7 @@ class _Place:
         self._times = 0
 
     async def read(self, client: Client, *, again: bool) -> _Section | None:
-        """The last section that the cluster has; None: it is to be looked at from the beginning."""
+        """The last imported section; None to start from the beginning."""
         found = await client.read_mark(self._partition, self._name)
         self._times, size = divmod(found.generation, _SIZES)
         if again:
@@ -207,7 +207,7 @@ class _Place:
 
     async def move(self, client: Client, section: _Section) -> None:
         generation = self._times * _SIZES + section.size
-        with suppress(MarkRefused):  # another import is further
+        with suppress(MarkRefused):  # another import is further ahead
             await client.move_marks(self._partition, [Mark(self._name, section.check, generation)])
 
 

@@ -1,4 +1,4 @@
-"""The last events that there are: the newest of each partition, merged by time."""
+"""Reads the latest events: the newest of each partition, merged by time."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from allsource.client import Client, Event, PartitionEvents, StreamEvents, TagEv
 from allsource.storage.model.subscriptions import Selection, Track
 
 _LOOKED_AT = 1000
-"""Events of a stream that are read at a time where only some types are wanted: a node leaves none out."""
+"""The page size for a stream with a type filter, which the client applies."""
 
 
 async def newest_events(client: Client, selection: Selection, now: EndPositions, count: int) -> list[Event]:

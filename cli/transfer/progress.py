@@ -1,4 +1,4 @@
-"""What a long command says on standard error: how far it is, and why nothing happens."""
+"""Reports progress and stalls of long-running commands on standard error."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from allsource.client import Subscription
 _AT_TERMINAL_S = 0.5
 _ELSEWHERE_S = 10.0
 PATIENCE_S = 2.0
-"""Trouble that has not passed after so long is told. A node that dies is replaced in less."""
+"""An error is reported only if it lasts this long. A failover takes less."""
 
 
 class ProgressLine:
-    """Counts events and says so: at a terminal on a line that is written over, else on one now and then.
-    `doing`: the verb, as in "exported"."""
+    """Counts events and shows the count: in place on a terminal, otherwise as occasional lines. `doing` is
+    the verb, such as "exported"."""
 
     def __init__(self, doing: str) -> None:
         self.events = 0
@@ -29,7 +29,7 @@ class ProgressLine:
         self._terminal = sys.stderr.isatty()
 
     def passed(self, events: int, share: float | None) -> None:
-        """So many more; `share`, from 0 to 1, is done, if anybody knows."""
+        """Add `events` to the count. `share` is the completed fraction from 0 to 1, if known."""
         self.events += events
         now = time.monotonic()
         if now - self._told < (_AT_TERMINAL_S if self._terminal else _ELSEWHERE_S):
@@ -47,7 +47,7 @@ class ProgressLine:
         self._shown = len(line)
 
     def end(self) -> None:
-        """Take the line away; what was done is the command's to say."""
+        """Erase the line. The command prints its own summary."""
         if self._shown:
             sys.stderr.write(f"\r{'':<{self._shown}}\r")
             sys.stderr.flush()
@@ -56,7 +56,7 @@ class ProgressLine:
 
 @asynccontextmanager
 async def telling_trouble(events: Subscription) -> AsyncIterator[None]:
-    """Say why nothing comes if it lasts, once each time."""
+    """Report a persistent subscription error, once per outage."""
 
     async def watch() -> None:
         told = False

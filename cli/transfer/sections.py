@@ -1,9 +1,9 @@
-"""An export's file: sections, each ended by a line with the cursor that goes on behind it.
+"""The export file format: sections of events, each ending in a line with the cursor to resume from.
 
-A section counts when its last line is there, and that is written after everything before it was synced. So
-a file whose export was interrupted, by Ctrl-C or by a power cut, is whole up to its last cursor: what
-stands behind it is cut off, and the export goes on from there. In a `.zst` file each section is a frame of
-its own, which any zstd reads as one text.
+A section is valid once its last line exists, and that line is written only after everything before it is
+synced. After Ctrl-C or a power cut, the file is therefore intact up to its last cursor; the next export
+truncates the rest and resumes there. In a `.zst` file each section is one frame, and zstd tools read the
+frames as one text.
 """
 
 from __future__ import annotations
@@ -22,37 +22,37 @@ from allsource.storage.model.errors import InvalidRequest
 
 COMPRESSED = ".zst"
 _OTHERS = frozenset((".gz", ".bz2", ".xz", ".lzma", ".lz4", ".br", ".z", ".zip", ".7z", ".zstd", ".zst"))
-"""What other programs would take for compressed, in whatever letters it is written."""
+"""Suffixes that suggest compression, in lower case."""
 _BLOCK = 1 << 20
 _PACKED_BLOCK = 1 << 14
-"""Packed bytes that are unpacked in one step: as little as 4 may become 128 KiB."""
+"""The compressed bytes per decompression step. As few as 4 can expand to 128 KiB."""
 _LAST_LINE_MAX = 1 << 16
-"""A cursor's line is shorter."""
+"""An upper bound for the length of a cursor line."""
 
 
 class Found(NamedTuple):
-    """What a file holds already."""
+    """The export that a file already contains."""
 
     header: Header
     mark: SectionEnd
     size: int
-    """Bytes of the file up to the end of its last whole section."""
+    """The file offset at the end of the last complete section."""
 
 
 class Sink(Protocol):
-    """Where an export goes."""
+    """The destination of an export."""
 
     def write(self, lines: bytes) -> None:
         """Add lines to the section that is being written."""
         ...
 
     def end_section(self, mark: SectionEnd) -> None:
-        """End it: from now on the lines before count."""
+        """End the section, which makes its lines valid."""
         ...
 
 
 class PlainSink:
-    """Lines as they are, into a file or a pipe."""
+    """Writes uncompressed lines to a file or a pipe."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -67,7 +67,7 @@ class PlainSink:
 
 
 class PackedSink:
-    """The same with zstd. A frame has a checksum, so that a torn one is known."""
+    """Writes zstd frames. Each has a checksum, which detects a torn write."""
 
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
@@ -84,7 +84,7 @@ class PackedSink:
 
 
 def sync(file: BinaryIO) -> None:
-    """Have what was written on the disk, if the file is on one."""
+    """Flush the file, and fsync it if it is on a disk."""
     file.flush()
     try:
         fsync(file.fileno())
@@ -98,13 +98,12 @@ def is_misnamed(path: Path) -> bool:
 
 
 def sink_for(path: Path, file: BinaryIO) -> Sink:
-    """What writes sections into a file of this name."""
+    """The sink that matches the file's name."""
     return PackedSink(file) if path.suffix == COMPRESSED else PlainSink(file)
 
 
 def what_is_in(path: Path, file: BinaryIO) -> Found | None:
-    """What an open file holds of an export; None if it is empty. Raises `InvalidRequest` if it holds
-    anything else."""
+    """Inspect an existing export; None if the file is empty. Raises `InvalidRequest` for other content."""
     size = file.seek(0, os.SEEK_END)
     if size == 0:
         return None
@@ -119,7 +118,7 @@ def what_is_in(path: Path, file: BinaryIO) -> Found | None:
 
 
 def _plain(file: BinaryIO, size: int) -> Found | None:
-    """The header, and the last whole line with a cursor, which is looked for from the end."""
+    """Read the header, and search backward for the last complete cursor line."""
     header = header_in(file.readline(_LAST_LINE_MAX))
     if header is None:
         return None
@@ -133,8 +132,8 @@ def _plain(file: BinaryIO, size: int) -> Found | None:
 
 
 def _starts_of_marks(file: BinaryIO, size: int) -> Iterator[int]:
-    """Where lines begin that look like marks, the last one first. An event's line holds no line break,
-    whatever its data is."""
+    """Yield the offsets of lines that look like section ends, last first. Event lines never contain a line
+    break."""
     begin = b'\n{"cursor"'
     end, behind = size, b""
     while end > 0:
@@ -148,8 +147,8 @@ def _starts_of_marks(file: BinaryIO, size: int) -> Iterator[int]:
 
 
 def _packed(file: BinaryIO) -> Found | None:
-    """The header, and the mark at the end of the last whole frame. That is found by unpacking all of them,
-    which also proves them."""
+    """Read the header and the end of the last complete frame. This decompresses and so verifies all
+    frames."""
     header: Header | None = None
     found: Found | None = None
     for first, last, end in _frames(file):
@@ -162,7 +161,7 @@ def _packed(file: BinaryIO) -> Found | None:
 
 
 def _frames(file: BinaryIO) -> Iterator[tuple[bytes, bytes, int]]:
-    """Of each whole frame the first line, the last line, and where it ends in the file."""
+    """Yield the first line, last line and end offset of each complete frame."""
     unpacker = zstandard.ZstdDecompressor()
     frame, first, last, rest = unpacker.decompressobj(), b"", b"", b""
     end = 0
@@ -170,7 +169,7 @@ def _frames(file: BinaryIO) -> Iterator[tuple[bytes, bytes, int]]:
         end += len(block)
         try:
             text = frame.decompress(block)
-        except zstandard.ZstdError:  # torn, or damaged: whole up to here
+        except zstandard.ZstdError:  # torn or corrupt; the earlier frames are intact
             return
         if len(first) < _LAST_LINE_MAX:
             first += text[:_LAST_LINE_MAX]

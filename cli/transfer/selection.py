@@ -1,4 +1,4 @@
-"""Which events a command means: what to choose them by, where to begin, and where the end is now."""
+"""Event selection for `tail` and `export`: filter options, the start, and the current end."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ def subscribed(
 
 
 class EndPositions:
-    """Where the selected events ended when it was asked. By it a command that is to end knows when."""
+    """The end of the selected events at one moment, which tells a finite command when to stop."""
 
     def __init__(self, tracks: list[Track], cursor: str) -> None:
         self.cursor = cursor
-        """Behind all that there was."""
+        """A cursor after all events that existed then."""
         ends, self._lineages = read_cursor_and_lineages(cursor, tracks)
         self.ends: Cursor = ends
         """For each track, the number that the next event would have had."""
@@ -45,14 +45,14 @@ class EndPositions:
 
     @classmethod
     async def of(cls, client: Client, selection: Selection) -> EndPositions:
-        """Where they end now, with every append seen that was acknowledged before."""
+        """The current end, including every append acknowledged before this call."""
         partitions = len((await client.cluster())["partitions"])
         async with subscribed(client, selection, start="end") as events:
             return cls(selection.tracks(partitions), events.cursor)
 
     def missing(self, cursor: str) -> int:
-        """How many numbers lie between the cursor and here; 0: whoever stands there has passed all. A
-        track in another history has not been passed, whatever its number."""
+        """The distance from the cursor to this end; 0 if the cursor has reached it. A track in another
+        history has not reached it, whatever its number."""
         at, lineages = read_cursor_and_lineages(cursor, self._tracks)
         return sum(
             max(end - at[track], lineages.get(track) != self._lineages.get(track))
@@ -73,7 +73,7 @@ def type_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def start_of(text: str | None) -> Start:
-    """What `--from` says: `start`, `end`, or a time with its zone; raises `InvalidRequest`."""
+    """Parse `--from`: `start`, `end`, or a time with a zone. Raises `InvalidRequest`."""
     if text in (None, "start"):
         return "beginning"
     if text == "end":

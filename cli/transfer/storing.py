@@ -1,15 +1,13 @@
-"""Events into their streams: in the order in which they come, each once, and at the versions that they had.
+"""Appends imported events to their streams in order, exactly once, and at their original versions.
 
-The events of a partition are appended in their order, one append after the other. Partitions do not wait
-for each other.
+Each partition's appends are sequential; partitions run concurrently.
 
-Each append says which version it expects, so nothing is stored twice, however the events were cut into
-appends before. Where the version is another one, the stream is looked at: events that are there already are
-passed over. A stream may also hold others:
+Every append has an expected version, so nothing is stored twice, however an earlier run batched the events.
+On a version conflict the stream is read, and events that already exist are skipped. If the stream has other
+events:
 
-- in an export of whole streams, an event's version is known, and another event at that place is `Occupied`,
-  unless the caller wants events behind it (`behind`);
-- else (`whole` is false: only some types, or only since some time) events come behind what is there.
+- in an export of whole streams, versions are known, so this raises `Occupied` unless `behind` is set;
+- otherwise (`whole` is false: filtered by type or time), events are appended after the existing ones.
 """
 
 from __future__ import annotations
@@ -38,12 +36,12 @@ from allsource.client import (
 from allsource.storage.model.partition import is_reserved, partition_of
 
 APPEND_EVENTS_MAX = 1000
-"""Each may be of another stream than the one before it, and an append names at most 1,024 of them."""
+"""Each event may be for a different stream, and an append names at most 1,024 streams."""
 APPEND_BYTES_MAX = 1 << 20
 PLACES_MAX = 100_000
-"""Streams of which it is remembered how far they are. Another one is read again."""
+"""How many streams' versions are cached. An evicted stream is read again."""
 CALL_S = 30.0
-"""How long the client tries by itself: for 32 large appends at a time, a slow disk takes some seconds."""
+"""The client's timeout. A slow disk needs several seconds for 32 concurrent large appends."""
 _PAUSE_S = 0.5
 
 _Answer = TypeVar("_Answer")
@@ -55,14 +53,14 @@ class Occupied(InvalidRequest):
 
 
 class _Look(NamedTuple):
-    """What a stream has of some events: the first `there` of them. The next one belongs behind `place`."""
+    """A stream already has the first `there` of some events; the next belongs after version `place`."""
 
     there: int
     place: int
 
 
 class Storing:
-    """Stores what it is given. `new` and `known` count events: stored now, and there before."""
+    """Appends imported events. `new` counts those stored now, and `known` those that already existed."""
 
     def __init__(self, client: Client, partitions: int, *, whole: bool, behind: bool) -> None:
         self.new = 0
@@ -72,13 +70,13 @@ class Storing:
         self._whole = whole
         self._behind = behind
         self._places: OrderedDict[str, int] = OrderedDict()
-        """Behind which version of a stream its next event belongs, where its own does not tell."""
+        """The version that each stream's next event follows, where the event's own version does not
+        tell."""
         self._reserved: dict[str, str] = {}
         self._waits = False
 
     async def store(self, events: Iterable[Stored]) -> None:
-        """Store them; durable when it returns. Raises `Occupied`, and `InvalidRequest` for what no cluster
-        takes."""
+        """Store the events durably. Raises `Occupied`, or `InvalidRequest` for an invalid event."""
         lanes: dict[int, list[Stored]] = {}
         for one in events:
             if is_reserved(one.stream):
@@ -110,7 +108,7 @@ class Storing:
             await self._append(left)
 
     async def _append(self, events: Sequence[Stored]) -> None:
-        """Append what is not there yet, all at once if the cluster takes so much."""
+        """Append the missing events, in one request if the size limit allows."""
         while events:
             try:
                 done = await self._patiently(
@@ -138,7 +136,7 @@ class Storing:
                 return
 
     def _parts(self, events: Sequence[Stored]) -> list[tuple[str, list[NewEvent], int]]:
-        """The events as an append to several streams, which comes back to a stream as often as they do."""
+        """Build a multi-stream append that keeps the event order, so a stream may appear several times."""
         parts: list[tuple[str, list[NewEvent], int]] = []
         places: dict[str, int] = {}
         for stream, run in groupby(events, key=_stream):
@@ -159,7 +157,7 @@ class Storing:
 
     def _remember(self, stream: str, version: int) -> None:
         if self._whole and not self._behind:
-            return  # each event says it
+            return  # each event carries its version
         self._places[stream] = version
         self._places.move_to_end(stream)
         if len(self._places) > PLACES_MAX:
@@ -183,7 +181,7 @@ class Storing:
         return left
 
     async def _look(self, events: Sequence[Stored]) -> _Look:
-        """What of these events of a stream it has already. Raises `Occupied`."""
+        """Find which of these events their stream already has. Raises `Occupied`."""
         if self._whole and events[0].stream not in self._places:
             found = await self._at_their_versions(events)
             if found is not None:
@@ -197,8 +195,8 @@ class Storing:
         return await self._anywhere(events)
 
     async def _at_their_versions(self, events: Sequence[Stored]) -> _Look | None:
-        """The same if the stream has these events at the versions that they had, or ends just before
-        them; else None."""
+        """Like `_find_existing`, if the stream has these events at their original versions or ends just
+        before them; otherwise None."""
         first = events[0].version
         found, head = await self._read(events[0].stream, first, len(events))
         if head < first:
@@ -208,8 +206,9 @@ class Storing:
         return _Look(len(found), found[-1].version)
 
     async def _anywhere(self, events: Sequence[Stored]) -> _Look:
-        """The same wherever they are, behind the last one that was seen. Behind the last one that is there
-        may be later ones of the same file; behind all, if one is missing, are none."""
+        """Search for the events at any version after the last one seen. If all are found, later events of
+        the same file may follow them. If one is missing, none follow, and it belongs at the stream's
+        end."""
         stream, there = events[0].stream, 0
         seen = self._places.get(stream, 0)
         while True:
@@ -241,7 +240,7 @@ class Storing:
         *given: _Arguments.args,
         **named: _Arguments.kwargs,
     ) -> _Answer:
-        """Call until the cluster answers. An append that may have happened is sent again."""
+        """Retry until the cluster responds. An append with an unknown outcome is sent again."""
         while True:
             try:
                 answer = await call(*given, **named)
@@ -260,8 +259,8 @@ def _stream(one: Stored) -> str:
 
 
 def appends_of(events: Sequence[Stored], *, whole: bool) -> Iterator[list[Stored]]:
-    """The events of a partition as appends, in their order. An event that does not follow the one before it
-    in its stream, by its version, begins the next append."""
+    """Split a partition's events into appends, in order. An event whose version does not follow its
+    stream's previous one starts a new append."""
     some: list[Stored] = []
     versions: dict[str, int] = {}
     size = 0

@@ -1,4 +1,4 @@
-"""`allsource tail`: the last events, and with `-f` those that come."""
+"""`allsource tail`: prints the latest events and, with `-f`, new ones."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from allsource.storage.model.subscriptions import Selection, selection_of
 from allsource.storage.subscriptions.subscription import Start
 
 LAST = 10
-"""Events that are shown if nobody says where to begin."""
+"""How many events are shown by default."""
 LAST_MAX = 10_000
-"""They are held in memory until they are in order."""
+"""The limit for `-n`, because the events are sorted in memory."""
 
 _EXAMPLES = """
 \b
@@ -92,7 +92,7 @@ def tail(
 
 
 class Begin(NamedTuple):
-    """Where to begin: with the last so many events, or at `start`, or behind the cursor `after`."""
+    """Where to start: with the `last` N events, at `start`, or after the cursor `after`."""
 
     last: int | None
     start: Start
@@ -100,7 +100,7 @@ class Begin(NamedTuple):
 
 
 def shown_as(selection: Selection, *, as_json: bool) -> Callable[[Event], str]:
-    """How an event becomes a line: beginning with the number that counts where it comes from."""
+    """Choose the line format, whose first column depends on what is selected."""
     if as_json:
         return event_json
     if selection.stream:
@@ -111,7 +111,7 @@ def shown_as(selection: Selection, *, as_json: bool) -> Callable[[Event], str]:
 
 
 class Tail:
-    """The command at work. `cursor`: behind what was printed last; empty before it has begun."""
+    """One run of `tail`. `cursor` points after the last printed event; it is empty before the start."""
 
     def __init__(self, selection: Selection, show: Callable[[Event], str], *, follow: bool) -> None:
         self.cursor = ""
@@ -132,7 +132,7 @@ class Tail:
             await self._go_on(client, begin, now)
 
     async def _go_on(self, client: Client, begin: Begin, now: EndPositions) -> None:
-        """Print what comes from there on: up to now, or without an end."""
+        """Print events from `begin` up to `now`, or indefinitely when following."""
         async with subscribed(client, self._selection, after=begin.after, start=begin.start) as events:
             self.cursor = events.cursor
             if not self._follow and not now.missing(self.cursor):
@@ -151,7 +151,7 @@ class Tail:
 
 @asynccontextmanager
 async def _while_read() -> AsyncIterator[None]:
-    """End with `BrokenPipeError` as soon as nobody reads our output any more, not at the next event."""
+    """Raise `BrokenPipeError` as soon as the output pipe is closed, without waiting for the next event."""
     task, loop = asyncio.current_task(), asyncio.get_running_loop()
     assert task is not None
     pipe = _pipe_of_output()
@@ -164,7 +164,7 @@ async def _while_read() -> AsyncIterator[None]:
         task.cancel()
 
     if pipe >= 0:
-        loop.add_reader(pipe, end)  # of its writing end, a pipe tells only that the other one is closed
+        loop.add_reader(pipe, end)  # a write end is readable only once the reader has closed
     try:
         yield
     except asyncio.CancelledError:
@@ -182,5 +182,5 @@ def _pipe_of_output() -> int:
     try:
         output = sys.stdout.fileno()
         return output if stat.S_ISFIFO(os.fstat(output).st_mode) else -1
-    except (OSError, ValueError):  # closed, or of a program that has put something else there
+    except (OSError, ValueError):  # closed, or replaced by an object without a descriptor
         return -1

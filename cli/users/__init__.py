@@ -1,13 +1,14 @@
-"""`allsource users ...`: changes the file that says who may do what, and makes tokens.
+"""`allsource users`: edits the users file and creates access tokens.
 
-`edit` changes its text, `given` makes grants of options, and words of grants (both pure). `files` finds,
-reads and replaces the file. `command` is what people type.
+- `command` defines the subcommands.
+- `edit` changes the file's text, and `grant_options` converts options to grants (both pure).
+- `files` locates, reads and replaces the file.
 
-What may not be here: what a grant means, and how a node goes by the file (`node.admission`).
+The meaning of a grant and its enforcement belong to `node.admission`.
 
-Trade-offs. People write in this file too, so a command changes the lines that it has to, and leaves
-comments and order alone. What it is about to write it reads again, and compares with what was meant: where
-the file is written in a way that `edit` does not know, it says so and changes nothing.
+People also edit the file by hand, so a command changes only the necessary lines and keeps comments and
+order. It parses the new text before writing it. If the result is not the intended one, because the file
+uses a style that `edit` does not support, the command fails and changes nothing.
 
-A token is shown once. The file has its digest, and nobody can make it out of that.
+A token is shown once. The file stores only its digest, from which the token cannot be recovered.
 """

@@ -1,7 +1,7 @@
-"""`allsource users`: what people type.
+"""The subcommands of `allsource users`.
 
-Standard output has a new token and nothing else, so that it can be sent to where it is needed. What people
-are told besides goes to standard error.
+A command that creates a token prints only the token to standard output, so that it can be piped. Messages
+go to standard error.
 """
 
 from __future__ import annotations
@@ -197,7 +197,7 @@ def _new_token(name: str) -> AccessToken:
 
 
 def _check_allowed(user: User) -> None:
-    """Raise `UsageError` for a name or pattern that the file of users may not have."""
+    """Raise `UsageError` for a name or pattern that the users file does not allow."""
     faults: list[Fault] = []
     users_in(UsersDocument("", ()).with_user(user).text, faults)
     if faults:
@@ -205,7 +205,7 @@ def _check_allowed(user: User) -> None:
 
 
 def _hand_out(token: AccessToken | None, place: UsersFiles) -> None:
-    """Print the token, if there is a new one, and what is left to be done."""
+    """Print the remaining setup steps and the new token, if any."""
     if place.unwritten:
         note(
             f"Add these lines to {place.cluster} and restart its nodes one at a time. Until then, the"
@@ -217,7 +217,7 @@ def _hand_out(token: AccessToken | None, place: UsersFiles) -> None:
 
 
 def _existing(file: Path) -> UsersFiles:
-    """The files of users; raises `UsageError` if there are none."""
+    """The users files. Raises `UsageError` if none exists."""
     place = users_files_of(file)
     if not place.there:
         raise click.UsageError(

@@ -1,7 +1,7 @@
-"""The text of a file of users, changed where it has to be: everything else stays as people wrote it.
+"""Edits the text of a users file and leaves the rest of it as written.
 
-Where each thing stands, PyYAML says. A user stands behind a dash of its own; a list in brackets is not
-changed as it should be, which `files` finds out before it writes.
+PyYAML supplies the positions. Each user must start with a dash. A list in brackets is not edited correctly;
+`files` detects that before it writes.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from allsource.node.admission.users import User
 
 
 class UsersDocument(NamedTuple):
-    """A file of users: its text, and whom it names."""
+    """The text of a users file and the users that it defines."""
 
     text: str
     users: tuple[User, ...]
 
     def with_user(self, user: User) -> UsersDocument:
-        """One more, behind all others."""
+        """Add a user at the end."""
         lines = self.text if self.text.endswith("\n") or not self.text else f"{self.text}\n"
         entry = textwrap.indent(_in_yaml([_entry_of(user)]), " " * _margin(self.text))
         return UsersDocument(f"{lines}{entry}\n", (*self.users, user))
 
     def without(self, user: User) -> UsersDocument:
-        """All but this one. Comments above it stay."""
+        """Remove a user. Comments above it stay."""
         number = self.users.index(user)
         left = self.users[:number] + self.users[number + 1 :]
         if number >= len(spans := _spans(self.text)):
@@ -41,7 +41,7 @@ class UsersDocument(NamedTuple):
         )
 
     def with_tokens(self, user: User, digests: tuple[str, ...]) -> UsersDocument:
-        """With these tokens for the user, in place of all that it had."""
+        """Replace a user's tokens."""
         number = self.users.index(user)
         after = list(self.users)
         after[number] = replace(user, tokens=digests)
@@ -52,18 +52,18 @@ class UsersDocument(NamedTuple):
 
 
 _ENDS = (yaml.BlockEndToken, yaml.DocumentEndToken, yaml.StreamEndToken)
-"""Where PyYAML finds the end of something: behind the comments that follow it."""
+"""Tokens that PyYAML places after any trailing comments."""
 
 
 class _Span(NamedTuple):
-    """Where a user stands in the text: from its dash to its last word."""
+    """A user's range in the text, from its dash to its last word."""
 
     start: int
     end: int
 
 
 def _spans(text: str) -> list[_Span]:
-    """Those of all users."""
+    """The ranges of all users."""
     found: list[_Span] = []
     margin = _margin(text)
     for token in yaml.scan(text, Loader=yaml.SafeLoader):
@@ -75,7 +75,7 @@ def _spans(text: str) -> list[_Span]:
 
 
 def _margin(text: str) -> int:
-    """How far to the right the users' dashes stand."""
+    """The column of the users' dashes."""
     for token in yaml.scan(text, Loader=yaml.SafeLoader):
         if isinstance(token, yaml.BlockEntryToken):
             return int(token.start_mark.column)
@@ -90,12 +90,12 @@ def _entry_at(text: str, number: int) -> yaml.MappingNode:
 
 
 def _with_value(text: str, entry: yaml.MappingNode, name: str, value: str) -> str:
-    """The text with another value for a key of the entry, or with the key behind the first one."""
+    """Set a key of the entry. A new key is inserted after the first one."""
     for key, old in entry.value:
         if key.value == name:
             start, end = text.index(":", key.end_mark.index) + 1, old.end_mark.index
             if isinstance(old, yaml.SequenceNode) and not old.flow_style:
-                # To PyYAML it ends where the next thing begins, behind comments that are not its own.
+                # PyYAML ends the list where the next item starts, after comments that do not belong to it.
                 end = _end_of_line(text, old.value[-1].end_mark.index)
             return f"{text[:start]} {value}{text[end:]}"
     key, first = entry.value[0]
@@ -112,7 +112,7 @@ def _end_of_line(text: str, at: int) -> int:
 
 
 def _entry_of(user: User) -> dict[str, Any]:
-    """A user as the file has it."""
+    """A user in the file's format."""
     entry: dict[str, Any] = {"name": user.name}
     if user.tokens:
         entry["tokens"] = _listed(user.tokens)
@@ -124,7 +124,7 @@ def _entry_of(user: User) -> dict[str, Any]:
 
 
 def grant_in_file(grant: Grant) -> dict[str, list[str]]:
-    """A grant as the file has it."""
+    """A grant in the file's format."""
     names = {"streams": grant.streams, "tags": grant.tags, "groups": grant.groups}
     return {
         "roles": [role for role in ROLES if role in grant.roles],
@@ -137,7 +137,7 @@ def _listed(digests: tuple[str, ...]) -> list[str]:
 
 
 def _in_yaml(value: Any) -> str:
-    """On as few lines as it takes, without the last line's end."""
+    """Compact YAML without a trailing newline."""
     text: str = yaml.safe_dump(
         value, sort_keys=False, default_flow_style=None, allow_unicode=True, width=math.inf
     )

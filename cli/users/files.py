@@ -1,7 +1,7 @@
-"""Where the file of users is, and how it is replaced.
+"""Locates and replaces the users file.
 
-One file for all nodes, or one for each where its path has `{node}` in it. Then all say the same: a command
-changes all of them, so they can be copied to where the nodes are.
+All nodes share one file, unless its path contains `{node}`. In that case the files must be identical, and a
+command changes all of them so that they can be copied to the nodes' machines.
 """
 
 from __future__ import annotations
@@ -30,23 +30,23 @@ _HEAD = "# Users and grants of the cluster {name}. Nodes reload this file automa
 
 
 class UsersFiles(NamedTuple):
-    """The files of users of one cluster."""
+    """The users files of one cluster."""
 
     cluster: Path
-    """Its configuration."""
+    """The config file."""
     name: str
     """The cluster's name."""
     paths: tuple[Path, ...]
     unwritten: str = ""
-    """What `auth.users_file` of the configuration has yet to say."""
+    """The value that must still be added to the config file as `auth.users_file`."""
 
     @property
     def there(self) -> list[Path]:
-        """Those that exist."""
+        """The paths that exist."""
         return [path for path in self.paths if path.exists()]
 
     def read(self) -> UsersDocument:
-        """What they say. Raises `ConfigFault` if they are faulty, and `ClickException` if they differ."""
+        """Read the files. Raises `ConfigFault` if they are invalid, and `ClickException` if they differ."""
         faults: list[Fault] = []
         texts = {path: read_text(path, faults) or "" for path in self.there}
         if len(set(texts.values())) > 1:
@@ -61,8 +61,7 @@ class UsersFiles(NamedTuple):
         return UsersDocument(_HEAD.format(name=self.name), ())
 
     def change(self, make: Callable[[UsersDocument], UsersDocument]) -> None:
-        """Replace them by what `make` makes of them, or make them. Who else changes them by a command
-        waits meanwhile."""
+        """Create or replace the files with the result of `make`. A lock serializes concurrent commands."""
         for folder in {path.parent for path in self.paths}:
             folder.mkdir(parents=True, exist_ok=True)
         with _alone_in(self.paths[0].parent):
@@ -84,7 +83,7 @@ class UsersFiles(NamedTuple):
 
 
 def users_files_of(file: Path) -> UsersFiles:
-    """The files that a cluster's file names, or (`unwritten`) should name."""
+    """The users files that a config file names, or should name (see `unwritten`)."""
     settings = load_unfinished(file)
     path, unwritten = settings.auth.users_file, ""
     if not path:
@@ -95,19 +94,19 @@ def users_files_of(file: Path) -> UsersFiles:
 
 
 def _says(book: UsersDocument) -> bool:
-    """Whether its text names whom it should."""
+    """Whether the text parses to the intended users."""
     faults: list[Fault] = []
     return tuple(users_in(book.text, faults)) == book.users and not faults
 
 
 def _mode_of(path: Path) -> int:
-    """What a file had stays: perhaps the node reads it as a member of the file's group."""
+    """An existing file keeps its mode, because the node may read it through the file's group."""
     return stat.S_IMODE(path.stat().st_mode) if path.exists() else FILE_MODE
 
 
 @contextmanager
 def _alone_in(folder: Path) -> Iterator[None]:
-    """Inside, no other command changes users whose file is in this folder."""
+    """Lock the directory against other commands that change users."""
     opened = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         with suppress(OSError):  # a file system without locks for folders, such as NFS

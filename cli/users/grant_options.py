@@ -1,4 +1,4 @@
-"""Grants as people give them with options, and as they read them in a list."""
+"""Converts command options to grants, and grants to text."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ OPTIONS: Mapping[Names, str] = {"streams": "--stream", "tags": "--tag", "groups"
 
 
 def grants_of(roles: Sequence[Role], names: Mapping[Names, tuple[str, ...]]) -> tuple[Grant, ...]:
-    """The grants that give these roles on these names: one for each kind of names.
+    """The grants that give these roles on these names, one for each kind of name.
 
-    Either none of the roles is narrowed down, or all that can be. Raises `UsageError` for any other
-    wish: somebody who narrows one role down rarely means to give another one on everything.
+    Either no role is restricted, or every role that can be. Any other combination raises `UsageError`: a
+    user who restricts one role rarely means to grant another on everything.
     """
     narrowed = {kind for kind, some in names.items() if some}
     for kind in sorted(narrowed):
@@ -38,7 +38,7 @@ def grants_of(roles: Sequence[Role], names: Mapping[Names, tuple[str, ...]]) -> 
 
 
 def in_words(grants: Sequence[Grant]) -> str:
-    """What grants give, such as `read, append on streams order-*; ops`."""
+    """Describe grants, for example `read, append on streams order-*; ops`."""
     return "; ".join(map(_in_words, grants)) or "nothing"
 
 
