@@ -1,8 +1,8 @@
-"""Builds a node from its parts. Nothing begins here: no task, no socket, no turn.
+"""Builds a node from its components. Nothing is started here: no task, socket or timer.
 
-What is built is whole: each part gets what it needs when it is made. One circle is closed here: a member
-sends on the links, and the links tell when this node may become a member. So the listener of the links is
-given a way to have a member made.
+Each component receives its dependencies when it is constructed. One dependency is circular: a `ServingNode`
+sends on the peer links, and the links report when the node may start serving. So `PeerEvents` receives a
+factory for the `ServingNode`.
 """
 
 from __future__ import annotations
@@ -75,23 +75,23 @@ from allsource.storage.open import open_storage
 
 
 def clock_us() -> int:
-    """Microseconds that never go back and go on while the machine sleeps (RULES.md rule 19)."""
+    """A monotonic clock in microseconds that also runs while the machine sleeps (RULES.md rule 19)."""
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1000
 
 
 def wall_us() -> int:
-    """Microseconds since 1970, for the events' timestamps alone."""
+    """Microseconds since 1970. Used only for event timestamps."""
     return time.time_ns() // 1000
 
 
 Addresses = Mapping[str, tuple[str, int]]
 """Host and port by node."""
 PEERS_EXPECTED = 15
-"""Members for whose connections there is room from the start: a cluster may grow."""
+"""File descriptors are reserved for at least this many members, because a cluster can grow."""
 
 
 class Parts(NamedTuple):
-    """A node's parts, in the order in which they come to life."""
+    """A node's components, in the order in which they are started."""
 
     storage: Storage
     server: Server
@@ -101,7 +101,7 @@ class Parts(NamedTuple):
     links: PeerLinks
     part: Participation
     users: UsersWatcher | None
-    """None where nobody is known by name."""
+    """None without a users file."""
     trail: AuditTrail
     certificates: NodeCertificates | None
     """None without TLS."""
@@ -118,13 +118,15 @@ def build_node(
     stop: Callable[[str], None] = lambda reason: None,
     obsolete: str = "",
 ) -> Parts:
-    """A node over the storage that was opened for it. `left` is told, with the reason, when the cluster has
-    taken this node out. `doors`: HTTP addresses of the cluster to join, besides those of the settings.
-    `stop` is told, with the reason, when this node must stop because of another cluster or another founder.
-    `obsolete`: the founding id of a cluster whose claim on this node's name does not count.
+    """Build a node on its opened storage.
 
-    Raises `TakenOut` if the cluster had taken this data directory out before, `TooFewDescriptors` if
-    this process may open too few files, `ConfigFault` if the file of users is faulty.
+    - `left` is called with the reason when the cluster removes this node.
+    - `doors`: HTTP addresses of the cluster to join, in addition to those in the settings.
+    - `stop` is called with the reason when this node must stop because of another cluster or founder.
+    - `obsolete`: the founding id of a cluster whose claim on this node's name is to be ignored.
+
+    Raises `TakenOut` if the cluster has already removed this data directory, `TooFewDescriptors` if the
+    limit on open files is too low, and `ConfigFault` if the users file is invalid.
     """
     loop, clocks = asyncio.get_running_loop(), Clocks(clock_us, wall_us)
     certificates = _certificates(settings, node_id, log)
@@ -143,7 +145,7 @@ def build_node(
     )
     if obsolete:
         bootstrap.ignore(obsolete)
-    _check_standing(bootstrap)
+    _check_join_state(bootstrap)
     trail = AuditTrail(
         node_id,
         lambda: part.member.service.submit if part.member is not None else None,
@@ -153,7 +155,7 @@ def build_node(
     )
     audit = Audit(log, trail.take)
     users = _users(settings, node_id, audit)
-    accounts = Accounts(users.named if users is not None else _nobody, clocks.steady, instruments.limited)
+    accounts = Accounts(users.named if users is not None else _no_user, clocks.steady, instruments.limited)
     shares = FairShares(clocks.steady, worked_us, lambda name: accounts.limits_of(name).inflight)
     part = Participation(
         settings,
@@ -194,7 +196,7 @@ def build_node(
         peer_events.ask_to_join()
 
     def dialled_by(hello: Hello, again: bool) -> None:
-        """A peer that dials us is there: dial back where it listens, without the usual pause."""
+        """A peer that connects to this node is up, so connect back to it without the usual backoff."""
         if hello.listens_at is not None:
             links.announced(hello.node_id, book.announce(hello.node_id, Endpoint(*hello.listens_at)))
         links.nudge(hello.node_id, again=again)
@@ -227,7 +229,7 @@ def build_node(
             *(written_address(one.host, one.http_port) for one in settings.nodes if one.id != node_id),
         ],
         settings.secret,
-        _introduction(settings, node_id, identity),
+        _join_request(settings, node_id, identity),
         log,
         taken_in=taken_in,
         certificates=certificates,
@@ -278,7 +280,7 @@ def build_node(
         on_fault=Faults(log, instruments, clocks.steady).met,
         on_refusal=incarnation_check.refused_by,
         on_violation=ProtocolViolations(log, instruments, clocks.steady).heard,
-        on_trouble=partial(_newcomer_refused, ClientErrorLog(log)),
+        on_trouble=partial(_log_rejected_connection, ClientErrorLog(log)),
         certificates=certificates,
         on_stranger=lambda origin: audit.turned_away("", origin, "connect", "wrong key or token"),
         shares=shares,
@@ -308,61 +310,61 @@ def build_node(
     return Parts(storage, server, http, peer_events, joining, links, part, users, trail, certificates)
 
 
-def _nobody(name: str) -> User | None:
+def _no_user(name: str) -> User | None:
     return None
 
 
 def _users(settings: Settings, node_id: str, audit: Audit) -> UsersWatcher | None:
-    """The users that the settings name, if they do."""
+    """A watcher for the users file, if the settings name one."""
     path = settings.auth.users_file
     return UsersWatcher(file_of(path, node_id), audit) if path else None
 
 
 def _certificates(settings: Settings, node_id: str, log: FilteringBoundLogger) -> NodeCertificates | None:
-    """The node's certificates, if its cluster speaks TLS; raises `BadCertificates`."""
+    """The node's certificates, if the cluster uses TLS. Raises `BadCertificates`."""
     tls = settings.tls
     if not tls.is_on:
         return None
 
     def changed(error: AllsourceError | None) -> None:
         if error is None:
-            log.info("new certificates: connections are made with them from now on")
+            log.info("loaded new certificates; new connections use them")
         else:
-            log.error("changed certificates are of no use: goes on with the old ones", reason=error.message)
+            log.error("the changed certificates are invalid; keeping the old ones", reason=error.message)
 
     files = CertificateFiles(*tls.files(node_id))
     return NodeCertificates(files, Certified(settings.cluster_name, "node", node_id), on_change=changed)
 
 
-def _newcomer_refused(complaints: ClientErrorLog, why: str, origin: str) -> None:
-    complaints.client("somebody got no connection at the peer port", why=why, peer=origin)
+def _log_rejected_connection(error_log: ClientErrorLog, why: str, origin: str) -> None:
+    error_log.client("rejected a connection on the peer port", why=why, peer=origin)
 
 
 def _log_ends(storage: Storage, partitions: int) -> list[LogEnd]:
-    """How far the logs go of a node that takes no part yet."""
+    """The log ends of a node that has not joined yet."""
     kept = LocalReplicas(storage, partitions).kept
     return log_ends_of(DamagedPartitions(storage, sorted(kept)).states())
 
 
 class TakenOut(StorageFault):
-    """The cluster had taken this data directory out before."""
+    """The cluster has removed the node that this data directory belongs to."""
 
     code = "taken_out"
 
 
-def _check_standing(bootstrap: Bootstrap) -> None:
-    """Refuse to start with a data directory that is no member's any more."""
+def _check_join_state(bootstrap: Bootstrap) -> None:
+    """Refuse to start with a data directory that no longer belongs to a member."""
     if bootstrap.standing is JoinState.REMOVED:
         raise TakenOut(
-            "the cluster has taken this node out, and this data directory with it: nothing in it is needed "
-            "any more. To join again, start the node with an empty one"
+            "the cluster has removed this node, and nothing in its data directory is needed any more. "
+            "To join again, start the node with an empty data directory"
         )
     if bootstrap.conflict and bootstrap.standing is not JoinState.FORMING:
         raise ForeignDirectory(bootstrap.conflict)
 
 
-def _introduction(settings: Settings, node_id: str, identity: Identity) -> dict[str, Any]:
-    """What a node that asks to join says of itself."""
+def _join_request(settings: Settings, node_id: str, identity: Identity) -> dict[str, Any]:
+    """The body of this node's request to join."""
     me = settings.node(node_id)
     return {
         "id": node_id,
@@ -396,7 +398,7 @@ def _http_app(
         limits.checkpoints_max,
         lambda: part.member,
     )
-    # The names under which a browser may ask us.
+    # The host names under which a browser may reach this node.
     hosts = Hosts(
         [*(node.host for node in settings.nodes), socket.gethostname(), *settings.http.allowed_hosts],
         only_for_browsers=settings.http.programs_use_any_host,
@@ -483,7 +485,7 @@ def _build_links(
         peer_events,
         alternatives=book.alternatives,
         jitter=random.random,
-        # A fresh connection must be tried a few times in a suspicion time, not once.
+        # Short enough for several connection attempts within one suspicion timeout.
         connect_timeout_s=min(max(0.25, 0.6 * settings.suspicion_timeout_ms / 1000), 2.0),
         outgoing_bytes_max=_outgoing_bytes_max(settings.limits),
         certificates=certificates,
@@ -491,13 +493,13 @@ def _build_links(
 
 
 def _outgoing_bytes_max(limits: Limits) -> int:
-    """What may wait for a connection to take it: the largest frame, and what comes behind it, is no sign
-    that nobody reads."""
+    """The limit on a connection's send buffer. It must hold the largest frame and those after it, or a
+    healthy reader would look stalled."""
     return max(OUTGOING_BYTES_MAX, 4 * limits.frame_bytes_max)
 
 
 def open_node_storage(settings: Settings, node_id: str) -> Storage:
-    """The storage of a node of this cluster; raises `StorageFault` or `DiskFull` with what to do."""
+    """Open the node's storage. Raises `StorageFault` or `DiskFull` with advice for the operator."""
     return open_storage(
         backend=settings.storage.backend,
         data_dir=settings.node(node_id).data_dir,

@@ -1,7 +1,8 @@
-"""What a node says of itself and the others: `GET /v1/cluster`, `/metrics`, `/health/ready`.
+"""The data behind `GET /v1/cluster`, `/metrics` and `/health/ready`.
 
-Always *this node's* view. Owners and terms come from its own replicas, or from the beats of those who
-lead; commit indexes and positions are of its own replica, and 0 for a partition that it does not keep.
+Everything is *this node's* view. Leaders and terms come from its own replicas, or from the leaders'
+heartbeats. Commit indexes and positions are those of its own replicas, and 0 for a partition that it does
+not host.
 """
 
 from __future__ import annotations
@@ -34,19 +35,19 @@ from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import Corrupt
 
-_STRANGER = SUSPECT
-"""What a peer looks like to a node that takes no part yet."""
+_UNJOINED_PEER_STATE = SUSPECT
+"""The state that a node reports for its peers before it has joined."""
 
 
 _STORED_BYTES = tuple(f"rocksdb_{name}_bytes" for name in ("live_sst", "blob", "memtable"))
 _STORED_BYTES_US = 1_000_000
-"""So long their sum is good: to ask storage for its figures is a third of a picture."""
+"""How long their sum is cached. Querying storage is a third of the cost of describing the cluster."""
 
 
 PICTURE_US = 10_000
-"""So long a picture of the cluster is good for everybody who asks, if nothing happens meanwhile."""
+"""How long a description of the cluster is cached, unless something changes."""
 BEHIND_MAX = 1_000
-"""Entries that a node may lack and be ready, over all partitions: a busy follower always lacks some."""
+"""The most entries, over all partitions, that a ready node may lack. A busy follower always lacks some."""
 
 
 def shared(
@@ -55,28 +56,29 @@ def shared(
     now_us: Callable[[], int],
     good_for_us: int = PICTURE_US,
 ) -> Callable[[], dict[str, Any]]:
-    """`draw`, for a crowd: to draw the cluster takes nearly a millisecond, and a hundred clients that have
-    come together look at it in the same moment.
+    """Cache the result of `draw` for `good_for_us`, or until `stamp` changes.
 
-    Nobody is shown less than somebody was told before: `stamp` is another one after each such thing.
-    `now_us`: a monotonic clock, for what changes without a stamp, such as who is silent.
+    Describing the cluster takes nearly a millisecond, and a hundred clients that connect together all ask
+    at once. `stamp` must change with everything that a client may have been told, so that no client sees an
+    older state. The expiry, by the monotonic clock `now_us`, covers the rest, such as which peers are
+    silent.
     """
     drawn: dict[str, Any] = {}
     drawn_at: object = None
     until_us = 0
 
-    def picture() -> dict[str, Any]:
+    def cached() -> dict[str, Any]:
         nonlocal drawn, drawn_at, until_us
         now, at = now_us(), stamp()
         if now >= until_us or at != drawn_at:
             drawn, drawn_at, until_us = draw(), at, now + good_for_us
         return drawn
 
-    return picture
+    return cached
 
 
 class NodeStatus:
-    """See the module's page."""
+    """Reports this node's view of the cluster, its readiness, and the values of its metrics."""
 
     def __init__(
         self,
@@ -88,8 +90,8 @@ class NodeStatus:
         newest_map: Callable[[], ClusterMap],
         founding_id: Callable[[], str] = str,
     ) -> None:
-        """`member` gives this node as a member, None while it takes no part. `newest_map`: the cluster map
-        that this node goes by."""
+        """`member` returns the `ServingNode`, or None until the node has joined. `newest_map` returns the
+        cluster map in use."""
         self._settings = settings
         self._node_id = node_id
         self._storage = storage
@@ -98,35 +100,35 @@ class NodeStatus:
         self._incarnations = {node_id: storage.identity.incarnation}
         self._map = newest_map
         self.founding_id = founding_id
-        """Gives the cluster's founding id; empty while this node does not know it."""
+        """Returns the cluster's founding id, or an empty string while it is unknown."""
         self.locate: Callable[[MapMember], Endpoint] = Endpoint.of
-        """Gives the endpoint at which a member listens, which may differ from the one in the map."""
+        """Returns the endpoint at which a member listens, which may differ from the one in the map."""
         self._idle_groups = IdleGroups(settings.partitions, time.monotonic)
         self._recently_stored = shared(
             self._stored, lambda: None, lambda: int(time.monotonic() * 1e6), _STORED_BYTES_US
         )
         self._has_caught_up = False
-        """Since this start. Afterwards a node may fall behind and be ready: it serves all the same."""
+        """Whether the node has caught up since it started. Later lag does not make it unready."""
 
     def met(self, peer: str, incarnation: int) -> None:
-        """A handshake told a peer's incarnation."""
+        """Record a peer's incarnation from a handshake."""
         self._incarnations[peer] = incarnation
 
     def address_of(self, node_id: str) -> tuple[str, int, int] | None:
-        """A node's host, port and HTTP port by the cluster map, if that has it."""
+        """A node's host, port and HTTP port in the cluster map, or None if it is not in the map."""
         known = self._map().member(node_id)
         return None if known is None else (known.host, known.port, known.http_port)
 
     @property
     def damaged(self) -> Mapping[int, str]:
-        """The partitions whose copy here is damaged, and what was found."""
+        """The partitions whose local replica is corrupt, with what was found."""
         member = self._member()
         return member.damage.found if member is not None else {}
 
     # -- GET /v1/cluster
 
     def stamp(self) -> tuple[int, int]:
-        """Another one after each commit, each change of who leads, and each new cluster map."""
+        """A value that changes with each commit, each change of leader, and each new cluster map."""
         member = self._member()
         return self._map().version, member.replica.outcomes if member is not None else 0
 
@@ -170,7 +172,7 @@ class NodeStatus:
         if node_id == self._node_id:
             return UP
         member = self._member()
-        return _STRANGER if member is None else member.core.detector.state(node_id)
+        return _UNJOINED_PEER_STATE if member is None else member.core.detector.state(node_id)
 
     def _partition(self, newest: ClusterMap, partition: int) -> dict[str, Any]:
         member = self._member()
@@ -187,7 +189,7 @@ class NodeStatus:
         }
 
     def _voters(self, partition: int, wanted: tuple[str, ...]) -> list[str]:
-        """The nodes whose copies count now, by this node's own log; without one, those that are wanted."""
+        """The voters according to this node's log, or the target replicas if it has no such log."""
         member = self._member()
         group = member.core.groups.get(partition) if member is not None else None
         if group is None:
@@ -196,22 +198,22 @@ class NodeStatus:
         return list(_nodes_in_order((*voters, *outgoing), wanted))
 
     def _moves(self) -> list[Move]:
-        """The partitions led here whose copies are not where the map wants them."""
+        """The reassignments in progress for the partitions that this node leads."""
         member = self._member()
         return member.core.moves() if member is not None else []
 
     def _stored(self) -> dict[str, int]:
-        """About how much this node has on its disk; 0 where the storage does not know."""
+        """The approximate size of this node's store, or 0 if the backend does not report it."""
         figures = self._storage.properties().items()
         return {"stored_bytes": sum(value for name, value in figures if name.startswith(_STORED_BYTES))}
 
     # -- /health/ready
 
     def waits_for(self) -> list[str]:
-        """What keeps this node from being ready, one sentence each; empty when it is."""
+        """The reasons why this node is not ready, one sentence each. Empty when it is ready."""
         member = self._member()
         if member is None:
-            return ["this node does not take part in the cluster yet"]
+            return ["this node has not joined the cluster yet"]
         if member.service.is_leaving:
             return ["this node is shutting down"]
         replica = member.replica
@@ -223,7 +225,7 @@ class NodeStatus:
             behind = sum(_lag(member.core.groups[p], replica.commit_index(p)) for p in kept)
             self._has_caught_up = behind <= BEHIND_MAX
             if not self._has_caught_up:
-                faults.append(f"this node catches up after its start: it lacks {behind} entries")
+                faults.append(f"this node is catching up after its start: it lacks {behind} entries")
         faults += [
             f"partition {partition} is damaged here, and "
             f"{'served by its peers' if replica.leader_of(partition) else 'nobody serves it'}: {found}"
@@ -234,7 +236,7 @@ class NodeStatus:
         return faults
 
     def _unavailable(self, member: ServingNode | None) -> list[int]:
-        """The partitions of events, kept here or not, for which this node knows no live leader."""
+        """The data partitions, hosted here or not, for which this node knows no live leader."""
         return [p for p in range(self._settings.partitions) if member is None or not _is_led(member, p)]
 
     def _leaderless_faults(self, member: ServingNode) -> list[str]:
@@ -246,7 +248,7 @@ class NodeStatus:
         here = [p for p in unavailable if p in member.core.groups and p not in lost]
         faults = []
         if here:
-            faults.append(f"no owner is known of {len(here)} partition(s) kept here: {_listed(here)}")
+            faults.append(f"no leader is known for {len(here)} partition(s) hosted here: {_listed(here)}")
         if lost:
             faults.append(
                 f"{len(lost)} partition(s) have no leader, and all their replicas are new: {_listed(lost)}."
@@ -259,7 +261,7 @@ class NodeStatus:
     # -- /metrics (`prometheus.NodeView`)
 
     def info(self) -> Mapping[str, str]:
-        """What this node is, for the labels of one figure."""
+        """The labels of the node's info metric."""
         return {
             "cluster": self._settings.cluster_name,
             "node": self._node_id,
@@ -269,7 +271,7 @@ class NodeStatus:
 
     @property
     def is_ready(self) -> bool:
-        """Whether `/health/ready` says so."""
+        """Whether `/health/ready` reports ready."""
         return not self.waits_for()
 
     @property
@@ -283,21 +285,21 @@ class NodeStatus:
         return self._queue.capacity
 
     def partition_figures(self) -> Iterable[PartitionMetrics]:
-        """The partitions of events that this node keeps, without that of the cluster map."""
+        """Metrics of the partitions hosted here, except the cluster map's partition."""
         member = self._member()
         if member is not None:
             for group in member.core.groups.values():
                 if group.partition != self._map().control:
-                    yield _figures(group, member.replica.commit_index(group.partition))
+                    yield _partition_metrics(group, member.replica.commit_index(group.partition))
 
     @property
     def waiting_reads(self) -> int:
-        """Reads of subscriptions that wait here for news."""
+        """The number of long polls waiting here."""
         member = self._member()
         return member.service.watchers.count if member is not None else 0
 
     def group_figures(self) -> Mapping[str, GroupMetrics]:
-        """The consumer groups that this node coordinates, by name; or would, if they had members."""
+        """Metrics of the consumer groups that this node coordinates, including those without members."""
         member = self._member()
         if member is None:
             return {}
@@ -309,7 +311,7 @@ class NodeStatus:
         return {**busy, **{name: GroupMetrics(0, behind) for name, behind in idle.items()}}
 
     def membership_figures(self) -> MembershipMetrics:
-        """The cluster map that this node goes by, and what is on its way there."""
+        """Metrics of the cluster map in use, and of the reassignments in progress."""
         newest, moves = self._map(), self._moves()
         members = Counter(one.state.value for one in newest.members)
         return MembershipMetrics(
@@ -326,19 +328,19 @@ class NodeStatus:
 
     @property
     def refuses_appends(self) -> bool:
-        """Whether the storage takes no appends now: disk nearly full, or it falls behind."""
+        """Whether storage rejects appends, because the disk is nearly full or storage cannot keep up."""
         member = self._member()
         stuck = member is not None and member.replica.stuck is not None
         return stuck or self._storage.pressure() is not None
 
     def storage_properties(self) -> Mapping[str, int]:
-        """The storage backend's own figures."""
+        """The storage backend's own metrics, and those of the scrub."""
         member = self._member()
         return {**self._storage.properties(), **(member.scrub.figures() if member is not None else {})}
 
 
 def _is_led(member: ServingNode, partition: int) -> bool:
-    """Whether the partition has a live leader: by this node's replica, or else by its peers' heartbeats."""
+    """Whether the partition has a live leader, according to the local replica or else to heartbeats."""
     leader, registry = member.replica.leader_of(partition), member.core.registry
     if partition in member.core.groups:
         return leader is not None
@@ -362,7 +364,7 @@ def _move(one: Move) -> dict[str, Any]:
 
 @lru_cache(maxsize=1024)
 def _nodes_in_order(copies: tuple[str, ...], wanted: tuple[str, ...]) -> tuple[str, ...]:
-    """The nodes of these copies: the wanted ones in their order, then the others."""
+    """The nodes of these replicas: first the target nodes in their order, then the others."""
     nodes = dict.fromkeys(map(node_of, copies))
     return tuple(sorted(nodes, key=lambda node: wanted.index(node) if node in wanted else len(wanted)))
 
@@ -375,7 +377,7 @@ def _last_position(member: ServingNode, partition: int, commit: int) -> int:
         return 0
 
 
-def _figures(group: Group, commit: int) -> PartitionMetrics:
+def _partition_metrics(group: Group, commit: int) -> PartitionMetrics:
     leadership = group.leadership
     return PartitionMetrics(
         partition=group.partition,
@@ -391,5 +393,5 @@ def _figures(group: Group, commit: int) -> PartitionMetrics:
 
 
 def _lag(group: Group, commit: int) -> int:
-    """Entries that are committed, as a leader told, and not yet here."""
+    """How many entries the leader has reported as committed that are not yet committed here."""
     return max(0, group.leader_commit - commit)

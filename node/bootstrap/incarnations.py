@@ -1,9 +1,10 @@
-"""What this node remembers for its handshakes, and what it does when a peer takes it for an older copy.
+"""The handshake check that detects a stale data directory, whether a peer's or this node's.
 
-`Bootstrap` keeps it durably; consensus knows what peers acknowledged. A start that is new is compared with
-the latter, then written down, and only then counts: nothing of that peer has been acted on before. Where
-something cannot be written down, the process ends (RULES.md rule 16), and so it does when a peer that
-has proved who it is shows that our own data directory is an older copy.
+`Bootstrap` stores the starts that this node has seen, and consensus knows what each peer has acknowledged.
+A peer's new start is checked against both and stored durably before any of its messages are handled.
+
+The process exits if such a write fails (RULES.md rule 16), or if an authenticated peer shows that this
+node's own data directory is an older copy.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from allsource.storage.model.errors import DiskFull
 
 
 class IncarnationCheck:
-    """See the module's page. It is the `Memory` of `cluster.protocol.incarnations`."""
+    """A node's implementation of `cluster.protocol.incarnations.Memory`."""
 
     def __init__(
         self,
@@ -41,10 +42,10 @@ class IncarnationCheck:
         takes_part: Callable[[], bool],
         removed: Callable[[str], None] = lambda reason: None,
     ) -> None:
-        """`removed` is told, with the reason, that the cluster has taken this node out. `log_ends`: how
-        far our logs went when this process started. `acknowledged_by`: what a peer's
-        replica acknowledged to this node as a leader. `takes_part`: whether this node is a member, which
-        could break a promise."""
+        """`log_ends` returns where this node's logs ended at startup. `acknowledged_by` returns what a peer
+        has acknowledged to this node as its leader. `takes_part` returns whether this node is serving, and
+        so could violate a Raft promise. `removed` is called with the reason when the cluster has removed
+        this node."""
         self._bootstrap = bootstrap
         self._log = log
         self._acknowledged_by = acknowledged_by
@@ -73,14 +74,14 @@ class IncarnationCheck:
         try:
             self._bootstrap.remember(peer, start)
         except DiskFull as full:
-            return ProtocolError("disk_full", f"a new start cannot be written down now: {full.message}")
+            return ProtocolError("disk_full", f"cannot record the peer's new start: {full.message}")
         except Exception as error:
             end_for_failed_sync(self._log, error)
             raise
         return None
 
     def greeted(self, peer: str) -> bool:
-        """Our own connections to a peer were accepted. True if this node may take part from now on."""
+        """Record that a peer accepted this node's connections. True if the node may start serving now."""
         try:
             return self._bootstrap.greeted(peer)
         except Exception as error:
@@ -96,7 +97,7 @@ class IncarnationCheck:
             raise
 
     def joins(self) -> None:
-        """This node is about to ask a cluster to take it in."""
+        """Record that this node is about to ask to join a cluster."""
         try:
             self._bootstrap.join()
         except Exception as error:
@@ -104,7 +105,7 @@ class IncarnationCheck:
             raise
 
     def taken_in(self, by_map: ClusterMap) -> None:
-        """The cluster has made this node a member, which may take part from now on."""
+        """Record that the cluster has added this node, which may serve from now on."""
         try:
             self._bootstrap.taken_in(by_map)
         except Exception as error:
@@ -112,7 +113,7 @@ class IncarnationCheck:
             raise
 
     def refused_by(self, peer: str, error: ProtocolError) -> None:
-        """A peer that has proved who it is will not have us."""
+        """Handle an authenticated peer's rejection of this node."""
         if error.code == REMOVED:
             self._removed(error.message)
         try:
@@ -124,12 +125,12 @@ class IncarnationCheck:
             end_for_failed_sync(self._log, failure)
             raise
         if error.code == REGRESSED and self._takes_part():
-            end_process(EXIT_STORAGE, lambda: self._say_why(peer, error.message))
+            end_process(EXIT_STORAGE, lambda: self._log_stale_directory(peer, error.message))
 
-    def _say_why(self, peer: str, reason: str) -> None:
+    def _log_stale_directory(self, peer: str, reason: str) -> None:
         self._log.critical(
-            "a peer shows that this data directory is an older copy; this process ends at once, before it "
-            "breaks a promise that the copy has forgotten",
+            "a peer shows that this data directory is an older copy; exiting, because it may lack Raft "
+            "votes and entries that this node has acknowledged",
             peer=peer,
             reason=reason,
         )

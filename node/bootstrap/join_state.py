@@ -1,45 +1,45 @@
-"""What a node must never forget of itself and of the others, and who may take part because of it.
+"""The durable record of a node's membership and of its peers' identities. It decides whether the node may
+vote.
 
-A Raft vote or acknowledgement is a promise for ever. A replica that forgets its promises and votes again
-can lose acknowledged events (RULES.md rules 9 and 33). It forgets when its directory is *empty*, and
-when its directory is an *older copy* of the one that it had. From its own directory it can tell neither:
-only the others can. So, durably:
+A Raft vote or acknowledgement is a permanent promise. A replica that loses its promises and votes again can
+lose acknowledged events (RULES.md rules 9 and 33). That happens when its data directory is *empty*, or is
+an *older copy*. A node can detect neither case from its own directory; only its peers can. So every node
+stores the following:
 
-* Every start of a node writes down a random nonce for its number (the incarnation), before it says
-  anything.
-* Of every peer a node keeps its replica id (made with the data directory) and the newest start that it has
-  met, before anything of that peer is acted on. A handshake with another replica id under a known name is
-  refused (`identity_changed`); so is one whose directory does not know the start that is remembered
-  (`regressed`, `cluster.protocol.incarnations`); both in both directions.
-* A node is *formed*, once and for good, when it has shaken hands with every other founder, or when it was
-  taken in by those who are (`node.reconcile.joining`). Before that it takes no part in consensus at all.
-* A node that asks a cluster to take it in founds none any more, also if it dies before it hears the answer.
-  Its peers may know it as a member by then, and shake hands with it as founders do; but the copies that a
-  founder begins with have the names of those that another directory has lost, and their votes.
-* Who belongs to the cluster says the newest cluster map that the node has seen: the founders' file only
-  until it is formed. A data directory that the map has taken out is refused by all who know that map, and
-  takes no part any more itself.
-* A node whom a peer calls an older copy writes the *doubt* down and ends. From then on it takes no part
-  until that very peer has accepted it.
+- At each start, before it sends anything: a random nonce for that start's number (the incarnation).
+- For each peer, before it handles that peer's messages: the replica id (created with the data directory)
+  and the newest start that it has seen. A handshake is rejected, in either direction, if a known name has
+  another replica id (`identity_changed`), or if the peer's directory does not know the recorded start
+  (`regressed`, `cluster.protocol.incarnations`).
+- That it is *formed*: it has completed a handshake with every other founder, or formed nodes have added it
+  (`node.reconcile.joining`). This is permanent. Until then the node stays out of consensus.
+- That it has asked to join. It then never founds a cluster, even if it crashes before the response. Its
+  peers may already know it as a member and accept its handshakes, but a founder's replicas would reuse the
+  names, and so the votes, of those that a lost directory held.
+- The newest cluster map that it has seen. The map defines the membership; the config file does so only
+  until the node is formed. A data directory that the map has removed stops serving, and every node that
+  knows that map rejects it.
+- A *doubt*, if a peer reports its directory as an older copy. The node then exits, and does not serve again
+  until that same peer has accepted it.
 
-Why forming is enough against the empty directory: whatever a node promised, it promised to a leader or
-candidate that was formed, so in any majority that ever acted, every member remembers every other. If a
-minority of it is wiped, at least one that remembers is left; it refuses the newcomers; so they never form.
-If every founder is wiped, only later members remember (`origins`).
-The price is that all founders must be up, once, at the very first start of a cluster. A node that was
-wiped comes back when the others are told that its old directory is gone for good (`allsource cluster
-replace`): from then on its replicas are new ones, with names that nobody has counted yet.
+Why forming protects against an empty directory: every promise was made to a formed leader or candidate, so
+in any majority that ever acted, every member remembers every other. If a minority of it is wiped, at least
+one member remembers, and rejects the wiped nodes, so they never form. If every founder is wiped, only later
+members remember (`origins`).
 
-What is not noticed of an older copy, and therefore must not be done:
+The cost is that all founders must be up at the cluster's first start. A wiped node returns after
+`allsource cluster replace` declares its old directory lost. Its replicas then have new names that no quorum
+has counted.
 
-* A copy that was taken and put back within one start of the node looks like that start. Only a leader that
-  has lived all the while remembers what was acknowledged to it (and refuses). With `durability: os` nobody
-  looks, for there a power cut may shorten a log with the operator's consent.
-* A peer that was down or cut off during *all* starts that the copy lacks has never met them, and accepts
-  it. If those who did meet them are all away, nobody is left to refuse.
+An older copy goes undetected in two cases:
 
-So a directory is restored only if nothing newer of that node exists or ever ran, which is to say: never.
-Put back the newest directory that the node had, or replace the node.
+- The copy was taken and restored within one start of the node. Only a leader that has been running all
+  along remembers what was acknowledged, and rejects it. With `durability: os` even that is not checked,
+  because the operator has accepted that a power cut can shorten a log.
+- Every peer that saw the starts missing from the copy is unreachable. A peer that was down or cut off
+  during *all* those starts accepts the copy.
+
+So never restore a node's directory from an older copy. Use its newest directory, or replace the node.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ _IGNORED = "ignored/"
 
 
 class Meta(Protocol):
-    """The part of `Storage` that formation keeps its facts in."""
+    """The part of `Storage` in which the record is stored."""
 
     def get_meta(self, key: str) -> bytes | None: ...
 
@@ -90,19 +90,19 @@ class Meta(Protocol):
 
 
 class JoinState(Enum):
-    """Whether a node may take part, by what it durably knows."""
+    """Whether a node may vote and serve, according to its durable state."""
 
-    FORMING = "it has not met every founder yet, nor was it taken in"
-    DOUBTED = "a peer has taken its data directory for an older copy"
-    ADMITTED = "it may take part"
-    REMOVED = "the cluster map has taken it out"
+    FORMING = "it has neither met every founder nor been added"
+    DOUBTED = "a peer has reported its data directory as an older copy"
+    ADMITTED = "it may vote and serve"
+    REMOVED = "the cluster map has removed it"
 
 
 class Bootstrap:
-    """See the module's page.
+    """Reads and updates the durable record that this module describes.
 
-    Whatever writes here raises what the storage raises, and has then changed nothing that is answered here:
-    the caller must end the process, as after any failed sync (rule 16).
+    A method that writes propagates the storage's error, and has then changed no visible state. The caller
+    must end the process, as after any failed sync (rule 16).
     """
 
     def __init__(
@@ -116,10 +116,14 @@ class Bootstrap:
         joins: bool = False,
         waits: bool = False,
     ) -> None:
-        """`replica_id`: that of this data directory. `founding`: the map that the founders' file makes; of
-        no account once another one is known. `incarnation`: the number of this start, which gets its
-        nonce here. `joins`: this node was told to join a cluster, and founds none whatever its file
-        says. `waits`: found no cluster before `found_if_agreed` is called."""
+        """Load the record, and store a nonce for this start.
+
+        - `replica_id`: the id of this data directory.
+        - `founding`: the map derived from the config file. It is ignored once a map is stored.
+        - `incarnation`: the number of this start.
+        - `joins`: the node was told to join a cluster, so it founds none, whatever its config file says.
+        - `waits`: do not found a cluster before `found_if_agreed` is called.
+        """
         self._meta = meta
         self._node_id = node_id
         self._replica_id = replica_id
@@ -127,13 +131,13 @@ class Bootstrap:
             founding = restored(founding, int(offset))
         stored = meta.get_meta(_MAP)
         self.map = founding if stored is None else ClusterMap.decode(stored)
-        """The newest that is known here."""
+        """The newest cluster map known to this node."""
         self.addresses: dict[str, tuple[str, int]] = {}
-        """Where the members are, this node included. The same object always."""
+        """The addresses of all members, including this node. The dict is updated in place."""
         began = meta.get_meta(_FOUNDING)
         self.founders = _addresses_in(self.map if began is None else ClusterMap.decode(began))
-        """Where those were with whom the cluster began: one of them may not have met all others yet. A node
-        that is no founder does not know, and has the members that it knew at its start here."""
+        """The founders' addresses. One of them may not have met all the others yet. A node that is not a
+        founder does not know them, and uses the members that it knew at startup."""
         self._restored = (meta.get_meta(RESTORED) or b"").decode()
         self._terms = founding_terms(
             founding if began is None else ClusterMap.decode(began), self._restored
@@ -152,19 +156,19 @@ class Bootstrap:
         meta.put_meta({f"{_START}{incarnation}": os.urandom(START_NONCE_BYTES)})
         self._is_formed = meta.get_meta(_FORMED) is not None
         self.joins = meta.get_meta(_JOINS) is not None
-        """Whether this node waits for a cluster to take it in, or did: it founds none."""
+        """Whether this node has asked to join a cluster, and so never founds one."""
         if joins:
             self.join()
-        if self._is_formed and stored is None:  # by a version of allsource that knew no map
+        if self._is_formed and stored is None:  # formed by a release without a cluster map
             self._found()
-        elif self._is_formed and self.map.version == 0:  # perhaps by one that named no directories in it
-            self.map = self._acquainted()
+        elif self._is_formed and self.map.version == 0:  # the stored map may lack the replica ids
+            self.map = self._with_replica_ids()
         self._waits = waits
         if not waits:
             self.found_if_agreed()
 
     def _look_up_members(self) -> None:
-        """Know of the map's members what was written down of them."""
+        """Load the addresses, starts and doubts of the map's members."""
         self.addresses.clear()
         self.addresses.update(_addresses_in(self.map))
         self._peers = tuple(name for name in self.addresses if name != self._node_id)
@@ -176,21 +180,21 @@ class Bootstrap:
         self._doubts = {
             peer: found.decode()
             for peer in self._peers
-            if (found := self._meta.get_meta(_DOUBT + peer))  # empty: it was cleared up
+            if (found := self._meta.get_meta(_DOUBT + peer))  # empty if it was resolved
         }
 
-    # -- ourselves
+    # -- this node
 
     @property
     def standing(self) -> JoinState:
-        """Whether this node may take part."""
-        if self._is_formed and self._is_out():
+        """Whether this node may vote and serve."""
+        if self._is_formed and self._is_removed():
             return JoinState.REMOVED
         if self._doubts:
             return JoinState.DOUBTED
         return JoinState.ADMITTED if self._is_formed else JoinState.FORMING
 
-    def _is_out(self) -> bool:
+    def _is_removed(self) -> bool:
         return self._replica_id in self.map.removed or self._node_id not in self.addresses
 
     @property
@@ -230,27 +234,28 @@ class Bootstrap:
         return self._meta.get_meta(_IGNORED + other) is not None
 
     def nonce_of(self, incarnation: int) -> bytes | None:
-        """The nonce of one of our own starts; None if this directory knows no start of that number."""
+        """The nonce of one of this node's starts, or None if this directory has no start with that
+        number."""
         return self._meta.get_meta(f"{_START}{incarnation}")
 
     def missing(self) -> list[str]:
-        """The members that have to be met before this node takes part."""
+        """The members that this node must meet before it may serve."""
         unmet = [] if self._is_formed else self._unmet()
         return [peer for peer in self._peers if peer in unmet or peer in self._doubts]
 
     def doubt(self, peer: str, reason: str) -> None:
-        """A peer has proved who it is and calls our directory an older copy."""
+        """Record that an authenticated peer reports this directory as an older copy."""
         if peer in self._peers and peer not in self._doubts:
             self._meta.put_meta({_DOUBT + peer: reason.encode()})
             self._doubts[peer] = reason
 
     def doubts(self) -> Mapping[str, str]:
-        """Peer -> why it took our directory for an older copy, when it last said so."""
+        """By peer: why it reported this directory as an older copy."""
         return self._doubts
 
     def adopt(self, newer: ClusterMap) -> None:
-        """Go by a newer map, durably. What was remembered of a directory that it does not mean is
-        forgotten: another one may come under that name."""
+        """Store a newer map. Forget the directories that it no longer lists, so that new ones can take
+        their node names."""
         gone = [peer for peer, start in self._known.items() if not _may_be(newer.member(peer), start)]
         forgotten = {key + peer: b"" for peer in gone for key in (_PEER, _DOUBT)}
         self._meta.put_meta({_MAP: newer.encode(), **forgotten})
@@ -258,13 +263,14 @@ class Bootstrap:
         self._look_up_members()
 
     def join(self) -> None:
-        """From now on this node waits for a cluster to take it in. To be called before it asks for that."""
+        """Record that this node will join a cluster and never found one. Call this before asking to
+        join."""
         if not self.joins:
             self._meta.put_meta({_JOINS: b"yes"})
             self.joins = True
 
     def taken_in(self, by_map: ClusterMap) -> None:
-        """The cluster has made this node a member, as this map says: it may take part from now on."""
+        """Record that the cluster has added this node with this map. The node may serve from now on."""
         assert not self._is_formed, "a node joins with an empty directory"
         self._meta.put_meta({_FORMED: b"joined", _MAP: by_map.encode(), _CONFLICT: b""})
         self.conflict = ""
@@ -272,20 +278,20 @@ class Bootstrap:
         self.map = by_map
         self._look_up_members()
 
-    # -- the others
+    # -- peers
 
     def remembered(self) -> Mapping[str, Start]:
-        """The newest start that was met of each peer."""
+        """The newest known start of each peer."""
         return self._known
 
     def refusal_of(self, peer: str, replica_id: str) -> ProtocolError | None:
-        """Why a peer with this data directory is none, by the map; None if it is one."""
+        """The error with which the map rejects a peer with this data directory, or None for a member."""
         version = self.map.removed.get(replica_id)
         if version is not None:
             return ProtocolError(
                 REMOVED,
-                f"version {version} of the cluster map has taken node {peer} out with this data directory. "
-                "To come back, it starts with an empty one",
+                f"version {version} of the cluster map has removed node {peer} and this data directory. "
+                "To join again, start the node with an empty data directory",
             )
         member = self.map.member(peer)
         if member is None or is_awaited(member):
@@ -298,15 +304,15 @@ class Bootstrap:
         return None
 
     def remember(self, peer: str, start: Start) -> None:
-        """A peer showed who it is: keep that start, durably, in place of an older one of that replica."""
+        """Store an authenticated peer's start, in place of the previous one."""
         if peer not in self._peers or self._known.get(peer) == start:
             return
         self._meta.put_meta({_PEER + peer: _pack_start(start)})
         self._known[peer] = start
 
     def greeted(self, peer: str) -> bool:
-        """Both our own connections to a peer have been accepted (and, of a founder, names the same founders
-        as we do). True if this node may take part now, and might not before."""
+        """Record that a peer has accepted both of this node's connections and, if it is a founder, lists
+        the same founders. Returns True if that allows this node to start serving."""
         before = self.standing
         if peer in self._doubts:
             self._meta.put_meta({_DOUBT + peer: b""})
@@ -330,14 +336,15 @@ class Bootstrap:
         return json.dumps(self._terms).encode()
 
     def found_if_agreed(self) -> None:
-        """The cluster begins when its founders have met."""
+        """Found the cluster, if this node may and has met all the other founders."""
         self._waits = False
         if self.may_found and not self._unmet():
             self._found()
 
     def _found(self) -> None:
-        """A founder keeps what the founding map gives it, and the map's own partition."""
-        founding = self._acquainted()
+        """Found the cluster. A founder hosts its partitions from the founding map, and the control
+        partition."""
+        founding = self._with_replica_ids()
         kept = [p for p in range(founding.partitions) if self._node_id in founding.nodes_of(p)]
         self._meta.put_meta(
             {
@@ -353,9 +360,9 @@ class Bootstrap:
         self.founding_id = founding_id(founding)
         self.map = founding
 
-    def _acquainted(self) -> ClusterMap:
-        """The founding map with the founders' data directories. It needs them from the first moment: a
-        change may come at once, and takes out a directory."""
+    def _with_replica_ids(self) -> ClusterMap:
+        """The founding map with the founders' replica ids. They are needed from the start, because the very
+        first change may remove a data directory."""
         met = {peer: start.replica_id for peer, start in self._known.items()}
         return acquainted(self.map, {self._node_id: self._replica_id, **met})
 
@@ -365,7 +372,8 @@ def _addresses_in(cluster: ClusterMap) -> dict[str, tuple[str, int]]:
 
 
 def _may_be(member: Member | None, start: Start) -> bool:
-    """Whether this may be a start of the member. An earlier version may have left its directory unnamed."""
+    """Whether this start can belong to the member. A map from an earlier release may lack its replica
+    id."""
     return member is not None and not is_awaited(member) and member.replica_id in (start.replica_id, "")
 
 

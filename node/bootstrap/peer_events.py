@@ -1,6 +1,7 @@
-"""What becomes of the connections with the peers: who is reached, who is lost, who disagrees.
+"""Handles the events of the peer links: connected, lost and refused.
 
-The peer that is met last makes this node a member; what is told before that is kept for the member.
+The handshake with the last missing peer lets the node start serving. Connections made before that are
+remembered, and reported to the `ServingNode` when it starts.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _LOOK_S = 0.05
 
 
 class PeerEvents:
-    """See the module's page. It is the `Listener` of `PeerLinks`."""
+    """The `Listener` of `PeerLinks`. It also moves the node from unjoined to serving."""
 
     def __init__(
         self,
@@ -35,9 +36,9 @@ class PeerEvents:
         asks_to_join: Callable[[], None],
         stop: Callable[[str], None] = lambda reason: None,
     ) -> None:
-        """`make_member` is called once, when this node begins to take part. `asks_to_join` is called when
-        the others belong to a cluster that this node is no member of yet; perhaps many times. `stop`
-        stops the node, with a reason."""
+        """`make_member` is called once, when this node starts serving. `asks_to_join` is called, possibly
+        many times, when the peers belong to a cluster that does not include this node yet. `stop` stops the
+        node, with a reason."""
         self._bootstrap = bootstrap
         self._incarnation_check = incarnation_check
         self._part = part
@@ -46,7 +47,7 @@ class PeerEvents:
         self._asks_to_join = asks_to_join
         self._stop = stop
         self._incarnations: dict[str, int] = {}
-        """Of the peers that are connected now."""
+        """The incarnations of the peers that are connected now."""
 
     @property
     def may_found(self) -> bool:
@@ -61,19 +62,19 @@ class PeerEvents:
             await asyncio.sleep(_LOOK_S)
 
     def join(self) -> None:
-        """Take part now, if this node may; else say what it waits for."""
+        """Start serving if this node may, and otherwise log what it is waiting for."""
         if self._part.member is not None:  # a cluster has added it while it listened
             return
         self._incarnation_check.found_if_agreed()
         match self._bootstrap.standing:
             case JoinState.ADMITTED:
-                self._take_part()
+                self._start_serving()
             case JoinState.DOUBTED:
                 doubts = self._bootstrap.doubts()
                 self._part.complaints.update({peer: f"{REGRESSED}: {why}" for peer, why in doubts.items()})
                 self._log.error(
-                    "takes no part until its peers accept it: they found that its data directory is an "
-                    "older copy",
+                    "not serving until its peers accept this node: they found that its data directory is "
+                    "an older copy",
                     doubts=dict(doubts),
                 )
             case JoinState.FORMING if self._bootstrap.joins:
@@ -85,10 +86,10 @@ class PeerEvents:
                     "first start of this node: meeting the others", missing=self._bootstrap.missing()
                 )
             case JoinState.REMOVED:
-                pass  # it is not started (`node.daemon`)
+                pass  # `build_node` refuses to start such a node
 
     def ask_to_join(self) -> None:
-        """A cluster exists, and this node is not a member of it."""
+        """Ask to join, because a cluster exists and this node is not a member of it."""
         if self._bootstrap.is_restored:  # its logs would be taken for empty replicas
             self._stop(
                 "this data directory was restored, so it can only found a new cluster with the nodes that "
@@ -99,41 +100,40 @@ class PeerEvents:
         self._incarnation_check.joins()
         self._asks_to_join()
 
-    def _take_part(self) -> None:
+    def _start_serving(self) -> None:
         member = self._make_member()
         self._part.take(member)
         for peer, incarnation in self._incarnations.items():
             member.connected(peer, incarnation)
-        self._log.info("takes part", partitions=len(member.core.groups) - 1)  # not the map's
+        self._log.info("serving", partitions=len(member.core.groups) - 1)  # without the map's
 
     # -- `Listener`
 
     def connected(self, peer: str, welcome: Welcome) -> None:
-        """Both our connections to a peer have finished their handshakes."""
-        assert welcome.start is not None, "peers say which start they are"
+        """Both of this node's connections to a peer have finished their handshakes."""
+        assert welcome.start is not None, "a peer's welcome names its start"
         incarnation = self._incarnations[peer] = welcome.start.incarnation
         self._part.complaints.pop(peer, None)
         self._part.view.met(peer, incarnation)
         if self._founds_otherwise(peer, welcome):
             return
         if self._incarnation_check.greeted(peer):
-            self._take_part()
-            self._log.info("met all members, and is doubted by none")
+            self._start_serving()
+            self._log.info("all members have accepted this node")
         else:
             self._part.now.connected(peer, incarnation)
 
     def _founds_otherwise(self, peer: str, welcome: Welcome) -> bool:
-        """Whether this node and the peer are founders with different lists of founders: each would begin a
-        cluster of its own."""
+        """Whether this node and the peer list different founders, and so would found different clusters."""
         ours = self._bootstrap.addresses.keys()
         if self._bootstrap.standing is not JoinState.FORMING or welcome.addresses.keys() == ours:
             return False
-        if self._bootstrap.joins:  # and the answer that says so is on its way
+        if self._bootstrap.joins:  # the response to its request to join is still in flight
             return True
         theirs = ", ".join(sorted(welcome.addresses))
-        self._complain(
+        self._report_disagreement(
             peer,
-            f"it begins a cluster of {theirs}, and this node one of {', '.join(sorted(ours))}; "
+            f"it would found a cluster of {theirs}, and this node one of {', '.join(sorted(ours))}; "
             "give all nodes the same `nodes` for their first start",
         )
         return True
@@ -144,25 +144,25 @@ class PeerEvents:
         self._part.now.lost(peer)
 
     def refused(self, peer: str, error: Exception) -> None:
-        """A peer cannot be reached, or will not have us."""
+        """A peer is unreachable, or has rejected this node."""
         if isinstance(error, ProtocolError) and error.by_peer:
             self._incarnation_check.refused_by(peer, error)
         self._part.now.refused(peer)
         if isinstance(error, ProtocolError):
-            if error.code == NOT_A_MEMBER:  # of two maps, one is older
+            if error.code == NOT_A_MEMBER:  # one of the two nodes has an older map
                 if error.by_peer and self._bootstrap.standing is JoinState.FORMING:
                     self.ask_to_join()
-            elif error.code != REMOVED:  # that one is told once, when the node stops for it
-                self._complain(peer, str(error))
+            elif error.code != REMOVED:  # logged once, when the node stops
+                self._report_disagreement(peer, str(error))
             if error.code == FOUNDERS_DIFFER and self._bootstrap.standing is JoinState.FORMING:
                 self._stop(error.message)
 
-    def _complain(self, peer: str, reason: str) -> None:
+    def _report_disagreement(self, peer: str, reason: str) -> None:
         if self._part.complaints.get(peer) != reason:
             self._part.complaints[peer] = reason
             self._log.error("no agreement with a peer", peer=peer, reason=reason)
 
     def joined(self) -> None:
-        """The cluster has taken this node in."""
+        """The cluster has added this node."""
         self._part.complaints.clear()
-        self._take_part()
+        self._start_serving()

@@ -1,18 +1,18 @@
-"""Reads all that this node has stored, slowly and for ever, so that damage is found while others are whole.
+"""A slow, continuous scan of everything stored, which finds corruption while other replicas are intact.
 
-A disk says nothing of a block that it has lost until somebody reads it, and most events are read once. A
-copy that is damaged and unread counts towards every majority, until the day when it is the last one. So the
-scrub reads each record of each partition kept here, verifies it, and reports damage as a reader would
-(`Driver.quarantine`): the copy is then fetched anew from the peers. After a partition's log, it reads the
-partition's indexes. A corrupt index is rebuilt from the local log, so it costs no replica.
+A disk reports a lost block only when it is read, and most events are read once. Until then a corrupt
+replica counts towards every quorum, and may end up as the last one. So the scrub verifies every record of
+every hosted partition, and reports corruption as a reader would (`Driver.quarantine`). The replica is then
+fetched again from the peers. After a partition's log, the scrub reads its indexes. A corrupt index is
+rebuilt from the local log, so it costs no replica.
 
-It reads in short turns on the event loop, each followed by a pause that keeps it within its budget. One
-pass begins a day after the one before began, or as soon as that has ended. Where it stands is written down
-after each partition, so that a node that is restarted often gets round too.
+The scrub runs in short steps on the event loop, with pauses that keep it within its rate limit. A pass
+starts a day after the previous one started, or when that one ends if that is later. Progress is stored
+after each partition, so that a node that restarts often still completes its passes.
 
-Where storage has met a damaged block (`damage.Suspect`), what lies around it is copied first, which also
-finds all of the damage there. That goes on with a scrub that is switched off, because until then storage
-cannot tidy up.
+If storage has found a corrupt block (`quarantine.Suspect`), the data around it is copied first, which also
+finds all corruption there. This repair runs even when the scrub is disabled, because storage cannot compact
+until it is done.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from allsource.storage.interface import Checked
 from allsource.storage.model.errors import AllsourceError, Corrupt
 
 TURN_BYTES = 128 << 10
-"""Read in one turn: half a millisecond from the page cache."""
+"""Bytes read in one step, which takes half a millisecond from the page cache."""
 INDEX_TURN_BYTES = TURN_BYTES // 8
 """Index rows are small, and each one costs a few calls."""
 MEND_BYTES_PER_S = 8 << 20
-"""How fast damaged blocks are replaced: an eighth of what a loop can copy."""
+"""The rate of repair: an eighth of what the loop could copy."""
 PASS_EVERY_S = 24 * 3600
 AGAIN_S = 1.0
-"""Pause after something that may be otherwise soon."""
-_STANDS = "scrub"
+"""The pause before retrying something that may soon succeed."""
+_PROGRESS_KEY = "scrub"
 
 
 class Timer(Protocol):
@@ -45,7 +45,7 @@ class Timer(Protocol):
 
 
 class Store(Protocol):
-    """The part of `Storage` that this needs."""
+    """The part of `Storage` that the scrub needs."""
 
     def check(self, partition: int, first: int, bytes_max: int) -> Checked: ...
 
@@ -55,7 +55,7 @@ class Store(Protocol):
 
 
 class Scrub:
-    """See the module's page."""
+    """The background task that verifies one node's store, and repairs corrupt blocks."""
 
     def __init__(
         self,
@@ -69,8 +69,8 @@ class Scrub:
         now_s: Callable[[], float],
         log: FilteringBoundLogger,
     ) -> None:
-        """`partitions`: how many are looked at, from 0 on. `hosts`: whether this node takes part in one.
-        `now_s`: seconds since 1970."""
+        """`partitions` is the number of partitions to scan, starting at 0. `hosts` returns whether this
+        node serves a partition. `now_s` returns seconds since 1970."""
         self._storage = storage
         self._partitions = partitions
         self._hosts = hosts
@@ -80,40 +80,40 @@ class Scrub:
         self._now_s = now_s
         self._log = log
         self._timer: Timer | None = None
-        self._partition, self._began_s, self.passed_s = _read(storage.get_meta(_STANDS))
+        self._partition, self._began_s, self.passed_s = _read(storage.get_meta(_PROGRESS_KEY))
         self._next = 1
-        """The entry that is read next."""
+        """The index of the next entry to read."""
         self._in_indexes = b""
         """Where to resume while the partition's indexes are being read."""
         self.bytes = 0
-        """What was read since the start."""
+        """Bytes read since the node started."""
         self.unrepairable = ""
         """Corruption that belongs to no partition, so that no peer can supply a copy; empty if none."""
 
     def start(self) -> None:
-        """Begin, or go on."""
+        """Start, or resume from the stored progress."""
         self._timer = self._call_later(AGAIN_S, self._turn)
 
     def stop(self) -> None:
-        """Read no more."""
+        """Stop the scan."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
     def figures(self) -> dict[str, int]:
-        """For /metrics."""
+        """The scrub's values for `/metrics`."""
         return {"scrub_bytes": self.bytes, "scrub_last_pass_timestamp_seconds": self.passed_s}
 
     def _turn(self) -> None:
         try:
-            pause_s = self._mend() or self._read_on()
-        except AllsourceError as error:  # storage that has failed says so to the driver, too
-            self._log.warning("the scrub goes on in a minute", reason=error.message)
+            pause_s = self._repair() or self._verify_more()
+        except AllsourceError as error:  # a storage failure also reaches the driver
+            self._log.warning("the scrub failed; retrying in a minute", reason=error.message)
             pause_s = 60 * AGAIN_S
         self._timer = self._call_later(pause_s, self._turn)
 
-    def _mend(self) -> float:
-        """Replace some of what is damaged; how long to pause then, 0 if nothing is."""
+    def _repair(self) -> float:
+        """Do one step of repair. Returns the pause in seconds, or 0 if nothing needs repair."""
         storage = self._storage
         if not isinstance(storage, Suspect) or not storage.is_suspect:
             return 0
@@ -130,25 +130,25 @@ class Scrub:
                     )
                 self.unrepairable = fault.message
                 return 0
-            self._met(fault.details["partition"], fault)  # when that copy is gone, it goes on
+            self._report(fault.details["partition"], fault)  # resumes once that replica is dropped
             return AGAIN_S
         self._log.info("all damaged blocks were replaced")
         return AGAIN_S
 
-    def _read_on(self) -> float:
-        """Read and verify some more; how long to pause then."""
+    def _verify_more(self) -> float:
+        """Verify the next records or index rows. Returns the pause in seconds."""
         if not self._bytes_per_s:
             return 60 * AGAIN_S
         if self._partition == 0 and self._next == 1 and not self._in_indexes:
             wait_s = self._began_s + PASS_EVERY_S - self._now_s()
-            if 0 < wait_s <= PASS_EVERY_S:  # longer: it began while the clock was ahead
+            if 0 < wait_s <= PASS_EVERY_S:  # a longer wait means that the clock was ahead
                 return min(wait_s, 60 * AGAIN_S)
             self._began_s = int(self._now_s())
         if not self._in_indexes and self._hosts(self._partition):
             try:
                 found = self._storage.check(self._partition, self._next, TURN_BYTES)
             except Corrupt as fault:
-                self._met(self._partition, fault)
+                self._report(self._partition, fault)
                 return AGAIN_S
             if found.entries:
                 self._next += found.entries
@@ -157,11 +157,11 @@ class Scrub:
         size = self._read_indexes()
         self.bytes += size
         if not self._in_indexes:
-            self._go_on()
+            self._next_partition()
         return size / self._bytes_per_s
 
     def _read_indexes(self) -> int:
-        """Read more of the partition's indexes; how many bytes."""
+        """Read more of the partition's indexes, and return the number of bytes."""
         start, self._in_indexes = self._in_indexes, b""
         if not isinstance(self._storage, Suspect):
             return 0
@@ -176,21 +176,21 @@ class Scrub:
             return 0
         return size
 
-    def _go_on(self) -> None:
-        """With the next partition."""
+    def _next_partition(self) -> None:
+        """Move on to the next partition, and store the progress."""
         self._next = 1
         self._partition += 1
         if self._partition == self._partitions:
             self._partition, self.passed_s = 0, int(self._now_s())
-        stands = f"{self._partition} {self._began_s} {self.passed_s}"
-        self._storage.put_meta({_STANDS: stands.encode()})
+        progress = f"{self._partition} {self._began_s} {self.passed_s}"
+        self._storage.put_meta({_PROGRESS_KEY: progress.encode()})
 
-    def _met(self, partition: int, fault: Corrupt) -> None:
+    def _report(self, partition: int, fault: Corrupt) -> None:
         if self._hosts(partition):
             self._quarantine(partition, fault)
 
 
 def _read(stored: bytes | None) -> tuple[int, int, int]:
-    """The partition that is due, when this pass began, and when the last one ended."""
+    """Parse the stored progress: the next partition, the start of this pass, and the end of the last."""
     partition, began_s, passed_s = map(int, (stored or b"0 0 0").split())
     return partition, began_s, passed_s

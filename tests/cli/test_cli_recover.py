@@ -115,7 +115,7 @@ def test_the_partitions_that_were_named_are_its_alone_and_the_logs_say_so(
     assert list(storage.verify(2)) == []
     with structlog.testing.capture_logs() as lines:
         for _ in range(2):
-            daemon._say_what_was_forced(storage, load_settings(file), structlog.get_logger())
+            daemon._log_forced_recoveries(storage, load_settings(file), structlog.get_logger())
     assert [(line["partition"], line["log_level"]) for line in lines] == [
         (2, "warning"),
         (CONTROL, "warning"),

@@ -362,7 +362,7 @@ def test_a_node_that_was_taken_out_does_not_start_again(
 
     asyncio.run(take_out())
     assert run_node(settings, "n1") == EXIT_LEFT
-    assert "start the node with an empty one" in capsys.readouterr().err
+    assert "start the node with an empty data directory" in capsys.readouterr().err
 
 
 def test_a_node_that_does_not_exist(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -472,9 +472,9 @@ def test_a_signal_stops_a_node_in_order(tmp_path: Path, number: signal.Signals) 
 
 
 LOOKS_SELDOM = """
-from allsource.node.admission import keeper
+from allsource.node.admission import watcher
 from allsource.cli import main
-keeper.LOOK_S = 3600.0
+watcher.LOOK_S = 3600.0
 main()
 """
 
@@ -539,8 +539,8 @@ HANGS_UP_EARLY = """
 import os, signal
 from allsource.node import daemon
 from allsource.cli import main
-look = daemon._look_for_damage
-daemon._look_for_damage = lambda *found: (os.kill(os.getpid(), signal.SIGHUP), look(*found))
+look = daemon._recheck_quarantined
+daemon._recheck_quarantined = lambda *found: (os.kill(os.getpid(), signal.SIGHUP), look(*found))
 main()
 """
 

@@ -123,8 +123,8 @@ async def test_a_node_is_ready_when_it_has_what_it_missed(monkeypatch: pytest.Mo
             )
             cluster.start("n3")
             view = cluster.views["n3"]
-            await until(lambda: not any("owner" in why for why in view.waits_for()), "leaders")
-            assert ["catches up" in why for why in view.waits_for()] == [True]
+            await until(lambda: not any("leader" in why for why in view.waits_for()), "leaders")
+            assert ["catching up" in why for why in view.waits_for()] == [True]
         await until(lambda: view.is_ready)
         cluster.members["n3"].core.groups[0].leader_commit += 9
         assert view.is_ready, "it may fall behind later, and serves all the same"

@@ -13,8 +13,8 @@ from tests.waiting import DEADLINE_S
 
 PROGRAM = """
 from threading import Thread, get_native_id
-from allsource.node.daemon import _switch_threads_soon
-_switch_threads_soon()
+from allsource.node.daemon import _shorten_switch_interval
+_shorten_switch_interval()
 Thread(target=lambda: print(open(f"/proc/{get_native_id()}/timerslack_ns").read())).start()
 """
 
