@@ -1,4 +1,4 @@
-"""How commands speak: tables for people at a terminal, plain lines in a pipe, JSON on request."""
+"""All command output: tables on a terminal, plain lines in a pipe, and JSON on request."""
 
 from __future__ import annotations
 
@@ -14,50 +14,51 @@ import click
 from allsource.storage.model.printable import printable, printable_lines
 
 _ENDLESS = 1 << 20
-"""Characters on a line that has room for everything."""
+"""A line width at which nothing wraps."""
 
 
 def say(line: str) -> None:
-    """One line for people on standard output; what is not printable in it is escaped."""
+    """Print one line to standard output, escaping unprintable characters."""
     click.echo(printable(line))
 
 
 def echo(text: str) -> None:
-    """Lines that are fit to be shown as they are: our own words, or made printable piece by piece."""
+    """Print text without escaping. It must be a constant or already escaped."""
     click.echo(text)
 
 
 def echo_json(value: Any) -> None:
-    """One JSON document on one line of standard output, in pure ASCII: no reader has to ask how it is
-    encoded, and no terminal obeys it."""
+    """Print one JSON document on one line. It is pure ASCII, so it needs no encoding and cannot contain
+    terminal control sequences."""
     click.echo(json.dumps(value))
 
 
 def note(text: str) -> None:
-    """Progress or a complaint on standard error, so that standard output holds results alone."""
+    """Print progress or an error to standard error, so that standard output contains only results."""
     click.echo(printable_lines(text), err=True)
 
 
 def require_person(otherwise: str) -> None:
-    """Raise `UsageError` if nobody is at a terminal to be asked; `otherwise` says how to do without."""
+    """Raise `UsageError` if there is no terminal to prompt on. `otherwise` names the flag to use
+    instead."""
     if sys.stdin is None or not sys.stdin.isatty():
-        raise click.UsageError(f"nobody is there to be asked: {otherwise}")
+        raise click.UsageError(f"cannot prompt without a terminal: {otherwise}")
 
 
 def shown(path: Path) -> str:
-    """A path as a person would write it here."""
+    """A path for display: relative if it is inside the current directory."""
     here = Path.cwd()
     return str(path.relative_to(here) if path.is_relative_to(here) else path)
 
 
 def to_type(*words: object) -> str:
-    """A command of ours as it can be typed, or copied, into a shell, whatever names and paths are in it."""
+    """An `allsource` command line, quoted so that it can be pasted into a shell."""
     return shlex.join(["allsource", *map(str, words)])
 
 
 def echo_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """A table: drawn by rich on a terminal that is wide enough, else aligned plain lines below a line of
-    column names. Nothing is cut: an address or a path is there to be copied."""
+    """Print a table: with rich on a wide enough terminal, otherwise as aligned plain lines. Cells are never
+    truncated, because users copy addresses and paths from them."""
     if sys.stdout.isatty():
         from rich.console import Console
 
@@ -72,7 +73,7 @@ def echo_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]]
 
 
 def rich_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> Any:
-    """The rich table; numbers stand to the right, and only sentences are broken."""
+    """Build a rich table. Numbers are right-aligned, and only columns with spaces wrap."""
     from rich.box import SIMPLE_HEAD
     from rich.table import Table
     from rich.text import Text
@@ -92,7 +93,8 @@ def rich_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]]
 
 
 def plain_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str]:
-    """Lines whose columns start below each other, two spaces apart; cells are printable, on one line."""
+    """Format a table as aligned lines with two spaces between columns. Cells are escaped and kept on one
+    line."""
     cells = [list(columns), *[[printable(" ".join(cell.split())) for cell in row] for row in rows]]
     widths = [max(len(row[i]) for row in cells) for i in range(len(columns))]
     return [
@@ -102,7 +104,7 @@ def plain_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[s
 
 
 def markdown_table(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """The table as the documents hold it."""
+    """Format a table as Markdown."""
     lines = [columns, ["---"] * len(columns), *rows]
     return "\n".join("| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines)
 

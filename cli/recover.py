@@ -1,18 +1,18 @@
-"""`allsource unsafe-recover`: a majority is lost for good, and one node goes on alone (RULES.md rule 30).
+"""`allsource unsafe-recover`: continues partitions from one node after a permanent loss of quorum.
 
-Nothing that is left can tell whether the lost majority had committed more. So this is a decision of people:
-the command shows, for each partition that the node keeps, how far its copy reaches and since when there is
-nothing, and does nothing before it is told which partitions. Then the node's copy becomes the whole group
-(`model.forced`): what it holds is committed, what it does not hold is gone. The partition's log says for
-ever that this was done, and the node's own log says it at the next start.
+No surviving node can know whether the lost majority committed more, so the operator must decide (RULES.md
+rule 30). The command shows how far each local replica reaches, and changes nothing until the operator names
+partitions. The local replica then becomes the only member of its Raft group (`model.forced`): its entries
+are committed, and everything else is lost. The partition's log records the recovery permanently, and the
+node logs it at its next start.
 
-A partition of which no copy is left can be restarted empty, if the operator names it and has declared all
-its nodes lost.
+A partition with no replica left can be restarted empty, if the operator names it and has declared all its
+nodes lost.
 
-The cluster map counts the lost nodes among those who must agree, and would let nobody replace them. So the
-operator who recovers the map's own partition names them, and they may return with empty directories
-(`membership.recovery`). If only their copy of a partition is damaged, none is lost: they fetch it again
-from the recovered node (`keeping.controller`).
+The cluster map's quorum includes the lost nodes, which would block their replacement. So the operator names
+them when recovering the map's partition, and they may then rejoin with empty directories
+(`membership.recovery`). A node whose replica is only corrupt is not lost: it fetches the partition again
+from the recovered node (`reconcile.controller`).
 """
 
 from __future__ import annotations
@@ -51,43 +51,46 @@ from allsource.storage.model.log import PartitionState
 from allsource.storage.model.times import rfc3339
 
 _LOST = "lost/"
-"""Before a node's id, a key of `Storage.put_meta`: the id of its data directory that was declared lost."""
+"""Prefix of a `Storage.put_meta` key, followed by a node id. The value is the id of that node's lost data
+directory."""
 _MAPS_PER_ENTRY = 50
 
 _WARNING = """\
-The events that only the lost nodes had are gone: of each partition, whatever was acknowledged after its
-newest entry here. What is here and was never acknowledged may become part of the log.
-Stop every node that is left, and compare: go on with a partition at the node whose `term` is highest, and
-of those at the one whose `index` is; at one node only, ever.
+Events that only the lost nodes stored are gone: in each partition, everything acknowledged after this
+node's newest entry. Entries on this node that were never acknowledged may become committed.
+Stop all remaining nodes and compare their tables. Recover each partition on the node with the highest
+`term`, then the highest `index`. Never recover a partition on more than one node.
 """
 
 
 @click.command("unsafe-recover")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--id", "node_id", required=True, help="The node that goes on alone; it must not be running.")
+@click.option("--id", "node_id", required=True, help="The node to recover from; it must be stopped.")
 @click.option(
     "--partitions",
     "given",
     metavar="N,N",
-    help="These, without asking; or `all` that this node keeps. One without any copy restarts empty.",
+    help="Partitions to recover, or `all` that this node stores. One with no replica left restarts empty.",
 )
 @click.option(
     "--lost",
     metavar="ID,ID",
-    help="The nodes whose data is gone for good, or `none`. Required with the cluster map's partition.",
+    help="Nodes whose data is permanently lost, or `none`. Required to recover the cluster map's"
+    " partition.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask whether they are the right ones.")
-@click.option(
-    "--json", "as_json", is_flag=True, help="What the node has, as JSON, and nothing else is done."
-)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--json", "as_json", is_flag=True, help="Print this node's replicas as JSON; change nothing.")
 def unsafe_recover(
     file: Path, node_id: str, given: str | None, lost: str | None, yes: bool, as_json: bool
 ) -> int:
-    """Go on with what one node has, where a majority of a partition's nodes is lost for good. Events may be
-    lost: the command shows how far this node's copies reach, and asks.
+    """Recover partitions that have lost their quorum.
 
-    If the other nodes can be had back, or their disks, do that instead. If you have checkpoints of them,
-    look at `allsource restore`.
+    Use this when a majority of a partition's replicas is permanently lost. The partition continues from one
+    node's data, so acknowledged events may be lost. The command shows how far this node's replicas reach
+    and asks before it changes anything.
+
+    If you can bring back the other nodes or their disks, do that instead. If you have checkpoints of them,
+    consider `allsource restore`.
     """
     settings = load_settings(file)
     storage = _open(settings, file, node_id)
@@ -122,7 +125,7 @@ def unsafe_recover(
         gone = sorted({*gone, *_declared_lost(storage, newest)}, key=by_id)
     finally:
         storage.close()
-    say(f"{len(chosen)} partitions are {node_id}'s alone now")
+    say(f"recovered {len(chosen)} partitions with {node_id} as their only replica")
     left = [one for one in kept if one not in chosen]
     for line in _undecided(file, node_id, newest, gone, left, [*copies, *_numbers(chosen)]):
         say(line)
@@ -134,19 +137,19 @@ def unsafe_recover(
 
 
 class _Kept(NamedTuple):
-    """What the node has of a partition."""
+    """The node's replica of a partition."""
 
     state: PartitionState
     replica: str
-    """What this copy is called."""
+    """The replica's name."""
     damage: str
-    """What is damaged of it."""
+    """A description of its corruption; empty if it is intact."""
     is_new: bool = False
-    """The node does not keep the partition yet: this would be an empty copy."""
+    """The node has no replica of the partition yet; this would be an empty one."""
 
     @property
     def voters(self) -> Sequence[str]:
-        """Who votes in its group, as its log says."""
+        """The voters of its Raft group, according to its log."""
         found = self.state.configurations
         return found[-1].configuration.voters if found else ()
 
@@ -179,10 +182,12 @@ def _open(settings: Settings, file: Path, node_id: str) -> Storage:
     except LookupError as error:
         raise click.UsageError(str(error)) from None
     if not settings.storage.traits.survives_restart:
-        raise click.UsageError("storage in memory has forgotten everything; there is nothing to go on with")
+        raise click.UsageError(
+            "in-memory storage keeps no data after a node stops; there is nothing to recover"
+        )
     if settings.storage.traits.in_data_dir and read_format(path) is None:
         refuse_to_begin_empty(settings, file, [node_id])
-        raise click.UsageError(f"{path} holds no data: there is nothing to go on with")
+        raise click.UsageError(f"{path} holds no data; there is nothing to recover")
     return open_node_storage(settings, node_id)
 
 
@@ -195,7 +200,8 @@ def _kept(storage: Storage, partition: int, replica: str) -> _Kept:
 
 
 def _empty(newest: ClusterMap, node_id: str, kept: Collection[int], gone: Collection[str]) -> list[_Kept]:
-    """An empty copy of each partition that neither this node nor, by the map, any remaining one keeps."""
+    """An empty replica of each partition that neither this node nor, by the map, any remaining node
+    stores."""
     replica = replica_name(node_id, newest.spare_number)
     lost = without_copy(newest, [*gone, node_id]) if gone else []
     return [_Kept(PartitionState(p), replica, "", is_new=True) for p in lost if p not in kept]
@@ -224,15 +230,17 @@ def _show(node_id: str, kept: Sequence[_Kept], newest: ClusterMap) -> None:
         for one in kept
     ]
     columns = ("partition", "voters", "term", "index", "unconfirmed", "may be lost: all after")
-    echo_table(f"what {node_id} has, with version {newest.version} of the cluster map", columns, rows)
+    echo_table(f"replicas on {node_id}, with version {newest.version} of the cluster map", columns, rows)
 
 
 def _chosen(kept: Sequence[_Kept], empty: Sequence[_Kept], given: str | None, *, sure: bool) -> list[_Kept]:
     """The partitions to recover; raises `UsageError` or `Abort`. `all` includes none of `empty`."""
     if given is None:
-        require_person("--partitions names those that shall go on")
+        require_person("name the partitions to recover with --partitions")
         if empty:
-            note(f"No copy is left of partition {_listed(_numbers(empty))}. Name one to restart it empty.")
+            note(
+                f"No replica of partition {_listed(_numbers(empty))} is left. Name one to restart it empty."
+            )
         given = click.prompt(
             "Partitions to recover from this node's data (numbers, or `all`; leave empty to cancel)",
             default="",
@@ -246,44 +254,48 @@ def _chosen(kept: Sequence[_Kept], empty: Sequence[_Kept], given: str | None, *,
     )
     if unknown := [word for word, number in zip(words, numbers, strict=False) if number not in by_number]:
         raise click.UsageError(
-            f"this node keeps no partition {unknown[0]!r}; nothing was changed. To restart a partition"
-            " empty, name all its nodes with --lost"
+            f"this node has no replica of partition {unknown[0]!r}; nothing was changed. To restart a"
+            " partition empty, name all its nodes with --lost"
         )
     chosen = [by_number[number] for number in dict.fromkeys(numbers)]
     if damaged := [str(one.state.partition) for one in chosen if one.damage]:
         raise click.UsageError(
-            f"damaged here: partition {', '.join(damaged)}. Go on with another node's copy, or restore a"
-            " checkpoint; nothing was changed"
+            f"partition {', '.join(damaged)} is corrupt on this node; nothing was changed. Recover it on"
+            " another node, or restore a checkpoint"
         )
     if blank := _numbers(one for one in chosen if not one.state.last_index):
-        note(f"Partition {_listed(blank)} restarts EMPTY: all its events and marks are given up.")
+        note(f"Partition {_listed(blank)} restarts EMPTY: all its events and marks are lost.")
     if chosen and not sure:
-        require_person("--yes does it")
+        require_person("pass --yes to proceed")
         names = _listed(_numbers(chosen))
-        click.confirm(f"Give up what only others had of partition {names}?", abort=True, err=True)
+        click.confirm(
+            f"Recover partition {names} and discard the events that only other nodes stored?",
+            abort=True,
+            err=True,
+        )
     return chosen
 
 
 def _ask_for_lost() -> str:
-    require_person("--lost names the nodes that are lost for good")
+    require_person("name the permanently lost nodes with --lost")
     given: str = click.prompt(
-        "Which nodes are lost for good, with their data? Only they may come back, with empty"
-        " directories; `none`, if only their copies of this partition are damaged",
+        "Nodes whose data is permanently lost; only these may rejoin with empty directories (ids, or"
+        " `none` if only their replicas of this partition are corrupt)",
         err=True,
     )
     return given
 
 
 def _lost(settings: Settings, newest: ClusterMap, node_id: str, given: str) -> list[str]:
-    """The nodes that are lost for good; raises `UsageError`."""
+    """Parse the names of the permanently lost nodes. Raises `UsageError`."""
     names = list(dict.fromkeys(given.replace(",", " ").split()))
     if names == ["none"]:
         return []
     known = dict.fromkeys([*(node.id for node in settings.nodes), *(one.id for one in newest.members)])
     others = [node for node in known if node != node_id]
     if not names or (unknown := sorted(set(names) - set(others))):
-        what = f"{unknown[0]!r} is none of" if names else "name some of"
-        raise click.UsageError(f"{what} the other nodes, {', '.join(others)}; nothing was changed")
+        what = f"{unknown[0]!r} is not one of" if names else "name at least one of"
+        raise click.UsageError(f"{what} the other nodes ({', '.join(others)}); nothing was changed")
     return names
 
 
@@ -294,8 +306,9 @@ def _declared_lost(storage: Storage, newest: ClusterMap) -> list[str]:
 
 
 def _recover(storage: Storage, node_id: str, one: _Kept, highest_term: int) -> None:
-    """Make this copy the whole group, durably. An empty copy knows no term of its partition, and takes the
-    `highest_term` of the others: an earlier recovery may have raised them all."""
+    """Durably make this replica the only member of its group. An empty replica knows no term of its
+    partition, so it uses the `highest_term` of the other partitions: an earlier recovery may have raised
+    them all."""
     state = one.state
     if state.last_index:
         term = state.hard.term
@@ -321,17 +334,17 @@ def _undecided(
     left: Sequence[_Kept],
     kept: Collection[int],
 ) -> Iterator[str]:
-    """The partitions that cannot take appends yet, if the nodes `gone` are lost. `left`: the copies here
-    that were not recovered. `kept`: all partitions that are here now."""
+    """Describe the partitions that still cannot accept appends if the nodes `gone` are lost. `left`: the
+    local replicas that were not recovered. `kept`: all partitions that this node now stores."""
     if stuck := _numbers(one for one in left if not one.has_quorum_without(gone)):
-        yield f"no majority is left of partition {_listed(stuck)}: recover each once, on one node"
+        yield f"partition {_listed(stuck)} still has no quorum: recover each once, on one node"
     if empty := _numbers(_empty(newest, node_id, kept, gone)):
         # Every remaining node names the same one, so that no partition is restarted twice.
         first = next((one.id for one in newest.members if one.id not in gone), node_id)
         selection = ("--partitions", _listed(empty, ","), "--lost", _listed(gone, ","))
         yield (
-            f"no copy is left of partition {_listed(empty)}, unless another remaining node lists one. To"
-            f" give up all its events and restart it empty, run once:"
+            f"no replica of partition {_listed(empty)} is left, unless another remaining node lists one."
+            " To discard all its events and restart it empty, run once:"
             f" {to_type('unsafe-recover', file, '--id', first, *selection)}"
         )
 
@@ -342,31 +355,33 @@ def _afterwards(
     """How the recovered partitions get their other replicas back. `may_return`: the cluster map accepts
     empty data directories for the nodes `gone`."""
     if may_return and gone:
-        yield f"{_listed(gone)} may come back with empty data directories, and fetch everything"
+        yield f"{_listed(gone)} can rejoin with empty data directories and will fetch all data"
         return
     voted = {node_of(voter) for one in chosen for voter in one.voters}
     others = gone or sorted(voted - {node_id}, key=by_id)
-    yield "a damaged copy on another node is fetched again. For each node whose data is lost, run one of:"
+    yield (
+        "other nodes replace corrupt replicas automatically. For each node whose data is lost, run one of:"
+    )
     for other in others or ["ID"]:
         yield f"  {to_type('cluster', 'replace', other, '--config', file)}"
         yield f"  {to_type('cluster', 'remove', other, '--dead', '--config', file)}"
 
 
 def _newest_map(storage: Storage, settings: Settings, node_id: str) -> ClusterMap:
-    """The newest map that the node knows. It may have heard of one that its log lacks."""
+    """The newest map that the node knows, which may be newer than the one in its log."""
     identity = storage.identity
     founding = founding_map_for(settings, storage)
     known = Bootstrap(storage, node_id, identity.replica_id, founding, incarnation=identity.incarnation).map
     try:
         logged = _map_in(storage, settings.partitions)
-    except Corrupt:  # the other partitions can be recovered all the same
+    except Corrupt:  # the other partitions can still be recovered
         return known
     return logged if logged is not None and logged.version > known.version else known
 
 
 def _append_map(storage: Storage, newest: ClusterMap) -> None:
-    """Append the map to the control partition, which is this node's alone now. A map's version is its
-    version in the stream, which has no gaps, so each version up to its own gets the same content."""
+    """Append the map to the recovered control partition. A map's version is its version in the stream,
+    which has no gaps, so every missing version up to this one gets the same content."""
     head = storage.head(newest.control, CONTROL_STREAM)
     versions = range(head.version + 1 if head else 1, newest.version + 1)
     for start in range(0, len(versions), _MAPS_PER_ENTRY):

@@ -85,12 +85,12 @@ def test_it_says_what_may_be_lost_and_does_nothing_unasked(
 ) -> None:
     monkeypatch.setattr("sys.stdin", StringIO())
     assert run(["unsafe-recover", str(file), "--id", "n2"]) == 2
-    assert "nobody is there to be asked: --partitions names" in capsys.readouterr().err
+    assert "without a terminal: name the partitions" in capsys.readouterr().err
     monkeypatch.setattr("sys.stdin.isatty", lambda: True)
     monkeypatch.setattr(recover.click, "prompt", lambda *_, **__: "")
     assert run(["unsafe-recover", str(file), "--id", "n2"]) == 0
     told = capsys.readouterr()
-    assert "The events that only the lost nodes had are gone" in told.err
+    assert "only the lost nodes stored are gone" in told.err
     rows = [line.split() for line in told.out.splitlines() if line[:1].isdigit()]
     assert [row[0] for row in rows] == ["1", "2", str(CONTROL)]
     assert rows[0] == ["1", *ALL, "3", "5", "2", "2023-11-14T22:13:20.005003Z"]
@@ -104,7 +104,7 @@ def test_the_partitions_that_were_named_are_its_alone_and_the_logs_say_so(
         run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "2,4", "--lost", "n1", "--yes"])
         == 0
     )
-    assert "2 partitions are n2's alone now" in capsys.readouterr().out
+    assert "recovered 2 partitions with n2" in capsys.readouterr().out
     assert voters() == {1: ALL, 2: ("n2",), CONTROL: ("n2",)}
     storage, log = opened(file), log_of(2)
     assert storage.load(2).hard == HardState(6 + recover.MISSED_TERMS_MAX, "", 6)
@@ -218,11 +218,11 @@ def test_what_cannot_be_is_refused(
         assert run(["unsafe-recover", str(file), "--id", node, *arguments, "--yes"]) == 2
         assert why in " ".join(capsys.readouterr().err.split())
 
-    refused("keeps no partition '3'", "--partitions", "2,3")
-    refused("keeps no partition 'x'", "--partitions", "x")
-    refused("damaged here: partition 1", "--partitions", "all")
+    refused("no replica of partition '3'", "--partitions", "2,3")
+    refused("no replica of partition 'x'", "--partitions", "x")
+    refused("partition 1 is corrupt", "--partitions", "all")
     refused("no node 'n9'", "--partitions", "1", node="n9")
-    refused("'n2' is none of the other nodes, n1, n3", "--partitions", "4", "--lost", "n1,n2")
+    refused("'n2' is not one of the other nodes (n1, n3)", "--partitions", "4", "--lost", "n1,n2")
     refused("holds no data", "--partitions", "1", node="n1")
     assert voters() == dict.fromkeys((1, 2, CONTROL), ALL)
 
@@ -265,7 +265,7 @@ def test_the_advice_names_the_former_voters_and_what_still_lacks_a_majority(
     told = capsys.readouterr().out
     assert all(f"cluster replace {n}" in told and f"remove {n} --dead" in told for n in ("n1", "n3"))
     assert run([*command, "2", "--lost", "n1,n3"]) == 0
-    assert f"no majority is left of partition {CONTROL}:" in capsys.readouterr().out
+    assert f"partition {CONTROL} still has no quorum" in capsys.readouterr().out
 
 
 def test_nodes_that_the_recovered_map_awaits_need_no_replace(
