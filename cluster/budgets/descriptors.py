@@ -25,7 +25,7 @@ PER_PEER = 12
 
 HTTP_MAX = 8_192
 CLIENTS_MAX = 8_192
-STRANGERS_MAX = 256
+UNAUTHENTICATED_MAX = 256
 """More concurrent connections than these indicate a bug or an attack."""
 
 _EACH_MIN = 16
@@ -51,7 +51,7 @@ def caps_for(descriptors: int, nodes: int) -> Caps:
     """The connection limits for a node with this many descriptors, in a cluster of this many nodes. Raises
     `TooFewDescriptors`."""
     left = descriptors - database_files(descriptors) - RESERVED - PER_PEER * nodes
-    strangers = min(STRANGERS_MAX, left // 4)
+    strangers = min(UNAUTHENTICATED_MAX, left // 4)
     http = min(HTTP_MAX, (left - strangers) // 2)
     clients = min(CLIENTS_MAX, left - strangers - http)
     if min(strangers, http, clients) < _EACH_MIN:

@@ -3,7 +3,7 @@
 One socket read returns a quarter of a megabyte, one loop iteration may do several, and each leader sends
 such a burst to a lagging follower. A thousand small entries take about twenty milliseconds, so a follower
 that processed a burst at once would delay its heartbeats and votes until it looked dead. Each connection
-therefore works for `TURN_S` per loop iteration, then pauses reading and continues in the next. It can
+therefore works for `SLICE_S` per loop iteration, then pauses reading and continues in the next. It can
 overrun by one message, which its sender keeps small (`ConsensusConfig.append_bytes_max`), or by one large
 entry.
 """
@@ -17,7 +17,7 @@ from typing import Protocol
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.node_session import ServerEvent
 
-TURN_S = 0.005
+SLICE_S = 0.005
 SHORT_BYTES = 4 << 10
 """A read of at most this size has drained its socket, and is too little work to be worth timing."""
 
@@ -74,7 +74,7 @@ class PeerInbox:
         """Queue received data, and process as much as the time slice allows."""
         self._waiting.append(data)
         if self._end is None:
-            self._begin_turn()
+            self._begin_slice()
         self._work()
 
     def forget(self) -> None:
@@ -82,14 +82,14 @@ class PeerInbox:
         self._waiting.clear()
         self._events = None
 
-    def _begin_turn(self) -> None:
-        self._end = self._loop.time() + TURN_S
-        self._loop.call_soon(self._turn_over)
+    def _begin_slice(self) -> None:
+        self._end = self._loop.time() + SLICE_S
+        self._loop.call_soon(self._end_slice)
 
-    def _turn_over(self) -> None:
+    def _end_slice(self) -> None:
         self._end = None
         if self._waiting or self._events is not None:
-            self._begin_turn()
+            self._begin_slice()
             self._work()
 
     def _work(self) -> None:

@@ -98,7 +98,7 @@ class RequestInbox:
         """A client's frames have arrived."""
         now = self._turns.now_us()
         self._frames.extend([(now, payload) for payload in payloads])
-        self._ask_for_turn()
+        self._schedule()
         if self._frames or self._backlog:
             self._connection.read(False)
 
@@ -106,7 +106,7 @@ class RequestInbox:
         """A peer's requests have arrived."""
         now = self._turns.now_us()
         self._backlog.extend([(now, item) for item in items])
-        self._ask_for_turn()
+        self._schedule()
 
     def answered(self) -> None:
         """A dispatched request has been answered."""
@@ -114,7 +114,7 @@ class RequestInbox:
         if self.share is not None:
             self.share.ended(1)
         if self.under_way + 1 == self.under_way_max and (self._backlog or self._frames):
-            self._ask_for_turn()
+            self._schedule()
 
     def rests(self, more: int) -> None:
         """Release the slots of `more` requests that are now waiting as long polls. A negative number takes
@@ -124,14 +124,14 @@ class RequestInbox:
         if self.share is not None:
             self.share.ended(more)
         if was_full and more > 0 and (self._backlog or self._frames):
-            self._ask_for_turn()
+            self._schedule()
 
     def go_on(self) -> None:
         """The client reads its responses again, or its user's window has opened (`fair_share.Waiter`)."""
         if self._frames or self._backlog:
-            self._ask_for_turn()
+            self._schedule()
 
-    def _ask_for_turn(self) -> None:
+    def _schedule(self) -> None:
         self._turns.add(self, self.share.user if self.share is not None else "")
 
     def forget(self) -> None:

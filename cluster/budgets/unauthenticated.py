@@ -12,7 +12,7 @@ import ipaddress
 from collections.abc import Hashable
 from typing import Generic, TypeVar
 
-STRANGERS_MAX = 256
+UNAUTHENTICATED_MAX = 256
 
 T = TypeVar("T", bound=Hashable)
 
@@ -20,7 +20,7 @@ T = TypeVar("T", bound=Hashable)
 class UnauthenticatedConnections(Generic[T]):
     """At most `most` unauthenticated connections, grouped by source, in arrival order."""
 
-    def __init__(self, most: int = STRANGERS_MAX) -> None:
+    def __init__(self, most: int = UNAUTHENTICATED_MAX) -> None:
         self._most = most
         self._by_origin: dict[str, dict[T, None]] = {}
         self._origin_of: dict[T, str] = {}
@@ -28,25 +28,25 @@ class UnauthenticatedConnections(Generic[T]):
     def __len__(self) -> int:
         return len(self._origin_of)
 
-    def add(self, stranger: T, origin: str) -> T | None:
+    def add(self, connection: T, origin: str) -> T | None:
         """Add a connection. Returns the one that was evicted to make room, if any, for the caller to
         close."""
-        self._origin_of[stranger] = origin
-        self._by_origin.setdefault(origin, {})[stranger] = None
+        self._origin_of[connection] = origin
+        self._by_origin.setdefault(origin, {})[connection] = None
         if len(self) <= self._most:
             return None
-        crowd = max(self._by_origin.values(), key=len)
-        oldest = next(iter(crowd))
+        group = max(self._by_origin.values(), key=len)
+        oldest = next(iter(group))
         self.remove(oldest)
         return oldest
 
-    def remove(self, stranger: T) -> None:
+    def remove(self, connection: T) -> None:
         """Remove a connection that has authenticated or ended. An unknown one is ignored."""
-        origin = self._origin_of.pop(stranger, None)
+        origin = self._origin_of.pop(connection, None)
         if origin is not None:
-            crowd = self._by_origin[origin]
-            del crowd[stranger]
-            if not crowd:
+            group = self._by_origin[origin]
+            del group[connection]
+            if not group:
                 del self._by_origin[origin]
 
 

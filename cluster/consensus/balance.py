@@ -120,7 +120,7 @@ class Balance:
             return None
         is_out = not group.votes and group.commit >= group.log.configuration_index
         if is_out or self._registry.readiness(self._node_id) is Readiness.LEAVES:
-            return self.heir(leadership, group.partition)
+            return self.fallback_successor(leadership, group.partition)
         owner = self._registry.owner_of(group.partition)
         if owner is None or owner == self._node_id:
             return None
@@ -144,7 +144,7 @@ class Balance:
         """This node is starting a leadership transfer."""
         self._stay(partition).given_us = now
 
-    def heir(self, leadership: Leadership, partition: int) -> str | None:
+    def fallback_successor(self, leadership: Leadership, partition: int) -> str | None:
         """The successor for a leader that must step down; None if there is no candidate.
 
         Of the voters with the longest log, this picks one that wants the partition, or else the first in

@@ -12,7 +12,7 @@ from allsource.cluster.consensus.environment import Environment
 LET_OTHERS_SUSPICIONS = 2
 """A leader that could not replicate does not campaign for this many suspicion timeouts. The delay doubles
 with each further failure, up to four times this value."""
-VAIN_LEADERSHIPS_MAX = 2
+FAILED_LEADERSHIPS_MAX = 2
 """The delay stops growing after this many failed leaderships."""
 WANT_AGAIN_GROWTH = 4
 """If that node is the preferred leader (rule 36), it asks for the leadership back after the same delay,
@@ -20,7 +20,7 @@ multiplied by this factor for each further failure. Other nodes lead meanwhile."
 ELECTION_SYNCS = 3
 """The syncs that an election is given time for. It needs two in sequence, the candidate's and the voters',
 and each disk may be busy with another."""
-VAIN_TERMS_MAX = 8
+FAILED_TERMS_MAX = 8
 """The election timeout stops growing after this many terms without a leader."""
 
 
@@ -28,39 +28,39 @@ class Candidacy:
     """The election timer of one group. Methods that return a time return the group's next deadline."""
 
     def __init__(self, partition: int, environment: Environment) -> None:
-        self.may_stand_us = 0
+        self.may_campaign_us = 0
         """The group does not campaign before this time."""
         self._partition = partition
         self._environment = environment
-        self._vain_terms = 0
-        self._vain_leaderships = 0
+        self._failed_terms = 0
+        self._failed_leaderships = 0
         self._wants_again_us = 0
 
     # -- inputs
 
     def term_began(self) -> None:
         """A new term has begun and has no leader yet."""
-        self._vain_terms = min(self._vain_terms + 1, VAIN_TERMS_MAX)
+        self._failed_terms = min(self._failed_terms + 1, FAILED_TERMS_MAX)
 
     def leader_found(self) -> None:
         """The term has a leader."""
-        self._vain_terms = 0
+        self._failed_terms = 0
 
-    def led_in_vain(self, now: int) -> None:
+    def failed_to_replicate(self, now: int) -> None:
         """This node was the leader and could not replicate."""
-        vain = self._vain_leaderships
-        wait = LET_OTHERS_SUSPICIONS * self._environment.config.suspicion_us << vain
-        self._vain_leaderships = min(vain + 1, VAIN_LEADERSHIPS_MAX)
-        self.may_stand_us = now + wait
-        self._wants_again_us = now + wait * WANT_AGAIN_GROWTH**vain
+        failures = self._failed_leaderships
+        wait = LET_OTHERS_SUSPICIONS * self._environment.config.suspicion_us << failures
+        self._failed_leaderships = min(failures + 1, FAILED_LEADERSHIPS_MAX)
+        self.may_campaign_us = now + wait
+        self._wants_again_us = now + wait * WANT_AGAIN_GROWTH**failures
 
     def committed(self) -> None:
         """This node, as leader, has committed an entry."""
-        self._vain_leaderships = 0
+        self._failed_leaderships = 0
 
     def peer_reachable(self, now: int) -> None:
         """A peer is back, so replication may work again."""
-        self.may_stand_us = min(self.may_stand_us, now)
+        self.may_campaign_us = min(self.may_campaign_us, now)
 
     # -- deadlines
 
@@ -87,7 +87,7 @@ class Candidacy:
         config = self._environment.config
         rank = self._environment.rank(self._partition)
         needed = max(
-            config.retry_us << max(0, self._vain_terms - 1), ELECTION_SYNCS * self._environment.sync_us()
+            config.retry_us << max(0, self._failed_terms - 1), ELECTION_SYNCS * self._environment.sync_us()
         )
         span = min(needed, config.suspicion_us)
         wait = span + self._environment.jitter(span)

@@ -31,7 +31,7 @@ class ConsensusConfig:
     catch_up_inflight_bytes_max: int = 1 << 20
     """The limit on entries read from disk and in flight to one follower of one group. All groups may have a
     lagging follower on the same slow connection, where they delay other messages."""
-    lane_inflight_bytes_max: int = 16 << 20
+    link_inflight_bytes_max: int = 16 << 20
     """The limit on entries in flight to one peer, over all groups. They share a connection, also with
     requests, and the transport treats a peer with a much larger backlog as one that has stopped reading."""
     catch_up_bytes_per_s: int = 32 << 20
@@ -61,10 +61,10 @@ class Environment(Protocol):
         """Whether sending to the peer is worthwhile: this node does not consider it down."""
         ...
 
-    def lane_moved(self, peer: str, now: int) -> None:
+    def link_moved(self, peer: str, now: int) -> None:
         """Record that a message sent on our data connection has reached the peer."""
 
-    def lane_moves(self, peer: str, now: int) -> bool:
+    def link_moves(self, peer: str, now: int) -> bool:
         """Whether messages have reached the peer recently, allowing for the bytes in flight."""
         ...
 
@@ -72,16 +72,16 @@ class Environment(Protocol):
         """How long the entries in flight to the peer may take to arrive."""
         ...
 
-    def lane_carries(self, peer: str, now: int) -> bool:
+    def link_carries(self, peer: str, now: int) -> bool:
         """Whether a message sent now would reach the peer, provided that it is alive, as far as is
         known."""
         ...
 
-    def has_lanes_in_doubt(self) -> bool:
-        """False if `lane_carries` is certain to be true for every peer."""
+    def has_links_in_doubt(self) -> bool:
+        """False if `link_carries` is certain to be true for every peer."""
         ...
 
-    def may_stand(self) -> bool:
+    def may_campaign(self) -> bool:
         """Whether this node may campaign: it is not shutting down and was not paused recently (rule 26)."""
         ...
 

@@ -100,7 +100,7 @@ class Group:
         self._told = RoleChange(self.partition, self.term, self.role, self.leader)
         self._commit_told = self.commit
         self._configuration_told: Configuration | None = None
-        self._stand_soon(now)
+        self._campaign_soon(now)
 
     def bootstrap(self, entry: Entry) -> None:
         """Start a new log with the entry that all replicas write identically. It counts as committed."""
@@ -157,7 +157,7 @@ class Group:
         if line.leader == self.node_id:
             leadership.heard(replica, now)
         if leadership.arrived(replica, line.last, now):
-            self._environment.lane_moved(sender, now)
+            self._environment.link_moved(sender, now)
 
     # ------------------------------------------------------------------ time
 
@@ -180,7 +180,7 @@ class Group:
         if now >= lasts_until:
             self._follow(self.term, None, now)
         elif leadership.cannot_replicate(self.commit, now):
-            self._candidacy.led_in_vain(now)  # heard, but not able to replicate (rule 35)
+            self._candidacy.failed_to_replicate(now)  # heard, but not able to replicate (rule 35)
             self._follow(self.term, None, now)
         else:
             self._wake(min(now + config.suspicion_us // 4, lasts_until))
@@ -196,16 +196,16 @@ class Group:
         return self._candidacy.lets_others_lead_for(now)
 
     def _tick_follower(self, now: int) -> None:
-        if now < self._candidacy.may_stand_us:
-            self._wake(self._candidacy.may_stand_us)
+        if now < self._candidacy.may_campaign_us:
+            self._wake(self._candidacy.may_campaign_us)
         elif not self.votes:
             self._wake(now + self._environment.config.suspicion_us)
-        elif self._environment.may_stand():
-            self._stand(now)
+        elif self._environment.may_campaign():
+            self._campaign(now)
         else:
-            self._stand_soon(now)
+            self._campaign_soon(now)
 
-    def stand_if_alone(self, now: int) -> None:
+    def campaign_if_alone(self, now: int) -> None:
         """At startup, let a sole voter campaign immediately: there is no leader to wait for and no vote to
         split."""
         if self.votes and not self.other_voters():
@@ -220,7 +220,7 @@ class Group:
     def _forget_leader(self, now: int) -> None:
         self.leader = None
         self._environment.touch(self.partition)
-        self._stand_by_rank(now)
+        self._campaign_by_rank(now)
 
     def peer_reachable(self, peer: str, now: int) -> None:
         """The peer is back: messages in flight to it were lost, and an election may now succeed."""
@@ -229,7 +229,7 @@ class Group:
             self.leadership.reconnected(peer)
             self._environment.touch(self.partition)
         elif self.leader is None:
-            self._stand_by_rank(now)
+            self._campaign_by_rank(now)
 
     def peer_keeps_none(self, peer: str, now: int) -> None:
         """The peer does not host this partition."""
@@ -241,16 +241,16 @@ class Group:
         self.peer_keeps_none(peer, now)
         self.leader_down(peer, now)
 
-    def forgive(self, gap: int, now: int) -> None:
+    def discount_pause(self, gap: int, now: int) -> None:
         """This process was paused for `gap` microseconds: do not count that time against peers (rule
         26)."""
         self._leader_contact_us = min(now, self._leader_contact_us + gap)
         if self.leadership is not None:
-            self.leadership.forgive(gap, now)
+            self.leadership.discount_pause(gap, now)
         elif self.leader is not None:
             self._await_leader(now)
         else:
-            self._stand_soon(now)
+            self._campaign_soon(now)
 
     def _wake(self, when: int) -> None:
         self.deadline = when
@@ -259,27 +259,27 @@ class Group:
     def _await_leader(self, now: int) -> None:
         self._wake(self._candidacy.if_leader_falls_silent(now))
 
-    def _stand_soon(self, now: int) -> None:
+    def _campaign_soon(self, now: int) -> None:
         self._wake(self._candidacy.soon(now))
 
-    def _stand_by_rank(self, now: int) -> None:
+    def _campaign_by_rank(self, now: int) -> None:
         self._wake(self._candidacy.by_rank(self.deadline, now))
 
     # ------------------------------------------------------------------ campaigning
 
-    def _stand(self, now: int, *, transferred: bool = False) -> None:
+    def _campaign(self, now: int, *, transferred: bool = False) -> None:
         """Start an election. It begins with a pre-vote, unless the old leader transferred the leadership to
         us."""
         self.leader = None
         self.leadership = None
         self._transferred = transferred
         if transferred:
-            self._stand_for_real(now)
+            self._become_candidate(now)
             return
         self.role = Role.PRECANDIDATE
         self._ask_for_votes(self.term + 1, now)
 
-    def _stand_for_real(self, now: int) -> None:
+    def _become_candidate(self, now: int) -> None:
         self.role = Role.CANDIDATE
         self._enter_term(self.term + 1, self.replica)
         self._ask_for_votes(self.term, now)
@@ -287,7 +287,7 @@ class Group:
     def _ask_for_votes(self, term: int, now: int) -> None:
         self._ballot = Ballot(self.replica)
         self._environment.touch(self.partition)
-        self._stand_soon(now)
+        self._campaign_soon(now)
         pre = self.role is Role.PRECANDIDATE
         if self._ballot.is_won(self.log.configuration):
             if pre:
@@ -324,15 +324,15 @@ class Group:
         return sorted(nodes - {self.node_id})
 
     def _on_vote_reply(self, sender: str, reply: VoteReply, now: int) -> None:
-        standing = Role.PRECANDIDATE if reply.pre else Role.CANDIDATE
+        expected_role = Role.PRECANDIDATE if reply.pre else Role.CANDIDATE
         if not reply.granted and reply.term > self.term:
             self._follow(reply.term, None, now)
             return
         asked = self.term + 1 if reply.pre else self.term
-        if self.role is not standing or (reply.granted and reply.term != asked):
+        if self.role is not expected_role or (reply.granted and reply.term != asked):
             return
         if sender != self.node_id:
-            self._environment.lane_moved(sender, now)
+            self._environment.link_moved(sender, now)
         self._ballot.cast(replica_name(sender, reply.copy), granted=reply.granted)
         if self._ballot.is_won(self.log.configuration):
             self._won(now)
@@ -342,7 +342,7 @@ class Group:
 
     def _won(self, now: int) -> None:
         if self.role is Role.PRECANDIDATE:
-            self._stand_for_real(now)
+            self._become_candidate(now)
         else:
             self._lead(now)
 
@@ -372,7 +372,7 @@ class Group:
                 self.role = Role.FOLLOWER
                 self.vote = candidate
                 self._environment.touch(self.partition)
-                self._stand_soon(now)
+                self._campaign_soon(now)
             self._answer_vote(sender, ask, granted=True)
             return
         self._answer_vote(sender, ask, granted=False)
@@ -416,7 +416,7 @@ class Group:
         self.leadership = None
         self._environment.touch(self.partition)
         if leader is None:
-            self._stand_soon(now)
+            self._campaign_soon(now)
         else:
             self._led_by = leader
             self._candidacy.leader_found()
@@ -441,7 +441,7 @@ class Group:
     def _on_timeout_now(self, sender: str, message: TimeoutNow, now: int) -> None:
         """Campaign immediately, if the sender can be this term's leader and we are a voter."""
         if message.term == self.term and self._led_by in (None, sender) and self.votes:
-            self._stand(now, transferred=True)
+            self._campaign(now, transferred=True)
 
     # ------------------------------------------------------------------ log replication: follower
 
@@ -620,11 +620,11 @@ class Group:
             before = progress.next
             if progress.refused(reply.prev_index, index + 1):
                 if progress.next < before:
-                    self._environment.lane_moved(sender, now)
+                    self._environment.link_moved(sender, now)
                 self._environment.touch(self.partition)
             return
         if progress.accepted(reply.index, now):
-            self._environment.lane_moved(sender, now)
+            self._environment.link_moved(sender, now)
             if reply.index > self.commit:
                 self._try_commit(leadership, now)
         if leadership.successor == sender:

@@ -119,7 +119,7 @@ class Leadership:
                     progress.waits = True  # until `Moves` lets it catch up
                 self.progress[replica] = progress
 
-    def guests(self) -> list[Progress]:
+    def non_voters(self) -> list[Progress]:
         """The non-voters: followers that are not in the current configuration."""
         members = self._log.configuration.members()
         return [progress for replica, progress in self.progress.items() if replica not in members]
@@ -207,25 +207,25 @@ class Leadership:
         """
         return (
             self._reaches_no_majority(now)
-            or self._entries_wait_in_vain(commit, now)
-            or self._reads_wait_in_vain(now)
+            or self._entries_are_stalled(commit, now)
+            or self._reads_are_stalled(now)
         )
 
     def _reaches_no_majority(self, now: int) -> bool:
         """Whether a majority appears alive but our messages do not reach it. If no majority is alive,
         CheckQuorum decides."""
         environment, configuration = self._environment, self._log.configuration
-        if not environment.has_lanes_in_doubt():
+        if not environment.has_links_in_doubt():
             return False
         living = [replica for replica, p in self.progress.items() if environment.reaches(p.node)]
-        reached = [replica for replica in living if environment.lane_carries(node_of(replica), now)]
+        reached = [replica for replica in living if environment.link_carries(node_of(replica), now)]
         return (
             len(reached) < len(living)
             and has_majority(configuration, (self._replica, *living))
             and not has_majority(configuration, (self._replica, *reached))
         )
 
-    def _entries_wait_in_vain(self, commit: int, now: int) -> bool:
+    def _entries_are_stalled(self, commit: int, now: int) -> bool:
         if commit != self._seen_commit or self._owed is None:
             self._seen_commit = commit
             last = self._log.last_index
@@ -239,18 +239,18 @@ class Leadership:
             for replica, progress in self.progress.items()
             if max(progress.match, progress.arrived) >= owed  # perhaps not synced there yet
         }
-        return self._waits_in_vain(since, arrived, now)
+        return self._is_stalled(since, arrived, now)
 
-    def _reads_wait_in_vain(self, now: int) -> bool:
+    def _reads_are_stalled(self, now: int) -> bool:
         since = self._asked_us
         if since is None or now - since < self._config.suspicion_us:
             return False
-        return self._waits_in_vain(since, set(), now)
+        return self._is_stalled(since, set(), now)
 
-    def _waits_in_vain(self, since: int, arrived: set[str], now: int) -> bool:
+    def _is_stalled(self, since: int, arrived: set[str], now: int) -> bool:
         """Whether to give up on work that has waited for a majority since `since`. `arrived` holds the
         replicas that have received it; a replica whose link makes progress counts too."""
-        moves, configuration = self._environment.lane_moves, self._log.configuration
+        moves, configuration = self._environment.link_moves, self._log.configuration
         reached = {r for r, progress in self.progress.items() if r in arrived or moves(progress.node, now)}
         if has_majority(configuration, {self._replica, *reached}):
             is_alone = configuration.members() == (self._replica,)
@@ -267,10 +267,10 @@ class Leadership:
         """A majority confirmed a read round of this term. `more`: another round is in flight."""
         self._asked_us = now if more else None
 
-    def forgive(self, gap: int, now: int) -> None:
+    def discount_pause(self, gap: int, now: int) -> None:
         """This process was paused for `gap`: do not count that time as the followers' silence (rule 26)."""
         for progress in self.progress.values():
-            progress.forgive(gap, now)
+            progress.discount_pause(gap, now)
         if self._owed is not None:
             self._owed = _Owed(self._owed.last_index, min(now, self._owed.since_us + gap))
         if self._asked_us is not None:

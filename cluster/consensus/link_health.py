@@ -30,7 +30,7 @@ from typing import NamedTuple
 
 from allsource.cluster.consensus.messages import Echo, EchoReply
 
-LANE_BYTES_PER_S_MIN = 4 << 20
+LINK_BYTES_PER_S_MIN = 4 << 20
 """The slowest link that counts as working."""
 RENEW_DOUBLINGS_MAX = 4
 """The interval between renewals grows from one suspicion timeout to sixteen."""
@@ -52,7 +52,7 @@ class Traffic(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Lane:
+class _Link:
     """The state of the link to one peer."""
 
     moved_us: int = NEVER
@@ -84,7 +84,7 @@ class LinkHealth:
         """Echo numbers start after `first_number`, above any that an earlier process of this node used
         (rule 34)."""
         self._suspicion_us = suspicion_us
-        self._lanes = {peer: _Lane() for peer in peers}
+        self._links = {peer: _Link() for peer in peers}
         self.newest = first_number
         """The number of the newest echo to any peer."""
         self._out: dict[str, int] = {}
@@ -94,83 +94,83 @@ class LinkHealth:
 
     def watch(self, peer: str) -> None:
         """Start tracking the link to this peer, unless it is tracked already."""
-        self._lanes.setdefault(peer, _Lane())
+        self._links.setdefault(peer, _Link())
 
     def forget(self, peer: str) -> None:
         """Stop tracking the link to this peer."""
-        self._lanes.pop(peer, None)
+        self._links.pop(peer, None)
         self._out.pop(peer, None)
         self._in.pop(peer, None)
 
     def connected(self, peer: str, now: int) -> None:
         """A new connection to the peer is established."""
-        self._lanes[peer].moved_us = now
+        self._links[peer].moved_us = now
         self.forget_echoes(peer)
 
     def forget_echoes(self, peer: str) -> None:
         """Stop waiting for the echoes in flight, which may have been lost for a known reason."""
-        self._lanes[peer].asked_us = None
+        self._links[peer].asked_us = None
 
     def moved(self, peer: str, now: int) -> None:
         """A message has reached the peer."""
-        self._lanes[peer].moved_us = now
+        self._links[peer].moved_us = now
 
     def echoed(self, peer: str, number: int, now: int) -> bool:
         """Record an echo reply. False if it is stale or a duplicate."""
-        lane = self._lanes[peer]
-        if lane.asked_us is None or number < lane.first_asked:
+        link = self._links[peer]
+        if link.asked_us is None or number < link.first_asked:
             return False
-        lane.heard_us, lane.asked_us = now, None
+        link.heard_us, link.asked_us = now, None
         return True
 
     def awaits_echo(self, peer: str) -> bool:
         """Whether an echo is unanswered, and nothing else has shown progress since it was sent."""
-        lane = self._lanes[peer]
-        return lane.asked_us is not None and lane.moved_us < lane.asked_us
+        link = self._links[peer]
+        return link.asked_us is not None and link.moved_us < link.asked_us
 
     def received(self, peer: str, size: int) -> None:
         """Record `size` bytes from the peer. Its echo reply may be queued after them."""
-        self._lanes[peer].received_bytes += size
+        self._links[peer].received_bytes += size
 
     def traffic(self, peer: str, traffic: Traffic, now: int) -> None:
         """Record the transport's report."""
-        lane = self._lanes[peer]
-        lane.arriving_bytes = traffic.arriving_bytes
-        if traffic.answers != lane.answers:
-            lane.answers = traffic.answers
-            lane.heard_us, lane.asked_us = now, None
-        elif lane.waiting_bytes is None or traffic.waiting_bytes < lane.waiting_bytes:
-            lane.waiting_bytes = traffic.waiting_bytes
+        link = self._links[peer]
+        link.arriving_bytes = traffic.arriving_bytes
+        if traffic.answers != link.answers:
+            link.answers = traffic.answers
+            link.heard_us, link.asked_us = now, None
+        elif link.waiting_bytes is None or traffic.waiting_bytes < link.waiting_bytes:
+            link.waiting_bytes = traffic.waiting_bytes
 
-    def forgive(self, gap: int, now: int) -> None:
+    def discount_pause(self, gap: int, now: int) -> None:
         """This process was paused for `gap`: do not count that time against the links (rule 26)."""
-        for lane in self._lanes.values():
-            lane.moved_us = min(now, lane.moved_us + gap)
-            lane.heard_us = min(now, lane.heard_us + gap)
-            if lane.asked_us is not None:
-                lane.asked_us = min(now, lane.asked_us + gap)
+        for link in self._links.values():
+            link.moved_us = min(now, link.moved_us + gap)
+            link.heard_us = min(now, link.heard_us + gap)
+            if link.asked_us is not None:
+                link.asked_us = min(now, link.asked_us + gap)
 
     # -- queries
 
     def moves(self, peer: str, inflight_bytes: int, now: int) -> bool:
         """Whether the link has made progress within the time that `inflight_bytes` may need."""
-        timeouts_us = self._suspicion_us + time_for(inflight_bytes)
-        return now - self._lanes[peer].moved_us < timeouts_us
+        timeout_us = self._suspicion_us + time_for(inflight_bytes)
+        return now - self._links[peer].moved_us < timeout_us
 
     def carries(self, peer: str, inflight_bytes: int, now: int) -> bool:
         """Whether the link appears to work: no echo has waited longer than the suspicion timeout plus the
         time for the bytes ahead of it and of its reply."""
         if not self.awaits_echo(peer):
             return True
-        lane = self._lanes[peer]
-        assert lane.asked_us is not None
-        received = lane.received_bytes + lane.arriving_bytes
-        size = inflight_bytes + received + (lane.waiting_bytes or 0)
-        return now - lane.asked_us < self._suspicion_us + time_for(size)
+        link = self._links[peer]
+        assert link.asked_us is not None
+        received = link.received_bytes + link.arriving_bytes
+        size = inflight_bytes + received + (link.waiting_bytes or 0)
+        return now - link.asked_us < self._suspicion_us + time_for(size)
 
     def in_doubt(self) -> list[str]:
         """The peers with an unanswered echo, for which the caller should report `traffic`."""
-        return [peer for peer in self._lanes if self.awaits_echo(peer)]
+        return [peer for peer in self._links if self.awaits_echo(peer)]
 
     # -- outputs
 
@@ -202,32 +202,32 @@ class LinkHealth:
     def echo_due(self, peer: str, now: int) -> int | None:
         """The number of the echo to send now, if one is due. A silent link gets two per suspicion timeout,
         and four while one is unanswered."""
-        lane = self._lanes[peer]
+        link = self._links[peer]
         half_us = self._suspicion_us // 2
-        if now - max(lane.moved_us, lane.heard_us) < half_us:
+        if now - max(link.moved_us, link.heard_us) < half_us:
             return None
         waits = self.awaits_echo(peer)
-        if waits and now - lane.sent_us < half_us // 2:
+        if waits and now - link.sent_us < half_us // 2:
             return None
         self.newest += 1
-        lane.sent_us = now
+        link.sent_us = now
         if not waits:
-            lane.asked_us, lane.first_asked = now, self.newest
-            lane.received_bytes, lane.waiting_bytes = 0, None
+            link.asked_us, link.first_asked = now, self.newest
+            link.received_bytes, link.waiting_bytes = 0, None
         return self.newest
 
     def renewal_due(self, peer: str, now: int) -> bool:
         """Whether to close the broken connection and dial again now."""
-        lane = self._lanes[peer]
-        since = now - lane.renewed_us
-        if since < self._suspicion_us << lane.renewals:
+        link = self._links[peer]
+        since = now - link.renewed_us
+        if since < self._suspicion_us << link.renewals:
             return False
         calm = since >= CALM_SUSPICIONS * self._suspicion_us
-        lane.renewals = 0 if calm else min(lane.renewals + 1, RENEW_DOUBLINGS_MAX)
-        lane.renewed_us = now
+        link.renewals = 0 if calm else min(link.renewals + 1, RENEW_DOUBLINGS_MAX)
+        link.renewed_us = now
         return True
 
 
 def time_for(size: int) -> int:
     """How long `size` bytes may take on the slowest working link, in microseconds."""
-    return size * 1_000_000 // LANE_BYTES_PER_S_MIN
+    return size * 1_000_000 // LINK_BYTES_PER_S_MIN

@@ -142,7 +142,7 @@ class MultiRaft:
         self._beat_now = False
         self._save_commits = False
         self._led: set[int] = set()
-        self._lanes = LinkHealth(self._peers, config.suspicion_us, incarnation << INCARNATION_SHIFT)
+        self._links = LinkHealth(self._peers, config.suspicion_us, incarnation << INCARNATION_SHIFT)
         self._renew: list[str] = []
         self._budget = SendBudget(config.catch_up_bytes_per_s, now)
         self._starved: dict[int, None] = {}
@@ -158,7 +158,7 @@ class MultiRaft:
                 self._bootstrap(group)
                 self.touch(partition)
             self._note_voters(group)
-            group.stand_if_alone(now)
+            group.campaign_if_alone(now)
         self._balance = Balance(node_id, self.groups, self.registry, config)
         self._rounds = ReadRounds(self.groups, config.heartbeat_us, incarnation)
 
@@ -180,19 +180,19 @@ class MultiRaft:
     def reaches(self, peer: str) -> bool:
         return self.detector.state(peer) != DOWN
 
-    def lane_moved(self, peer: str, now: int) -> None:
-        self._lanes.moved(peer, now)
+    def link_moved(self, peer: str, now: int) -> None:
+        self._links.moved(peer, now)
 
-    def lane_moves(self, peer: str, now: int) -> bool:
-        return self.reaches(peer) and self._lanes.moves(peer, self._inflight_bytes(peer), now)
+    def link_moves(self, peer: str, now: int) -> bool:
+        return self.reaches(peer) and self._links.moves(peer, self._inflight_bytes(peer), now)
 
-    def lane_carries(self, peer: str, now: int) -> bool:
-        if not self._lanes.awaits_echo(peer):
+    def link_carries(self, peer: str, now: int) -> bool:
+        if not self._links.awaits_echo(peer):
             return True
-        return self._lanes.carries(peer, self._inflight_bytes(peer), now)
+        return self._links.carries(peer, self._inflight_bytes(peer), now)
 
-    def has_lanes_in_doubt(self) -> bool:
-        return any(map(self._lanes.awaits_echo, self._peers))
+    def has_links_in_doubt(self) -> bool:
+        return any(map(self._links.awaits_echo, self._peers))
 
     def transit_us(self, peer: str) -> int:
         return time_for(self._inflight_bytes(peer))
@@ -200,7 +200,7 @@ class MultiRaft:
     def _inflight_bytes(self, peer: str) -> int:
         return sum([group.inflight_bytes(peer) for group in self.groups.values()])
 
-    def may_stand(self) -> bool:
+    def may_campaign(self) -> bool:
         return self._readiness is not Readiness.LEAVES and not self.detector.distrusts_itself(self._now)
 
     @property
@@ -223,7 +223,7 @@ class MultiRaft:
         return False
 
     def has_room(self, peer: str, partition: int, *, from_disk: bool) -> bool:
-        most = self.config.lane_inflight_bytes_max
+        most = self.config.link_inflight_bytes_max
         if from_disk:
             most //= 2  # leave capacity for new entries
         if self._inflight_bytes(peer) < most:
@@ -246,8 +246,8 @@ class MultiRaft:
         if self._is_crowded:
             self._is_crowded = False
             self._touch_starved()
-        if self._lanes.awaits_echo(sender):
-            self._lanes.received(sender, sum(map(size_of, messages)))
+        if self._links.awaits_echo(sender):
+            self._links.received(sender, sum(map(size_of, messages)))
         for message in messages:
             if isinstance(message, OF_A_GROUP):
                 group = self.groups.get(message.partition)
@@ -264,12 +264,12 @@ class MultiRaft:
             self._on_read_round(sender, message)
         elif isinstance(message, ReadRoundReply):
             if self._rounds.on_reply(sender, message, now):
-                self._lanes.moved(sender, now)
+                self._links.moved(sender, now)
         elif isinstance(message, Echo):
-            self._lanes.asked(sender, message.number)
+            self._links.asked(sender, message.number)
         else:
-            check_echo(message, self._lanes.newest)
-            if self._lanes.echoed(sender, message.number, now):
+            check_echo(message, self._links.newest)
+            if self._links.echoed(sender, message.number, now):
                 self.registry.set_node_reached(sender, True)
 
     def _on_read_round(self, sender: str, ask: ReadRound) -> None:
@@ -323,7 +323,7 @@ class MultiRaft:
             return
         self._now = now
         self.detector.heard(peer, now)
-        self._lanes.connected(peer, now)
+        self._links.connected(peer, now)
         self.registry.set_node_reached(peer, True)
         self._judge(now)
         for group in self.groups.values():
@@ -353,9 +353,9 @@ class MultiRaft:
         self._ticked = now
         self._judge(now)
         if gap > self.config.suspicion_us // 2:
-            self._lanes.forgive(gap, now)
+            self._links.discount_pause(gap, now)
             for group in self.groups.values():
-                group.forgive(gap, now)
+                group.discount_pause(gap, now)
         if now < self._deadline:
             return
         if now >= self._beat_due:
@@ -384,34 +384,34 @@ class MultiRaft:
     def _beat(self, now: int) -> None:
         self._beat_now = True
         self._beat_due = now + self.config.heartbeat_us
-        self._look_at_lanes(now)
+        self._check_links(now)
         self._release()
         for partition, group in self.groups.items():
             if group.commit_is_unsaved:
                 self.touch(partition)
             self._moves.advance(group, now)
-        for partition in self._moves.ration(self.groups.values()):
+        for partition in self._moves.admit_catch_ups(self.groups.values()):
             self.touch(partition)
         self._give_away(now)
 
-    def _look_at_lanes(self, now: int) -> None:
+    def _check_links(self, now: int) -> None:
         """Send echoes on silent links, record which links are broken, and request their renewal."""
         for peer in self._peers:
             if not self.reaches(peer):
                 continue
-            self._lanes.ask(peer, now)
-            carries = self.lane_carries(peer, now)
+            self._links.ask(peer, now)
+            carries = self.link_carries(peer, now)
             self.registry.set_node_reached(peer, carries)
-            if not carries and self._lanes.renewal_due(peer, now):
+            if not carries and self._links.renewal_due(peer, now):
                 self._renew.append(peer)
 
-    def lanes_in_doubt(self) -> list[str]:
-        """The peers for which the shell should call `lane_traffic`."""
-        return self._lanes.in_doubt()
+    def links_in_doubt(self) -> list[str]:
+        """The peers for which the shell should call `link_traffic`."""
+        return self._links.in_doubt()
 
-    def lane_traffic(self, peer: str, traffic: Traffic, now: int) -> None:
+    def link_traffic(self, peer: str, traffic: Traffic, now: int) -> None:
         """Record the transport's report about the data connection to a peer."""
-        self._lanes.traffic(peer, traffic, now)
+        self._links.traffic(peer, traffic, now)
 
     def _send_notices(self) -> None:
         self._notice_due = NEVER
@@ -427,12 +427,12 @@ class MultiRaft:
             for peer, message in held.messages:
                 if peer == self.node_id and isinstance(message, VoteReply):  # a sole voter's vote
                     self.groups[message.partition].step(peer, message, now)
-                elif not self._is_outlived(message):
+                elif not self._is_stale_ack(message):
                     self._send(peer, message)
             for end in held.ends:
                 self.groups[end.partition].persisted(end.term, end.last_index, now)
 
-    def _is_outlived(self, message: Message) -> bool:
+    def _is_stale_ack(self, message: Message) -> bool:
         """Whether the message acknowledges entries from a term that ended while it waited for the sync.
 
         The same sync may also have covered a truncation of those entries, which would make the
@@ -505,7 +505,7 @@ class MultiRaft:
         for peer, state in changes:
             if state == DOWN:
                 self._balance.peer_down(peer)
-                self._lanes.forget_echoes(peer)
+                self._links.forget_echoes(peer)
                 self.registry.set_node_reached(peer, True)
                 for group in self.groups.values():
                     group.leader_down(peer, now)
@@ -555,11 +555,11 @@ class MultiRaft:
         self.map_version = version
         for peer in self._peers:
             if peer not in members or peer in renewed:
-                self._part_from(peer, now)
+                self._remove_peer(peer, now)
         self._peers = tuple(member for member in members if member != self.node_id)
         for peer in self._peers:
             self.detector.watch(peer, now)
-            self._lanes.watch(peer)
+            self._links.watch(peer)
         self._take_map(members, replicas, version)
         self._set_damaged(self.damaged[self.node_id])
         self._judge(now)
@@ -570,11 +570,11 @@ class MultiRaft:
         self.registry.adopt(members, [tuple(map(node_of, row)) for row in replicas])
         self._moves.adopt(members, replicas, version)
 
-    def _part_from(self, peer: str, now: int) -> None:
+    def _remove_peer(self, peer: str, now: int) -> None:
         """Forget a peer that left the cluster, or whose data directory was replaced."""
         self.registry.unregister_node(peer)
         self.detector.forget(peer)
-        self._lanes.forget(peer)
+        self._links.forget(peer)
         self._balance.peer_down(peer)
         self._moves.forget(peer)
         self._beats_heard.pop(peer, None)
@@ -648,9 +648,9 @@ class MultiRaft:
         self._now = now
         self._forget_group(partition)
         if group.leadership is not None:
-            heir = self._balance.heir(group.leadership, partition)
-            if heir is not None:
-                self._send(heir, TimeoutNow(partition, group.term))
+            fallback_successor = self._balance.fallback_successor(group.leadership, partition)
+            if fallback_successor is not None:
+                self._send(fallback_successor, TimeoutNow(partition, group.term))
         change = RoleChange(partition, group.term, Role.FOLLOWER, None)
         self._changes.append(change)
         self._role_changed(change)
@@ -683,7 +683,7 @@ class MultiRaft:
 
     def ready(self) -> Ready | None:
         """The work that has accumulated since the last call; None if there is none. See `Ready`."""
-        if not self._has_news():  # half of all calls: the shell asks until nothing is left
+        if not self._has_output():  # half of all calls: the shell asks until nothing is left
             return None
         ready = Ready()
         now = self._now
@@ -702,7 +702,7 @@ class MultiRaft:
                 ready.number = self._syncs.written(lasting)
             if held or ends:
                 self._syncs.hold(held, ends, now)
-        if self._rounds.has_news:
+        if self._rounds.has_work:
             for peer, question in self._rounds.begin(now):
                 if self.reaches(peer):  # a peer that is down cannot reply
                     self._send(peer, question)
@@ -714,7 +714,7 @@ class MultiRaft:
         if self._beat_now:
             self._beat_now = False
             ready.beats = self._make_beats() if self._peers else {}
-        for peer, echo in self._lanes.take_echoes():
+        for peer, echo in self._links.take_echoes():
             self._send(peer, echo)
         if self._renew:
             ready.renew, self._renew = self._renew, []
@@ -726,14 +726,14 @@ class MultiRaft:
             return ready
         return ready if ready.damaged or ready.renew or ready.released else None
 
-    def _has_news(self) -> bool:
+    def _has_output(self) -> bool:
         """Whether any source of `ready` has output."""
         return bool(
             self._dirty
             or self._out
             or self._beat_now
-            or self._rounds.has_news
-            or self._lanes.has_echoes
+            or self._rounds.has_work
+            or self._links.has_echoes
             or self._changes
             or self._damaged
             or self._renew
@@ -801,7 +801,7 @@ class MultiRaft:
     def _make_beats(self) -> dict[str, Beat]:
         self._beat_sequence += 1
         hears = tuple([peer for peer in self._peers if self.reaches(peer)])
-        may_lead = self.may_stand() and not self._moves.is_arriving(self.groups.values())
+        may_lead = self.may_campaign() and not self._moves.is_arriving(self.groups.values())
         lines = [self._line(group, may_lead) for group in self.groups.values()]
         damaged = self.damaged[self.node_id]
         readiness = self._readiness

@@ -143,7 +143,7 @@ class Progress:
             next_index = self.match + 1 if self.match else self.next
         self.next = max(self.match + 1, next_index)
 
-    def forgive(self, gap: int, now: int) -> None:
+    def discount_pause(self, gap: int, now: int) -> None:
         """This process was paused for `gap`: do not count that time as the follower's silence (rule 26). No
         timestamp moves past `now`."""
         self.contact_us = min(now, self.contact_us + gap)

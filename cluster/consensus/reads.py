@@ -57,11 +57,11 @@ class _Share(NativeStruct):
 
 
 class _Round(NativeStruct):
-    """One request for confirmation, and the replies so far. It is retried after `timeouts_us`."""
+    """One request for confirmation, and the replies so far. It is retried after `timeout_us`."""
 
     number: int
     sent_us: int
-    timeouts_us: int
+    timeout_us: int
     shares: dict[int, _Share] = field(default_factory=dict)
 
 
@@ -102,7 +102,7 @@ class ReadRounds:
         self._drop_empty_rounds()
 
     @property
-    def has_news(self) -> bool:
+    def has_work(self) -> bool:
         """Whether reads are waiting for a round, or results for `take_results`."""
         return bool(self._waiting or self._results)
 
@@ -126,7 +126,7 @@ class ReadRounds:
             round_.shares[partition] = share
             # Wait as long again as rounds have already waited, so that slow replies can arrive before the
             # attempt times out.
-            round_.timeouts_us = max(round_.timeouts_us, now - group.leadership.asked(now))
+            round_.timeout_us = max(round_.timeout_us, now - group.leadership.asked(now))
             for peer in group.other_voters():
                 questions.setdefault(peer, []).append((partition, group.term))
         if round_.shares:
@@ -177,7 +177,7 @@ class ReadRounds:
 
     def retry(self, now: int) -> bool:
         """Queue the reads of timed-out rounds for a new round. True if there were any."""
-        late = [r for r in self._rounds.values() if now - r.sent_us >= r.timeouts_us]
+        late = [r for r in self._rounds.values() if now - r.sent_us >= r.timeout_us]
         for round_ in late:
             del self._rounds[round_.number]
             for partition, share in round_.shares.items():

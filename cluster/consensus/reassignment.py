@@ -49,7 +49,7 @@ class Move(NamedTuple):
     catching_up: tuple[CatchingUp, ...]
 
 
-class _Said(NamedTuple):
+class _Report(NamedTuple):
     """What a heartbeat reported about the partitions that its sender leads."""
 
     map_version: int
@@ -67,7 +67,7 @@ class Moves:
         self._is_member = True
         self._rows: tuple[tuple[str, ...], ...] = ()
         self._version = 0
-        self._said: dict[str, _Said] = {}
+        self._reports: dict[str, _Report] = {}
         """Each peer's latest report."""
         self._busy: set[str] = set()
         """The nodes that are catching up from disk on a partition that this node leads."""
@@ -104,7 +104,7 @@ class Moves:
             and one.node not in self._busy
             and (
                 (replica in voters and not self._is_replaced(group.partition, replica))
-                or self._goes_by(one.node)
+                or self._has_same_map(one.node)
             )
         ]
         step = next_configuration(group.log.configuration, goal, group.replica, ready)
@@ -120,13 +120,13 @@ class Moves:
         target = self.target(partition)
         return replica not in target and node_of(replica) in map(node_of, target)
 
-    def _goes_by(self, peer: str) -> bool:
+    def _has_same_map(self, peer: str) -> bool:
         """Whether the peer uses the same map version, and so knows which replicas it should host."""
-        said = self._said.get(peer)
-        return said is not None and said.map_version == self._version
+        report = self._reports.get(peer)
+        return report is not None and report.map_version == self._version
 
     def _is_behind(self) -> bool:
-        return any(said.map_version > self._version for said in self._said.values())
+        return any(report.map_version > self._version for report in self._reports.values())
 
     def is_settled(self, group: Group) -> bool:
         """Whether this node leads the group and the target configuration is committed.
@@ -158,23 +158,27 @@ class Moves:
     def heard(self, peer: str, beat: Beat) -> None:
         """Record which of the groups that the peer leads are settled, according to its heartbeat."""
         terms = {line.partition: line.term for line in beat.groups if line.settled}
-        self._said[peer] = _Said(beat.map_version, terms)
+        self._reports[peer] = _Report(beat.map_version, terms)
 
     def forget(self, peer: str) -> None:
         """The peer is no longer a member."""
-        self._said.pop(peer, None)
+        self._reports.pop(peer, None)
 
     def ahead_of(self, version: int) -> list[str]:
         """The peers that use a newer map than this version."""
-        return [peer for peer, said in self._said.items() if said.map_version > version]
+        return [peer for peer, report in self._reports.items() if report.map_version > version]
 
     def is_settled_by(self, leader: str | None, partition: int, term: int) -> bool:
         """Whether the leader of this term has reported that the partition matches our map or a newer
         one."""
-        said = self._said.get(leader or "")
-        return said is not None and said.map_version >= self._version and said.terms.get(partition) == term
+        report = self._reports.get(leader or "")
+        return (
+            report is not None
+            and report.map_version >= self._version
+            and report.terms.get(partition) == term
+        )
 
-    def ration(self, groups: Iterable[Group]) -> list[int]:
+    def admit_catch_ups(self, groups: Iterable[Group]) -> list[int]:
         """Let more non-voters catch up, up to `MOVES_MAX` partitions. Returns the partitions being served.
 
         A non-voter does not count toward the limit if it has nearly caught up, or if its node accepts no
@@ -185,7 +189,7 @@ class Moves:
         self._busy.clear()
         led = [(group.partition, group.leadership) for group in groups if group.leadership is not None]
         for partition, leadership in led:
-            for progress in leadership.guests():
+            for progress in leadership.non_voters():
                 if leadership.lags(progress):
                     lagging.append((partition, progress))
                     if leadership.fetches(progress):
@@ -242,7 +246,7 @@ class Moves:
         if not self._rows or group.leadership is not None or self._wants(group):
             return False
         leader, partition = group.leader or "", group.partition
-        if not (self._goes_by(leader) and self.is_settled_by(leader, partition, group.term)):
+        if not (self._has_same_map(leader) and self.is_settled_by(leader, partition, group.term)):
             return False
         configurations = group.log.configurations_from(group.commit)
         return not any(group.replica in one.members() for one in configurations)

@@ -122,10 +122,10 @@ def check_vote(ask: RequestVote) -> None:
         )
 
 
-def check_commit(said: CommitNotice | GroupBeat) -> None:
+def check_commit(report: CommitNotice | GroupBeat) -> None:
     """Reject an impossibly high commit index."""
-    if said.commit > INDEX_MAX:
-        raise ProtocolViolation(f"partition {said.partition}: implausible commit index {said.commit}")
+    if report.commit > INDEX_MAX:
+        raise ProtocolViolation(f"partition {report.partition}: implausible commit index {report.commit}")
 
 
 def check_echo(reply: EchoReply, newest: int) -> None:

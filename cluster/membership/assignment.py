@@ -54,10 +54,10 @@ def assign(rows: Sequence[Sequence[str]], members: Mapping[str, str], replicatio
     """The rows after a change. `rows` are the current ones; `members` are the nodes that may host replicas,
     as in `found`."""
     *partitions, control = rows
-    deal = _Deal(partitions, members, replication_factor)
+    deal = _Assignment(partitions, members, replication_factor)
     deal.fill()
     deal.level()
-    votes = _Deal([control], members, control_voters(len(members)))
+    votes = _Assignment([control], members, control_voters(len(members)))
     votes.fill()
     return (*_with_owners(deal.rows, members), tuple(votes.rows[0]))
 
@@ -71,7 +71,7 @@ _SEVERAL = 64
 """One more partition moves per step for each difference of this size between two members' loads."""
 
 
-class _Deal:
+class _Assignment:
     """The rows being changed, with the load of each member."""
 
     def __init__(self, rows: Sequence[Sequence[str]], members: Mapping[str, str], size: int) -> None:
@@ -123,7 +123,7 @@ class _Deal:
         choices = [self._choices(self.rows[partition]) for partition in partitions]
         takers: list[str | None] = []
         for partition, able in zip(partitions, choices, strict=True):
-            takers.append(least := self._least_laden(able, self.rows[partition]))
+            takers.append(least := self._least_loaded(able, self.rows[partition]))
             self._load[least] += 1
         while even_out(takers, self._load, choices, range(len(takers))):
             pass
@@ -132,7 +132,7 @@ class _Deal:
             self._load[taker] -= 1
             self._add(self.rows[partition], taker)
 
-    def _least_laden(self, able: Sequence[str], row: Sequence[str]) -> str:
+    def _least_loaded(self, able: Sequence[str], row: Sequence[str]) -> str:
         return min(able, key=lambda node: (self._load[node], self._in_common(node, row)))
 
     def _choices(self, row: Sequence[str]) -> list[str]:

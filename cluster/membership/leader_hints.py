@@ -27,30 +27,30 @@ class LeaderHints:
     """The latest hint from each peer for each partition."""
 
     def __init__(self) -> None:
-        self._said: dict[str, dict[int, Followed]] = {}
+        self._hints: dict[str, dict[int, Followed]] = {}
         """By peer and partition."""
 
     def heard(self, peer: str, partition: int, leader: str, term: int) -> None:
         """Record from a heartbeat that the peer follows `leader` in this term; empty if it follows none."""
-        said = self._said.setdefault(peer, {})
+        hints = self._hints.setdefault(peer, {})
         if leader and leader != peer:
-            said[partition] = Followed(term, peer, leader)
+            hints[partition] = Followed(term, peer, leader)
         else:
-            said.pop(partition, None)
+            hints.pop(partition, None)
 
     def forget(self, node_id: str) -> None:
         """This node lost contact with another: discard the hints from it and about it."""
-        self._said.pop(node_id, None)
-        for said in self._said.values():
-            for partition in [p for p, one in said.items() if one.leader == node_id]:
-                del said[partition]
+        self._hints.pop(node_id, None)
+        for hints in self._hints.values():
+            for partition in [p for p, one in hints.items() if one.leader == node_id]:
+                del hints[partition]
 
     def doubt(self, peer: str, partition: int) -> None:
         """The peer could not relay a request: discard its hint until its next heartbeat."""
-        self._said.get(peer, {}).pop(partition, None)
+        self._hints.get(peer, {}).pop(partition, None)
 
     def of(self, partition: int) -> Iterator[Followed]:
         """The hints for a partition."""
-        for said in self._said.values():
-            if partition in said:
-                yield said[partition]
+        for hints in self._hints.values():
+            if partition in hints:
+                yield hints[partition]

@@ -166,6 +166,6 @@ class FailureDetector:
             if known.state != known.reported:
                 return self._ticked_at
             if known.state != DOWN:
-                timeouts = self._suspect_us if known.state == UP else self._suspicion_us
-                deadline = min(deadline, max(known.heard_at + timeouts, self._distrust_until))
+                timeout = self._suspect_us if known.state == UP else self._suspicion_us
+                deadline = min(deadline, max(known.heard_at + timeout, self._distrust_until))
         return deadline

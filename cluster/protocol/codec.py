@@ -55,7 +55,7 @@ from allsource.cluster.protocol.shapes import (
     EXPECTED,
     EXPECTED_TAG,
     MAP,
-    PARTITION_IF_SAID,
+    OPTIONAL_PARTITION,
     STR,
     UINT,
     Element,
@@ -152,7 +152,7 @@ REQUESTS = (
             "parts": array(PART),
             "expected_tag": EXPECTED_TAG,
             "marks": array(MARK),
-            "partition": PARTITION_IF_SAID,
+            "partition": OPTIONAL_PARTITION,
         },
     ),
     _request(

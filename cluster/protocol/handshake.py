@@ -60,7 +60,7 @@ from allsource.cluster.protocol.handshake_frames import (
     read_welcome,
 )
 from allsource.cluster.protocol.incarnations import (
-    JUDGEMENTS,
+    PEER_ONLY_CODES,
     Memory,
     NoMemory,
     Start,
@@ -203,8 +203,8 @@ class DiallerHandshake:
         self._hello = Opening(
             VERSION_MIN, VERSION_MAX, config.identity.cluster_id, config.role, config.channel, nonce
         ).pack()
-        self._said = Transcript()
-        self._said.add(self._hello)
+        self._transcript = Transcript()
+        self._transcript.add(self._hello)
         self._challenge: Challenge | None = None
         self._met: _Met | None = None
 
@@ -225,24 +225,26 @@ class DiallerHandshake:
         challenge = read_challenge(unpack(payload))
         if not VERSION_MIN <= challenge.version <= VERSION_MAX:
             raise _wrong_version(challenge.version, challenge.version)
-        self._said.add(payload)
+        self._transcript.add(payload)
         self._challenge = challenge
         config = self._config
         proof = ProofBody(config.identity.node_id if config.role == CLIENT else "")
         if (token := config.token) is not None:
-            proof = proof._replace(user=token.user, masked=token.masked(self._said.mask(config.secret)))
-        return self._said.seal(config.secret, proof.listed())
+            proof = proof._replace(
+                user=token.user, masked=token.masked(self._transcript.mask(config.secret))
+            )
+        return self._transcript.seal(config.secret, proof.listed())
 
     def _meet(self, payload: bytes | memoryview, challenge: Challenge) -> DiallerStep:
         config, me = self._config, self._config.identity
-        frame = self._said.open(config.secret, Kind.WELCOME, payload)
+        frame = self._transcript.open(config.secret, Kind.WELCOME, payload)
         if frame is None:
             raise ProtocolError(
                 "wrong_secret",
                 f"the server could not prove that it knows {_KEYS[config.role]}; check the address, "
                 "because another process may be listening there",
             )
-        self._said.add(payload)
+        self._transcript.add(payload)
         body = read_welcome(frame, config.role)
         if me.cluster_id and body.cluster_id != me.cluster_id:
             raise _wrong_cluster(me.cluster_id)
@@ -282,10 +284,10 @@ class DiallerHandshake:
             asked.incarnation if asked is not None else 0,
             config.listens_at,
         )
-        return self._said.seal(config.secret, identity.listed())
+        return self._transcript.seal(config.secret, identity.listed())
 
     def _conclude(self, payload: bytes | memoryview, met: _Met) -> Welcome:
-        frame = self._said.open(self._config.secret, Kind.ACCEPTED, payload)
+        frame = self._transcript.open(self._config.secret, Kind.ACCEPTED, payload)
         if frame is None:
             raise malformed("the MAC of ACCEPTED is wrong")
         check_replica(met.welcome.node_id, met.peer.start.replica_id, met.asked)
@@ -302,7 +304,7 @@ class AcceptorHandshake:
         assert len(nonce) == NONCE_BYTES
         self._config = config
         self._nonce = nonce
-        self._said = Transcript()
+        self._transcript = Transcript()
         self._opening: Opening | None = None
         self._version = 0
         self._asked: dict[str, Start] = {}
@@ -336,8 +338,8 @@ class AcceptorHandshake:
             raise _wrong_cluster(opening.cluster_id)
         self._opening, self._version = opening, version
         challenge = Challenge(version, self._nonce).pack()
-        self._said.add(payload)
-        self._said.add(challenge)
+        self._transcript.add(payload)
+        self._transcript.add(challenge)
         return challenge
 
     def _welcome(self, payload: bytes | memoryview, opening: Opening) -> AcceptorStep:
@@ -354,7 +356,7 @@ class AcceptorHandshake:
         self._key = found.key
         name = read_proof(found.frame).name
         self.is_proved = True
-        self._said.add(payload)
+        self._transcript.add(payload)
         me, is_peer = config.identity, role == PEER
         if is_peer:
             self._asked = dict(config.memory.remembered())
@@ -373,14 +375,14 @@ class AcceptorHandshake:
             hello = Hello(
                 self._version, role, opening.channel, name, user=found.user, credential=found.credential
             )
-        return AcceptorStep(self._said.seal(self._key, welcome.listed()), hello)
+        return AcceptorStep(self._transcript.seal(self._key, welcome.listed()), hello)
 
     def _opened(self, role: Role, payload: bytes | memoryview) -> OpenedProof | None:
         """Verify a PROOF against the keys of the role; None if none matches."""
         config = self._config
         if role == CLIENT:
             return open_proof(
-                self._said,
+                self._transcript,
                 payload,
                 config.keys_of(role),
                 config.users,
@@ -388,7 +390,7 @@ class AcceptorHandshake:
                 filler=config.secret,
             )
         for key in config.keys_of(role):
-            if (frame := self._said.open(key, Kind.PROOF, payload)) is not None:
+            if (frame := self._transcript.open(key, Kind.PROOF, payload)) is not None:
                 return OpenedProof(frame, key)
         return None
 
@@ -411,10 +413,10 @@ class AcceptorHandshake:
 
     def _accept(self, payload: bytes | memoryview, opening: Opening) -> AcceptorStep:
         config = self._config
-        frame = self._said.open(self._key, Kind.IDENTITY, payload)
+        frame = self._transcript.open(self._key, Kind.IDENTITY, payload)
         if frame is None:
             raise malformed("the MAC of IDENTITY is wrong")
-        self._said.add(payload)
+        self._transcript.add(payload)
         body = read_identity(frame)
         if self.shown is not None and body.node_id not in self.shown.nodes:
             others = ", ".join(sorted(self.shown.nodes))
@@ -433,7 +435,7 @@ class AcceptorHandshake:
         check_history(body.node_id, asked, body.answer)
         config.origins.check_founder(body.node_id, body.peer.origin)
         _meet(config.memory, body.node_id, body.peer, asked)
-        accepted = self._said.seal(self._key, (Kind.ACCEPTED, _answer(config.memory, body.asks)))
+        accepted = self._transcript.seal(self._key, (Kind.ACCEPTED, _answer(config.memory, body.asks)))
         hello = Hello(self._version, PEER, opening.channel, body.node_id, start, listens_at=body.listens_at)
         return AcceptorStep(accepted, hello)
 
@@ -467,7 +469,7 @@ def _check_refusal(payload: bytes | memoryview, *, is_proved: bool) -> None:
     try:
         check_not_refused(unpack(payload))
     except ProtocolError as error:
-        if error.by_peer and error.code in JUDGEMENTS and not is_proved:
+        if error.by_peer and error.code in PEER_ONLY_CODES and not is_proved:
             raise malformed("this refusal is valid only from an authenticated peer") from error
         raise
 

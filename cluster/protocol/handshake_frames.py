@@ -149,11 +149,11 @@ class Transcript:
     """All payloads of the handshake so far, and the MACs over them."""
 
     def __init__(self) -> None:
-        self._said = MAGIC.encode() + b"\0"
+        self._transcript = MAGIC.encode() + b"\0"
 
     def add(self, payload: bytes | memoryview) -> None:
         """A payload was sent or received."""
-        self._said += _counted(bytes(payload))
+        self._transcript += _counted(bytes(payload))
 
     def seal(self, key: str, listed: Sequence[Any]) -> bytes:
         """Seal a frame, add it to the transcript, and return its payload."""
@@ -181,7 +181,7 @@ class Transcript:
         return self._mac(key, _MASK, b"")
 
     def _mac(self, key: str, kind: int, body: bytes) -> bytes:
-        return hmac.digest(key.encode(), bytes((kind,)) + self._said + _counted(body), "sha256")
+        return hmac.digest(key.encode(), bytes((kind,)) + self._transcript + _counted(body), "sha256")
 
 
 def _counted(part: bytes) -> bytes:

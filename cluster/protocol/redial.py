@@ -41,7 +41,7 @@ class Redial:
     def __init__(self) -> None:
         self._failures = 0
 
-    def begin_anew(self) -> None:
+    def reset(self) -> None:
         """Reset the backoff, so that the next attempt is immediate."""
         self._failures = 0
 

@@ -57,7 +57,7 @@ EXPECTED = _whole(EXISTS, UINT_MAX, "int")
 """An expected version: see `storage.model.expected`."""
 EXPECTED_TAG = _whole(ANY, UINT_MAX, "int")
 """The number of a tag's newest event, or `ANY`."""
-PARTITION_IF_SAID = _whole(-1, PARTITION_MAX, "int")
+OPTIONAL_PARTITION = _whole(-1, PARTITION_MAX, "int")
 BOOL = Element("bool", "type({0}) is bool")
 STR = Element("str", "type({0}) is str")
 BIN = Element("bin", "type({0}) is bytes")

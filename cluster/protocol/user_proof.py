@@ -55,7 +55,7 @@ class OpenedProof(NamedTuple):
 
 
 def open_proof(
-    said: Transcript,
+    transcript: Transcript,
     payload: bytes | memoryview,
     keys: Sequence[str],
     users: KnownUsers,
@@ -70,24 +70,24 @@ def open_proof(
     """
     user = claimed_in(payload)
     if user:
-        return _by_token(said, payload, user, [*users.digests_of(user), filler, filler][:TOKENS_MAX])
+        return _by_token(transcript, payload, user, [*users.digests_of(user), filler, filler][:TOKENS_MAX])
     for key in keys:
-        if (frame := said.open(key, Kind.PROOF, payload)) is not None:
+        if (frame := transcript.open(key, Kind.PROOF, payload)) is not None:
             return OpenedProof(frame, key)
     if not (certified and users.is_certified(certified)):
         return None
-    frame = said.open(NO_KEY, Kind.PROOF, payload)
+    frame = transcript.open(NO_KEY, Kind.PROOF, payload)
     return None if frame is None else OpenedProof(frame, NO_KEY, certified, CERTIFICATE)
 
 
 def _by_token(
-    said: Transcript, payload: bytes | memoryview, user: str, digests: Sequence[str]
+    transcript: Transcript, payload: bytes | memoryview, user: str, digests: Sequence[str]
 ) -> OpenedProof | None:
     for digest in digests:
-        frame = said.open(digest, Kind.PROOF, payload)
+        frame = transcript.open(digest, Kind.PROOF, payload)
         if frame is None:
             continue
-        token = unmasked(user, read_proof(frame).masked, said.mask(digest))
+        token = unmasked(user, read_proof(frame).masked, transcript.mask(digest))
         if token is not None and hmac.compare_digest(token.digest, digest):
             return OpenedProof(frame, digest, user, digest)
     return None

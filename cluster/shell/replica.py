@@ -184,8 +184,8 @@ class Replica:
     def tick(self) -> None:
         """Time has passed."""
         if self._unwritten is None:
-            for peer in self.core.lanes_in_doubt():
-                self.core.lane_traffic(peer, self._links.traffic(peer), self._clock())
+            for peer in self.core.links_in_doubt():
+                self.core.link_traffic(peer, self._links.traffic(peer), self._clock())
             self.core.tick(self._clock())
 
     def persisted(self, number: int) -> None:

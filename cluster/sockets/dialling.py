@@ -58,7 +58,7 @@ class Dialling(Generic[ConnectionT]):
         address: tuple[str, int],
         make: Callable[[], asyncio.BaseProtocol],
         on_failed: Callable[[Exception], None],
-        manner: DialOptions,
+        options: DialOptions,
         *,
         name: str = "",
     ) -> None:
@@ -71,7 +71,7 @@ class Dialling(Generic[ConnectionT]):
         """Where the latest attempt went."""
         self._make = make
         self._on_failed = on_failed
-        self._manner = manner
+        self._options = options
         self._name = name or f"dial {address[0]}:{address[1]}"
         self._loop = asyncio.get_running_loop()
         self._found: dict[str, list[str]] = {}
@@ -94,7 +94,7 @@ class Dialling(Generic[ConnectionT]):
     def retry(self, *, at_once: bool = False) -> None:
         """Dial again after the backoff. `at_once`: the last attempt timed out, which counts as the wait."""
         if not self._stopped:
-            wait_s = self.redial.next_wait_s(self._manner.jitter(), at_once=at_once)
+            wait_s = self.redial.next_wait_s(self._options.jitter(), at_once=at_once)
             self._timer = self._loop.call_later(wait_s, self.dial)
 
     def hurry(self) -> bool:
@@ -102,7 +102,7 @@ class Dialling(Generic[ConnectionT]):
         if self._timer is None:
             return False
         self._timer.cancel()
-        self.redial.begin_anew()
+        self.redial.reset()
         self.dial()
         return True
 
@@ -142,7 +142,7 @@ class Dialling(Generic[ConnectionT]):
     async def _dial(self) -> None:
         address = self.dialled = self.address
         try:
-            await connect(self._loop, self._make, await self._resolve(*address), address, self._manner)
+            await connect(self._loop, self._make, await self._resolve(*address), address, self._options)
         except (OSError, ValueError, ProtocolError) as error:
             # TimeoutError is an OSError; a bad host name is a ValueError
             self._abandon()
@@ -153,7 +153,7 @@ class Dialling(Generic[ConnectionT]):
         result. A host with such a result gets a shorter timeout."""
         is_known = host in self._found
         try:
-            async with asyncio.timeout(self._manner.connect_timeout_s if is_known else RESOLVE_TIMEOUT_S):
+            async with asyncio.timeout(self._options.connect_timeout_s if is_known else RESOLVE_TIMEOUT_S):
                 self._found[host] = await resolve(self._loop, host, port)
         except (OSError, ValueError):
             if not is_known:
@@ -184,7 +184,7 @@ async def connect(
     make: Callable[[], asyncio.BaseProtocol],
     found: list[str],
     address: tuple[str, int],
-    manner: DialOptions,
+    options: DialOptions,
 ) -> None:
     """Connect to the first of the host's addresses (`found`) that responds in time.
 
@@ -193,12 +193,12 @@ async def connect(
     host, port = address
     for one in found:
         try:
-            if manner.tls is None:
-                async with asyncio.timeout(manner.connect_timeout_s):
+            if options.tls is None:
+                async with asyncio.timeout(options.connect_timeout_s):
                     await loop.create_connection(make, one, port)
             else:
-                connected = await _connected(loop, one, port, manner.connect_timeout_s)
-                await _encrypt(loop, make, connected, manner.tls(), host)
+                connected = await _connected(loop, one, port, options.connect_timeout_s)
+                await _encrypt(loop, make, connected, options.tls(), host)
         except OSError:
             if one == found[-1]:
                 raise

@@ -57,9 +57,9 @@ class AcceptBudget:
     def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._loop.call_soon(self._next_turn)
+            self._loop.call_soon(self._next_iteration)
 
-    def _next_turn(self) -> None:
+    def _next_iteration(self) -> None:
         self._is_scheduled = False
         self._left = self._most
         while self._waiting and self._left > 0:

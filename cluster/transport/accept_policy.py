@@ -27,22 +27,22 @@ class AcceptPolicy:
     def __init__(self, strangers_max: int, on_trouble: Callable[[str, str], None]) -> None:
         """`on_trouble` is called with the reason for a failed connection and its source."""
         self.on_place: Callable[[], None] = lambda: None
-        self._strangers: UnauthenticatedConnections[Unauthenticated] = UnauthenticatedConnections(
+        self._unauthenticated: UnauthenticatedConnections[Unauthenticated] = UnauthenticatedConnections(
             strangers_max
         )
         self._on_trouble = on_trouble
 
-    def came(self, stranger: Unauthenticated, origin: str) -> None:
+    def came(self, connection: Unauthenticated, origin: str) -> None:
         """Track a new connection, and evict an old one if there are too many."""
-        put_out = self._strangers.add(stranger, origin)
-        if put_out is not None:
-            put_out.drop(
+        evicted = self._unauthenticated.add(connection, origin)
+        if evicted is not None:
+            evicted.drop(
                 ProtocolError("too_many_connections", "too many unauthenticated connections; connect again")
             )
 
-    def known(self, stranger: Unauthenticated) -> None:
+    def known(self, connection: Unauthenticated) -> None:
         """The connection has authenticated or ended."""
-        self._strangers.remove(stranger)
+        self._unauthenticated.remove(connection)
 
     # -- called by the listener
 
@@ -53,15 +53,15 @@ class AcceptPolicy:
     def give_place(self) -> None:
         """Nothing to release: this policy does not count slots."""
 
-    def greet(self, guest: PendingHandshake) -> None:
+    def greet(self, pending: PendingHandshake) -> None:
         """A TLS handshake begins. It counts as an unauthenticated connection."""
-        self.came(guest, origin_of(guest.peername))
+        self.came(pending, origin_of(pending.peername))
 
-    def greeted(self, guest: PendingHandshake, refusal: str) -> None:
+    def greeted(self, pending: PendingHandshake, refusal: str) -> None:
         """The TLS handshake has ended."""
-        self.known(guest)
+        self.known(pending)
         if refusal:
-            self._on_trouble(refusal, origin_of(guest.peername))
+            self._on_trouble(refusal, origin_of(pending.peername))
 
     def cannot_accept(self, error: OSError) -> None:
         """The system's `accept` call failed."""

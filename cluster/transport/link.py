@@ -326,7 +326,7 @@ class Link:
         """The established connection is silent: dial alongside it until a new one is up."""
         if self.connection is not None and not self._renews and not self._closed:
             self._renews = True
-            self._dialling.redial.begin_anew()
+            self._dialling.redial.reset()
             if not self._dialling.is_at_work:
                 self.dial()
 

@@ -23,10 +23,10 @@ from typing import NamedTuple, Protocol
 
 from allsource.cluster.sockets.tls import why_no_tls
 from allsource.cluster.transport.accept_budget import AcceptBudget
-from allsource.cluster.transport.tls_throttle import PIECES_PER_TURN, Turns, encrypt
+from allsource.cluster.transport.tls_throttle import PIECES_PER_ITERATION, Turns, encrypt
 
-ACCEPTS_PER_TURN = 8
-HANDSHAKES_PER_TURN = 4
+ACCEPTS_PER_ITERATION = 8
+HANDSHAKES_PER_ITERATION = 4
 """TLS handshakes started per loop iteration, at about 0.5 ms each."""
 HANDSHAKE_TIMEOUT_S = 5.0
 """For the first byte of a TLS handshake, and again for the rest of it."""
@@ -85,11 +85,11 @@ class Acceptor(Protocol):
         """Release the slot of a connection that was never established."""
         ...
 
-    def greet(self, guest: PendingHandshake) -> None:
+    def greet(self, pending: PendingHandshake) -> None:
         """A TLS handshake begins."""
         ...
 
-    def greeted(self, guest: PendingHandshake, refusal: str) -> None:
+    def greeted(self, pending: PendingHandshake, refusal: str) -> None:
         """The TLS handshake has ended. `refusal` is the reason for a failure worth reporting, or empty."""
         ...
 
@@ -112,7 +112,7 @@ class Listener:
 
     def __init__(
         self,
-        door: Acceptor,
+        acceptor: Acceptor,
         make: Callable[[], asyncio.Protocol],
         *,
         backlog: int,
@@ -120,18 +120,18 @@ class Listener:
     ) -> None:
         """`make` creates the protocol of a connection. `backlog` is the number of connections that the
         kernel completes before they are accepted."""
-        self._door = door
+        self._acceptor = acceptor
         self._make = make
         self._backlog = backlog
         self._encryption = encryption
         self._loop = asyncio.get_running_loop()
-        self._handshakes = AcceptBudget(HANDSHAKES_PER_TURN, self._loop)
-        self._turns = Turns(self._handshakes, AcceptBudget(PIECES_PER_TURN, self._loop))
+        self._handshakes = AcceptBudget(HANDSHAKES_PER_ITERATION, self._loop)
+        self._turns = Turns(self._handshakes, AcceptBudget(PIECES_PER_ITERATION, self._loop))
         self._sockets: list[socket.socket] = []
-        self._guests: set[PendingHandshake] = set()
+        self._pending: set[PendingHandshake] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause: asyncio.TimerHandle | None = None
-        door.on_place = self._resume
+        acceptor.on_place = self._resume
 
     @property
     def port(self) -> int:
@@ -169,8 +169,8 @@ class Listener:
             self._loop.remove_reader(listening)
             listening.close()
         self._sockets = []
-        for guest in self._guests:
-            guest.drop()
+        for pending in self._pending:
+            pending.drop()
 
     async def wait_closed(self) -> None:
         """Wait until no accepted connection is still being set up."""
@@ -178,18 +178,18 @@ class Listener:
             await asyncio.wait(self._tasks)
 
     def _accept(self, listening: socket.socket) -> None:
-        for nth in range(ACCEPTS_PER_TURN):
-            if nth and self._door.is_full:
+        for nth in range(ACCEPTS_PER_ITERATION):
+            if nth and self._acceptor.is_full:
                 return  # if another connection is pending, the loop calls again
-            if not self._door.take_place():
+            if not self._acceptor.take_place():
                 self._hold_off()
                 return
             try:
                 accepted, _ = listening.accept()
             except OSError as error:
-                self._door.give_place()
+                self._acceptor.give_place()
                 if not isinstance(error, BlockingIOError | ConnectionAbortedError | InterruptedError):
-                    self._door.cannot_accept(error)
+                    self._acceptor.cannot_accept(error)
                     self._hold_off()
                 return
             accepted.setblocking(False)
@@ -213,45 +213,45 @@ class Listener:
                 await encrypt(accepted, make, context, self._turns, HANDSHAKE_TIMEOUT_S)
         except OSError:  # already disconnected, or its handshake failed
             accepted.close()
-            self._door.give_place()
+            self._acceptor.give_place()
             if context is not None:
                 raise
 
     async def _greet(self, accepted: socket.socket) -> None:
         """Run the TLS handshake of an accepted connection, and report its outcome to the acceptor."""
-        guest = PendingHandshake(accepted)
-        self._guests.add(guest)
-        self._door.greet(guest)
+        pending = PendingHandshake(accepted)
+        self._pending.add(pending)
+        self._acceptor.greet(pending)
 
         def make() -> asyncio.Protocol:
-            self._door.greeted(guest, "")  # first: the acceptor counts the connection as a new one
+            self._acceptor.greeted(pending, "")  # first: the acceptor counts the connection as a new one
             return self._make()
 
         try:
-            await self._shake_hands(guest, accepted, make)
+            await self._shake_hands(pending, accepted, make)
         except OSError as error:
             refusal = "" if isinstance(error, ConnectionResetError) else why_no_tls(error)
-            self._door.greeted(guest, refusal)
-        self._guests.discard(guest)
+            self._acceptor.greeted(pending, refusal)
+        self._pending.discard(pending)
 
     async def _shake_hands(
-        self, guest: PendingHandshake, accepted: socket.socket, make: Callable[[], asyncio.Protocol]
+        self, pending: PendingHandshake, accepted: socket.socket, make: Callable[[], asyncio.Protocol]
     ) -> None:
         assert self._encryption is not None
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 await _readable(self._loop, accepted)
             first = accepted.recv(1, socket.MSG_PEEK)
-            if not first or guest.is_out:
+            if not first or pending.is_out:
                 raise ConnectionResetError("the connection ended before it sent any data")
             if first != _TLS_HANDSHAKE:
-                _say_goodbye(accepted, self._encryption.plain_answer)
+                _send_final(accepted, self._encryption.plain_answer)
                 raise ConnectionAbortedError("it does not speak TLS")
-            guest.turn = self._handshakes.turn(1)
-            await guest.turn
+            pending.turn = self._handshakes.turn(1)
+            await pending.turn
         except OSError:  # includes TimeoutError
             accepted.close()
-            self._door.give_place()
+            self._acceptor.give_place()
             raise
         await self._connect(accepted, make, self._encryption.context())
 
@@ -294,7 +294,7 @@ async def _readable(loop: asyncio.AbstractEventLoop, connection: socket.socket) 
         loop.remove_reader(connection)
 
 
-def _say_goodbye(connection: socket.socket, words: bytes) -> None:
+def _send_final(connection: socket.socket, words: bytes) -> None:
     """Send a last message without blocking, and drain the socket: closing with unread data sends a TCP
     reset, which may overtake the message."""
     with contextlib.suppress(OSError):

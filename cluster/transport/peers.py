@@ -85,7 +85,7 @@ class PeerLinks:
         self._data: dict[str, Link] = {}
         self._beat: dict[str, Link] = {}
         self._connected: set[str] = set()
-        self._partings: set[asyncio.Task[None]] = set()
+        self._closing: set[asyncio.Task[None]] = set()
         self._started = False
 
     def start(self) -> None:
@@ -101,7 +101,7 @@ class PeerLinks:
             return
         for peer in list(self._data):
             if peer not in addresses:
-                self._part_with(peer)
+                self._disconnect(peer)
         for peer in addresses:
             if peer in self._data:
                 self._data[peer].set_candidates(self._candidates(peer))
@@ -126,12 +126,12 @@ class PeerLinks:
         """The address at which the peer is connected; None while it is not."""
         return self._data[peer].address if peer in self._connected else None
 
-    def _part_with(self, peer: str) -> None:
+    def _disconnect(self, peer: str) -> None:
         self.link_lost(peer)
         for links in (self._data, self._beat):
-            parting = asyncio.get_running_loop().create_task(links.pop(peer).close(), name=f"leave {peer}")
-            self._partings.add(parting)
-            parting.add_done_callback(self._partings.discard)
+            closing = asyncio.get_running_loop().create_task(links.pop(peer).close(), name=f"leave {peer}")
+            self._closing.add(closing)
+            closing.add_done_callback(self._closing.discard)
 
     def is_connected(self, peer: str) -> bool:
         """Whether `connected` has been reported, and `lost` has not since."""
@@ -186,7 +186,7 @@ class PeerLinks:
     async def close(self) -> None:
         """Close all connections and stop dialling. The listener gets no further events."""
         links = (*self._data.values(), *self._beat.values())
-        await asyncio.gather(*self._partings, *[link.close() for link in links])
+        await asyncio.gather(*self._closing, *[link.close() for link in links])
 
     def _connection(self, links: Mapping[str, Link], peer: str) -> LinkConnection | None:
         """The established connection to a peer; None if there is none, or if the peer has just left the

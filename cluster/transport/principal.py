@@ -70,9 +70,9 @@ class Principal:
 
     def __init__(self, link: Link, turns: TimeSlices, share: UserWindow) -> None:
         self._link = link
-        self._intake = RequestInbox(self, turns, under_way_max=None)
-        self._intake.share = share
-        self.rests = self._intake.rests
+        self._request_inbox = RequestInbox(self, turns, under_way_max=None)
+        self._request_inbox.share = share
+        self.rests = self._request_inbox.rests
         self.closing = False
         self._waiting: deque[int] = deque()
         """The sizes of the queued requests, in order."""
@@ -89,12 +89,12 @@ class Principal:
                 self._waiting.append(size)
                 self._waiting_bytes += size
                 taken.append(item)
-        self._intake.take_requests(taken)
+        self._request_inbox.take_requests(taken)
 
     def reply(self, request_id: int, result: Result | AllsourceError) -> None:
         """Respond to a request."""
         if not self.closing:
-            self._intake.answered()
+            self._request_inbox.answered()
             self._link.answer(request_id, result)
 
     def may_be_given_answers(self) -> bool:
@@ -104,7 +104,7 @@ class Principal:
     def end(self) -> None:
         """The link has ended."""
         self.closing = True
-        self._intake.forget()
+        self._request_inbox.forget()
 
     # -- `request_inbox.Connection`, for requests that are already decoded
 

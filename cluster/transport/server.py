@@ -27,7 +27,7 @@ from typing import NamedTuple
 from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.budgets.memory import MemoryAccount
 from allsource.cluster.budgets.time_slices import TimeSlices
-from allsource.cluster.budgets.unauthenticated import STRANGERS_MAX
+from allsource.cluster.budgets.unauthenticated import UNAUTHENTICATED_MAX
 from allsource.cluster.protocol.frames import ProtocolError, encode_frame
 from allsource.cluster.protocol.handshake import AcceptorConfig, Hello
 from allsource.cluster.protocol.handshake_frames import encode_refused
@@ -62,11 +62,11 @@ HELD_BYTES_MAX = 256 << 20
 """Default of `limits.held_bytes_max`."""
 LOOK_S = 0.25
 """The interval between checks for stalled clients, while any bytes are buffered."""
-TURN_US = 10_000
+SLICE_US = 10_000
 """The approximate time per loop iteration for decoding and dispatching requests (`time_slices`)."""
 
 
-class _Lane(NamedTuple):
+class _PeerChannel(NamedTuple):
     """Identifies one of a peer's connections. A peer has one per channel."""
 
     node_id: str
@@ -104,7 +104,7 @@ class Server:
         *,
         outgoing_bytes_max: int = OUTGOING_BYTES_MAX,
         connections_max: int = CONNECTIONS_MAX,
-        strangers_max: int = STRANGERS_MAX,
+        strangers_max: int = UNAUTHENTICATED_MAX,
         client_idle_s: float = CLIENT_IDLE_S,
         held_bytes_max: int = HELD_BYTES_MAX,
         now_us: Callable[[], int] = _monotonic_us,
@@ -136,22 +136,22 @@ class Server:
         self.port = port
         self.outgoing_bytes_max = outgoing_bytes_max
         self.client_idle_s = client_idle_s
-        self.holdings = MemoryAccount(held_bytes_max)
+        self.memory = MemoryAccount(held_bytes_max)
         self.shares = shares or FairShares(now_us, worked_us)
-        self.turns = TimeSlices(self._call_soon, now_us, TURN_US, self.shares.compete)
+        self.turns = TimeSlices(self._call_soon, now_us, SLICE_US, self.shares.compete)
         self._stall_timer: asyncio.TimerHandle | None = None
         self._on_peer = on_peer
         self.on_fault = on_fault
         self._on_refusal = on_refusal
         self._on_violation = on_violation
-        self._on_stranger = on_stranger
+        self._on_wrong_secret = on_stranger
         self._refusal_of = refusal_of
         self._connections_max = connections_max
         self._clients: set[ServerConnection] = set()
-        self._entrance = AcceptPolicy(strangers_max, on_trouble)
+        self._accept_policy = AcceptPolicy(strangers_max, on_trouble)
         self.certificates = certificates
         self._connections: set[ServerConnection] = set()
-        self._peers: dict[_Lane, ServerConnection] = {}
+        self._peers: dict[_PeerChannel, ServerConnection] = {}
         self._listener: Listener | None = None
         self._empty = asyncio.Event()
 
@@ -165,7 +165,7 @@ class Server:
         certificates, encryption = self.certificates, None
         if certificates is not None:
             encryption = Encryption(lambda: certificates.now.peer_port, _PLAIN_ANSWER)
-        listener = Listener(self._entrance, accept, backlog=BACKLOG, encryption=encryption)
+        listener = Listener(self._accept_policy, accept, backlog=BACKLOG, encryption=encryption)
         try:
             await listener.start(self.host, self.port)
         except OSError as error:
@@ -174,7 +174,7 @@ class Server:
 
     def arriving_bytes(self, peer: str) -> int:
         """Bytes received of an incomplete frame on the peer's data connection."""
-        connection = self._peers.get(_Lane(peer, DATA))
+        connection = self._peers.get(_PeerChannel(peer, DATA))
         return 0 if connection is None else connection.arriving_bytes
 
     @property
@@ -205,18 +205,18 @@ class Server:
 
     def note_held(self, connection: ServerConnection, size: int) -> None:
         """Record the bytes of a client's unread responses and incomplete frames."""
-        self.holdings.note(connection, size)
+        self.memory.note(connection, size)
         if self._stall_timer is None and size:
             self._stall_timer = asyncio.get_running_loop().call_later(LOOK_S, self._look_for_stalled)
 
     def _look_for_stalled(self) -> None:
         self._stall_timer = None
         loop = asyncio.get_running_loop()
-        for holder in self.holdings.holders():
+        for holder in self.memory.holders():
             assert isinstance(holder, ServerConnection)
             holder.look_if_stalled(loop.time())
-        self.holdings.recount()
-        if self.holdings.total:
+        self.memory.recount()
+        if self.memory.total:
             self._stall_timer = loop.call_later(LOOK_S, self._look_for_stalled)
 
     def opened(self, connection: ServerConnection) -> None:
@@ -225,11 +225,11 @@ class Server:
         if self._listener is None or not self._listener.is_open:
             connection.drop()  # accepted in the iteration in which the listener closed
             return
-        self._entrance.came(connection, connection.origin)
+        self._accept_policy.came(connection, connection.origin)
 
     def admitted(self, connection: ServerConnection, hello: Hello) -> None:
         """A handshake has succeeded. A peer's new connection replaces its old one."""
-        self._entrance.known(connection)
+        self._accept_policy.known(connection)
         if hello.role != PEER:
             full = len(self._clients) >= self._connections_max
             refusal = self._too_many() if full else self._refusal_of(connection)
@@ -238,9 +238,9 @@ class Server:
             else:
                 self._clients.add(connection)
             return
-        lane = _Lane(hello.node_id, hello.channel)
-        old = self._peers.pop(lane, None)
-        self._peers[lane] = connection
+        key = _PeerChannel(hello.node_id, hello.channel)
+        old = self._peers.pop(key, None)
+        self._peers[key] = connection
         if old is not None:
             old.fail(ProtocolError("superseded", f"node {hello.node_id} has connected again"))
         self._end_earlier_starts(hello)
@@ -249,10 +249,10 @@ class Server:
     def _end_earlier_starts(self, hello: Hello) -> None:
         """Close the connections of the peer's earlier processes, so that their messages cannot arrive after
         the new one's."""
-        for lane, other in list(self._peers.items()):
+        for key, other in list(self._peers.items()):
             its = other.hello
-            if lane.node_id == hello.node_id and its is not None and its.start != hello.start:
-                del self._peers[lane]  # do not report it as lost: the peer is up
+            if key.node_id == hello.node_id and its is not None and its.start != hello.start:
+                del self._peers[key]  # do not report it as lost: the peer is up
                 other.fail(ProtocolError("superseded", f"node {hello.node_id} has started again"))
 
     def look_again(self, refusal_of: Callable[[str, str], ProtocolError | None]) -> None:
@@ -276,8 +276,8 @@ class Server:
         """A connection is gone."""
         self._connections.discard(connection)
         self._clients.discard(connection)
-        self._entrance.known(connection)
-        self.holdings.forget(connection)
+        self._accept_policy.known(connection)
+        self.memory.forget(connection)
         if not self._connections:
             if self._stall_timer is not None:
                 self._stall_timer.cancel()
@@ -286,14 +286,14 @@ class Server:
         hello = connection.hello
         if hello is None or hello.role != PEER:
             if hello is None and connection.error is not None and connection.error.code == WRONG_SECRET:
-                self._on_stranger(connection.origin)
+                self._on_wrong_secret(connection.origin)
             return
-        lane = _Lane(hello.node_id, hello.channel)
+        key = _PeerChannel(hello.node_id, hello.channel)
         error = connection.error
         if error is not None and not error.by_peer and error.code in VIOLATION:
             self._on_violation(hello.node_id, error)
-        if self._peers.get(lane) is connection:
-            del self._peers[lane]
+        if self._peers.get(key) is connection:
+            del self._peers[key]
             self.handler.lost(hello.node_id)
         if connection.error is not None and connection.error.by_peer:
             self._on_refusal(hello.node_id, connection.error)

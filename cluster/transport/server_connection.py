@@ -47,7 +47,7 @@ HELD_BYTES_COUNTED = 16 << 10
 """A smaller buffer is normal traffic, and is not accounted."""
 STALLED_S = 30.0
 """A client that neither reads its responses nor completes a frame for this long is disconnected."""
-EASE_S = 0.1
+DRAIN_POLL_S = 0.1
 """Under memory pressure, the interval at which to check whether a client has read its responses."""
 
 
@@ -90,7 +90,7 @@ class Host(Protocol):
     acceptor: AcceptorConfig
     turns: TimeSlices
     shares: FairShares
-    holdings: MemoryAccount
+    memory: MemoryAccount
     outgoing_bytes_max: int
     client_idle_s: float
     certificates: NodeCertificates | None
@@ -123,18 +123,18 @@ class ServerConnection(Connection[ServerEvent]):
         self._session = session
         self._server = server
         self._handler = server.handler
-        self._deliveries = PeerInbox(self, loop)
+        self._peer_inbox = PeerInbox(self, loop)
         self.decode = session.receive
-        self._intake = RequestInbox(self, server.turns, server.acceptor.limits.inflight_requests_max)
+        self._request_inbox = RequestInbox(self, server.turns, server.acceptor.limits.inflight_requests_max)
         self._reading = True
-        self._waits_for_ease = False
-        self._ease_timer: asyncio.TimerHandle | None = None
+        self._waits_for_drain = False
+        self._drain_timer: asyncio.TimerHandle | None = None
         self._held = 0
         self._held_since = 0.0
         self._is_peer = False
         self._principals: dict[str, Principal] = {}
         """The users whose requests this peer has forwarded."""
-        self._resting = 0
+        self._long_polls = 0
         self._peer = ""
         self._heard = 0.0
         self._idle_timer: asyncio.TimerHandle | None = None
@@ -157,7 +157,7 @@ class ServerConnection(Connection[ServerEvent]):
     def reply(self, request_id: int, result: Result | AllsourceError) -> None:
         """Respond to a request. This does nothing if the connection has ended."""
         if not self.closing:
-            self._intake.answered()
+            self._request_inbox.answered()
             self.answer(request_id, result)
 
     def answer(self, request_id: int, result: Result | AllsourceError) -> None:
@@ -167,7 +167,12 @@ class ServerConnection(Connection[ServerEvent]):
         if isinstance(result, Page) and self._is_behind(2):
             result = Overloaded("this connection has too many unread responses; read them, then retry")
         self._session.reply(request_id, result)
-        if self._is_peer or not self._intake.is_idle or self._flush_scheduled or self._waits_for_ease:
+        if (
+            self._is_peer
+            or not self._request_inbox.is_idle
+            or self._flush_scheduled
+            or self._waits_for_drain
+        ):
             self.schedule_flush()
         else:  # no other response can share the frame, so do not wait for other callers' work
             self.flush()
@@ -181,24 +186,24 @@ class ServerConnection(Connection[ServerEvent]):
         if self.closing:
             return True
         waits = self.write_paused or self._session.queued_bytes > WRITE_HIGH_WATER_BYTES
-        if not waits and self._server.holdings.is_tight and self.outgoing_bytes() > 0:
+        if not waits and self._server.memory.is_tight and self.outgoing_bytes() > 0:
             waits = True
-            if self._ease_timer is None:  # a transport does not report when its buffer is empty
-                self._ease_timer = self._loop.call_later(EASE_S, self._look_if_eased)
+            if self._drain_timer is None:  # a transport does not report when its buffer is empty
+                self._drain_timer = self._loop.call_later(DRAIN_POLL_S, self._poll_drained)
         if waits:
-            self._waits_for_ease = True
+            self._waits_for_drain = True
         return not waits
 
-    def _look_if_eased(self) -> None:
-        self._ease_timer = None
-        if self._waits_for_ease and not self.closing:
-            self._ease()
+    def _poll_drained(self) -> None:
+        self._drain_timer = None
+        if self._waits_for_drain and not self.closing:
+            self._on_drained()
 
     def rests(self, more: int) -> None:
         """Release the slots of `more` requests that are now waiting as long polls. A negative number takes
         slots again."""
-        self._resting += more
-        self._intake.rests(more)
+        self._long_polls += more
+        self._request_inbox.rests(more)
 
     # -- from Connection
 
@@ -214,7 +219,7 @@ class ServerConnection(Connection[ServerEvent]):
             if self._is_peer:
                 self._take_forwarded(event.items)
             else:  # they arrived with the end of the handshake
-                self._intake.take_requests(event.items)
+                self._request_inbox.take_requests(event.items)
             return
         try:
             if isinstance(event, Messages):
@@ -232,8 +237,8 @@ class ServerConnection(Connection[ServerEvent]):
             super().data_received(data)
         elif not self._is_peer:
             self._take_from_client(data)
-        elif self._deliveries.is_needed_for(data):
-            self._deliveries.take(data)
+        elif self._peer_inbox.is_needed_for(data):
+            self._peer_inbox.take(data)
         else:
             super().data_received(data)
 
@@ -245,7 +250,7 @@ class ServerConnection(Connection[ServerEvent]):
             self.fail(error)
             return
         if frames:
-            self._intake.take_frames(frames)
+            self._request_inbox.take_frames(frames)
         self._note_held()
 
     def on_flushed(self) -> None:
@@ -253,24 +258,24 @@ class ServerConnection(Connection[ServerEvent]):
             if self._is_behind(1):
                 unread = f"{self.outgoing_bytes()} bytes of responses were not read"
                 self.drop(ProtocolError("slow_reader", unread))
-        elif self._waits_for_ease:
-            self._ease()
+        elif self._waits_for_drain:
+            self._on_drained()
         self._note_held()
 
     def resume_writing(self) -> None:
         super().resume_writing()
-        self._ease()
+        self._on_drained()
         self._note_held()
 
     def on_lost(self, error: Exception | None) -> None:
-        self._intake.forget()
-        self._deliveries.forget()
+        self._request_inbox.forget()
+        self._peer_inbox.forget()
         for principal in self._principals.values():
             principal.end()
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         self._server.ended(self)
-        self._tell_eased()
+        self._notify_drained()
 
     # -- requests (`request_inbox.Connection`)
 
@@ -295,7 +300,7 @@ class ServerConnection(Connection[ServerEvent]):
             if user:
                 self._principal(user).take(its_items)
             else:
-                self._intake.take_requests(its_items)
+                self._request_inbox.take_requests(its_items)
 
     def _principal(self, user: str) -> Principal:
         if (principal := self._principals.get(user)) is None:
@@ -333,12 +338,12 @@ class ServerConnection(Connection[ServerEvent]):
             else:
                 self._transport.pause_reading()
 
-    def _ease(self) -> None:
-        self._waits_for_ease = False
-        self._intake.go_on()
-        self._tell_eased()
+    def _on_drained(self) -> None:
+        self._waits_for_drain = False
+        self._request_inbox.go_on()
+        self._notify_drained()
 
-    def _tell_eased(self) -> None:
+    def _notify_drained(self) -> None:
         self._handler.eased(self)
         for principal in self._principals.values():
             self._handler.eased(principal)
@@ -347,7 +352,7 @@ class ServerConnection(Connection[ServerEvent]):
 
     def held_bytes(self) -> int:
         """The exact bytes of unread responses, and of incomplete and queued frames."""
-        return self.outgoing_bytes() + self.arriving_bytes + self._intake.held_bytes
+        return self.outgoing_bytes() + self.arriving_bytes + self._request_inbox.held_bytes
 
     def drop_as_worst(self, total: int) -> None:
         """Abort the connection: clients buffer too much in total, and this one buffers the most."""
@@ -361,7 +366,7 @@ class ServerConnection(Connection[ServerEvent]):
         """Abort the connection if its buffers have not changed for `STALLED_S`. Called periodically while
         bytes are buffered."""
         held = self.held_bytes()
-        waits_for_us = self._intake.held_bytes > 0 and not self.outgoing_bytes()
+        waits_for_us = self._request_inbox.held_bytes > 0 and not self.outgoing_bytes()
         if held != self._held or waits_for_us:
             self._held, self._held_since = held, now
         elif held and now - self._held_since >= STALLED_S:
@@ -390,19 +395,19 @@ class ServerConnection(Connection[ServerEvent]):
         self._is_peer = hello.role == PEER
         if self._is_peer:
             self._peer = hello.node_id
-            self._intake.under_way_max = None
+            self._request_inbox.under_way_max = None
         else:
             assert self._transport is not None
             set_options(self._transport.get_extra_info("socket"), int(STALLED_S * 1000))
             self.user = hello.user
-            self._intake.share = self._server.shares.of(hello.user)
+            self._request_inbox.share = self._server.shares.of(hello.user)
             self._heard = self._loop.time()
             self._idle_timer = self._loop.call_later(self._server.client_idle_s, self._look_idle)
         self._server.admitted(self, hello)
 
     def _look_idle(self) -> None:
         quiet = self._loop.time() - self._heard
-        if self._intake.under_way == self._resting == 0 and quiet >= self._server.client_idle_s:
+        if self._request_inbox.under_way == self._long_polls == 0 and quiet >= self._server.client_idle_s:
             self.fail(
                 ProtocolError("idle", f"no request for {quiet:.0f} s; reconnect for the next request")
             )

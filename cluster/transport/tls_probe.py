@@ -16,11 +16,11 @@ def greet(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
     accepting = server.wrap_bio(to_server, to_client, server_side=True)
     talking = [client.wrap_bio(to_client, to_server), accepting]
     while talking:
-        talking = [one for one in talking if not _has_greeted(one)]
+        talking = [one for one in talking if not _step_handshake(one)]
     return accepting
 
 
-def _has_greeted(side: ssl.SSLObject) -> bool:
+def _step_handshake(side: ssl.SSLObject) -> bool:
     try:
         side.do_handshake()
     except ssl.SSLWantReadError:

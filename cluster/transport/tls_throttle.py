@@ -22,7 +22,7 @@ from allsource.cluster.transport.accept_budget import AcceptBudget
 
 PIECE_BYTES = 2 << 10
 """About 75 KeyUpdates: two or three milliseconds."""
-PIECES_PER_TURN = 1
+PIECES_PER_ITERATION = 1
 """For all connections of a listener together. Ordinary handshakes have a separate budget."""
 ORDINARY_BYTES = 4 << 10
 """Most handshakes are smaller, even with a client certificate."""
@@ -114,7 +114,7 @@ class TlsThrottle(asyncio.BufferedProtocol):
     def through(self) -> None:
         """The handshake has finished."""
         self._is_through = True
-        self._ask_turn()
+        self._schedule_piece()
 
     # -- from the transport
 
@@ -141,7 +141,7 @@ class TlsThrottle(asyncio.BufferedProtocol):
         self._held += arrived
         self._tls_is_full = False  # otherwise nothing would have been read
         self._transport.pause_reading()
-        self._ask_turn()
+        self._schedule_piece()
 
     def eof_received(self) -> bool | None:
         return None if self._tls is None else self._tls.eof_received()
@@ -161,7 +161,7 @@ class TlsThrottle(asyncio.BufferedProtocol):
 
     # -- pieces
 
-    def _ask_turn(self) -> None:
+    def _schedule_piece(self) -> None:
         """Schedule the next piece, if there is one."""
         if self._waits or not self._held or not (self._is_through or self._passed < HANDSHAKE_BYTES_MAX):
             return
@@ -188,10 +188,10 @@ class TlsThrottle(asyncio.BufferedProtocol):
         self._waits = False
         if self._held:
             transport.pause_reading()
-            self._ask_turn()
+            self._schedule_piece()
 
 
-class _Lobby(asyncio.Protocol):
+class _BufferingProtocol(asyncio.Protocol):
     """A placeholder protocol that buffers data between the TLS handshake and the creation of the real
     protocol."""
 
@@ -244,14 +244,14 @@ async def encrypt(
 ) -> None:
     """Start TLS on an accepted connection, with the protocol that `make` creates. Raises `OSError` if the
     handshake fails or exceeds `timeout_s`; the caller must then close the socket."""
-    loop, throttle, lobby = asyncio.get_running_loop(), TlsThrottle(turns), _Lobby()
+    loop, throttle, buffering = asyncio.get_running_loop(), TlsThrottle(turns), _BufferingProtocol()
     plain, _ = await loop.connect_accepted_socket(lambda: throttle, accepted)
     loop.call_soon(throttle.step_between)  # runs before TLS is given the transport
     transport = await loop.start_tls(
-        plain, lobby, context, server_side=True, ssl_handshake_timeout=timeout_s
+        plain, buffering, context, server_side=True, ssl_handshake_timeout=timeout_s
     )
     if transport is None:
         raise ConnectionResetError("the connection is already closed")
     cast(Any, transport).set_read_buffer_limits(high=FULL_BYTES)  # both loops have this untyped method
-    lobby.lead(cast(asyncio.Transport, _Encrypted(transport, plain)), make)
+    buffering.lead(cast(asyncio.Transport, _Encrypted(transport, plain)), make)
     throttle.through()

@@ -157,7 +157,7 @@ _on_append = Group._on_append
 def _kept_acknowledgements() -> Iterator[None]:
     with (
         mock.patch.object(Group, "_enter_term", _enter_with_acknowledgements),
-        mock.patch.object(MultiRaft, "_is_outlived", return_value=False),
+        mock.patch.object(MultiRaft, "_is_stale_ack", return_value=False),
     ):
         yield
 
@@ -290,7 +290,7 @@ def _no_echo(_self: LinkHealth, _peer: str, _now: int) -> None:
 @contextmanager
 def _deaf_to_reads() -> Iterator[None]:
     with (
-        mock.patch.object(Leadership, "_reads_wait_in_vain", _no_read_counts),
+        mock.patch.object(Leadership, "_reads_are_stalled", _no_read_counts),
         mock.patch.object(LinkHealth, "echo_due", _no_echo),
     ):
         yield

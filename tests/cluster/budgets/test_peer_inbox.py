@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
-from allsource.cluster.budgets.peer_inbox import SHORT_BYTES, TURN_S, PeerInbox
+from allsource.cluster.budgets.peer_inbox import SHORT_BYTES, SLICE_S, PeerInbox
 from allsource.cluster.protocol.frames import ProtocolError
 
 pytestmark = pytest.mark.pure
 
-COST_S = TURN_S / 4
+COST_S = SLICE_S / 4
 
 
 class Loop:
@@ -87,7 +87,7 @@ def test_a_burst_is_taken_in_over_several_turns_and_in_order() -> None:
         turns += 1
     assert connection.reads
     assert turns == 9
-    assert took <= TURN_S + COST_S
+    assert took <= SLICE_S + COST_S
     loop.turn()
     assert not loop.soon, "nothing is left to do"
     deliveries.take(b"\7")

@@ -44,22 +44,22 @@ class FakeNode:
     def reaches(self, peer: str) -> bool:
         return peer not in self.unreachable
 
-    def lane_moved(self, peer: str, now: int) -> None:
+    def link_moved(self, peer: str, now: int) -> None:
         self.lanes.moved(peer, now)
 
-    def lane_moves(self, peer: str, now: int) -> bool:
+    def link_moves(self, peer: str, now: int) -> bool:
         return self.lanes.moves(peer, 0, now)
 
     def transit_us(self, peer: str) -> int:
         return 0
 
-    def lane_carries(self, peer: str, now: int) -> bool:
+    def link_carries(self, peer: str, now: int) -> bool:
         return self.lanes.carries(peer, 0, now)
 
-    def has_lanes_in_doubt(self) -> bool:
+    def has_links_in_doubt(self) -> bool:
         return True
 
-    def may_stand(self) -> bool:
+    def may_campaign(self) -> bool:
         return self.trusted
 
     def sync_us(self) -> int:

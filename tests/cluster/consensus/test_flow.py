@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from allsource.cluster.consensus.flow import TURN_BYTES_MAX, TURN_DISK_BYTES_MAX, TURN_US, SendBudget
+from allsource.cluster.consensus.flow import SLICE_BYTES_MAX, SLICE_DISK_BYTES_MAX, SLICE_US, SendBudget
 from allsource.cluster.consensus.messages import Append, AppendReply, Message, Ready, Role, VoteReply
 from allsource.cluster.consensus.multiraft import ConsensusConfig, MultiRaft
 from allsource.storage.model.entry import CONFIG, Configuration, Entry, make_entry
@@ -19,12 +19,12 @@ DATA = bytes(400)
 
 def test_a_turns_budget_is_for_everything_and_a_smaller_one_for_the_disk() -> None:
     budget = SendBudget(1 << 30, 0)
-    budget.sent(TURN_DISK_BYTES_MAX, from_disk=True)
-    assert budget.opens_at(0, from_disk=True) == TURN_US
+    budget.sent(SLICE_DISK_BYTES_MAX, from_disk=True)
+    assert budget.opens_at(0, from_disk=True) == SLICE_US
     assert budget.opens_at(0, from_disk=False) == 0
-    budget.sent(TURN_BYTES_MAX - TURN_DISK_BYTES_MAX, from_disk=False)
-    assert budget.opens_at(0, from_disk=False) == TURN_US
-    assert budget.opens_at(TURN_US, from_disk=True) == TURN_US
+    budget.sent(SLICE_BYTES_MAX - SLICE_DISK_BYTES_MAX, from_disk=False)
+    assert budget.opens_at(0, from_disk=False) == SLICE_US
+    assert budget.opens_at(SLICE_US, from_disk=True) == SLICE_US
 
 
 def test_a_seconds_budget_of_the_disk_drips() -> None:
@@ -143,7 +143,7 @@ def test_a_follower_that_is_far_behind_in_all_groups_is_served_over_many_turns()
     for _ in range(100):
         appends = node.turn()
         size = sum(len(record) for m in appends for record in m.records)
-        assert size <= TURN_DISK_BYTES_MAX + config.append_bytes_max
+        assert size <= SLICE_DISK_BYTES_MAX + config.append_bytes_max
         served.append({m.partition for m in appends if m.records})
         for message in appends:
             last = message.prev_index + len(message.records) + len(message.entries)

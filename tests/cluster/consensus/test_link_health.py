@@ -102,7 +102,7 @@ def test_answers_to_requests_show_that_their_connection_carries(lanes: LinkHealt
 
 def test_a_process_that_slept_blames_no_lane(lanes: LinkHealth) -> None:
     lanes.echo_due("b", HALF)
-    lanes.forgive(10 * SUSPICION, 11 * SUSPICION)
+    lanes.discount_pause(10 * SUSPICION, 11 * SUSPICION)
     assert carries(lanes, 11 * SUSPICION)
     assert not carries(lanes, 12 * SUSPICION)
 
@@ -167,12 +167,12 @@ def test_a_node_asks_silent_peers_and_has_their_connections_renewed() -> None:
     assert asked == [("b", (3 << 32) + 1), ("c", (3 << 32) + 2)]
     node.core.receive("b", [EchoReply((3 << 32) + 1)], node.now)
     node.live(300_000)
-    node.core.receive("b", [EchoReply(node.core._lanes.newest)], node.now)
+    node.core.receive("b", [EchoReply(node.core._links.newest)], node.now)
     node.live(200_000)
     assert node.core.registry.is_reached("b")
     assert not node.core.registry.is_reached("c")
     assert node.renewed == ["c"]
-    node.core.receive("c", [EchoReply(node.core._lanes.newest)], node.now)
+    node.core.receive("c", [EchoReply(node.core._links.newest)], node.now)
     assert node.core.registry.is_reached("c")
 
 
@@ -188,7 +188,7 @@ def test_a_flood_of_echoes_gets_one_answer_in_a_turn() -> None:
 def test_an_answer_to_an_echo_that_was_never_sent_is_nonsense() -> None:
     node = Node()
     node.live(300_000)
-    newest = node.core._lanes.newest
+    newest = node.core._links.newest
     node.core.receive("b", [EchoReply(newest), EchoReply(2 << 32)], node.now)
     with pytest.raises(ProtocolViolation, match=f"echo {newest + 1}\\b"):
         node.core.receive("b", [EchoReply(newest + 1)], node.now)
@@ -198,7 +198,7 @@ def test_what_a_peer_sends_meanwhile_counts_only_while_it_owes_an_echo() -> None
     node = Node()
     bulk: list[Message] = [Append(7, 1, 1, 1, 0, [entry(2, 1)])]
     node.core.receive("b", bulk, 0)
-    assert node.core._lanes._lanes["b"].received_bytes == 0
+    assert node.core._links._links["b"].received_bytes == 0
     node.live(300_000)
     node.core.receive("b", bulk, node.now)
-    assert node.core._lanes._lanes["b"].received_bytes == len(entry(2, 1).record)
+    assert node.core._links._links["b"].received_bytes == len(entry(2, 1).record)

@@ -176,7 +176,7 @@ def followed_for(bench: Bench, reads: ReadRounds, beats: int, *, delay: int = 0)
                 )
         while answers and answers[0][0] <= bench.now:
             if reads.on_reply("b", answers.pop(0)[1], bench.now):
-                bench.node.lane_moved("b", bench.now)
+                bench.node.link_moved("b", bench.now)
         for peer in ("b", "c"):
             bench.group.beat(peer, GroupBeat(0, bench.group.term, "a", 0, 2), bench.now)
         bench.pass_time(10_000)
@@ -213,7 +213,7 @@ def test_rule_35_a_read_that_waited_while_this_process_slept_is_not_held_against
     reads.ask(0, "r", 0)
     followed_for(bench, reads, 1)
     bench.now += 5_000_000
-    bench.group.forgive(5_000_000, bench.now)
+    bench.group.discount_pause(5_000_000, bench.now)
     bench.pass_time(0)
     assert bench.group.leadership is not None
 

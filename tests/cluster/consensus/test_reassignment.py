@@ -173,7 +173,7 @@ def test_who_was_sent_everything_has_it_only_when_it_is_stored() -> None:
     leadership, term, last = bench.group.leadership, bench.group.term, bench.group.log.last_index
     assert leadership is not None
     bench.group.beat("d", GroupBeat(0, term, "a", 0, copy=1), bench.now)
-    (guest,) = leadership.guests()
+    (guest,) = leadership.non_voters()
     guest.waits = False
     bench.sent()
     bench.step("d", AppendReply(0, term, False, 0, 0, last, 1))
@@ -260,7 +260,7 @@ def test_a_guest_that_lacks_next_to_nothing_gets_it_when_its_turn_comes(
     town.run(1)
     leadership = town.nodes[town.leader(1)].core.groups[1].leadership
     assert leadership is not None
-    (guest,) = [progress for progress in leadership.guests() if progress.node == "d"]
+    (guest,) = [progress for progress in leadership.non_voters() if progress.node == "d"]
     guest.waits = True
     with monkeypatch.context() as others_first:
         others_first.setattr(Moves, "ration", lambda *_: [])

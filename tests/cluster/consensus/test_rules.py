@@ -417,7 +417,7 @@ def test_rule_20_who_was_told_to_stand_has_the_time_that_an_election_needs() -> 
 def test_rule_26_the_time_that_a_leader_slept_is_no_time_of_its_successor() -> None:
     bench, suspicion_us = _handing_over(behind=1)
     bench.now += 2 * suspicion_us
-    bench.group.forgive(2 * suspicion_us, bench.now)
+    bench.group.discount_pause(2 * suspicion_us, bench.now)
     bench.group.tick(bench.now)
     bench.accept("b")
     assert ("b", TimeoutNow(0, 1)) in bench.sent()
@@ -635,7 +635,7 @@ def test_rule_26_a_leader_heard_after_our_sleep_is_not_heard_in_the_future() -> 
     bench.append("b", 1, (1, 0), [])
     bench.now += SECOND
     bench.group.beat("b", GroupBeat(0, 1, "b", 0), bench.now)
-    bench.group.forgive(SECOND, bench.now)
+    bench.group.discount_pause(SECOND, bench.now)
     bench.now += bench.node.config.suspicion_us
     bench.ask_vote("c", 2, (9, 1))
     assert bench.group.vote == "c", "silent for the whole suspicion time, it binds nobody"
@@ -647,7 +647,7 @@ def test_rule_26_followers_heard_after_our_sleep_are_not_heard_in_the_future() -
     bench.accept("b")
     bench.now += SECOND
     bench.accept("b")
-    bench.group.forgive(SECOND, bench.now)
+    bench.group.discount_pause(SECOND, bench.now)
     bench.pass_time(bench.node.config.suspicion_us)
     assert bench.group.leadership is None, "CheckQuorum counts from when they were heard"
 
@@ -752,9 +752,9 @@ def test_rule_35_an_idle_leader_steps_down_if_those_who_live_are_not_reached(
 def test_rule_35_a_vote_shows_that_the_voters_lane_carries() -> None:
     bench = Bench()
     silent(bench, "b", "c")
-    assert not bench.node.lane_carries("b", bench.now)
+    assert not bench.node.link_carries("b", bench.now)
     bench.elect("b")
-    assert bench.node.lane_carries("b", bench.now)
+    assert bench.node.link_carries("b", bench.now)
 
 
 # -- rule 39: replicas vote, and the candidate's log says which

@@ -22,7 +22,7 @@ from allsource.cluster.protocol import (
     payload,
     requests,
 )
-from allsource.cluster.protocol.incarnations import JUDGEMENTS
+from allsource.cluster.protocol.incarnations import PEER_ONLY_CODES
 from allsource.cluster.sockets import connection
 from allsource.cluster.transport import server, server_connection
 from allsource.storage.model import append, chunks, partition
@@ -105,7 +105,7 @@ def test_refusals() -> None:
     raised = set()
     for path in (*(ROOT / "cluster").rglob("*.py"), *(ROOT / "node").rglob("*.py")):
         raised |= set(re.findall(r'ProtocolError\(\s*"(\w+)"', path.read_text()))
-    assert raised | JUDGEMENTS | {ProtocolViolation("").code} == listed
+    assert raised | PEER_ONLY_CODES | {ProtocolViolation("").code} == listed
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ def test_refusals() -> None:
         ("(\\d+) MiB of responses or messages", server.OUTGOING_BYTES_MAX >> 20),
         ("leaves (\\d+) MiB of responses unread", server.OUTGOING_BYTES_MAX >> 21),
         ("(\\d+) clients are served", server.CONNECTIONS_MAX),
-        ("at most (\\d+) connections with an unfinished", strangers.STRANGERS_MAX),
+        ("at most (\\d+) connections with an unfinished", strangers.UNAUTHENTICATED_MAX),
         ("stalled for (\\d+) seconds", int(server_connection.STALLED_S)),
         ("A chunk has at most (\\d+) events", chunks.CHUNK_EVENTS_MAX),
         ("at most ([\\d,]+) bytes of `raw_size`", chunks.CHUNK_RAW_MAX),

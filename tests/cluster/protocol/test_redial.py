@@ -27,7 +27,7 @@ def test_who_refused_is_left_alone() -> None:
     redial = Redial()
     redial.failed(REFUSED)
     assert redial.next_wait_s(1.0) == LONGEST_S
-    redial.begin_anew()
+    redial.reset()
     assert redial.next_wait_s(1.0) == 0
 
 

@@ -15,8 +15,8 @@ from allsource.cluster.protocol.shapes import (
     EXPECTED,
     EXPECTED_TAG,
     MAP,
+    OPTIONAL_PARTITION,
     PARTITION,
-    PARTITION_IF_SAID,
     STR,
     UINT,
     Element,
@@ -98,7 +98,7 @@ def test_a_tuples_elements_are_in_the_order_of_its_fields() -> None:
         (BIN, [b"", b"x"], ["x", None, bytearray(b"x")]),
         (MAP, [{}, {1: 2}], [[], None]),
         (EXPECTED_TAG, [-1, 0, 2**63 - 1], [-2, 2**63, True, None]),
-        (PARTITION_IF_SAID, [-1, 0, 65_535], [-2, 65_536, True, None]),
+        (OPTIONAL_PARTITION, [-1, 0, 65_535], [-2, 65_536, True, None]),
         (array(STR, most=2), [[], ["a", "b"]], [["a"] * 3, [1], "ab"]),
         (array(UINT), [[], [1, 2]], [(), 1, [True], [-1], [[1]]]),
         (

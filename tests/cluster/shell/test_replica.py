@@ -67,10 +67,10 @@ class World:
     def tick(self, now: int) -> None:
         self.ticks += 1
 
-    def lanes_in_doubt(self) -> list[str]:
+    def links_in_doubt(self) -> list[str]:
         return ["n3"]
 
-    def lane_traffic(self, peer: str, traffic: Traffic, now: int) -> None:
+    def link_traffic(self, peer: str, traffic: Traffic, now: int) -> None:
         self.story.append(f"{peer} answered {traffic.answers}")
 
     def is_leader(self, partition: int) -> bool:

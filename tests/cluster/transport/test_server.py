@@ -580,9 +580,9 @@ async def test_what_clients_do_not_read_is_bounded_in_sum(handler: Recorder) -> 
             caller.session.request(number, 5000, ReadPartition(0))
         caller.flush()
         deaf.append(caller)
-    await until(lambda: server.holdings.total > 1 << 20)
+    await until(lambda: server.memory.total > 1 << 20)
     await until(lambda: len(server.connections) < 30)
-    assert server.holdings.total <= 16 << 20
+    assert server.memory.total <= 16 << 20
     honest = await Caller(client()).connect(server.port)
     for number in range(20):
         assert await honest.ask(number, ReadPartition(0)) == page
@@ -603,10 +603,10 @@ async def test_who_has_read_all_goes_on_where_much_is_held_for_others(
     (connection,) = server.connections
     unread = [100]
     monkeypatch.setattr(connection, "outgoing_bytes", lambda: unread[0])
-    server.holdings.is_tight = True
+    server.memory.is_tight = True
     caller.session.request(1, 5000, ReadPartition(0))
     caller.flush()
-    await until(lambda: connection._waits_for_ease)
+    await until(lambda: connection._waits_for_drain)
     assert handler.asked == []
     unread[0] = 0
     assert connection.may_be_given_answers(), "whoever else asks first"
@@ -624,7 +624,7 @@ async def test_frames_that_are_never_completed_are_bounded_in_sum(handler: Recor
         caller.writer.write((10 << 20).to_bytes(4, "big") + b"x" * (1 << 20))
         greedy.append(caller)
     await until(lambda: len(server.connections) <= 5)
-    assert server.holdings.total <= 4 << 20
+    assert server.memory.total <= 4 << 20
     assert await honest.ask(1, DescribeCluster()) == ClusterView({"up": True})
     for caller in (*greedy, honest):
         caller.close()
@@ -660,7 +660,7 @@ async def test_who_waits_for_an_answer_of_ours_is_not_taken_for_stalled(handler:
     for number in range(2):
         caller.session.request(number, 60_000, append)
     caller.flush()
-    await until(lambda: server.holdings.total >= 100_000)
+    await until(lambda: server.memory.total >= 100_000)
     now = asyncio.get_running_loop().time()
     for minutes in range(3):
         connection.look_if_stalled(now + 60 * minutes)

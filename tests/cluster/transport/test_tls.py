@@ -270,7 +270,7 @@ async def test_who_is_put_out_does_not_wait_for_its_handshake(
 ) -> None:
     """More are accepted in a turn than handshakes begun. Each kept its descriptor until its turn came, so a
     flood took all that the node could open, and its database found none."""
-    monkeypatch.setattr(listener, "HANDSHAKES_PER_TURN", 0)
+    monkeypatch.setattr(listener, "HANDSHAKES_PER_ITERATION", 0)
     server = await serve(Recorder(), certificates=certificates(office.files("n2")), strangers_max=4)
     listening = server._listener
     assert listening is not None
@@ -297,10 +297,10 @@ async def test_what_is_not_read_over_tls_is_held_too(office: Office) -> None:
     deaf.writer.transport.pause_reading()  # type: ignore[attr-defined]
     deaf.session.request(1, 5000, DescribeCluster())
     deaf.flush()
-    await until(lambda: server.holdings.total > 1 << 20)
+    await until(lambda: server.memory.total > 1 << 20)
     deaf.writer.transport.resume_reading()  # type: ignore[attr-defined]
     assert isinstance(await deaf.answer(1), ClusterView)
-    await until(lambda: server.holdings.total == 0)
+    await until(lambda: server.memory.total == 0)
     deaf.close()
     await server.close()
 

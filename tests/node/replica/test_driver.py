@@ -50,7 +50,7 @@ class Core:
     def persisted(self, number: int, now: int) -> None:
         self.done.append(number)
 
-    def lanes_in_doubt(self) -> list[str]:
+    def links_in_doubt(self) -> list[str]:
         return []
 
     def tick(self, now: int) -> None:

@@ -578,7 +578,7 @@ async def test_a_leader_that_lives_and_is_not_reached_is_named_at_once_or_asked_
         partition = next(p for p in range(8) if cluster.leaders(p) == ["n3"])
         stream = streams_in(partition, 1)[0]
         core = cluster.members["n1"].core
-        monkeypatch.setattr(core, "lane_carries", lambda peer, _now: peer == "n2")
+        monkeypatch.setattr(core, "link_carries", lambda peer, _now: peer == "n2")
         await until(lambda: not core.registry.is_reached("n3"))
         assert core.registry.is_healthy("n3")
         answer = None
@@ -586,7 +586,7 @@ async def test_a_leader_that_lives_and_is_not_reached_is_named_at_once_or_asked_
             answer = await cluster.ask("n1", append((stream, events())))
             assert isinstance(answer, AppendResult | NotOwner)
             await asyncio.sleep(0)  # an answer at once gives the beats no turn (in Python 3.12)
-        monkeypatch.setattr(core, "lane_carries", lambda _peer, _now: False)
+        monkeypatch.setattr(core, "link_carries", lambda _peer, _now: False)
         await until(lambda: not core.registry.is_reached("n2"))
         began = asyncio.get_running_loop().time()
         error = await cluster.ask("n1", append((stream, events())), timeout_ms=60_000)
