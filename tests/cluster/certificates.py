@@ -1,4 +1,4 @@
-"""Authorities and certificates for tests, in files as a node has them."""
+"""CAs and certificates for tests, in the files that a node uses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ EXPIRED = Period(_NOW - timedelta(days=3), _NOW - timedelta(days=2))
 
 
 class Office:
-    """Two authorities, one for nodes and one for clients, and where their papers are."""
+    """A node CA and a client CA, with the directory of their files."""
 
     def __init__(self, place: Path) -> None:
         self.place = place

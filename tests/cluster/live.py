@@ -1,4 +1,4 @@
-"""Real servers and links on loopback, and a handler that remembers what it was told."""
+"""Real servers and links on loopback, and a handler that records its calls."""
 
 from __future__ import annotations
 
@@ -128,8 +128,7 @@ async def hang_up_everything() -> None:
 
 @pytest_asyncio.fixture
 async def hang_up() -> AsyncIterator[None]:
-    """Whatever a test opened and did not close, also when it failed, is closed behind it; for every module
-    that makes a `Caller`."""
+    """Closes whatever a test left open, even if it failed. Every module that creates a `Caller` uses it."""
     yield
     await hang_up_everything()
 
@@ -191,8 +190,8 @@ class Caller:
 
 
 class Route:
-    """A way to a server that can be cut without a word: what is on it then never arrives, as behind a link
-    that waits out the kernel's patience; and nobody answers there, until `heal`."""
+    """A proxy to a server that can be cut silently. Data on it then never arrives and new connections get
+    no response, until `heal`."""
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -208,8 +207,8 @@ class Route:
         return self
 
     def cut(self, channel: str = "") -> None:
-        """Hold every byte of the connections that there are, for ever; none ends. `channel`: of those alone
-        that peers opened for it; new ones are carried."""
+        """Hold all bytes of the existing connections forever, without closing them. With `channel`, this
+        affects only peers' connections of that channel, and new connections still work."""
         if channel:
             self._channels[channel].set()
             self._channels[channel] = asyncio.Event()

@@ -1,4 +1,4 @@
-"""A token comes from outside: it is one that an append may have returned, or a definite refusal."""
+"""A consistency token is untrusted input: it parses as an append returned it, or is rejected."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Descriptors are dealt out so that the database and the peers always have theirs."""
+"""File descriptors are divided so that the database and the peers always have their share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Users take turns, who had no work goes first, and nobody is kept waiting for ever."""
+"""The fair queue serves users round-robin, puts idle users first, and starves no one."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def test_users_take_turns_and_the_work_of_each_keeps_its_order() -> None:
     queue: FairQueue[str] = FairQueue()
     for worker in ("a1", "a2", "a3", "b1", "b2", "c1"):
         queue.add(worker, worker[0])
-        queue.add(worker, worker[0])  # it says so with each request that it has
+        queue.add(worker, worker[0])  # a worker is added for each request
     assert len(queue) == 6
     assert taken(queue) == ["a1", "b1", "c1", "a2", "b2", "a3"]
     assert not queue
@@ -29,7 +29,7 @@ def test_who_had_no_work_goes_before_those_who_had() -> None:
 
 
 def test_nobody_goes_first_twice_while_others_wait() -> None:
-    """Else many who each ask for little would keep one from getting on."""
+    """Otherwise many light users could starve a heavy one."""
     queue: FairQueue[str] = FairQueue()
     queue.add("patient", "greedy")
     queue.take()

@@ -1,4 +1,4 @@
-"""Shares: who asks for more than the node can do at once waits, nobody else does, and nobody for ever."""
+"""Only a user who asks for more than the node can do has to wait, and never forever."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.cluster.budgets.test_request_inbox import Connection, frame
 
 
 class Node:
-    """A loop of which a test turns the crank; each request that it begins costs it something."""
+    """An event loop that the test steps by hand. Each request costs it some time."""
 
     def __init__(self, limit: int | None = None) -> None:
         self.now_us = self.idle_us = 0
@@ -31,8 +31,8 @@ class Node:
         self.begun: deque[Asker] = deque()
 
     def goes_round(self, cost_us: int = 0, idle_us: int = 0) -> int:
-        """One turn of the loop; all that was begun before is answered in it, at this cost for each. How
-        many they were."""
+        """Run one loop iteration, which answers all started requests at this cost each. Returns their
+        number."""
         callbacks, self.soon[:] = list(self.soon), []
         answered, self.begun = self.begun, deque()
         self.now_us += cost_us * len(answered) + idle_us
@@ -48,7 +48,7 @@ NUMBERS = numbers_from(1)
 
 
 class Asker(Connection):
-    """A connection of this user, or of one that nobody else is."""
+    """A connection of this user, or of a unique one."""
 
     asks: Request = ReadStream("s")
 
@@ -91,7 +91,7 @@ def test_a_modest_user_is_served_at_once_beside_a_flood() -> None:
 
 
 def test_who_only_asks_who_is_there_competes_with_nobody() -> None:
-    """As idle clients do, and whoever watches the cluster."""
+    """Idle clients and monitoring send such requests."""
     node = Node()
     watcher = Asker(node)
     watcher.asks = DescribeCluster()
@@ -115,7 +115,7 @@ def test_a_user_does_not_compete_with_what_other_nodes_forward_for_it() -> None:
 
 
 def test_so_much_is_under_way_as_can_be_done_soon() -> None:
-    """Large requests are let in by the few, small ones by the many."""
+    """The window admits few large requests, or many small ones."""
     for cost_us, expected in ((WORK_US, LEAST), (WORK_US // 100, 100)):
         node = Node()
         Asker(node, requests=1)
@@ -125,8 +125,8 @@ def test_so_much_is_under_way_as_can_be_done_soon() -> None:
 
 
 def test_who_asks_for_few_large_things_at_a_time_is_held_up_too() -> None:
-    """32 appends of 500 events at a time were fewer than what is tried first. So nobody was held up,
-    nothing was measured, and everybody else waited 13 ms for each such burst."""
+    """32 appends of 500 events fit in the initial window. Their cost must still be measured, or each such
+    burst delays everyone else."""
     node = Node()
     Asker(node, requests=1)
     greedy = Asker(node)
@@ -139,7 +139,8 @@ def test_who_asks_for_few_large_things_at_a_time_is_held_up_too() -> None:
 
 
 def test_on_a_node_that_is_nearly_idle_nobody_waits() -> None:
-    """What the loop does by itself was taken for the cost of the few requests. Bursts came one by one."""
+    """The loop's background work must not count as the cost of a few requests, which would serialize
+    bursts."""
     node = Node()
     for _ in range(3000):
         Asker(node, requests=1)
@@ -176,7 +177,7 @@ def test_who_had_to_wait_goes_on_beside_those_who_came_when_nobody_competed_any_
     late = Asker(node, "greedy", requests=2 * FIRST)
     node.goes_round()
     assert node.begun.count(late) == 2 * FIRST
-    node.begun = deque(one for one in node.begun if one is not late)  # they are under way for long
+    node.begun = deque(one for one in node.begun if one is not late)  # they stay in flight
     for _ in range(3):
         node.goes_round()
     assert len(held_up.handed_over) == 1000
@@ -221,7 +222,8 @@ def test_a_connection_that_ends_gives_its_places_back() -> None:
     )
 )
 def test_whatever_happens_nobody_is_forgotten(acts: list[tuple[int, str, int]]) -> None:
-    """Connections of three users ask, stop reading answers, read again and end; who is left is served."""
+    """Connections of three users send requests, pause and resume reading, and close. The remaining ones are
+    served."""
     node = Node(limit=5)
     askers = [Asker(node, f"user-{n % 3}") for n in range(6)]
     asked = [0] * 6

@@ -1,4 +1,4 @@
-"""Holdings: the sum is bounded, and who holds most pays for it."""
+"""Memory accounting bounds the total, and closes the connection with the largest buffer."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_the_sum_is_bounded_and_the_worst_pay() -> None:
 
 
 def test_before_anybody_pays_all_are_asked() -> None:
-    """What a transport has sent since is noted late."""
+    """A recorded size may include bytes that the transport has since sent."""
     holdings = MemoryAccount(100)
     first = Caller(holdings, 90)
     first.size = 0

@@ -1,4 +1,4 @@
-"""A peer's burst is taken in over many turns of the loop, in order, and its socket waits meanwhile."""
+"""A peer's burst is processed in order over many loop iterations, with its socket paused meanwhile."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ COST_S = SLICE_S / 4
 
 
 class Loop:
-    """Time that passes only when somebody works."""
+    """A clock that advances only with work."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -36,7 +36,7 @@ class Loop:
 
 
 class Connection:
-    """Each byte is an event that takes a quarter of a turn."""
+    """Each byte is an event that takes a quarter of a time slice."""
 
     def __init__(self, loop: Loop) -> None:
         self.loop = loop
@@ -76,7 +76,7 @@ def test_what_fits_into_a_turn_is_taken_at_once() -> None:
 def test_a_burst_is_taken_in_over_several_turns_and_in_order() -> None:
     loop, connection, deliveries = begin()
     burst = bytes(range(1, 41))
-    for start in range(0, 40, 8):  # one turn of the loop may read a socket many times
+    for start in range(0, 40, 8):  # one loop iteration may read a socket many times
         deliveries.take(burst[start : start + 8])
     turns, took = 0, 0.0
     while connection.heard != burst:
@@ -125,7 +125,7 @@ def test_a_connection_that_ended_is_worked_on_no_more() -> None:
 
 
 def test_nothing_is_heard_of_a_connection_after_its_successor_has_come() -> None:
-    """What the process before the peer's present one still had under way counts no more."""
+    """Messages still in flight from the peer's previous process are discarded."""
     loop, connection, deliveries = begin()
     deliveries.take(bytes(range(1, 20)))
     connection.closing = True

@@ -1,4 +1,4 @@
-"""So much a second, with debts: whatever is asked for when, no more is given than the rate allows."""
+"""The token bucket never grants more than its rate, whatever the pattern of requests."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_what_was_asked_for_at_once_is_paid_for_one_by_one() -> None:
     asked=st.lists(st.tuples(st.integers(0, 300_000), st.integers(1, 500)), max_size=200),
 )
 def test_no_more_is_given_than_the_rate_allows(per_s: int, asked: list[tuple[int, int]]) -> None:
-    """Over any time: what was saved, the rate, and the one request that made the debt."""
+    """The bound for any period is the burst, plus the rate, plus the one request that caused the debt."""
     rate, now, used, largest = TokenBucket(per_s, 0), 0, 0, 0
     for pause_us, amount in asked:
         now += pause_us

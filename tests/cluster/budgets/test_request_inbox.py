@@ -1,4 +1,4 @@
-"""Requests of one connection on their way to the service: how many at a time, and none forgotten."""
+"""The request inbox limits a connection's requests in flight, and loses none."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ BUDGET_US = 1_000_000
 
 
 class Connection:
-    """Decodes a frame of n bytes to n requests, and keeps those that it is to have answered."""
+    """Decodes a frame of n bytes to n requests, and records those that are dispatched."""
 
     def __init__(self) -> None:
         self.closing = False
@@ -42,7 +42,7 @@ class Connection:
 
 
 class Loop:
-    """Turns that go round when told."""
+    """An event loop that the test steps by hand."""
 
     def __init__(self) -> None:
         self.callbacks: list[Callable[[], None]] = []

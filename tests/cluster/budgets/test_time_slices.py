@@ -1,4 +1,4 @@
-"""Turns: a budget for each turn of the loop, dealt fairly, and nothing added where nobody waits."""
+"""Each loop iteration's budget is shared fairly, and adds no delay when no one is waiting."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ BUDGET_US = 100
 
 
 class Loop:
-    """An event loop of which a test turns the crank, and a clock that work moves on."""
+    """An event loop that the test steps by hand, with a clock that advances with work."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -21,7 +21,7 @@ class Loop:
         self.done: list[str] = []
 
     def goes_round(self) -> list[str]:
-        """One turn; the steps that were done in it."""
+        """Run one iteration, and return its steps."""
         callbacks, self.soon = self.soon[:], self.soon
         self.soon.clear()
         self.done.clear()
@@ -31,7 +31,7 @@ class Loop:
 
 
 class Work:
-    """So many steps of so many microseconds each."""
+    """A worker with a number of steps of a fixed duration."""
 
     def __init__(self, loop: Loop, name: str, steps: int, cost_us: int) -> None:
         self.loop, self.name, self.steps, self.cost_us = loop, name, steps, cost_us
@@ -74,7 +74,7 @@ def test_many_steps_of_one_and_few_of_another_are_dealt_in_turn() -> None:
     loop.turns.add(Work(loop, "much", 1000, 25))
     little = Work(loop, "little", 2, 25)
     loop.turns.add(little)
-    loop.turns.add(little)  # it says so with each request that it has
+    loop.turns.add(little)  # a worker is added for each request
     assert loop.goes_round() == ["much", "little", "much", "little"]
     assert loop.goes_round() == ["much"] * 4
 
@@ -137,7 +137,8 @@ def test_turns_are_shorter_while_several_users_ask() -> None:
 
 
 def test_a_read_that_is_confirmed_between_two_turns_is_served_in_the_next() -> None:
-    """It waited for a whole turn of a flood before the core was asked, and for another one afterwards."""
+    """Otherwise it waits for one time slice of a flood before the core is asked, and for another
+    afterwards."""
     loop = Loop()
     loop.turns = TimeSlices(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
     loop.turns.add(Work(loop, "flood", 1000, BUDGET_US), "greedy")
@@ -150,7 +151,8 @@ def test_a_read_that_is_confirmed_between_two_turns_is_served_in_the_next() -> N
 
 
 def test_who_always_has_work_waits_for_the_next_turn_while_several_users_ask() -> None:
-    """Else what one exchange confirms is served in its order: a flood's page before another's only read."""
+    """Otherwise reads that are confirmed together are served in order, a flood's page before another user's
+    only read."""
     loop = Loop()
     loop.turns = TimeSlices(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
     loop.turns.add(Work(loop, "page", 1, BUDGET_US), "greedy")

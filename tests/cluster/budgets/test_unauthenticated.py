@@ -1,4 +1,4 @@
-"""Who has to go when too many have shown nothing yet."""
+"""Which connection is evicted when too many are unauthenticated."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A bench for one group: its node is a small fake, its log lives in memory, time is a number."""
+"""A test bench for one Raft group, with a fake node, an in-memory log and a manual clock."""
 
 from __future__ import annotations
 
@@ -138,7 +138,7 @@ def first_entry(voters: Sequence[str] = MEMBERS) -> Entry:
 
 
 class Bench:
-    """One group and its disk; `terms` are those of the entries behind the configuration entry."""
+    """One group and its disk. `terms` are those of the entries after the configuration entry."""
 
     def __init__(
         self,
@@ -216,7 +216,7 @@ class Bench:
         self.step(sender, AppendReply(0, self.group.term, True, last, 0))
 
     def refuse(self, sender: str, index: int, hint_term: int) -> None:
-        """The follower refuses the probe that is under way to it: look at `index` for `hint_term`."""
+        """The follower rejects the probe in flight, with the hint `(index, hint_term)`."""
         assert self.group.leadership is not None
         prev_index = self.group.leadership.progress[sender].next - 1
         self.step(sender, AppendReply(0, self.group.term, False, index, hint_term, prev_index))

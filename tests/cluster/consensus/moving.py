@@ -1,8 +1,8 @@
-"""A few nodes whose partitions move: real cores, disks in memory, a network that loses nothing.
+"""A small cluster for reassignment tests: real cores, in-memory disks and a lossless network.
 
-What a node does with a new map is told here in its simplest form (`node.reconcile` is the real one): the core
-adopts it, copies that the map gives to the node begin when there is none of an older number, and what the
-core releases is dropped. `tests/simulation` does the same under faults.
+It handles a new map as a simplified `node.reconcile` would: the core adopts the map, the node starts each
+assigned replica unless it still has an older one, and released replicas are dropped. `tests/simulation`
+does the same under faults.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ CONFIG = ConsensusConfig()
 
 
 def founding_map(members: Sequence[str], rows: Sequence[Sequence[str]]) -> ClusterMap:
-    """Version 0, with one row for each partition and the control group's behind them."""
+    """Version 0, with one row per partition and the control group's row last."""
     found = tuple(Member(name, "", 0, 0) for name in members)
     return ClusterMap(0, "c", len(rows) - 1, 3, found, tuple(map(tuple, rows)))
 
@@ -74,7 +74,7 @@ class Node:
     def begin_copies(self, now: int) -> None:
         for partition in range(self.map.partitions + 1):
             copy = self.map.copy_at(partition, self.name)
-            if copy is None and partition == self.map.control:  # which everybody follows
+            if copy is None and partition == self.map.control:  # every member replicates it
                 copy = self.map.version
             if copy is not None and partition not in self.disks:
                 self.disks[partition], self.copies[partition] = Disk(), copy
@@ -90,7 +90,7 @@ def _arrived(message: Message) -> Message:
 
 
 class Town:
-    """All nodes, by name. `down`: those that are gone; what is sent to them is lost."""
+    """All nodes, by name. Messages to the nodes in `down` are lost."""
 
     def __init__(self, members: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
         self.now = 1_000_000
@@ -98,14 +98,14 @@ class Town:
         self.nodes = {name: Node(name, self.map, self.now, joins=False) for name in members}
         self.down: set[str] = set()
         self.uninformed: set[str] = set()
-        """They do not hear of new maps."""
+        """Nodes that do not learn of new maps."""
         self.deaf: set[str] = set()
-        """They hear beats, and nothing else."""
+        """Nodes that receive only heartbeats."""
         self._post: deque[tuple[str, str, list[Message] | Beat]] = deque()
         self.run(2)
 
     def change(self, rows: Sequence[Sequence[str]], members: Iterable[str] | None = None) -> ClusterMap:
-        """The next map, which every node that lives goes by at once; new members start."""
+        """Make the next map. All running nodes adopt it immediately, and new members start."""
         found = self.map.with_rows(rows)
         if members is not None:
             found = ClusterMap(
@@ -135,14 +135,14 @@ class Town:
             self.settle()
 
     def run_until(self, holds: Callable[[], bool]) -> None:
-        """Let time pass until something is so; five seconds at most."""
+        """Advance the time until the condition holds, for at most five seconds."""
         end = self.now + 5_000_000
         while not holds():
             assert self.now < end, "it did not come to that"
             self.run(STEP_US / 1_000_000)
 
     def lose(self, name: str) -> None:
-        """The node's copies turn out to be damaged, all of them; it begins new ones."""
+        """Treat all the node's replicas as corrupt, and start new ones."""
         node = self.nodes[name]
         for partition in list(node.disks):
             node.core.quarantine(partition, "damaged", self.now)
@@ -157,7 +157,7 @@ class Town:
             one.adopt(self.map, self.now)
 
     def settle(self) -> None:
-        """Carry out all orders, until there are none."""
+        """Carry out every Ready until there is none."""
         while self._orders() or self._post:
             while self._post:
                 sender, receiver, said = self._post.popleft()
@@ -190,7 +190,7 @@ class Town:
         return [node for name, node in self.nodes.items() if name not in self.down]
 
     def leader(self, partition: int = 0) -> str:
-        """Who leads; there must be one."""
+        """The leader, which must exist."""
         (leader,) = [node.name for node in self._alive() if node.core.is_leader(partition)]
         return leader
 

@@ -1,4 +1,4 @@
-"""To whom a leader gives what it leads, and what a node wants to be given (rule 36)."""
+"""When a leader transfers its leadership, and which leaderships a node asks for (rule 36)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from allsource.cluster.membership.registry import NodeRegistry, Readiness
 from tests.cluster.consensus.lab import SECOND, Bench
 
 MEMBERS = ("b", "a", "c")
-"""Partition 0 belongs to b; `Bench` is node a."""
+"""The preferred leader of partition 0 is b; `Bench` is node a."""
 
 
 class Node:
@@ -61,7 +61,8 @@ def test_who_wants_it_and_is_not_the_owner_does_not_get_it() -> None:
 
 
 def test_who_is_back_gets_nothing_before_its_data_connection_is_proved_to_work() -> None:
-    """After a cut, beats may pass long before entries and votes do; a transfer would stop all writes."""
+    """After a network partition, heartbeats may arrive long before entries and votes. A transfer would
+    block all writes."""
     node = Node(leads=True)
     node.beat("b", wants=True)
     node.bench.group.peer_reachable("b", SECOND)
@@ -114,7 +115,8 @@ def test_who_stays_gives_nothing_to_who_does_not_want_it(readiness: Readiness) -
 
 
 def test_who_leaves_gives_its_leadership_to_whoever_has_most_of_the_log() -> None:
-    """At once, and without consent; who wants it comes before who does not, if both have as much."""
+    """The transfer is immediate and needs no consent. Between equal logs, a node that wants the leadership
+    wins."""
     node = Node(leads=True)
     node.registry.set_node_readiness("a", Readiness.LEAVES)
     assert node.successor(0) == "b", "c has acknowledged nothing"
@@ -134,14 +136,14 @@ def test_only_who_is_heard_by_a_majority_wants_to_lead(
     hears: tuple[tuple[str, ...], tuple[str, ...]], wants: bool
 ) -> None:
     node = Node(leads=False)
-    node.registry.set_node_health("b", False)  # then a is the owner
+    node.registry.set_node_health("b", False)  # then a is the preferred leader
     node.beat("b", hears=hears[0])
     node.beat("c", hears=hears[1])
     assert node.wants() is wants
 
 
 def test_who_does_not_reach_a_majority_does_not_want_to_lead() -> None:
-    """It hears them and they hear it; what it would send them does not arrive."""
+    """Heartbeats arrive in both directions, but its data messages do not."""
     node = Node(leads=False)
     node.registry.set_node_health("b", False)
     node.beat("c")

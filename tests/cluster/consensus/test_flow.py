@@ -1,4 +1,4 @@
-"""What a node sends its followers has a budget for each turn, over all its groups (rules 23 and 37)."""
+"""A node's sends to followers have one budget per loop iteration, over all groups (rules 23 and 37)."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_a_catch_up_after_a_long_quiet_begins_at_its_rate() -> None:
 
 
 class Node:
-    """Node a, which leads many partitions with much in them, all of it on its disk alone."""
+    """Node a, which leads many large partitions whose entries are only on disk."""
 
     def __init__(self, partitions: int = PARTITIONS, entries: int = ENTRIES, data: bytes = DATA) -> None:
         """`entries`: of one event each, with this `data`."""
@@ -96,7 +96,7 @@ class Node:
         self.turn()
 
     def turn(self) -> list[Append]:
-        """Carry out all orders, as the shell does in one turn of the loop; what goes to c."""
+        """Carry out every Ready, as the shell does in one loop iteration. Returns the appends to c."""
         appends: list[Append] = []
         while (ready := self.core.ready()) is not None:
             appends += self._carry_out(ready)
@@ -134,7 +134,7 @@ def _entry(partition: int, index: int, data: bytes) -> Entry:
 
 
 def test_a_follower_that_is_far_behind_in_all_groups_is_served_over_many_turns() -> None:
-    """One turn once collected everything: a second of work for the loop, and two suspicion times."""
+    """Collecting everything in one iteration would block the loop for longer than the suspicion timeout."""
     node = Node()
     config = node.core.config
     node.hear_that_c_has_nothing()

@@ -1,4 +1,4 @@
-"""Whether a data connection carries: echoes, what they forgive, and when a connection is dialled afresh."""
+"""Link health: echoes, the delays that they tolerate, and when a connection is renewed."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_a_lane_is_renewed_at_once_and_then_ever_more_seldom(lanes: LinkHealth) 
 
 
 class Node:
-    """Node a of three, with one partition that it takes no leading part in."""
+    """Node a of three, with one partition that it does not lead."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -146,7 +146,7 @@ class Node:
         return sent
 
     def live(self, microseconds: int) -> list[tuple[str, Message]]:
-        """Time passes, and the peers are heard all the while."""
+        """Advance the time while the peers keep sending heartbeats."""
         sent = []
         for _ in range(microseconds // 50_000):
             self.now += 50_000

@@ -1,4 +1,4 @@
-"""The log in memory against the simplest model of it, a list, whatever is appended, cut and stored."""
+"""`RaftLog` behaves like a plain list under any sequence of appends, truncations and writes."""
 
 from __future__ import annotations
 

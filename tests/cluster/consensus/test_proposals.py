@@ -1,4 +1,4 @@
-"""All appends that are proposed together are one entry: one index, one message, one sum of bytes."""
+"""Appends that are proposed together form one entry, with one index, one message and one size."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_marks_alone_take_no_position() -> None:
 
 
 def test_times_never_go_back_in_a_log_though_the_leaders_clock_does() -> None:
-    """Reads by time look for where one begins by halving."""
+    """Reads by time use binary search."""
     bench = leader()
     times = [
         bench.group.propose([part("s", n)], time).timestamp_us for n, time in enumerate((70, 50, 90), 1)

@@ -28,7 +28,7 @@ START = 1 << 32
 
 
 def answer(number: int, term: int = 1) -> ReadRoundReply:
-    """A peer's word that the asker still leads partition 0, in answer to its `number`th round."""
+    """A peer's confirmation of the `number`th round for partition 0."""
     return ReadRoundReply(START + number, [(0, term, 0)])
 
 
@@ -78,7 +78,7 @@ def test_an_answer_to_an_older_round_confirms_nothing() -> None:
 
 
 def test_an_answer_to_an_earlier_process_of_this_node_confirms_nothing() -> None:
-    """The third round of the earlier one is answered when the next one has asked three times."""
+    """The reply to the earlier process's third round arrives when the new process has also sent three."""
     bench, _ = leader()
     reads = ReadRounds({0: bench.group}, retry_us=100_000, incarnation=2)
     for moment in (0, 200_000, 400_000):
@@ -132,7 +132,7 @@ def test_a_read_waits_for_the_index_that_it_must_see() -> None:
 
 
 def test_a_read_of_what_the_log_does_not_hold_ends_with_the_proof_that_it_does_not() -> None:
-    """Waiting for it would be waiting for ever, and was looked at again with every commit."""
+    """Otherwise the read would wait forever, and be checked again at every commit."""
     bench, reads = leader()
     index = propose(bench)
     for wanted in (index + 1, 10**15):
@@ -162,7 +162,7 @@ def test_a_commit_serves_the_early_reads_that_it_covers_in_order_of_their_index(
 
 
 def followed_for(bench: Bench, reads: ReadRounds, beats: int, *, delay: int = 0) -> None:
-    """Both followers' beats say that they follow; with a delay, `b` answers every question so late."""
+    """Both followers' heartbeats name this leader. With a `delay`, b answers every round that late."""
     answers: list[tuple[int, ReadRoundReply]] = []
     for _ in range(beats * 10):
         reads.retry(bench.now)
@@ -183,7 +183,8 @@ def followed_for(bench: Bench, reads: ReadRounds, beats: int, *, delay: int = 0)
 
 
 def test_rule_35_a_leader_whose_read_rounds_are_not_answered_steps_down() -> None:
-    """Its beats pass, its questions hang, and nobody appends: the reads waited for ever."""
+    """Heartbeats arrive, read rounds hang, and there are no appends. Otherwise the reads would wait
+    forever."""
     bench, reads = leader()
     followed_for(bench, reads, 50)
     assert bench.group.leadership is not None, "nobody waits for anything"
@@ -219,7 +220,7 @@ def test_rule_35_a_read_that_waited_while_this_process_slept_is_not_held_against
 
 
 def test_answers_that_take_longer_than_a_first_attempt_waits_are_not_in_vain() -> None:
-    """Every attempt was given up after the same time, and its answers, that came later, counted nothing."""
+    """With a fixed timeout, every attempt would expire before its replies arrived."""
     bench, reads = leader()
     for number in range(10):
         reads.ask(0, number, 0)
@@ -237,7 +238,7 @@ def test_an_answer_confirms_the_rounds_before_its_own_too() -> None:
     assert [r.context for r in reads.take_results()] == ["lost", "answered"]
     leadership = bench.group.leadership
     assert leadership is not None
-    # Nothing is owed any more. With the first round's reads still asked for, it was deposed (seed 509494).
+    # No round is outstanding. A leftover first round would depose the leader (seed 509494).
     assert leadership.asked(7) == 7
 
 

@@ -1,4 +1,4 @@
-"""Partitions move: from whoever votes to whom the map names, while the log goes on."""
+"""Reassignment changes a partition's voters to those in the map, while appends continue."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def test_moves_tell_what_is_missing() -> None:
 
 
 def test_few_partitions_catch_up_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first are through soon, instead of all of them late: here, one with each beat."""
+    """The first partitions finish early instead of all finishing late: here, one per heartbeat."""
     monkeypatch.setattr(moves, "MOVES_MAX", 1)
     town = Town(ABC, [ABC] * 7)
     town.change([("a", "b", "d")] * 6 + [ABC], "abcd")
@@ -144,7 +144,7 @@ def test_few_partitions_catch_up_at_a_time(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_nobody_waits_for_who_still_fetches_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A newcomer votes and leads when it has all that it is to keep: until then it is busy."""
+    """A new node votes and leads only once it has caught up on all its partitions."""
     monkeypatch.setattr(log, "TAIL_BYTES_MAX", 0)
     monkeypatch.setattr(moves, "MOVES_MAX", 1)
     town = Town(ABC, [ABC] * 5)
@@ -166,8 +166,8 @@ def test_nobody_waits_for_who_still_fetches_partitions(monkeypatch: pytest.Monke
 
 
 def test_who_was_sent_everything_has_it_only_when_it_is_stored() -> None:
-    """A whole partition may be under way. Where two of three voters were let in like that, writers waited
-    until one of them had taken in all of it."""
+    """A whole partition may be in flight. If two of three voters were added in that state, writes would
+    wait until one of them had stored it."""
     bench = Bench([1] * 20, config=ConsensusConfig(append_bytes_max=1))
     bench.elect()
     leadership, term, last = bench.group.leadership, bench.group.term, bench.group.log.last_index
@@ -189,7 +189,7 @@ def test_who_was_sent_everything_has_it_only_when_it_is_stored() -> None:
 
 
 def test_a_leader_that_is_behind_begins_nothing() -> None:
-    """It would take a partition from whom a newer map gives it to."""
+    """It would undo an assignment of the newer map."""
     town = Town(ABC, [ABC, ABC])
     leader = town.nodes[town.leader()]
     town.down = {leader.name}  # so it does not hear of the map
@@ -212,7 +212,7 @@ def test_an_older_map_changes_nothing() -> None:
 
 
 def test_who_is_no_member_is_not_listened_to() -> None:
-    """Nor spoken to: neither a node that a newer map may name, nor one that this map has taken out."""
+    """Nothing is sent to it either, whether a newer map may add it or this map has removed it."""
     town = Town(ABC, [ABC, ABC])
     core = town.nodes["a"].core
     core.receive_beat("z", Beat(1, [GroupBeat(0, 9, "z", 0)]), town.now)
@@ -225,8 +225,7 @@ def test_who_is_no_member_is_not_listened_to() -> None:
 
 
 def test_a_member_with_another_directory_begins_anew() -> None:
-    """Its process counts its starts, and so its beats, from one again: nothing of it is older than what the
-    old one said."""
+    """Its incarnations and heartbeat numbers restart from one, and must not be taken for stale."""
     town = Town(ABC, [ABC, ABC])
     core = town.nodes["a"].core
     core.receive_beat("b", Beat(1, []), town.now)
@@ -237,7 +236,7 @@ def test_a_member_with_another_directory_begins_anew() -> None:
 
 
 def test_a_guest_that_takes_nothing_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its node is heard, and what it is sent is lost: a full disk, for instance."""
+    """Its node sends heartbeats but stores nothing, for example because its disk is full."""
     monkeypatch.setattr(moves, "MOVES_MAX", 1)
     town = Town(ABC, [ABC] * 3)
     town.deaf = {"d"}

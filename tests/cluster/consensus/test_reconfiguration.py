@@ -1,4 +1,4 @@
-"""Every way from some voters to others, wherever it is cut short, over all small groups."""
+"""Every membership change between small voter sets is safe, wherever it is interrupted."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_every_way_ends_at_the_target_and_majorities_always_meet(voters: tuple[s
 
 
 def test_another_target_may_come_after_every_step() -> None:
-    """The map changes while a change is under way: nothing is remembered of the old one."""
+    """The map changes during a membership change, and no state of the old target remains."""
     for before in sets(3):
         for target in sets(3):
             for present in way(Configuration(before), target, REPLICAS):
@@ -74,7 +74,7 @@ def test_another_target_may_come_after_every_step() -> None:
 
 @pytest.mark.parametrize("voters", [one for one in sets() if len(one) >= 3], ids="-".join)
 def test_a_newcomer_may_be_lost_the_moment_it_comes_in(voters: tuple[str, ...]) -> None:
-    """The entry that lets it vote cannot be taken back: those who voted before must do without it."""
+    """The entry that adds it cannot be revoked, so the earlier voters must form a quorum without it."""
     for target in sets():
         for present in way(Configuration(voters), target, REPLICAS):
             if len(present.voters) >= 3 and present.outgoing:

@@ -1,4 +1,4 @@
-"""One group against the rules of RULES.md: each test is named by the rule that it shows."""
+"""One group against RULES.md. Each test is named after the rule that it checks."""
 
 from __future__ import annotations
 
@@ -280,8 +280,8 @@ def test_rule_13_a_voter_whose_log_is_newer_than_the_candidates_stands_itself() 
 
 
 def test_rule_13_who_asks_for_pre_votes_gives_way_to_a_candidate_of_its_term() -> None:
-    """Seed 2312522: it had the term from the candidate's beat, refused the late request, and then both
-    stood in the next term."""
+    """Otherwise a node that has the term from the candidate's heartbeat rejects its late request, and both
+    campaign in the next term (seed 2312522)."""
     bench = Bench(hard=HardState(6, "", 1))
     bench.pass_time(bench.group.deadline)
     assert bench.group.role is Role.PRECANDIDATE
@@ -292,7 +292,8 @@ def test_rule_13_who_asks_for_pre_votes_gives_way_to_a_candidate_of_its_term() -
 
 
 def test_rule_13_a_candidate_does_not_give_itself_up_before_the_disks_could_let_it_win() -> None:
-    """Three syncs of 100 ms; the retry is 60 ms. The one whom the leader chose overtook itself."""
+    """Three syncs take 100 ms each, and the retry interval is 60 ms. The chosen successor must not time
+    out."""
     bench = Bench()
     bench.node.sync = 100_000
     bench.append("b", 1, (1, 0), [])
@@ -351,7 +352,7 @@ def test_rule_20_a_transfer_stops_proposals_waits_for_the_match_and_gives_up_in_
 
 
 def _handing_over(behind: int) -> tuple[Bench, int]:
-    """A leader that begins to hand over to b while so many entries are under way; the suspicion time."""
+    """A leader that starts a transfer to b with `behind` entries in flight, and the suspicion timeout."""
     bench = Bench()
     bench.elect()
     bench.accept("b")
@@ -364,10 +365,9 @@ def _handing_over(behind: int) -> tuple[Bench, int]:
 
 
 def test_rule_20_a_transfer_goes_on_while_what_was_proposed_before_commits() -> None:
-    """Seed 706632 of 24 November: five entries were always under way, and two or three of them committed in
-    a suspicion time. Every hand-over was given up with some of them left. Appends refilled the queue, and
-    the owner never got its partition. While a queue drains, nobody waits longer for the hand-over than he
-    would have waited behind the queue."""
+    """With five entries always in flight and two or three commits per suspicion timeout, a fixed deadline
+    aborts every transfer, and the preferred leader never gets its partition (seed 706632). While the queue
+    drains, a request waits no longer for the transfer than it would wait in the queue."""
     bench, suspicion_us = _handing_over(behind=5)
     last = bench.group.log.last_index
     for index in range(last - 4, last + 1):
@@ -389,7 +389,7 @@ def test_rule_20_a_transfer_is_given_up_when_commits_have_stopped() -> None:
 
 
 def test_rule_20_a_transfer_does_not_wait_for_a_successor_that_alone_is_slow() -> None:
-    """With c everything commits at once, and appends need not wait: how far b comes is no reason to."""
+    """Everything commits immediately with c, so appends must not wait for b's progress."""
     bench, suspicion_us = _handing_over(behind=5)
     bench.accept("c")
     for index in range(bench.group.log.last_index - 4, bench.group.log.last_index - 1):
@@ -400,8 +400,8 @@ def test_rule_20_a_transfer_does_not_wait_for_a_successor_that_alone_is_slow() -
 
 
 def test_rule_20_who_was_told_to_stand_has_the_time_that_an_election_needs() -> None:
-    """The same seed: the successor was told in the last moment, and the leader proposed again 29 ms later.
-    With that entry its log was the longer one. It refused its vote (rule 13), and was elected itself."""
+    """If the leader proposes again just after a late TimeoutNow, its log is the longer one. It then refuses
+    its vote (rule 13) and is elected itself (seed 706632)."""
     bench, suspicion_us = _handing_over(behind=1)
     bench.accept("c")  # the last commit
     bench.pass_time(suspicion_us - 1)
@@ -477,12 +477,13 @@ def test_rule_22_a_refusal_skips_a_whole_term() -> None:
 
 
 def test_rule_34_late_refusals_change_nothing() -> None:
-    """Each led to one more probe, and each probe to a window of appends: a storm (seed 608733)."""
+    """Otherwise each causes another probe, and each probe a window of appends: a message storm (seed
+    608733)."""
     bench = Bench([1] * 50)
     bench.elect()
     bench.refuse("b", 40, 1)
     assert [m.prev_index for to, m in bench.sent() if to == "b" and isinstance(m, Append)] == [40]
-    for prev_index in (50, 49, 41, 39):  # none is the probe behind 40
+    for prev_index in (50, 49, 41, 39):  # none is the probe after 40
         bench.step("b", AppendReply(0, bench.group.term, False, 30, 1, prev_index))
         assert bench.sent() == []
     bench.accept("b", 40)
@@ -498,8 +499,8 @@ def test_rule_34_late_refusals_change_nothing() -> None:
 
 
 def test_rule_34_the_refusal_of_an_old_term_names_no_append() -> None:
-    """Seed 730260 of 24 November, theme two_leaders: an append of n1's term 2, behind entry 28, came when
-    n1 led again, in term 5, with 27 entries. A refusal of term 5 that named 28 was nonsense to n1."""
+    """An append of n1's term 2, after entry 28, arrives when n1 leads term 5 with 27 entries. To n1, a
+    rejection in term 5 that named 28 would be a protocol violation (seed 730260, theme two_leaders)."""
     follower = Bench([1, 1, 1])
     follower.append("b", 5, (4, 1), [])
     follower.sent()
@@ -535,8 +536,8 @@ def test_a_follower_that_lost_messages_is_probed_again() -> None:
 
 
 def test_after_a_probe_the_window_opens_with_the_answers() -> None:
-    """A network that reorders had most of a whole window refused. Each refusal led to a probe, and what had
-    come in order ended it, which led to the next window: a storm (seed 901934 of the theme members)."""
+    """A reordering network gets most of a full window rejected. Each rejection would cause a probe, and
+    each probe another full window: a message storm (seed 901934, theme members)."""
     bench = Bench([1] * 50, config=ConsensusConfig(append_bytes_max=1, inflight_messages_max=12))
     bench.elect()
 
@@ -558,8 +559,8 @@ def test_after_a_probe_the_window_opens_with_the_answers() -> None:
 
 
 def test_a_follower_that_takes_long_for_its_window_is_sent_nothing_twice() -> None:
-    """A newcomer with several messages under way takes a fifth of a second for each. After a quarter
-    the oldest counted as lost, and the whole window was sent again, and again."""
+    """A new replica takes 200 ms per message. Treating the oldest as lost after 250 ms would resend the
+    whole window again and again."""
     bench = Bench(config=ConsensusConfig(append_bytes_max=1))
     bench.elect()
     bench.accept("b")
@@ -611,8 +612,9 @@ def test_a_single_voter_leads_and_commits_with_its_own_disk() -> None:
 
 
 def test_rule_1_what_was_truncated_before_it_was_written_is_not_acknowledged() -> None:
-    """Found by simulation, seed 2000645: one turn brought entries of one leader and their truncation by
-    the next; the first acknowledgement went out after the sync, for an entry that never was on the disk."""
+    """One loop iteration brings one leader's entries and their truncation by the next. The first
+    acknowledgement must not be sent after the sync, because its entry never reached the disk (seed
+    2000645)."""
     bench = Bench()
     bench.append("b", 1, (1, 0), [noop(2, 1), entry(3, 1, 1)])
     bench.append("c", 2, (1, 0), [noop(2, 2)])
@@ -722,7 +724,7 @@ def test_rule_35_a_large_entry_has_the_time_that_a_slow_link_needs() -> None:
 
 
 def silent(bench: Bench, *peers: str) -> None:
-    """The peers' beats pass, and their lanes answer no echo for a suspicion time."""
+    """The peers' heartbeats arrive, but their links answer no echo for a suspicion timeout."""
     for peer in peers:
         assert bench.node.lanes.echo_due(peer, bench.now + bench.node.config.suspicion_us) is not None
     bench.now += 2 * bench.node.config.suspicion_us
@@ -737,7 +739,7 @@ def silent(bench: Bench, *peers: str) -> None:
 def test_rule_35_an_idle_leader_steps_down_if_those_who_live_are_not_reached(
     silent_ones: str, down: str, leads: bool
 ) -> None:
-    """It owes nobody anything. Where no majority lives, CheckQuorum judges, in its own time."""
+    """No entry or read is outstanding. If no majority is alive, CheckQuorum decides instead."""
     bench = Bench()
     bench.elect()
     for peer in ("b", "c"):
@@ -769,7 +771,7 @@ def test_rule_39_whose_vote_counts_is_said_by_the_candidates_log() -> None:
 
 
 def test_rule_39_a_vote_is_given_to_one_copy() -> None:
-    """A node that lost its copy has forgotten what it asked for: its new copy asks for itself."""
+    """A new replica has lost the old one's state, so it must ask for its own votes."""
     bench = Bench()
     bench.ask_vote("b", 1, (1, 0))
     bench.step("b", RequestVote(0, 1, 1, 0, False, False, copy=7))

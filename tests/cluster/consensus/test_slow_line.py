@@ -1,4 +1,4 @@
-"""A follower that is far behind in all groups, at the end of a line slower than the leader's disk."""
+"""A follower that lags in all groups, on a link that is slower than the leader's disk."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BYTES_PER_STEP = 12_000
 
 
 class Line:
-    """What node a sends to c waits here for its turn; b, which has everything, answers at once."""
+    """The queue of messages from a to c. Node b is up to date and replies immediately."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -89,8 +89,8 @@ def _taken(message: Message) -> Message | None:
 
 
 def test_nothing_is_sent_twice_and_little_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What waits behind other groups' entries was taken for lost: it was sent again, and so did more wait,
-    until a connection that had 64 MiB unsent was ended."""
+    """Entries that are queued after other groups' must not count as lost. Resending them would grow the
+    queue until the connection is dropped."""
     node = Node(GROUPS, ENTRIES, os.urandom(SIZE))
     line = Line(node)
     monkeypatch.setattr(node, "_carry_out", line.carry_out)
@@ -104,8 +104,8 @@ def test_nothing_is_sent_twice_and_little_waits(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_entries_that_are_large_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where each of many partitions took an append of megabytes at the same time, all of them waited for
-    the connection at once: it was ended, stood again, and was given all of them again, for ever."""
+    """If many partitions queued an append of megabytes at once, the connection would be dropped, redialled
+    and overfilled again, forever."""
     node = Node(GROUPS, 1, b"")
     line = Line(node)
     monkeypatch.setattr(node, "_carry_out", line.carry_out)
@@ -116,7 +116,7 @@ def test_entries_that_are_large_take_turns(monkeypatch: pytest.MonkeyPatch) -> N
         sent, line.most = line.carried, 0
         last = [core.propose(partition, [appended], node.now).index for partition in range(GROUPS)]
         node.turn()
-        if again:  # what was under way is lost with its connection
+        if again:  # messages in flight are lost with their connection
             line.waiting.clear()
             line.size = 0
             core.peer_connected("c", node.now)
@@ -127,7 +127,7 @@ def test_entries_that_are_large_take_turns(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_a_large_entry_waits_for_nobody_who_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who had room was sent the next entry with each answer, and so there was never any for others."""
+    """A group that refills its window with each reply must not starve the others."""
     node = Node(GROUPS, 100, os.urandom(SIZE))
     line = Line(node)
     monkeypatch.setattr(node, "_carry_out", line.carry_out)

@@ -1,4 +1,4 @@
-"""How long a node's writes wait for their syncs is measured: elections must have that time (rule 13)."""
+"""The core measures its sync latency, which election timeouts must allow for (rule 13)."""
 
 from __future__ import annotations
 
@@ -70,8 +70,8 @@ def test_a_write_that_waits_for_another_ones_sync_waits_for_both() -> None:
 
 @pytest.mark.parametrize("shown_at_sync", [False, True])
 def test_the_commit_index_alone_is_synced_only_where_people_wait_for_it(shown_at_sync: bool) -> None:
-    """Ten times a second such a sync would stand before that of somebody's append. In PostgreSQL it is what
-    shows people the newest events."""
+    """Such a sync would delay an append's sync ten times a second. PostgreSQL needs it to expose the newest
+    events."""
     node = Alone(ConsensusConfig(syncs_commits=shown_at_sync))
     node.append(1_000)
     node.now += 100_000

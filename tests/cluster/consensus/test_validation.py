@@ -1,6 +1,6 @@
-"""What no peer in order can say costs its connection (rule 38): `ProtocolViolation`, and nothing is changed.
+"""A message that no correct peer can send raises `ProtocolViolation` and changes nothing (rule 38).
 
-Never an `AssertionError`, which would end the process on a peer's word.
+It must never raise `AssertionError`, which would let a peer end the process.
 """
 
 from __future__ import annotations

@@ -1,25 +1,25 @@
-"""A small language in which a scenario of the core is told, and its answers written down.
+"""A small language for scenarios of the consensus core, with their expected output.
 
-A transcript is a text of blocks: a command, a line of dashes, and what the cluster did in answer,
-step by step (the manner of etcd/raft's `testdata`). It reads as a story, and a change of behaviour
-shows as a change of the story. `pytest tests/cluster/consensus/test_transcripts.py --rewrite-transcripts`
-writes the answers anew; commit such a change only if you understand it.
+As in etcd-io/raft's `testdata`, a transcript consists of blocks: a command, a line of dashes, and the
+cluster's reaction step by step. A change of behaviour shows up as a diff. `pytest
+tests/cluster/consensus/test_transcripts.py --rewrite-transcripts` regenerates the output; commit such a
+change only if you understand it.
 
-Time stands still except in `pass`, and messages arrive in the order in which they were sent; beats
-and echoes are delivered and not shown. Every write is synced at once, unless its node's disk is held.
+Time advances only in `pass`, and messages arrive in the order in which they were sent. Heartbeats and
+echoes are delivered but not shown. Every write is synced immediately, unless its node's disk is held.
 
-    cluster 3 [partitions=N] [KNOB=N ...]   fresh nodes n1, n2, ..., all connected; knobs of ConsensusConfig
-    pass 50ms                               time passes
+    cluster 3 [partitions=N] [KNOB=N ...]   new nodes n1, n2, ..., all connected; fields of ConsensusConfig
+    pass 50ms                               advance the time
     append n1 [stream] [events]             propose an append (one event to stream "s") at n1
     appends n1 s t s                        propose an entry of appends, of one event to each stream, at n1
     read n1                                 a linearizable read at n1
-    hold n1 / sync n1                       n1's disk hangs / does what waits
-    cut n1 n2 / mend n1 n2                  nothing passes between two nodes / it does again
+    hold n1 / sync n1                       stall n1's disk / complete its pending syncs
+    cut n1 n2 / mend n1 n2                  cut / restore the link between two nodes
     isolate n1 / rejoin n1                  the same between n1 and all others
-    crash n1 / start n1                     SIGKILL (what is not synced is lost) / a new process
-    doubt n1 n2                             n1 is told, wrongly, that n2 is gone
-    leave n1                                SIGTERM: hand leadership over
-    log n1 / status                         n1's log / who leads, terms and commits
+    crash n1 / start n1                     SIGKILL (unsynced writes are lost) / start a new process
+    doubt n1 n2                             tell n1, falsely, that n2 is down
+    leave n1                                SIGTERM: transfer its leaderships
+    log n1 / status                         show n1's log / the leaders, terms and commit indexes
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def show(blocks: list[Block]) -> str:
 
 
 class _LosesAll(Random):
-    """The dice of a crash that keeps nothing of what was not synced."""
+    """A random source that makes a crash lose every unsynced write."""
 
     def randint(self, a: int, _b: int) -> int:
         return a

@@ -1,4 +1,5 @@
-"""The life of a cluster map: founded, grown, shrunk, repaired. Each story reads as an operator lives it."""
+"""Changes of the cluster map: founding, growing, shrinking and repairing, in an operator's order of
+steps."""
 
 from __future__ import annotations
 

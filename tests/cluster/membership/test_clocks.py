@@ -1,4 +1,4 @@
-"""Whose time events get: the own, unless a majority says otherwise."""
+"""Events get the node's own time, unless a majority of clocks disagrees."""
 
 from __future__ import annotations
 

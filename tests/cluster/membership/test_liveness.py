@@ -1,4 +1,4 @@
-"""The failure detector, told as what happened when; times in milliseconds for the reader's sake."""
+"""The failure detector, tested with timelines in milliseconds."""
 
 from __future__ import annotations
 

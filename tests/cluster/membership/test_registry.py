@@ -205,9 +205,8 @@ def test_a_new_incarnation_is_remembered_and_an_older_one_is_not_believed() -> N
 
 
 def test_a_late_handshake_with_a_restarted_node_forgets_nothing_that_it_leads_by_now() -> None:
-    """Found by killing nodes again and again: our own link to a restarted node came up after it had
-    been elected, its leaderships were forgotten, and requests for them waited here until their
-    deadlines."""
+    """Our link to a restarted node may come up after its election. Forgetting its leaderships then would
+    make requests wait until their deadlines."""
     registry = registry_of("a", "b", "c")
     registry.record_incarnation("a", 4)
     registry.record_leader(1, "a", 3)

@@ -122,7 +122,7 @@ def test_a_leader_that_lives_and_is_not_reached_is_asked_through_a_peer_or_named
 def test_a_leader_that_is_down_here_and_followed_by_peers_out_of_reach_is_named(
     registry: NodeRegistry,
 ) -> None:
-    """Somebody leads, and there is no way to it from here: an election is not what to wait for."""
+    """A leader exists but is unreachable from here, so waiting for an election is pointless."""
     router = RequestRouter(registry, "a")
     registry.record_leader(P, "b", 3)
     down(registry, "b")
@@ -174,7 +174,7 @@ def test_no_majority_names_who_is_down(registry: NodeRegistry) -> None:
 
 
 def test_a_leader_serves_whatever_it_sees_of_the_others(registry: NodeRegistry) -> None:
-    """Retries have answers here still; what is new it refuses itself (`batcher`)."""
+    """It can still answer retries, and it rejects new appends itself (`batcher`)."""
     registry.record_leader(P, "a", 3)
     down(registry, "b", "c")
     assert RequestRouter(registry, "a").route(P) is HERE
@@ -290,8 +290,8 @@ def test_local_reads_from_elsewhere_spread_over_the_healthy_replicas() -> None:
 
 
 def test_local_reads_do_not_go_to_copies_that_are_still_to_be_made() -> None:
-    """A cluster moved to new machines. Who followed events from one of the new ones was sent from each to
-    the next, and got nothing until the whole partition was there."""
+    """While a cluster moves to new machines, a subscriber would otherwise be sent from one empty replica to
+    the next."""
     registry = NodeRegistry(1, members=("a", "b", "c"))
     registry.record_leader(0, "b", 3)
     registry.adopt("abcdef", [("d", "e", "f")])

@@ -1,4 +1,4 @@
-"""Tokens of users: how they are read, and whom they let in."""
+"""Access tokens: parsing and authentication."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_whoever_comes_with_something_else_is_told_the_same(secret: str) -> None
 
 
 def test_a_stranger_costs_as_many_seals_as_a_user(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So nobody finds out by a clock whom there is."""
+    """Timing must not reveal which users exist."""
     mac, made = Transcript._mac, []
 
     def counted(said: Transcript, *what: Any) -> bytes:
@@ -153,7 +153,7 @@ def test_a_stranger_costs_as_many_seals_as_a_user(monkeypatch: pytest.MonkeyPatc
 
 
 def test_who_has_read_the_file_of_users_is_not_let_in() -> None:
-    """What a node keeps opens its own seals, and nothing else."""
+    """A stored digest yields valid MACs, but does not authenticate."""
     digest = OLD.digest
     for secret in (b"x" * 32, bytes.fromhex(digest)):
         thief = DiallerConfig(digest, DiallerConfig.client("x").identity, "client")
@@ -167,7 +167,7 @@ def test_who_has_read_the_file_of_users_is_not_let_in() -> None:
 
 
 def test_the_nodes_key_opens_no_user() -> None:
-    """It stands in for the tokens that a user does not have, so that all cost the same."""
+    """The cluster secret fills in for a user's missing tokens, to equalize the work."""
     one, other = (
         DiallerHandshake(DiallerConfig.client(SECRET), NONCE_1),
         AcceptorHandshake(knowing(), NONCE_2),
@@ -196,7 +196,7 @@ def _said_with(dial: DiallerConfig, nonce: bytes) -> list[bytes]:
 
 
 def test_a_node_that_does_not_know_the_user_is_no_node() -> None:
-    """Whoever listens at a node's address cannot pose as one to a user."""
+    """An impostor at a node's address cannot pose as the node to a user."""
     one = DiallerHandshake(DiallerConfig.client(OLD.text), NONCE_1)
     one.receive(AcceptorHandshake(knowing(), NONCE_2).receive(one.start())[0])
     forged = Transcript()
@@ -229,6 +229,6 @@ def test_a_certificate_is_not_asked_for_what_a_key_shows() -> None:
 
 
 def test_a_client_without_a_token_says_what_it_always_said() -> None:
-    """So nodes of the version before know it."""
+    """Nodes of the previous version must understand it."""
     _, _, proof, *_ = frames(DiallerConfig.client(CLIENT_SECRET, name="me"), knowing())
     assert unpack(unpack(proof)[2]) == [3, "me"]

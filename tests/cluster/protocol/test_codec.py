@@ -1,4 +1,4 @@
-"""Requests, results, messages and beats come back as they went; anything else is refused."""
+"""Requests, results, messages and heartbeats survive a round trip, and invalid ones are rejected."""
 
 from __future__ import annotations
 
@@ -623,7 +623,7 @@ def test_the_walk_lets_large_frames_of_events_pass() -> None:
 
 
 def test_a_large_frame_has_no_more_items_than_a_small_one() -> None:
-    """Each may be none, and is told what is wrong with it: that took a third of a second for 200 KB."""
+    """Each item may be invalid and needs its own error, which is expensive."""
     most = [[number, 9, 99] for number in range(SMALL_ARRAY_MAX)]
     assert len(decode_requests(unpack(msgpack.packb([Kind.REQUESTS, most])))) == SMALL_ARRAY_MAX
     payload = msgpack.packb([Kind.REQUESTS, most * 7])

@@ -1,4 +1,4 @@
-"""The quick way takes what the codec takes, as the same values of the same types, or leaves it to it."""
+"""The fast decoder returns the same values and types as `codec`, or falls back to it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The bytes on the wire, kept in `golden.txt`: a node of another release reads them.
+"""The bytes on the wire match `golden.txt`, so that nodes of other releases can read them.
 
-A change here is a change of the protocol. `--rewrite-transcripts` writes the file anew; commit that only if
-PROTOCOL.md says the same.
+A change here changes the protocol. `--rewrite-transcripts` regenerates the file; commit that only together
+with the same change in PROTOCOL.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Who is let in, who is not, and why (rules 10 and 33)."""
+"""Which connections the handshake accepts and rejects, and why (rules 10 and 33)."""
 
 from __future__ import annotations
 
@@ -127,7 +127,7 @@ def test_a_client_is_told_nothing_that_only_peers_need() -> None:
 
 OLD, NEW = "the key of last year", "the key of this year"
 KEYS = [(OLD, ""), (NEW, OLD), (NEW, "")]
-"""What a node goes through while the nodes' key is changed: `(secret, previous_secret)`."""
+"""A node's stages during a rotation of the cluster secret: `(secret, previous_secret)`."""
 
 
 @pytest.mark.parametrize("accepts", KEYS)
@@ -152,7 +152,7 @@ def test_the_acceptor_refuses_a_wrong_secret(dial: DiallerConfig) -> None:
 
 
 def test_the_clients_key_makes_nobody_a_peer() -> None:
-    """One key for both roles let any application end nodes with forged messages."""
+    """With one key for both roles, any application could stop nodes with forged messages."""
     code = refused(lambda: shake(dialler(secret=CLIENT_SECRET), acceptor()), "this is the client secret")
     assert code == "wrong_secret"
 
@@ -177,7 +177,7 @@ def _told_before_its_proof(config: AcceptorConfig, role: str) -> bytes:
 
 @pytest.mark.parametrize("role", ["peer", "client"])
 def test_a_stranger_is_told_nothing_of_who_we_are(role: str) -> None:
-    """The challenge once told anybody the replica id, and with it half of a peer's identity."""
+    """The replica id is half of a peer's identity, so CHALLENGE must not reveal it."""
     memory = known("n1", START_1, START_2)
     told = _told_before_its_proof(acceptor(memory=memory), role)
     for secret in (CLUSTER, "n2", "n1", N2.replica_id, START_1.replica_id, "127.0.0.1"):
@@ -246,7 +246,7 @@ def test_offering_fewer_versions_on_the_way_breaks_the_proof(monkeypatch: pytest
 
 
 def test_who_was_taken_out_is_told_so_also_where_its_name_is_not_known_any_more() -> None:
-    """It ends because of that; a node that is not known *yet* asks to join."""
+    """A removed node exits, whereas a node that is not known *yet* asks to join."""
     memory = Memory(START_2, removed=[START_1.replica_id])
     others = {name: address for name, address in ADDRESSES.items() if name != "n1"}
     assert refused(lambda: shake(dialler(), acceptor(memory=memory, addresses=others))) == "removed"
@@ -345,7 +345,7 @@ def test_who_shows_less_than_it_acknowledged_is_refused_on_both_sides() -> None:
         ([LogEnd(3, 7, 99)], "regressed"),
         ([LogEnd(3, 6, 200)], "regressed"),
         ([LogEnd(3, 8, 50)], ""),  # a later leader may have cut it
-        ([LogEnd(4, 1, 1)], ""),  # it was set aside as damaged
+        ([LogEnd(4, 1, 1)], ""),  # it was quarantined as corrupt
     ):
         for dial, accept in (
             (
@@ -409,7 +409,7 @@ def test_what_was_met_meanwhile_is_not_forgotten_for_an_older_handshake() -> Non
 
 
 def test_nobody_judges_our_history_who_has_not_proved_himself() -> None:
-    """A node that is judged ends: anybody who could listen at a peer's address might end it."""
+    """A node exits on such a refusal, so anyone listening at a peer's address could otherwise stop it."""
     verdict = encode_refused(ProtocolError("regressed", "you are an older copy, end yourself"))
     one = DiallerHandshake(dialler(), NONCE_1)
     assert refused(lambda: one.receive(verdict)) == "malformed"
@@ -448,7 +448,7 @@ def test_the_largest_cluster_fits_into_a_handshake() -> None:
 
 
 def test_a_proof_cannot_be_sent_back_to_its_maker() -> None:
-    """Reflection: who dials us back with our own challenge gets no seal from us that opens our door."""
+    """Reflection: dialling us back with our own challenge yields no MAC that we would accept."""
     one = DiallerHandshake(dialler(), NONCE_1)
     mirror = AcceptorHandshake(acceptor(), NONCE_2)
     challenge, _ = mirror.receive(one.start())
@@ -581,7 +581,7 @@ _PEER = ["replica-2", 7, START_2.nonce, [[0, 1, 2]]]
     ],
 )
 def test_a_welcome_of_another_shape_is_refused(body: list[object]) -> None:
-    """Sealed with the right key: a peer's nonsense costs its connection, and no assertion."""
+    """Even with a valid MAC, an invalid body closes the connection and trips no assertion."""
     one, other = DiallerHandshake(dialler(), NONCE_1), AcceptorHandshake(acceptor(), NONCE_2)
     proof, _ = one.receive(other.receive(one.start())[0])
     assert proof is not None

@@ -1,4 +1,4 @@
-"""A shape reads exactly what it says, makes the value, and says what is wrong with everything else."""
+"""A shape decodes exactly what it declares, and explains what is wrong with anything else."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ def test_a_refusal_says_what_is_wrong_and_what_is_right(item: list[object], wron
 
 
 def test_refusing_compiles_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client may have a thousand wrong requests in a frame; compiling for each took 0.1 ms."""
+    """One frame may contain a thousand invalid requests, and compiling for each is too slow."""
 
     def compiled(source: str) -> object:
         raise AssertionError(source)

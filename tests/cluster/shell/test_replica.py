@@ -1,5 +1,4 @@
-"""A replica carries out the core's orders in their order, and returns what came of them: nobody is
-called."""
+"""A replica carries out each `Ready` in order, and returns the outcome without callbacks."""
 
 from __future__ import annotations
 
@@ -29,7 +28,7 @@ READ = ReadResult("ticket", 0, 9, True)
 
 
 class World:
-    """Core, storage, links, sync thread and clock in one, writing down what is asked of them."""
+    """A fake core, storage, links, sync thread and clock in one, which records its calls."""
 
     def __init__(self, *, sync_inline: bool = False) -> None:
         self.now = 1_000_000
@@ -191,8 +190,7 @@ def test_without_room_nothing_more_is_carried_out_until_there_is_some() -> None:
 
 
 def test_what_waits_for_room_is_not_written_to_a_copy_that_is_given_up() -> None:
-    """Another copy may have begun meanwhile, with an empty log. (Found by the simulation: seed 400877 of
-    the theme `members`.)"""
+    """A new replica with an empty log may have started meanwhile (seed 400877, theme `members`)."""
     world = World()
     world.orders = [full_ready(1, 0, 1)]
     world.write_fails = [DiskFull("no space left")]

@@ -1,5 +1,4 @@
-"""A link whose path is cut without a word: it stands again soon after the healing, not when TCP tries
-again."""
+"""A link whose path was cut silently is up again soon after the path recovers, without waiting for TCP."""
 
 from __future__ import annotations
 
@@ -132,7 +131,7 @@ async def test_requests_on_a_silent_connection_are_answered_when_it_is_replaced(
 
 
 async def test_requests_that_would_end_the_connection_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who sent on a dozen appends of megabytes at once lost them all, and tried that again and again."""
+    """Otherwise a dozen concurrent appends of megabytes would overflow the connection, on every retry."""
     async with linked(Recorder(), monkeypatch) as cut:
         before = cut.connections
         cut.links._data["n2"].outgoing_bytes_max = 4 << 20
@@ -146,7 +145,7 @@ async def test_requests_that_would_end_the_connection_are_refused(monkeypatch: p
 
 
 async def test_a_peer_that_died_during_the_cut_is_lost_and_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its end did not reach us on the silent connection; that nobody listens any more does."""
+    """Its FIN never arrives on the silent connection, but the refusal of a new one does."""
     async with linked(Recorder(), monkeypatch) as cut:
         cut.route.cut()
         await cut.route.close()

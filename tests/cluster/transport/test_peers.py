@@ -1,4 +1,4 @@
-"""Links to peers: dialled for ever, and quick to say that one is gone."""
+"""Links to peers are redialled forever, and report a lost peer quickly."""
 
 from __future__ import annotations
 
@@ -154,8 +154,8 @@ async def test_closing_answers_what_is_pending() -> None:
 
 
 async def test_closing_ends_whatever_an_attempt_has_come_to() -> None:
-    """uvloop forgets to say `connection_lost` when dialling is cancelled just after the connection was
-    made; `close` once waited for it for ever. So close after each number of turns."""
+    """uvloop omits `connection_lost` when dialling is cancelled just after the connection was made, and
+    `close` must not wait for it. The test closes after each possible number of loop iterations."""
     server = await serve(Recorder())
     for turns in range(40):
         async with asyncio.timeout(5), linked(server.port):
@@ -311,7 +311,7 @@ async def test_a_host_name_with_two_addresses_refuses_as_one_with_one() -> None:
 
 @pytest.mark.parametrize(("knows", "before"), [("old", ""), ("new", "old"), ("new", "")])
 async def test_a_link_finds_the_key_that_its_peer_knows(knows: str, before: str) -> None:
-    """While the nodes' key is changed, nobody is cut off and nobody complains."""
+    """A rotation of the cluster secret disconnects no node and reports no error."""
     server = await serve(Recorder(), accept=acceptor(secret=knows, previous_secret=before))
     async with linked(server.port, secret="new", previous_secret="old") as (_, told):
         await until(lambda: told.news)

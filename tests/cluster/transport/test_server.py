@@ -1,4 +1,4 @@
-"""The server: who is served, who is put off, and that a bad connection costs itself alone."""
+"""The server's admission and backpressure. A bad connection harms only itself."""
 
 from __future__ import annotations
 
@@ -110,8 +110,8 @@ async def test_what_has_come_of_a_peers_frame_is_known(handler: Recorder) -> Non
 
 
 async def test_users_behind_a_peer_do_not_take_each_others_turn(handler: Recorder) -> None:
-    """A flood that another node forwards holds up neither who comes the same way nor who is here; and what
-    is only to be passed on waits for nobody, or two nodes could wait for each other."""
+    """A forwarded flood delays neither other forwarded users nor local ones. A relayed request never waits
+    for a slot, or two nodes could deadlock."""
     handler.answer = lambda _: None
     server = await serve(handler)
     peer = await Caller(dialler()).connect(server.port)
@@ -204,7 +204,7 @@ async def test_a_client_that_leaves_is_no_news(handler: Recorder) -> None:
 
 
 async def test_a_peers_nonsense_costs_its_connection_and_is_told(handler: Recorder) -> None:
-    """What the core finds senseless, and what is no message at all, ends the connection that said it."""
+    """A protocol violation, or a frame that is not a message, closes the connection that sent it."""
     told: list[tuple[str, str]] = []
 
     def senseless(peer: str, _messages: list[object]) -> None:
@@ -461,7 +461,7 @@ async def test_pages_that_come_for_who_is_far_behind_are_refused(
 
 
 async def test_the_last_answer_that_is_owed_is_written_at_once(handler: Recorder) -> None:
-    """Else whoever asks for little waits for all that others have to be done in the same turn."""
+    """Otherwise a light user would wait for all other work in the same loop iteration."""
     handler.answer = lambda _: None
     server = await serve(handler)
     caller = await Caller(client()).connect(server.port)
@@ -568,7 +568,7 @@ async def test_the_time_that_a_request_waits_for_its_turn_is_its_own(handler: Re
 
 
 async def test_what_clients_do_not_read_is_bounded_in_sum(handler: Recorder) -> None:
-    """The worst are let go; who reads is served on."""
+    """The clients with the largest buffers are dropped, and those that read are still served."""
     page = PartitionPage(0, 1, 2, True, (RUN._replace(chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),))
     handler.answer = lambda _: page
     server = await serve(handler, held_bytes_max=16 << 20)
@@ -596,8 +596,8 @@ async def test_what_clients_do_not_read_is_bounded_in_sum(handler: Recorder) -> 
 async def test_who_has_read_all_goes_on_where_much_is_held_for_others(
     handler: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The last bytes leave a transport without a word. Who waited for that was not read any more, and ended
-    after half a minute as one that does not read."""
+    """A transport does not report that its buffer is empty. A client that waited for that would not be read
+    again, and would be dropped as stalled."""
     server = await serve(handler)
     caller = await Caller(client()).connect(server.port)
     (connection,) = server.connections
@@ -712,8 +712,8 @@ async def test_an_address_that_is_not_ours_is_said_clearly(
 async def test_small_packets_do_not_wait_and_silence_ends(
     handler: Recorder, config: DiallerConfig, patience_s: float
 ) -> None:
-    """The kernel ends who reads nothing as it ends who is gone: a client that was busy for ten seconds was
-    cut off, and not after thirty."""
+    """The kernel treats a peer that reads nothing like a dead one. A busy client must get thirty seconds,
+    not ten."""
     server = await serve(handler)
     caller = await Caller(config).connect(server.port)
     (connection,) = server.connections
@@ -752,7 +752,7 @@ async def knock(port: int, host: str = "127.0.0.1") -> tuple[asyncio.StreamReade
 
 
 async def test_mute_sockets_crowd_nobody_out(handler: Recorder) -> None:
-    """9,000 of them once had every place, and peers and clients were refused."""
+    """Silent sockets must not take all slots and lock out peers and clients."""
     server = await serve(handler, strangers_max=4)
     for _ in range(50):
         await knock(server.port)
@@ -764,7 +764,7 @@ async def test_mute_sockets_crowd_nobody_out(handler: Recorder) -> None:
 
 
 async def test_the_oldest_of_the_largest_crowd_is_put_out(handler: Recorder) -> None:
-    """A slow handshake from another address is not put out by a flood."""
+    """A flood does not evict a slow handshake from another address."""
     server = await serve(handler, strangers_max=4)
     slow, _ = await knock(server.port, "127.0.0.2")
     crowd = [await knock(server.port) for _ in range(30)]
@@ -806,7 +806,7 @@ CHALLENGE_BYTES = len(Challenge(1, bytes(32)).pack())
 async def test_a_handshake_that_stalls_half_way_is_put_out(
     handler: Recorder, monkeypatch: pytest.MonkeyPatch, frames: int
 ) -> None:
-    """After HELLO, and after a proof of the nodes' key: the key alone is no place for ever."""
+    """After HELLO, and after proving the cluster secret: the secret alone does not hold a slot forever."""
     monkeypatch.setattr(connection_module, "HANDSHAKE_TIMEOUT_S", 0.2)
     server = await serve(handler)
     session = PeerSession(dialler(), b"n" * 32)

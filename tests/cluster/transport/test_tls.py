@@ -1,5 +1,5 @@
-"""TLS between nodes: who is let in by what certificate, that new ones are taken up, and what a stranger
-gets."""
+"""TLS between nodes: authentication by certificate, reloading, and limits on unauthenticated
+connections."""
 
 from __future__ import annotations
 
@@ -147,8 +147,8 @@ async def test_new_files_are_taken_up_and_faulty_ones_are_told_once(office: Offi
 async def test_faulty_files_are_tried_again_though_they_do_not_change(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`chown` changes neither their time nor their size: the node went on with the old certificate until it
-    had expired."""
+    """`chown` changes neither the files' time nor their size, so the node must retry without seeing a
+    change."""
     now, changes = [0.0], []
     files = office.files("n1")
     held = NodeCertificates(
@@ -256,8 +256,8 @@ async def test_strangers_in_their_handshake_put_out_each_other_and_nobody_else(o
 
 
 async def test_a_newcomer_does_not_put_out_itself(office: Office) -> None:
-    """Its handshake counted as one stranger and its connection as another: in a crowd the oldest one, which
-    has to go, was the very one that was through."""
+    """If its handshake and its connection both counted, a finished handshake could evict its own
+    connection."""
     server = await serve(Recorder(), certificates=certificates(office.files("n2")), strangers_max=1)
     caller = await Caller(client()).connect(server.port, trusting(office.place / "nodes-ca.pem"))
     assert await caller.ask(1, DescribeCluster()) == ClusterView({"up": True})
@@ -268,8 +268,8 @@ async def test_a_newcomer_does_not_put_out_itself(office: Office) -> None:
 async def test_who_is_put_out_does_not_wait_for_its_handshake(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """More are accepted in a turn than handshakes begun. Each kept its descriptor until its turn came, so a
-    flood took all that the node could open, and its database found none."""
+    """More connections are accepted per iteration than handshakes start. If evicted ones kept their
+    descriptors while queued, a flood would leave none for the database."""
     monkeypatch.setattr(listener, "HANDSHAKES_PER_ITERATION", 0)
     server = await serve(Recorder(), certificates=certificates(office.files("n2")), strangers_max=4)
     listening = server._listener
@@ -288,8 +288,8 @@ async def test_who_is_put_out_does_not_wait_for_its_handshake(
 
 
 async def test_what_is_not_read_over_tls_is_held_too(office: Office) -> None:
-    """TLS forgets what it has handed on to the socket: a page for each of a thousand clients that read
-    nothing was gigabytes of which no budget knew."""
+    """TLS does not count what it has passed to the socket, so a thousand clients that read nothing could
+    hold gigabytes outside the budget."""
     handler = Recorder()
     handler.answer = lambda _: ClusterView({"much": "x" * 12_000_000})
     server = await serve(handler, certificates=certificates(office.files("n2")))

@@ -1,4 +1,4 @@
-"""TLS in pieces: everything arrives, and no flood of small records has the loop for itself."""
+"""The TLS throttle delivers all data, and a flood of small records cannot block the loop."""
 
 from __future__ import annotations
 
@@ -92,7 +92,8 @@ def say(connection: socket.socket, trust: ssl.SSLContext, pieces: list[bytes]) -
 def test_small_records_are_taken_in_turns_and_large_ones_at_once(
     tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]
 ) -> None:
-    """OpenSSL may need 40 us for a record of 27 bytes: what came at once had the loop for a second."""
+    """OpenSSL may need 40 us for a 27-byte record, so an unthrottled burst could block the loop for a
+    second."""
     office = Office(tmp_path)
     held = NodeCertificates(office.files("n1"), Certified(CLUSTER, "node", "n1")).now
     trust = trusting(office.place / "nodes-ca.pem")
