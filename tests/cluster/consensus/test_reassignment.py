@@ -262,7 +262,7 @@ def test_a_guest_that_lacks_next_to_nothing_gets_it_when_its_turn_comes(
     (guest,) = [progress for progress in leadership.non_voters() if progress.node == "d"]
     guest.waits = True
     with monkeypatch.context() as others_first:
-        others_first.setattr(Moves, "ration", lambda *_: [])
+        others_first.setattr(Moves, "admit_catch_ups", lambda *_: [])
         town.append(1)
         town.run(1)
     logs = {name: len(node.disks[1].log) for name, node in town.nodes.items()}

@@ -151,7 +151,10 @@ def test_a_dead_member_is_taken_out_at_once() -> None:
     assert gone.member("n4") is None
     assert gone.removed == {"disk-4": 1}
     assert all(len(row) == 3 for row in gone.replicas)
-    assert refusal(lambda: take_out(gone, "n4", ())) == "the cluster has no member 'n4'; it has n1, n2, n3"
+    assert (
+        refusal(lambda: take_out(gone, "n4", ()))
+        == "the cluster has no member 'n4'; its members are n1, n2, n3"
+    )
 
 
 def test_a_new_disk_takes_the_place_of_the_old_one() -> None:

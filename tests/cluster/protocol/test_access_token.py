@@ -160,9 +160,9 @@ def test_who_has_read_the_file_of_users_is_not_let_in() -> None:
         one = DiallerHandshake(thief, NONCE_1)
         other = AcceptorHandshake(knowing(), NONCE_2)
         challenge, _ = other.receive(one.start())
-        one._said.add(challenge)
-        masked = AccessToken("orders", secret).masked(one._said.mask(digest))
-        proof = one._said.seal(digest, ProofBody("", "orders", masked).listed())
+        one._transcript.add(challenge)
+        masked = AccessToken("orders", secret).masked(one._transcript.mask(digest))
+        proof = one._transcript.seal(digest, ProofBody("", "orders", masked).listed())
         assert refused(partial(other.receive, proof)) == "wrong_secret"
 
 
@@ -173,9 +173,9 @@ def test_the_nodes_key_opens_no_user() -> None:
         AcceptorHandshake(knowing(), NONCE_2),
     )
     challenge, _ = other.receive(one.start())
-    one._said.add(challenge)
+    one._transcript.add(challenge)
     for masked in (b"", b"x" * 32):
-        proof = one._said.seal(SECRET, ProofBody("", "billing", masked).listed())
+        proof = one._transcript.seal(SECRET, ProofBody("", "billing", masked).listed())
         assert refused(partial(other.receive, proof)) == "wrong_secret"
 
 
