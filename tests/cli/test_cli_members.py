@@ -285,7 +285,7 @@ def test_a_member_is_removed(toy: ToyCluster, file: Path, capsys: pytest.Capture
     assert left is not None
     assert left.state is MemberState.LEAVING
     assert run(["cluster", "remove", "n9", "--config", str(file), "--yes"]) == 2
-    assert "the cluster has no member 'n9'; its members are n1, n2, n3" in capsys.readouterr().err
+    assert "the cluster has no member 'n9'; it has n1, n2, n3" in capsys.readouterr().err
 
 
 def test_a_lost_disk_is_replaced(toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]) -> None:
