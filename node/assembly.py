@@ -114,14 +114,14 @@ def build_node(
     log: FilteringBoundLogger,
     *,
     left: Callable[[str], None],
-    doors: Sequence[str] = (),
+    join_addresses: Sequence[str] = (),
     stop: Callable[[str], None] = lambda reason: None,
     obsolete: str = "",
 ) -> Parts:
     """Build a node on its opened storage.
 
     - `left` is called with the reason when the cluster removes this node.
-    - `doors`: HTTP addresses of the cluster to join, in addition to those in the settings.
+    - `join_addresses`: HTTP addresses of the cluster to join, besides those in the settings.
     - `stop` is called with the reason when this node must stop because of another cluster or founder.
     - `obsolete`: the founding id of a cluster whose claim on this node's name is to be ignored.
 
@@ -140,7 +140,7 @@ def build_node(
         identity.replica_id,
         founding_map_for(settings, storage),
         incarnation=identity.incarnation,
-        joins=bool(doors),
+        joins=bool(join_addresses),
         waits=True,
     )
     if obsolete:
@@ -225,7 +225,7 @@ def build_node(
     )
     joining = Joining(
         [
-            *doors,
+            *join_addresses,
             *(written_address(one.host, one.http_port) for one in settings.nodes if one.id != node_id),
         ],
         settings.secret,

@@ -233,7 +233,7 @@ async def start_node(
         _recheck_quarantined(storage, settings, log)
         _log_forced_recoveries(storage, settings, log)
         parts = build_node(
-            settings, node_id, storage, log, left=left, doors=join, stop=refused, obsolete=obsolete
+            settings, node_id, storage, log, left=left, join_addresses=join, stop=refused, obsolete=obsolete
         )
         undo.callback(lambda: parts.part.now.stop())  # in case the node joins during shutdown
         parts.trail.start()

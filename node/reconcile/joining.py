@@ -37,7 +37,7 @@ class Joining:
 
     def __init__(
         self,
-        doors: Sequence[str],
+        addresses: Sequence[str],
         secret: str,
         about: Mapping[str, Any],
         log: FilteringBoundLogger,
@@ -45,11 +45,11 @@ class Joining:
         taken_in: Callable[[ClusterMap], None],
         certificates: NodeCertificates | None = None,
     ) -> None:
-        """`doors`: the HTTP addresses to ask, as `host:port`. `about`: the request's body. `taken_in`
+        """`addresses`: the HTTP addresses to ask, as `host:port`. `about`: the request's body. `taken_in`
         receives the cluster map once this node has been added."""
         self._refusals: dict[str, str] = {}
         """By address: the last reason why the request failed."""
-        self._addresses = list(doors)
+        self._addresses = list(addresses)
         self._secret = secret
         self._body = msgspec.json.encode(dict(about))
         self._log = log
@@ -58,9 +58,9 @@ class Joining:
         self._scheme = "http" if certificates is None else "https"
         self._task: asyncio.Task[None] | None = None
 
-    def add_addresses(self, doors: Sequence[str]) -> None:
+    def add_addresses(self, addresses: Sequence[str]) -> None:
         """Also send the request to these HTTP addresses."""
-        self._addresses += [address for address in doors if address not in self._addresses]
+        self._addresses += [address for address in addresses if address not in self._addresses]
 
     def ask(self) -> None:
         """Keep asking until the cluster adds this node. Further calls have no effect."""
