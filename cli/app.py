@@ -70,7 +70,7 @@ def cli() -> None:
 
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit status. Errors are reported on standard error."""
-    _show_what_cannot_be_encoded()
+    _escape_unencodable_output()
     try:
         result: Any = cli.main(args=arguments, prog_name="allsource", standalone_mode=False)
         _flush()
@@ -84,31 +84,31 @@ def run(arguments: Sequence[str] | None = None) -> int:
         note(help_page.ctx.get_help())
         return USAGE
     except click.ClickException as error:
-        return _complain(error.format_message(), error.exit_code)
+        return _report_error(error.format_message(), error.exit_code)
     except ConfigFault as error:
-        return _complain(str(error), USAGE)
+        return _report_error(str(error), USAGE)
     except InvalidRequest as error:  # invalid input, whether the client or a node detected it
-        return _complain(f"{error.message} [{error.code}]", USAGE)
+        return _report_error(f"{error.message} [{error.code}]", USAGE)
     except AllsourceError as error:
-        return _complain(f"{error.message} [{error.code}]", FAILED)
+        return _report_error(f"{error.message} [{error.code}]", FAILED)
     except OSError as error:
-        return _complain(str(error), FAILED)
+        return _report_error(str(error), FAILED)
     except Exception as error:  # a bug: print one line and how to get the traceback
         if os.environ.get(TRACEBACK_VARIABLE):
             raise
         what = " ".join(str(error).split())
         hint = f"this is a bug; set {TRACEBACK_VARIABLE}=1 to see the traceback"
-        return _complain(f"internal error: {type(error).__name__}: {what} ({hint})", DEFECT)
+        return _report_error(f"internal error: {type(error).__name__}: {what} ({hint})", DEFECT)
 
 
-def _show_what_cannot_be_encoded() -> None:
+def _escape_unencodable_output() -> None:
     """Escape the characters that the terminal's encoding lacks, instead of failing."""
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(AttributeError, ValueError):  # a test's stream, or a closed one
             stream.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]
 
 
-def _complain(message: str, status: int) -> int:
+def _report_error(message: str, status: int) -> int:
     with contextlib.suppress(OSError):  # standard error may be closed; the status still reports it
         note(f"allsource: {message}")
     return status

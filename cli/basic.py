@@ -49,23 +49,23 @@ def status(target: Target, as_json: bool) -> int:
         behind = None if groups is None else {group.name: group.lag for group in groups}
         echo_json({**view, "groups_behind": behind})
         return 0
-    picture = ClusterStatus.read(view)
+    status = ClusterStatus.read(view)
     say(
-        f"cluster {picture.cluster!r} as {picture.node} sees it; storage {picture.storage}, durability"
-        f" {picture.durability}"
+        f"cluster {status.cluster!r} as {status.node} sees it; storage {status.storage}, durability"
+        f" {status.durability}"
     )
-    if picture.durability != "fsync" or _in_server(picture.storage):
-        say(f"{picture.durability}: {picture.durability_means}")
-    if picture.open_to_others:
-        say(f"INSECURE: {picture.open_to_others}")
-    echo_table("", NODE_COLUMNS, node_rows(picture))
-    if ownerless := picture.ownerless():
+    if status.durability != "fsync" or _in_server(status.storage):
+        say(f"{status.durability}: {status.durability_means}")
+    if status.open_to_others:
+        say(f"INSECURE: {status.open_to_others}")
+    echo_table("", NODE_COLUMNS, node_rows(status))
+    if ownerless := status.ownerless():
         say(
-            f"{len(ownerless)} of {len(picture.partitions)} partitions have no owner and cannot"
+            f"{len(ownerless)} of {len(status.partitions)} partitions have no owner and cannot"
             " accept writes"
         )
     say("owners by partition")
-    for line in owner_map(picture.owners(), get_terminal_size((PIPE_COLUMNS, 0)).columns):
+    for line in owner_map(status.owners(), get_terminal_size((PIPE_COLUMNS, 0)).columns):
         say(line)
     if groups is None:
         say("consumer groups: currently unavailable")
@@ -255,12 +255,12 @@ def read(
     if [stream, partition, tag].count(None) != 2:
         raise click.UsageError("specify exactly one of STREAM, --partition N and --tag TAG")
     consistency: Consistency = "local" if local else "linearizable"
-    wanted = _Wanted(stream, partition, tag, types, from_, limit, backward, consistency)
+    wanted = _ReadOptions(stream, partition, tag, types, from_, limit, backward, consistency)
     run_loop(_read(target, wanted, as_json=as_json))
     return 0
 
 
-class _Wanted(NamedTuple):
+class _ReadOptions(NamedTuple):
     """The options of `read`."""
 
     stream: str | None
@@ -274,7 +274,7 @@ class _Wanted(NamedTuple):
     consistency: Consistency
 
 
-async def _read(target: Target, wanted: _Wanted, *, as_json: bool) -> None:
+async def _read(target: Target, wanted: _ReadOptions, *, as_json: bool) -> None:
     show = (
         event_line if wanted.stream is not None else tag_line if wanted.tag is not None else partition_line
     )
@@ -290,7 +290,7 @@ async def _read(target: Target, wanted: _Wanted, *, as_json: bool) -> None:
                 return
 
 
-async def _events(client: Client, wanted: _Wanted) -> AsyncGenerator[Event, None]:
+async def _events(client: Client, wanted: _ReadOptions) -> AsyncGenerator[Event, None]:
     if wanted.stream is not None:
         async for event in client.stream(
             wanted.stream,
@@ -324,7 +324,7 @@ async def _events(client: Client, wanted: _Wanted) -> AsyncGenerator[Event, None
         position = page.next_from
 
 
-async def _tagged(client: Client, tag: str, wanted: _Wanted) -> AsyncGenerator[Event, None]:
+async def _tagged(client: Client, tag: str, wanted: _ReadOptions) -> AsyncGenerator[Event, None]:
     start = wanted.start
     while start != 0:
         page = await client.read_tag(

@@ -44,7 +44,7 @@ def checkpoint(
     """
     if remove and name is None:
         raise click.UsageError("--remove needs the NAME of a checkpoint")
-    answers, cut = run_loop(_ask(target, _Wish(name, remove), wanted))
+    answers, cut = run_loop(_ask(target, _Request(name, remove), wanted))
     if as_json:
         result = {"ok": all(one.ok for one in answers), "nodes": [one.as_json() for one in answers]}
         echo_json(result if cut is None else {**result, "cut": cut.indexes})
@@ -63,7 +63,7 @@ def checkpoint(
     return int(not all(one.ok for one in answers))
 
 
-class _Answer(NamedTuple):
+class _Response(NamedTuple):
     """One node's response."""
 
     node: str
@@ -87,7 +87,7 @@ class _Answer(NamedTuple):
         ]
 
 
-class _Wish(NamedTuple):
+class _Request(NamedTuple):
     """A request to create or remove the named checkpoint, or to list all if there is no name."""
 
     name: str | None
@@ -107,53 +107,55 @@ class _Wish(NamedTuple):
         return http.post(url, json=body, timeout=aiohttp.ClientTimeout(total=COPY_TIMEOUT_S))
 
 
-_LIST = _Wish(None, remove=False)
+_LIST = _Request(None, remove=False)
 
 
 async def _ask(
-    target: Target, wish: _Wish, wanted: tuple[str, ...]
-) -> tuple[list[_Answer], CutSearch | None]:
+    target: Target, request: _Request, wanted: tuple[str, ...]
+) -> tuple[list[_Response], CutSearch | None]:
     async with target.connect() as client:
-        picture = ClusterStatus.read(await client.cluster())
-    nodes = picture.nodes
-    if strangers := sorted(set(wanted) - {node.id for node in nodes}):
+        status = ClusterStatus.read(await client.cluster())
+    nodes = status.nodes
+    if unknown := sorted(set(wanted) - {node.id for node in nodes}):
         known = ", ".join(node.id for node in nodes)
-        raise click.UsageError(f"the cluster has no node {strangers[0]!r}; it has {known}")
+        raise click.UsageError(f"the cluster has no node {unknown[0]!r}; it has {known}")
     timeout = aiohttp.ClientTimeout(total=target.timeout_s)
-    async with target.web.session(timeout, picture.founding_id) as http:
+    async with target.web.session(timeout, status.founding_id) as http:
         cut = None
-        if wish.makes:
+        if request.makes:
             urls = {node.id: target.web.url(node.http_address, "/v1/cut") for node in nodes}
-            cut = await find_cut(http, urls, len(picture.partitions), target.timeout_s)
+            cut = await find_cut(http, urls, len(status.partitions), target.timeout_s)
         answers = []
         for node in nodes:  # one at a time: each node stalls briefly at the end of its copy
             if not wanted or node.id in wanted:
-                own = wish if cut is None or node.id in cut.outdated else wish._replace(cut=cut.indexes)
+                own = (
+                    request if cut is None or node.id in cut.outdated else request._replace(cut=cut.indexes)
+                )
                 url = target.web.url(node.http_address, "/v1/checkpoints")
                 answers.append(await _ask_one(http, node.id, url, own))
         return answers, cut
 
 
-async def _ask_one(http: aiohttp.ClientSession, node: str, url: str, wish: _Wish) -> _Answer:
-    if wish.makes:  # probe first, so that a hung node does not delay the others
-        looked = await _ask_one(http, node, url, _LIST)
-        if not looked.ok:
-            return looked
+async def _ask_one(http: aiohttp.ClientSession, node: str, url: str, request: _Request) -> _Response:
+    if request.makes:  # probe first, so that a hung node does not delay the others
+        probe = await _ask_one(http, node, url, _LIST)
+        if not probe.ok:
+            return probe
     try:
-        async with wish.ask(http, url) as response:
-            return _Answer(node, response.ok, await response.json())
+        async with request.ask(http, url) as response:
+            return _Response(node, response.ok, await response.json())
     except aiohttp.ClientConnectorError as error:
         message = (
             f"cannot be reached at {url}: {error.os_error.strerror or error}; nothing was changed on this"
             " node"
         )
-        return _Answer(node, False, {"error": "unreachable", "message": message})
+        return _Response(node, False, {"error": "unreachable", "message": message})
     except (aiohttp.ClientError, TimeoutError, OSError) as error:
         reason = str(error) or type(error).__name__
         means = (
             "nothing was changed on this node"
-            if wish.name is None
+            if request.name is None
             else "the request may have succeeded; list the checkpoints to find out"
         )
         message = f"no response from {url}: {reason}; {means}"
-        return _Answer(node, False, {"error": "no_answer", "message": message})
+        return _Response(node, False, {"error": "no_answer", "message": message})

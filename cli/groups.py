@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import click
 
 from allsource.cli.loop import run_loop
-from allsource.cli.output import echo_json, echo_table, require_person, say, to_type
+from allsource.cli.output import echo_json, echo_table, require_terminal, say, to_type
 from allsource.cli.targets import Target, target_options
 from allsource.client import Client, ConsumerGroup, GroupState, NotFound, ParkedEvent
 from allsource.storage.model.groups import check_group, group_exists, group_of_stream, stream_of_group
@@ -147,7 +147,7 @@ def reset(target: Target, name: str, to: str, partition: int | None, yes: bool) 
     """Move a group's position to repeat or skip events."""
     start = _start_of(to)
     if not yes:
-        require_person("pass --yes to proceed")
+        require_terminal("pass --yes to proceed")
         question = f"Reset group {printable(name)} to {to}? Its handlers will repeat or skip events"
         click.confirm(question, abort=True, err=True)
     _ask(target, name, lambda group: group.reset(start, partition))
@@ -225,7 +225,7 @@ def delete(target: Target, name: str, yes: bool) -> int:
     Members that join later start as a new group.
     """
     if not yes:
-        require_person("pass --yes to proceed")
+        require_terminal("pass --yes to proceed")
         click.confirm(f"Delete group {printable(name)} and its positions?", abort=True, err=True)
     _ask(target, name, lambda group: group.delete())
     say(f"group {name} was deleted")

@@ -28,7 +28,7 @@ class Misplaced(NamedTuple):
     data_dir: Path
 
 
-class DataElsewhere(click.ClickException):
+class MisplacedData(click.ClickException):
     """Reports misplaced data, with the commands that move it."""
 
     exit_code = 73  # EX_CANTCREAT, as for every unusable data directory
@@ -43,13 +43,13 @@ class DataElsewhere(click.ClickException):
         )
 
 
-def refuse_to_begin_empty(settings: Settings, file: Path, node_ids: Sequence[str]) -> None:
-    """Raise `DataElsewhere` if a node would start empty although its events are in the old location."""
+def reject_misplaced_data(settings: Settings, file: Path, node_ids: Sequence[str]) -> None:
+    """Raise `MisplacedData` if a node would start empty although its events are in the old location."""
     if not settings.storage.traits.in_data_dir:
         return
     found = [one for node_id in node_ids if (one := misplaced(settings, file, node_id, Path.cwd()))]
     if found:
-        raise DataElsewhere(found)
+        raise MisplacedData(found)
 
 
 def misplaced(settings: Settings, file: Path, node_id: str, here: Path) -> Misplaced | None:

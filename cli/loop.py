@@ -19,22 +19,22 @@ def run_loop(main: Coroutine[Any, Any, _Result]) -> _Result:
         import uvloop
 
         factory = uvloop.new_event_loop
-    told: list[signal.Signals] = []
+    received: list[signal.Signals] = []
     with asyncio.Runner(loop_factory=factory) as runner:
         try:
-            return runner.run(_until_told(main, told))
+            return runner.run(_until_signal(main, received))
         except asyncio.CancelledError:
-            if told:
+            if received:
                 raise KeyboardInterrupt from None
             raise
 
 
-async def _until_told(main: Coroutine[Any, Any, _Result], told: list[signal.Signals]) -> _Result:
+async def _until_signal(main: Coroutine[Any, Any, _Result], received: list[signal.Signals]) -> _Result:
     task = asyncio.current_task()
     assert task is not None
 
     def stop(number: signal.Signals) -> None:
-        told.append(number)
+        received.append(number)
         task.cancel()
 
     if sys.platform == "win32":

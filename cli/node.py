@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from allsource.cli.control.processes import die_with_parent
-from allsource.cli.legacy_data_dir import refuse_to_begin_empty
+from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.config.file_permissions import exposures
 from allsource.config.load import load_settings
 
@@ -41,7 +41,7 @@ def node(file: Path, node_id: str, join: tuple[str, ...], obsolete: str) -> int:
     known = [one.id for one in settings.nodes]
     if node_id not in known:
         raise click.UsageError(f"{file} has no node {node_id!r}; it has {', '.join(known)}")
-    refuse_to_begin_empty(settings, file, [node_id])
+    reject_misplaced_data(settings, file, [node_id])
     # Files contain events, so only this user may read them. RocksDB has no option for the file mode.
     os.umask(0o077)
     from allsource.node.daemon import run_node  # large, so imported only when a node runs

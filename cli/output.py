@@ -38,7 +38,7 @@ def note(text: str) -> None:
     click.echo(printable_lines(text), err=True)
 
 
-def require_person(otherwise: str) -> None:
+def require_terminal(otherwise: str) -> None:
     """Raise `UsageError` if there is no terminal to prompt on. `otherwise` names the flag to use
     instead."""
     if sys.stdin is None or not sys.stdin.isatty():

@@ -25,8 +25,8 @@ from typing import Any, NamedTuple
 
 import click
 
-from allsource.cli.legacy_data_dir import refuse_to_begin_empty
-from allsource.cli.output import echo_json, echo_table, note, require_person, say, to_type
+from allsource.cli.legacy_data_dir import reject_misplaced_data
+from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
 from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.consensus.validation import MISSED_TERMS_MAX, SURPLUS
 from allsource.cluster.membership.changes import by_id, is_awaited
@@ -186,7 +186,7 @@ def _open(settings: Settings, file: Path, node_id: str) -> Storage:
             "in-memory storage keeps no data after a node stops; there is nothing to recover"
         )
     if settings.storage.traits.in_data_dir and read_format(path) is None:
-        refuse_to_begin_empty(settings, file, [node_id])
+        reject_misplaced_data(settings, file, [node_id])
         raise click.UsageError(f"{path} holds no data; there is nothing to recover")
     return open_node_storage(settings, node_id)
 
@@ -236,7 +236,7 @@ def _show(node_id: str, kept: Sequence[_Kept], newest: ClusterMap) -> None:
 def _chosen(kept: Sequence[_Kept], empty: Sequence[_Kept], given: str | None, *, sure: bool) -> list[_Kept]:
     """The partitions to recover; raises `UsageError` or `Abort`. `all` includes none of `empty`."""
     if given is None:
-        require_person("name the partitions to recover with --partitions")
+        require_terminal("name the partitions to recover with --partitions")
         if empty:
             note(
                 f"No replica of partition {_listed(_numbers(empty))} is left. Name one to restart it empty."
@@ -266,7 +266,7 @@ def _chosen(kept: Sequence[_Kept], empty: Sequence[_Kept], given: str | None, *,
     if blank := _numbers(one for one in chosen if not one.state.last_index):
         note(f"Partition {_listed(blank)} restarts EMPTY: all its events and marks are lost.")
     if chosen and not sure:
-        require_person("pass --yes to proceed")
+        require_terminal("pass --yes to proceed")
         names = _listed(_numbers(chosen))
         click.confirm(
             f"Recover partition {names} and discard the events that only other nodes stored?",
@@ -277,7 +277,7 @@ def _chosen(kept: Sequence[_Kept], empty: Sequence[_Kept], given: str | None, *,
 
 
 def _ask_for_lost() -> str:
-    require_person("name the permanently lost nodes with --lost")
+    require_terminal("name the permanently lost nodes with --lost")
     given: str = click.prompt(
         "Nodes whose data is permanently lost; only these may rejoin with empty directories (ids, or"
         " `none` if only their replicas of this partition are corrupt)",

@@ -70,8 +70,8 @@ def restore(
 
     settings = load_settings(file)
     known = [node.id for node in settings.nodes]
-    if strangers := sorted(set(wanted) - set(known)):
-        raise click.UsageError(f"{file} has no node {strangers[0]!r}; it has {', '.join(known)}")
+    if unknown := sorted(set(wanted) - set(known)):
+        raise click.UsageError(f"{file} has no node {unknown[0]!r}; it has {', '.join(known)}")
     places = [Place(node.id, node.data_dir) for node in settings.nodes if not wanted or node.id in wanted]
     with Restoring(checkpoints, all_events=all_events) as restoring:
         _check(settings, file, restoring.source)

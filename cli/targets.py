@@ -139,7 +139,7 @@ def find_target(
     nodes: tuple[str, ...],
     secret_file: Path | None,
     timeout_s: float,
-    papers: TlsFiles = NO_TLS_FILES,
+    tls_files: TlsFiles = NO_TLS_FILES,
 ) -> Target:
     """Resolve the connection options. Raises `UsageError` if something is missing."""
     if config is None and not nodes:
@@ -150,10 +150,10 @@ def find_target(
             )
         config = DEFAULT_CONFIG
     known = _target_of(load_settings(config, as_client=True)) if config is not None else None
-    if papers.cert is not None and papers.ca is None:
+    if tls_files.cert is not None and tls_files.ca is None:
         raise click.UsageError("--cert needs --ca, the CA certificates for verifying the nodes")
     given = given_secret(secret_file)
-    is_certified = papers.cert is not None and not given
+    is_certified = tls_files.cert is not None and not given
     secret = "" if is_certified else given or (known.secret if known else "")
     if not secret and not is_certified:
         raise click.UsageError(
@@ -161,9 +161,9 @@ def find_target(
             f" ${SECRET_VARIABLE}"
         )
     web = known.web if known else PLAIN
-    web = web._replace(secret="") if is_certified else web.speaking_for(given)
-    if papers.ca is not None:
-        web = web._replace(tls=tls_context(papers.ca, papers.cert or "", papers.key or ""))
+    web = web._replace(secret="") if is_certified else web.with_credential(given)
+    if tls_files.ca is not None:
+        web = web._replace(tls=tls_context(tls_files.ca, tls_files.cert or "", tls_files.key or ""))
     return Target(
         nodes or (known.addresses if known else ()),
         secret,

@@ -16,7 +16,7 @@ import click
 from rich.console import Console
 from rich.progress import Progress
 
-from allsource.cli.legacy_data_dir import refuse_to_begin_empty
+from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.cli.output import echo_json, say, to_type
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
@@ -71,7 +71,7 @@ def verify(file: Path | None, node_id: str | None, data_dir: Path | None, as_jso
     if as_json:
         echo_json(_as_json(subject, findings, unreadable))
     else:
-        _tell(subject, findings, unreadable, faults)
+        _print_report(subject, findings, unreadable, faults)
     return int(faults > 0)
 
 
@@ -131,7 +131,7 @@ def _open_node(settings: Settings, file: Path, node_id: str) -> Storage:
         return open_node_storage(settings, node_id)
     path = settings.node(node_id).data_dir
     if not path.exists() or read_format(path) is None:
-        refuse_to_begin_empty(settings, file, [node_id])
+        reject_misplaced_data(settings, file, [node_id])
         raise click.UsageError(f"{path} holds no data: the node was never started, nothing to verify")
     return _open(
         claim_to_read(path, cluster_id=settings.cluster_id, node_id=node_id, partitions=settings.partitions)
@@ -209,7 +209,7 @@ def _as_json(subject: Subject, findings: list[Finding], unreadable: list[str]) -
     }
 
 
-def _tell(subject: Subject, findings: list[Finding], unreadable: list[str], faults: int) -> None:
+def _print_report(subject: Subject, findings: list[Finding], unreadable: list[str], faults: int) -> None:
     for sentence in unreadable:
         say(sentence)
     for one in findings:

@@ -15,7 +15,7 @@ from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.admin_key import SIGNATURE_HEADER, signature
 from allsource.config.schema import Settings
 
-PATIENT = aiohttp.ClientTimeout()
+NO_TIMEOUT = aiohttp.ClientTimeout()
 """No timeout, for requests that set their own."""
 
 
@@ -29,7 +29,7 @@ class Web(NamedTuple):
     token: str = ""
     """A bearer credential to use instead: an access token or the client secret."""
 
-    def speaking_for(self, given: str) -> Web:
+    def with_credential(self, given: str) -> Web:
         """A copy that uses the given credential. An access token takes precedence over the cluster secret,
         so that the audit log names the user."""
         if given and (not self.secret or read_access_token(given)):
@@ -41,29 +41,29 @@ class Web(NamedTuple):
         return f"{'http' if self.tls is None else 'https'}://{address}{path}"
 
     def session(
-        self, timeout: aiohttp.ClientTimeout = PATIENT, founding_id: str = ""
+        self, timeout: aiohttp.ClientTimeout = NO_TIMEOUT, founding_id: str = ""
     ) -> aiohttp.ClientSession:
         """A new session. If `founding_id` is given, nodes with another one reject its requests."""
         bearer = {"Authorization": f"Bearer {self.token}"} if self.token else {}
         return aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=True if self.tls is None else self.tls),
             headers={**bearer, **only_for(founding_id)},
-            middlewares=(self._seal,) if self.secret else (),
+            middlewares=(self._sign,) if self.secret else (),
             timeout=timeout,
         )
 
-    async def _seal(self, request: ClientRequest, send: ClientHandlerType) -> ClientResponse:
+    async def _sign(self, request: ClientRequest, send: ClientHandlerType) -> ClientResponse:
         body = await request.body.as_bytes() if request.body else b""
         request.headers[SIGNATURE_HEADER] = signature(
             self.secret, request.method, request.url.raw_path_qs, body
         )
-        answer = await send(request)
-        if answer.status in _REDIRECTS:  # following it would sign a request that the server chose
-            answer.close()
+        response = await send(request)
+        if response.status in _REDIRECTS:  # following it would sign a request that the server chose
+            response.close()
             raise aiohttp.ClientConnectionError(
                 f"{request.url.host} responded with a redirect, so it is not a node"
             )
-        return answer
+        return response
 
 
 _REDIRECTS = (301, 302, 303, 307, 308)

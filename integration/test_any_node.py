@@ -45,11 +45,11 @@ async def test_the_map_is_the_same_at_every_node(three: ClusterProcess) -> None:
     for node_id in three.ids:
 
         async def sees_all(node_id: str = node_id) -> bool:
-            picture = await three.picture(node_id)
-            assert picture is not None
-            assert picture.durability == "fsync"
-            assert [node.id for node in picture.nodes] == three.ids
-            return picture.owners() == owners and {node.state for node in picture.nodes} == {"up"}
+            status = await three.status(node_id)
+            assert status is not None
+            assert status.durability == "fsync"
+            assert [node.id for node in status.nodes] == three.ids
+            return status.owners() == owners and {node.state for node in status.nodes} == {"up"}
 
         await wait_for(three, sees_all, f"{node_id} to see every node up and every owner in its place")
 
@@ -122,8 +122,8 @@ async def test_owners_are_dealt_evenly(clusters: Clusters, nodes: int, each: lis
     for node_id in cluster.ids:
 
         async def sees_them(node_id: str = node_id) -> bool:
-            picture = await cluster.picture(node_id)
-            return picture is not None and [len(picture.owned_by(one)) for one in cluster.ids] == each
+            status = await cluster.status(node_id)
+            return status is not None and [len(status.owned_by(one)) for one in cluster.ids] == each
 
         await wait_for(cluster, sees_them, f"{node_id} to see {each} partitions with the nodes")
 

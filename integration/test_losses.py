@@ -41,9 +41,9 @@ async def test_a_killed_owner_is_replaced_at_once_and_nothing_is_lost(clusters: 
     cluster = await clusters.start(3, suspicion_timeout=UNSUSPECTING)
     assert cluster.settings.suspicion_timeout_ms > 1000 * ACCEPT_TIMEOUT_S
     (victim,) = Random(SEED).sample(cluster.ids, 1)
-    picture = await cluster.picture(victim)
-    assert picture is not None
-    assert picture.owned_by(victim)
+    status = await cluster.status(victim)
+    assert status is not None
+    assert status.owned_by(victim)
     async with written_to(cluster, SEED) as writers:
         killed_at = writers.now()
         cluster.kill(victim)
@@ -177,9 +177,9 @@ async def _alone(cluster: ClusterProcess, node_id: str) -> None:
     """Wait until a node knows that all others are down."""
 
     async def condition() -> bool:
-        picture = await cluster.picture(node_id)
-        assert picture is not None
-        return all(node.state == "down" for node in picture.nodes if node.id != node_id)
+        status = await cluster.status(node_id)
+        assert status is not None
+        return all(node.state == "down" for node in status.nodes if node.id != node_id)
 
     await wait_for(cluster, condition, f"{node_id} to know that it is alone")
 

@@ -53,11 +53,11 @@ async def allsource(cluster: ClusterProcess, line: str) -> str:
 
 async def shares(cluster: ClusterProcess) -> tuple[list[int], list[int]]:
     """How many partitions each node owns, and how many it keeps, the most first."""
-    picture = await cluster.picture(cluster.present[0])
-    assert picture is not None
-    kept = Counter(node for one in picture.partitions for node in one.wanted)
+    status = await cluster.status(cluster.present[0])
+    assert status is not None
+    kept = Counter(node for one in status.partitions for node in one.wanted)
     return (
-        sorted(Counter(picture.owners()).values(), reverse=True),
+        sorted(Counter(status.owners()).values(), reverse=True),
         sorted(kept.values(), reverse=True),
     )
 
@@ -118,10 +118,10 @@ async def test_a_launch_lets_new_nodes_join_and_says_how_others_leave(clusters: 
             await launch.until(lambda: bool(launch.told("ready")), "the cluster to be ready")
             if size == 4:
                 await allsource(cluster, f"apply {cluster.config} --yes")  # waits until n4 has its share
-                picture = await cluster.picture("n1")
-                assert picture is not None
-                assert {node.membership for node in picture.nodes} == {"member"}
-                assert len(picture.owned_by("n4")) == 8
+                status = await cluster.status("n1")
+                assert status is not None
+                assert {node.membership for node in status.nodes} == {"member"}
+                assert len(status.owned_by("n4")) == 8
             launch.process.send_signal(signal.SIGTERM)
             assert await launch.ended() == 0
     (advice,) = launch.told("advice")

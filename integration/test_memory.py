@@ -65,9 +65,9 @@ async def _refused_on_both_sides(cluster: ClusterProcess, said_before: int) -> N
 
 async def _seen_down(cluster: ClusterProcess, node_id: str, other: str) -> None:
     async def down() -> bool:
-        picture = await cluster.picture(node_id)
-        assert picture is not None
-        return {node.id: node.state for node in picture.nodes}[other] == "down"
+        status = await cluster.status(node_id)
+        assert status is not None
+        return {node.id: node.state for node in status.nodes}[other] == "down"
 
     await wait_for(cluster, down, f"{node_id} to know that {other} is down")
 

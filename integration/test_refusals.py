@@ -184,9 +184,9 @@ async def test_a_node_that_does_not_belong_is_kept_out_and_the_others_go_on(
         for number in range(8):
             status, _ = await ask(cluster, node_id, f"/v1/streams/on-{node_id}-{number}/events", greeting())
             assert status == 201
-    picture = await cluster.picture("n1")
-    assert picture is not None
-    assert {node.id: node.state for node in picture.nodes}["n3"] == "down"
+    view = await cluster.status("n1")
+    assert view is not None
+    assert {node.id: node.state for node in view.nodes}["n3"] == "down"
     strangers.kill("n3")
     cluster.start("n3")
     await cluster.settled()

@@ -33,7 +33,7 @@ async def test_it_is_refused_by_old_peers_and_replaced_with_its_one_node_file(cl
             break
         await cluster.ended("n1")  # the peers dialled late on a busy machine, and stopped it afterwards
 
-    await wait_for(cluster, lambda: cluster.picture("n1"), "n1 to answer")
+    await wait_for(cluster, lambda: cluster.status("n1"), "n1 to answer")
     assert (await ask(cluster, "n1", "/v1/streams/s/events", greeting()))[0] == 503
 
     for node_id in ("n2", "n3"):
@@ -46,7 +46,7 @@ async def test_it_is_refused_by_old_peers_and_replaced_with_its_one_node_file(cl
     assert len((await ask(cluster, "n1", "/v1/streams/s/events"))[1]["events"]) == 1
 
     async def have_one_id() -> bool:
-        found = {(await cluster.picture(node_id)).founding_id for node_id in cluster.ids}
+        found = {(await cluster.status(node_id)).founding_id for node_id in cluster.ids}
         return len(found) == 1 and "" not in found
 
     await wait_for(cluster, have_one_id, "all nodes to have the same founding id")

@@ -316,7 +316,7 @@ async def measure(
     """All rounds; the rows of the table."""
     pids = [node.pid for node in cluster.nodes.values()]
     clock, rows = Clock(pids if cpu else ()), []
-    web = web_of(cluster.settings).speaking_for(tokens["modest"])
+    web = web_of(cluster.settings).with_credential(tokens["modest"])
     cores = Cores(pids)
     async with (
         Client(cluster.addresses, secret=tokens["modest"], timeout_s=60) as native,

@@ -130,7 +130,7 @@ def bench(
         facts = machine_facts(load_settings(path), place, seconds)
         if grow_to:
             grown = run_loop(_with_cluster(path, seconds, lambda work: grow(work, grow_to, minutes)))
-            _tell_growth(facts, grown, json_=json_, markdown_=markdown_)
+            _print_growth(facts, grown, json_=json_, markdown_=markdown_)
             return 0
         work = partial(_run, names=chosen, rounds=rounds)
         results = run_loop(_with_cluster(path, seconds, work, running=running))
@@ -147,7 +147,7 @@ def bench(
     return 0
 
 
-def _tell_growth(facts: dict[str, str], grown: list[Grown], *, json_: bool, markdown_: bool) -> None:
+def _print_growth(facts: dict[str, str], grown: list[Grown], *, json_: bool, markdown_: bool) -> None:
     rows = [one.row() for one in grown]
     if json_:
         echo_json({"facts": facts, "growth": [one.as_json() for one in grown]})

@@ -30,9 +30,9 @@ _STREAMS_AT_ONCE = 10
 _APPEND_EVENTS = _STREAM_EVENTS * _STREAMS_AT_ONCE
 _WORKERS = 64
 _APPENDS_REREAD = 100
-_AT_REST_CORES = 0.1
+_IDLE_CORES = 0.1
 """A node that uses less CPU than this has finished its compactions."""
-_REST_S_MAX = 60
+_IDLE_WAIT_S_MAX = 60
 _UNITS = {"k": 1_000, "m": 1_000_000}
 
 COLUMNS = (
@@ -135,14 +135,14 @@ async def grow(bench: Bench, wanted: Sequence[int], minutes: float) -> list[Grow
     return found
 
 
-async def _come_to_rest(bench: Bench) -> None:
+async def _wait_until_idle(bench: Bench) -> None:
     """Wait for the background work from filling, so that it does not count against the next appends."""
-    for _ in range(_REST_S_MAX):
+    for _ in range(_IDLE_WAIT_S_MAX):
         meter = Meter(bench.nodes)
         await asyncio.sleep(1)
-        if (meter.read()[0] or 0) <= _AT_REST_CORES * len(bench.nodes):
+        if (meter.read()[0] or 0) <= _IDLE_CORES * len(bench.nodes):
             return
-    note(f"the nodes are still busy after {_REST_S_MAX} s; measuring anyway")
+    note(f"the nodes are still busy after {_IDLE_WAIT_S_MAX} s; measuring anyway")
 
 
 class Growth:
@@ -156,7 +156,7 @@ class Growth:
     async def fill(self, size: int, end: float) -> None:
         """Append until `size` events are stored or until `end`, then wait for the nodes to become idle."""
         await asyncio.gather(*[self._fill(size, end) for _ in range(_WORKERS)])
-        await _come_to_rest(self._bench)
+        await _wait_until_idle(self._bench)
 
     async def _fill(self, size: int, end: float) -> None:
         bench = self._bench

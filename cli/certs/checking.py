@@ -12,8 +12,8 @@ from typing import NamedTuple, TypeVar
 from cryptography import x509
 
 from allsource.cli.certs.files import BadFile, read_certificates, read_key
-from allsource.cli.certs.handshake import Speaker, introduce
-from allsource.cli.certs.inspection import trouble_with_dates, trouble_with_names
+from allsource.cli.certs.handshake import Peer, mutual_handshake
+from allsource.cli.certs.inspection import date_problem, name_problems
 from allsource.cli.certs.issue import is_wildcard
 from allsource.cli.certs.places import Places, Side
 from allsource.cli.output import shown, to_type
@@ -67,7 +67,7 @@ class Findings:
         issuer = certificate.issuer.rfc4514_string()
         self.seen.append(Seen(self._of, path, certificate.not_valid_after_utc, issuer))
 
-    def blame(self, path: Path, trouble: str, remedy: str = "") -> None:
+    def add_fault(self, path: Path, trouble: str, remedy: str = "") -> None:
         """Record a fault."""
         self.faults.append(Fault(self._of, path, trouble, remedy or self._remedy))
 
@@ -76,13 +76,13 @@ class Findings:
         try:
             return reader(path)
         except FileNotFoundError:
-            self.blame(path, "is missing")
+            self.add_fault(path, "is missing")
         except OSError as error:
-            self.blame(
+            self.add_fault(
                 path, f"cannot be read: {error.strerror}", "make it readable by the user that runs the node"
             )
         except BadFile as error:
-            self.blame(path, error.trouble)
+            self.add_fault(path, error.trouble)
         return None
 
 
@@ -100,14 +100,14 @@ def _check_authorities(places: Places, side: Side, now: datetime) -> Findings:
     findings = Findings(f"trusted for {side}", f"run: {to_type('certs', 'init', places.file)}")
     for path in places.trusted(side):
         known = findings.read(read_certificates, path) or []
-        troubles = [trouble_with_dates(one, now) for one in known]
+        troubles = [date_problem(one, now) for one in known]
         # An expiring CA can be dropped if another one stays valid.
         command = "drop-authority" if None in troubles else "new-authority"
         for one, trouble in zip(known, troubles, strict=True):
             findings.saw(path, one)
             if trouble:
                 remedy = f"run: {to_type('certs', command, places.file, side)}"
-                findings.blame(path, f"has {one.subject.rfc4514_string()}, which {trouble}", remedy)
+                findings.add_fault(path, f"has {one.subject.rfc4514_string()}, which {trouble}", remedy)
     return findings
 
 
@@ -120,19 +120,19 @@ def _check_node(places: Places, node: NodeSettings, authorities: set[Path], now:
         findings.saw(cert, chain[0])
         whom = Certified(places.settings.cluster_name, "node", node.id)
         host = None if is_wildcard(node.host) else node.host
-        for trouble in (trouble_with_dates(chain[0], now), *trouble_with_names(chain[0], whom, host)):
+        for trouble in (date_problem(chain[0], now), *name_problems(chain[0], whom, host)):
             if trouble:
-                findings.blame(cert, trouble)
+                findings.add_fault(cert, trouble)
     if private is not None and is_open_to_others(key):
         mode = stat.S_IMODE(key.stat().st_mode)
-        findings.blame(key, f"can be read by others (mode {mode:04o})", f"run: chmod 600 {shown(key)}")
+        findings.add_fault(key, f"can be read by others (mode {mode:04o})", f"run: chmod 600 {shown(key)}")
     if chain is not None and private is not None:
         if private.public_key() != chain[0].public_key():
-            findings.blame(key, f"is not the key of {shown(cert)}")
+            findings.add_fault(key, f"is not the key of {shown(cert)}")
         else:
             for code, trouble in _refusals(cert, key, authorities):
-                if code not in _DATES or trouble_with_dates(chain[0], now) is None:
-                    findings.blame(cert, trouble)
+                if code not in _DATES or date_problem(chain[0], now) is None:
+                    findings.add_fault(cert, trouble)
     return findings
 
 
@@ -140,9 +140,9 @@ def _refusals(cert: Path, key: Path, authorities: set[Path]) -> Iterator[tuple[i
     """Yield OpenSSL's code and the reason why each CA file rejects the certificate. Names are not
     checked."""
     for trusted in sorted(authorities):
-        speaker = Speaker(cert, key, trusted)
+        peer = Peer(cert, key, trusted)
         try:
-            introduce(speaker, speaker)
+            mutual_handshake(peer, peer)
         except ssl.SSLCertVerificationError as error:
             yield error.verify_code, _in_words(error, trusted)
         except ssl.SSLError as error:

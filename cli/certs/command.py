@@ -15,7 +15,7 @@ import click
 
 from allsource.cli.certs.places import Side, places_of, places_to_be
 from allsource.cli.certs.report import findings_json, show_done, show_findings
-from allsource.cli.output import echo, echo_json, require_person, say, shown
+from allsource.cli.output import echo, echo_json, require_terminal, say, shown
 from allsource.config.values import Host, Name
 
 _FILE = click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
@@ -149,11 +149,11 @@ def new_authority(file: Path, side: Side, authorities: Path | None) -> int:
     The new CA signs from now on, and both CAs are trusted. Next, renew the certificates of all nodes or all
     clients. When the new certificates are in use, remove the old CA with `allsource certs drop-authority`.
     """
-    from allsource.cli.certs.rotation import succeed
+    from allsource.cli.certs.rotation import start_rotation
 
-    done, is_vouched_for = succeed(places_of(file, authorities), side, _now())
+    done, is_cross_signed = start_rotation(places_of(file, authorities), side, _now())
     show_done(done)
-    if not is_vouched_for:
+    if not is_cross_signed:
         say(
             "The old CA is missing or has expired, so it cannot cross-sign the new one. Distribute the"
             " new list of trusted CAs to all nodes and clients before you create new certificates."
@@ -181,7 +181,7 @@ def drop_authority(file: Path, side: Side, authorities: Path | None, yes: bool) 
     for one in old:
         say(f"To be dropped: {one.subject.rfc4514_string()}, until {one.not_valid_after_utc:%Y-%m-%d}")
     if not yes:
-        require_person("pass --yes to proceed")
+        require_terminal("pass --yes to proceed")
         click.confirm(f"Do all {side} now use a certificate from the newest CA?", abort=True, err=True)
     show_done(drop(places, side))
     return 0

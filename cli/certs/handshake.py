@@ -9,7 +9,7 @@ from typing import NamedTuple
 from allsource.cluster.transport.tls_probe import greet
 
 
-class Speaker(NamedTuple):
+class Peer(NamedTuple):
     """One side of a handshake."""
 
     cert: Path
@@ -18,7 +18,7 @@ class Speaker(NamedTuple):
     """The file of trusted CAs."""
 
 
-def introduce(server: Speaker, client: Speaker) -> None:
+def mutual_handshake(server: Peer, client: Peer) -> None:
     """Run a handshake with the strict verification of Python 3.13. Host names are not checked.
 
     Raises `ssl.SSLError`; its subclass `SSLCertVerificationError` gives the reason for a rejection.
@@ -26,12 +26,12 @@ def introduce(server: Speaker, client: Speaker) -> None:
     greet(_context(ssl.PROTOCOL_TLS_SERVER, server), _context(ssl.PROTOCOL_TLS_CLIENT, client))
 
 
-def _context(protocol: int, speaker: Speaker) -> ssl.SSLContext:
+def _context(protocol: int, peer: Peer) -> ssl.SSLContext:
     context = ssl.SSLContext(protocol)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     # Accept an intermediate CA as a trust anchor, as the nodes and Python 3.13 do.
     context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
-    context.load_cert_chain(speaker.cert, speaker.key)
-    context.load_verify_locations(speaker.trusted)
+    context.load_cert_chain(peer.cert, peer.key)
+    context.load_verify_locations(peer.trusted)
     return context

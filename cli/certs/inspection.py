@@ -14,7 +14,7 @@ SOON = timedelta(days=30)
 """A certificate that expires within this time should be replaced now."""
 
 
-def trouble_with_dates(certificate: x509.Certificate, now: datetime) -> str | None:
+def date_problem(certificate: x509.Certificate, now: datetime) -> str | None:
     """Describe why the certificate is invalid now or expires soon; None if neither applies."""
     begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
     if now < begin:
@@ -26,7 +26,7 @@ def trouble_with_dates(certificate: x509.Certificate, now: datetime) -> str | No
     return None
 
 
-def trouble_with_names(certificate: x509.Certificate, whom: Certified, host: str | None) -> Iterator[str]:
+def name_problems(certificate: x509.Certificate, whom: Certified, host: str | None) -> Iterator[str]:
     """Describe the names that the certificate lacks. `host` is the node's address, or None if unknown."""
     if whom.uri not in (uris := uris_in(certificate)):
         yield f"does not name {whom.name}: it needs the URI {whom.uri}, and has {_listed(uris)}"

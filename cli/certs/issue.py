@@ -74,18 +74,18 @@ def found_authority(
     cluster_name: str,
     side: str,
     period: Period,
-    elder: Authority | None = None,
+    predecessor: Authority | None = None,
 ) -> Authority:
     """Create a CA for one `side` of a cluster. Its `predecessor`, if given, cross-signs it."""
     number = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest.hex()[:8]
     name = _name(cluster_name, f"authority of {side} {number}")  # unique per CA
     certificate = _signed(key, name, name, key.public_key(), period, _AUTHORITY)
-    if elder is None:
+    if predecessor is None:
         return Authority(key, certificate)
-    shorter = Period(period.begin, min(period.end, elder.certificate.not_valid_after_utc))
-    before = elder.certificate.subject
-    vouched = _signed(elder.key, before, name, key.public_key(), shorter, _AUTHORITY)
-    return Authority(key, certificate, (vouched, *elder.vouched))
+    shorter = Period(period.begin, min(period.end, predecessor.certificate.not_valid_after_utc))
+    before = predecessor.certificate.subject
+    vouched = _signed(predecessor.key, before, name, key.public_key(), shorter, _AUTHORITY)
+    return Authority(key, certificate, (vouched, *predecessor.vouched))
 
 
 def issue(

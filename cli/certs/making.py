@@ -93,8 +93,8 @@ def make_client(places: Places, name: str, folder: Path, terms: Terms) -> Done:
     whom = Certified(places.settings.cluster_name, "user", name)
     pair = Pair(folder / f"{name}.pem", folder / f"{name}.key")
     before = _before(pair.cert)
-    is_his = before is not None and whom.uri in uris_in(before)
-    if not is_his and any(path.exists() for path in pair):
+    is_same_client = before is not None and whom.uri in uris_in(before)
+    if not is_same_client and any(path.exists() for path in pair):
         raise click.ClickException(
             f"{shown(pair.cert)} or its key already exists and does not belong to client {name}; choose"
             " another directory with --out"

@@ -30,20 +30,20 @@ from allsource.cli.certs.places import Places, Side
 from allsource.cli.output import to_type
 
 
-def succeed(places: Places, side: Side, now: datetime) -> tuple[list[Done], bool]:
+def start_rotation(places: Places, side: Side, now: datetime) -> tuple[list[Done], bool]:
     """Create a CA that signs from now on and is trusted along with the earlier ones. Also returns whether
     the previous CA cross-signed it. If not, because that CA is lost or expired, peers reject the new
     certificates until they trust the new CA."""
-    elder = _elder(places.authority(side), now)
+    predecessor = _predecessor(places.authority(side), now)
     lasts = period(AUTHORITY_DAYS, now)
-    authority = found_authority(new_key(), places.settings.cluster_name, side, lasts, elder)
+    authority = found_authority(new_key(), places.settings.cluster_name, side, lasts, predecessor)
     certificate = certificates_pem([authority.certificate])
     done = []
     for path in places.trusted(side):  # before it has signed anything
         known = path.read_bytes().rstrip() + b"\n" if path.exists() else b""
         done.append(trust(side, path, known + certificate))
     write_authority(places.authority(side), authority)
-    return [Done(f"signs for {side}", places.authority(side), lasts.end), *done], elder is not None
+    return [Done(f"signs for {side}", places.authority(side), lasts.end), *done], predecessor is not None
 
 
 def to_drop(places: Places, side: Side) -> list[x509.Certificate]:
@@ -63,12 +63,12 @@ def drop(places: Places, side: Side) -> list[Done]:
     return [trust(side, path, newest) for path in places.trusted(side)]
 
 
-def _elder(path: Path, now: datetime) -> Authority | None:
+def _predecessor(path: Path, now: datetime) -> Authority | None:
     """The current CA, if it exists and has not expired."""
     if not path.exists():
         return None
-    elder = read_authority(path)
-    return elder if elder.certificate.not_valid_after_utc > now else None
+    predecessor = read_authority(path)
+    return predecessor if predecessor.certificate.not_valid_after_utc > now else None
 
 
 def _require_renewed(places: Places, newest: x509.Certificate) -> None:

@@ -215,16 +215,16 @@ class ClusterProcess:
         answer = await self.get(node_id, "/health/ready")
         return answer is not None and answer[0] == 200
 
-    async def picture(self, node_id: str) -> ClusterStatus | None:
+    async def status(self, node_id: str) -> ClusterStatus | None:
         """The cluster as this node sees it; None if it does not answer."""
         answer = await self.get(node_id, "/v1/cluster")
         if answer is None or answer[0] != 200:
             return None
-        picture = ClusterStatus.read(answer[1])
-        if picture.map_version > self._map_version:
-            self._map_version = picture.map_version
-            self._replicas = tuple(one.wanted for one in picture.partitions)
-        return picture
+        status = ClusterStatus.read(answer[1])
+        if status.map_version > self._map_version:
+            self._map_version = status.map_version
+            self._replicas = tuple(one.wanted for one in status.partitions)
+        return status
 
     # -- waiting
 
@@ -272,10 +272,10 @@ class ClusterProcess:
         taken = await self.ready(timeout_s=timeout_s)
 
         async def condition() -> bool:
-            pictures = await asyncio.gather(*[self.picture(node_id) for node_id in self.present])
-            if conflict := founding_conflict(pictures):
+            statuses = await asyncio.gather(*[self.status(node_id) for node_id in self.present])
+            if conflict := founding_conflict(statuses):
                 raise ClusterFault(conflict)
-            owners = {picture.owners() if picture is not None else () for picture in pictures}
+            owners = {status.owners() if status is not None else () for status in statuses}
             preferred = [group[0] for group in self.replicas()]
             return len(owners) == 1 and all(map(self._is_placed, owners.pop(), preferred))
 
@@ -292,17 +292,15 @@ class ClusterProcess:
         Each partition's target is the highest commit index that another replica reports.
         """
         others = [other for other in self.present if other != node_id]
-        pictures = [p for p in await asyncio.gather(*[self.picture(other) for other in others]) if p]
+        statuses = [p for p in await asyncio.gather(*[self.status(other) for other in others]) if p]
         mark = [
-            max((p.partitions[i].commit_index for p in pictures), default=0)
+            max((p.partitions[i].commit_index for p in statuses), default=0)
             for i in range(self.settings.partitions)
         ]
         hosted = [i for i, group in enumerate(self.replicas()) if node_id in group]
 
         async def condition() -> bool:
-            picture = await self.picture(node_id)
-            return picture is not None and all(
-                picture.partitions[i].commit_index >= mark[i] for i in hosted
-            )
+            status = await self.status(node_id)
+            return status is not None and all(status.partitions[i].commit_index >= mark[i] for i in hosted)
 
         return await self.until(condition, f"{node_id} to catch up", timeout_s)

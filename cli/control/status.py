@@ -155,12 +155,12 @@ def _partition(value: Mapping[str, Any]) -> PartitionStatus:
     )
 
 
-def founding_conflict(pictures: Iterable[ClusterStatus | None], known: str = "") -> str:
+def founding_conflict(statuses: Iterable[ClusterStatus | None], known: str = "") -> str:
     """The error message if these nodes have several founding ids, or not the `known` one; else empty."""
     nodes: dict[str, list[str]] = {known: []} if known else {}
-    for picture in pictures:
-        if picture is not None and picture.founding_id:
-            nodes.setdefault(picture.founding_id, []).append(picture.node)
+    for status in statuses:
+        if status is not None and status.founding_id:
+            nodes.setdefault(status.founding_id, []).append(status.node)
     if len(nodes) < 2:
         return ""
     found = "; ".join(
@@ -174,21 +174,21 @@ def founding_conflict(pictures: Iterable[ClusterStatus | None], known: str = "")
     )
 
 
-def together(pictures: Sequence[ClusterStatus]) -> ClusterStatus | None:
+def together(statuses: Sequence[ClusterStatus]) -> ClusterStatus | None:
     """Merge the statuses of several nodes. The newest one is the base, since an isolated node's is stale
     and a new node's is empty. Replicas and moves come from each partition's leader."""
     newest = max(
-        pictures, key=lambda one: (one.map_version, sum(p.term for p in one.partitions)), default=None
+        statuses, key=lambda one: (one.map_version, sum(p.term for p in one.partitions)), default=None
     )
     if newest is None:
         return None
-    by_node = {one.node: one for one in pictures}
+    by_node = {one.node: one for one in statuses}
 
     def as_its_owner_says(one: PartitionStatus) -> PartitionStatus:
         owner = by_node.get(one.owner or "")
         return replace(one, replicas=owner.partitions[one.partition].replicas) if owner else one
 
-    moves = {move.partition: move for one in pictures for move in one.moves}
+    moves = {move.partition: move for one in statuses for move in one.moves}
     return replace(
         newest,
         partitions=tuple(map(as_its_owner_says, newest.partitions)),
@@ -196,7 +196,7 @@ def together(pictures: Sequence[ClusterStatus]) -> ClusterStatus | None:
     )
 
 
-def node_rows(picture: ClusterStatus) -> list[list[str]]:
+def node_rows(status: ClusterStatus) -> list[list[str]]:
     """A row for each node: id, state, address, HTTP address, incarnation, owned count and which."""
     return [
         [
@@ -205,10 +205,10 @@ def node_rows(picture: ClusterStatus) -> list[list[str]]:
             node.address,
             node.http_address,
             str(node.incarnation),
-            str(len(picture.owned_by(node.id))),
-            ranges(picture.owned_by(node.id)),
+            str(len(status.owned_by(node.id))),
+            ranges(status.owned_by(node.id)),
         ]
-        for node in picture.nodes
+        for node in status.nodes
     ]
 
 

@@ -35,7 +35,7 @@ _WRITE_PAUSE_S = 0.04
 class _Plan:
     """The drill's options."""
 
-    injury: InjectedFault
+    fault: InjectedFault
     config: Path
     backend: str | None
     """None: the one in the file."""
@@ -128,12 +128,12 @@ def pause_node(**options: Any) -> int:
     return _drill(PAUSE, **options)
 
 
-def _drill(injury: InjectedFault, *, as_json: bool, seed: int | None, **options: Any) -> int:
-    plan = _Plan(injury, seed=secrets.randbits(32) if seed is None else seed, **options)
+def _drill(fault: InjectedFault, *, as_json: bool, seed: int | None, **options: Any) -> int:
+    plan = _Plan(fault, seed=secrets.randbits(32) if seed is None else seed, **options)
     if plan.running:
         if plan.backend:
             raise click.UsageError("--running uses the cluster's own backend: leave out --backend")
-        return _tell(run_loop(_perform(_feasible(plan), plan.config)), as_json=as_json)
+        return _print_report(run_loop(_perform(_feasible(plan), plan.config)), as_json=as_json)
     plan = _feasible(plan)
     with Scratch(plan.config, "drill", backend=plan.backend) as scratch:
         try:
@@ -143,10 +143,10 @@ def _drill(injury: InjectedFault, *, as_json: bool, seed: int | None, **options:
             raise
         if not report.ok:
             scratch.keep()
-    return _tell(report, as_json=as_json)
+    return _print_report(report, as_json=as_json)
 
 
-def _tell(report: Report, *, as_json: bool) -> int:
+def _print_report(report: Report, *, as_json: bool) -> int:
     if as_json:
         echo_json(report_json(report))
     else:
@@ -164,7 +164,7 @@ def _feasible(plan: _Plan) -> _Plan:
             f"{plan.config} keeps each partition on {settings.replication_factor} of"
             f" {len(settings.nodes)} nodes, which survives the loss of {spared}, not of {plan.victims}"
         )
-    if not plan.injury.ends or BACKENDS[plan.backend or settings.storage.backend].survives_restart:
+    if not plan.fault.ends or BACKENDS[plan.backend or settings.storage.backend].survives_restart:
         return plan
     if plan.running:
         raise click.UsageError(
@@ -174,9 +174,9 @@ def _feasible(plan: _Plan) -> _Plan:
     rounds = min(plan.rounds, spared // plan.victims)
     return replace(
         plan,
-        injury=plan.injury.for_good(),
+        fault=plan.fault.permanent(),
         rounds=rounds,
-        remark=f"storage in memory: a {plan.injury.past} node loses its Raft votes and log, so it was"
+        remark=f"storage in memory: a {plan.fault.past} node loses its Raft votes and log, so it was"
         f" not restarted; ran {rounds} of {plan.rounds} rounds, because the cluster survives the"
         f" loss of {spared} of {len(settings.nodes)} nodes",
     )
@@ -186,7 +186,7 @@ async def _perform(plan: _Plan, config: Path) -> Report:
     """Start the cluster and the writers, run the rounds, stop writing, then read back and check."""
     async with ClusterProcess(config, nodes=_adopted(config) if plan.running else None) as cluster:
         report = Report(
-            plan.injury.name,
+            plan.fault.name,
             len(cluster.ids),
             plan.seed,
             cluster.settings.storage.backend,
@@ -228,9 +228,9 @@ async def _rounds(plan: _Plan, cluster: ClusterProcess, writers: Writers, report
     try:
         await writers.all_accept(writers.now(), timeout_s=10.0)
         for number in range(1, plan.rounds + 1):
-            round_ = await run_round(number, plan.injury, cluster, writers, random, plan.victims)
+            round_ = await run_round(number, plan.fault, cluster, writers, random, plan.victims)
             report.rounds.append(round_)
-            note(round_line(round_, plan.rounds, plan.injury.past))
+            note(round_line(round_, plan.rounds, plan.fault.past))
     except (ClusterFault, AllsourceError) as error:
         report.stopped = str(error)
     finally:

@@ -68,20 +68,20 @@ class Report:
 
 def round_line(round_: Round, rounds: int, past: str) -> str:
     """A one-line summary of a round."""
-    silences = [round_.takeover[p] for p in round_.owned]
+    outages = [round_.takeover[p] for p in round_.owned]
     return (
         f"round {round_.number}/{rounds}: {', '.join(round_.victims)} {past};"
-        f" {len(round_.owned)} partitions without writes for {show_ms(percentile(silences, 50))} ms"
-        f" (median), {show_ms(max(silences, default=0.0))} ms (longest);"
+        f" {len(round_.owned)} partitions without writes for {show_ms(percentile(outages, 50))} ms"
+        f" (median), {show_ms(max(outages, default=0.0))} ms (longest);"
         + (" not started again" if round_.back_s is None else f" healed in {round_.back_s:.1f} s")
     )
 
 
 def verdict_lines(report: Report) -> list[str]:
     """The report as text."""
-    lines = [_silence_line("time without writes, leader failed", report.takeovers())]
-    lines.append(_silence_line("time without writes, leader returned", report.returns()))
-    lines.append(_silence_line("time without writes, other partitions", report.bystanders()))
+    lines = [_outage_line("time without writes, leader failed", report.takeovers())]
+    lines.append(_outage_line("time without writes, leader returned", report.returns()))
+    lines.append(_outage_line("time without writes, other partitions", report.bystanders()))
     outcomes = ", ".join(f"{number:,} {name}" for name, number in report.attempts.items())
     lines.append(f"writes: {outcomes}")
     lines.append(f"read back: {report.events:,} events; {report.replicas} copies of partitions compared")
@@ -105,7 +105,7 @@ def verdict_lines(report: Report) -> list[str]:
     return lines
 
 
-def _silence_line(what: str, seconds: Sequence[float]) -> str:
+def _outage_line(what: str, seconds: Sequence[float]) -> str:
     if not seconds:
         return f"{what}: nothing measured"
     p50, p99 = percentile(seconds, 50), percentile(seconds, 99)

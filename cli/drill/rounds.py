@@ -27,21 +27,21 @@ class InjectedFault:
     name: str
     past: str
     """As in "n2 *killed*"."""
-    hurt: Callable[[ClusterProcess, Sequence[str]], None]
+    inject: Callable[[ClusterProcess, Sequence[str]], None]
     heal: Callable[[ClusterProcess, Sequence[str]], None] | None
     """None: the fault is permanent."""
     ends: bool
     """Whether the processes exit, so that healing restarts them."""
 
-    def for_good(self) -> InjectedFault:
+    def permanent(self) -> InjectedFault:
         """The permanent form of this fault, for in-memory storage: a restarted node has lost its Raft votes
         and is rejected."""
 
-        def hurt(cluster: ClusterProcess, victims: Sequence[str]) -> None:
-            self.hurt(cluster, victims)
+        def inject(cluster: ClusterProcess, victims: Sequence[str]) -> None:
+            self.inject(cluster, victims)
             cluster.lose(*victims)
 
-        return replace(self, past=f"{self.past} for good", hurt=hurt, heal=None)
+        return replace(self, past=f"{self.past} for good", inject=inject, heal=None)
 
 
 def _kill(cluster: ClusterProcess, victims: Sequence[str]) -> None:
@@ -92,7 +92,7 @@ class Round:
 
 async def run_round(
     number: int,
-    injury: InjectedFault,
+    fault: InjectedFault,
     cluster: ClusterProcess,
     writers: Writers,
     random: Random,
@@ -101,18 +101,18 @@ async def run_round(
     """One round. Raises `ClusterFault` if the cluster does not come back."""
     chosen = tuple(sorted(random.sample(cluster.present, victims)))
     owned = await _owned_by(cluster, chosen)
-    hurt = writers.now()
-    injury.hurt(cluster, chosen)
-    if injury.ends:
+    injected = writers.now()
+    fault.inject(cluster, chosen)
+    if fault.ends:
         await cluster.ended(*chosen)
-    await _accepting(writers, hurt, f"{', '.join(chosen)} {injury.past}")
+    await _accepting(writers, injected, f"{', '.join(chosen)} {fault.past}")
     healed = writers.now()
-    takeover = _silences(writers.history, cluster.settings.partitions, hurt, healed)
-    if injury.heal is None:
+    takeover = _outages(writers.history, cluster.settings.partitions, injected, healed)
+    if fault.heal is None:
         await cluster.settled()
         await _accepting(writers, writers.now(), f"{', '.join(chosen)} gone")
-        return Round(number, chosen, owned, takeover, {}, healed - hurt, None)
-    injury.heal(cluster, chosen)
+        return Round(number, chosen, owned, takeover, {}, healed - injected, None)
+    fault.heal(cluster, chosen)
     await cluster.ready(*chosen)
     for victim in chosen:
         await cluster.caught_up(victim)
@@ -124,18 +124,18 @@ async def run_round(
         chosen,
         owned,
         takeover,
-        _silences(writers.history, cluster.settings.partitions, healed, writers.now()),
-        healed - hurt,
+        _outages(writers.history, cluster.settings.partitions, healed, writers.now()),
+        healed - injected,
         back - healed,
     )
 
 
 async def _owned_by(cluster: ClusterProcess, node_ids: Sequence[str]) -> tuple[int, ...]:
     asked = cluster.present[0]
-    picture = await cluster.picture(asked)
-    if picture is None:
+    status = await cluster.status(asked)
+    if status is None:
         raise ClusterFault(f"{asked} did not return the cluster status")
-    return tuple(sorted(p for node_id in node_ids for p in picture.owned_by(node_id)))
+    return tuple(sorted(p for node_id in node_ids for p in status.owned_by(node_id)))
 
 
 async def _accepting(writers: Writers, since: float, after: str) -> None:
@@ -145,7 +145,7 @@ async def _accepting(writers: Writers, since: float, after: str) -> None:
         )
 
 
-def _silences(history: History, partitions: int, start: float, end: float) -> dict[int, float]:
+def _outages(history: History, partitions: int, start: float, end: float) -> dict[int, float]:
     return {
         partition: longest_silence(history.since(partition, start), start, end)
         for partition in range(partitions)

@@ -13,10 +13,10 @@ from pathlib import Path
 import click
 
 from allsource.cli.control.processes import NodeProcess, node_command
-from allsource.cli.launch.lines import JsonDisplay, PlainDisplay, nobody_left
+from allsource.cli.launch.lines import JsonDisplay, PlainDisplay, all_exited_message
 from allsource.cli.launch.supervisor import FAILURES_MAX, Child, Display, Supervisor
 from allsource.cli.launch.watch import watch
-from allsource.cli.legacy_data_dir import refuse_to_begin_empty
+from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.cli.output import note
 from allsource.cli.postgres_check import require_driver
 from allsource.cli.web import web_of
@@ -42,7 +42,7 @@ def launch(file: Path, restart: bool, as_json: bool) -> int:
     if restart and not settings.storage.traits.survives_restart:
         raise click.UsageError(f"storage is in memory: {promise_of(settings).meaning}; leave out --restart")
     require_driver(settings)
-    refuse_to_begin_empty(settings, file, [node.id for node in settings.nodes])
+    reject_misplaced_data(settings, file, [node.id for node in settings.nodes])
     for sentence in exposures(file):
         note(f"allsource: warning: {sentence}")
     return asyncio.run(_launch(settings, file, restart=restart, as_json=as_json))
@@ -63,7 +63,7 @@ async def _launch(settings: Settings, config: Path, *, restart: bool, as_json: b
             watching.cancel()
             await asyncio.gather(watching, return_exceptions=True)
     if status:
-        note(f"allsource: {nobody_left(children)}")
+        note(f"allsource: {all_exited_message(children)}")
     return status
 
 

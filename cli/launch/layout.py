@@ -10,13 +10,13 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from allsource.cli.control.status import ClusterStatus, NodeStatus, owner_map
-from allsource.cli.launch.overview import ChildState, NodeSeen, Overview, up
+from allsource.cli.launch.overview import ChildState, NodeSample, Overview, up
 from allsource.cli.numbers import duration, show_rate, size
 from allsource.cluster.membership.liveness import UP
 
 GOOD, DOUBT, BAD, HEAD, FAINT = "green", "yellow", "bold red", "bold", "dim"
 
-COMPLAINT_S = 30.0
+WARNING_S = 30.0
 """How long a running node's warning is shown. The node repeats a warning that still applies."""
 
 _GAP = 2
@@ -65,14 +65,14 @@ Line = list[Span]
 
 def lines(overview: Overview, width: int) -> list[Line]:
     """The alarms, the node table and the owner map. Only messages can be longer than `width`."""
-    told: list[Line] = [[Span(f"ALARM: {alarm}", BAD)] for alarm in overview.alarms()]
-    if overview.picture is not None and overview.picture.open_to_others:
-        told.append([Span(f"INSECURE: {overview.picture.open_to_others}", DOUBT)])
-    told += _table([_cells(overview, node) for node in overview.nodes], width)
-    told += [_complaint(node) for node in overview.nodes if _still_holds(node)]
-    if (picture := overview.picture) is not None:
-        told += _map(overview, picture, width)
-    return told
+    result: list[Line] = [[Span(f"ALARM: {alarm}", BAD)] for alarm in overview.alarms()]
+    if overview.status is not None and overview.status.open_to_others:
+        result.append([Span(f"INSECURE: {overview.status.open_to_others}", DOUBT)])
+    result += _table([_cells(overview, node) for node in overview.nodes], width)
+    result += [_warning(node) for node in overview.nodes if _still_holds(node)]
+    if (status := overview.status) is not None:
+        result += _map(overview, status, width)
+    return result
 
 
 def fitting(rows: Sequence[Mapping[str, Span]], width: int) -> list[str]:
@@ -106,20 +106,20 @@ def _table(rows: Sequence[Mapping[str, Span]], width: int) -> list[Line]:
     return [head, *([placed(name, row[name]) for name in columns] for row in rows)]
 
 
-def _cells(overview: Overview, node: NodeSeen) -> dict[str, Span]:
-    picture = overview.picture
+def _cells(overview: Overview, node: NodeSample) -> dict[str, Span]:
+    status = overview.status
     state = _state(overview, node)
-    leads = node.picture.owned_by(node.id) if node.picture is not None else []
-    owned = picture.owned_by(node.id) if picture is not None else []
-    holds = sum(node.id in one.replicas for one in picture.partitions) if picture is not None else 0
+    leads = node.status.owned_by(node.id) if node.status is not None else []
+    owned = status.owned_by(node.id) if status is not None else []
+    holds = sum(node.id in one.replicas for one in status.partitions) if status is not None else 0
     behind = overview.behind(node)
     copies = str(holds) if node.id not in overview.missing() else f"{holds} off"
     return {
         "node": Span(node.id, HEAD),
         "state": state,
         "pid": Span(str(node.pid) if node.pid is not None else ""),
-        "leads": Span(str(len(leads)) if node.picture is not None else ""),
-        "copies": Span(copies if picture is not None else "", BAD if copies.endswith("off") else ""),
+        "leads": Span(str(len(leads)) if node.status is not None else ""),
+        "copies": Span(copies if status is not None else "", BAD if copies.endswith("off") else ""),
         "events/s": Span(
             show_rate(sum(overview.rates.get(p, 0.0) for p in owned)) if overview.rates else ""
         ),
@@ -133,15 +133,15 @@ def _cells(overview: Overview, node: NodeSeen) -> dict[str, Span]:
     }
 
 
-def _state(overview: Overview, node: NodeSeen) -> Span:
+def _state(overview: Overview, node: NodeSample) -> Span:
     """A node's state in a word or two."""
-    if node.picture is not None:
+    if node.status is not None:
         word = "ready" if node.is_ready else "running"
         if node.by_hand:
             word += " (by hand)"
         if (verdict := overview.verdict(node.id)) not in ("", UP):
             return Span(f"{word}, {verdict} to others", DOUBT)
-        about = [one for one in _pictured(overview) if one.id == node.id]
+        about = [one for one in _node_statuses(overview) if one.id == node.id]
         if any(one.damaged for one in about):
             return Span(f"{word}, damaged", DOUBT)
         if any(one.yields for one in about):
@@ -162,21 +162,21 @@ def _state(overview: Overview, node: NodeSeen) -> Span:
     return Span("silent", BAD)  # the process exists but does not respond
 
 
-def _pictured(overview: Overview) -> tuple[NodeStatus, ...]:
-    return overview.picture.nodes if overview.picture is not None else ()
+def _node_statuses(overview: Overview) -> tuple[NodeStatus, ...]:
+    return overview.status.nodes if overview.status is not None else ()
 
 
-def _still_holds(node: NodeSeen) -> bool:
+def _still_holds(node: NodeSample) -> bool:
     """Whether a node's last warning or exit message should still be shown."""
-    if node.picture is None or not node.complaint:
-        return bool(node.complaint)
-    return not node.by_hand and (not node.is_ready or node.complaint_age_s <= COMPLAINT_S)
+    if node.status is None or not node.warning:
+        return bool(node.warning)
+    return not node.by_hand and (not node.is_ready or node.warning_age_s <= WARNING_S)
 
 
-def _complaint(node: NodeSeen) -> Line:
+def _warning(node: NodeSample) -> Line:
     return [
         Span(f"{node.id}: ", HEAD),
-        Span(brief(node.complaint, node.id), DOUBT if node.picture is not None else BAD),
+        Span(brief(node.warning, node.id), DOUBT if node.status is not None else BAD),
     ]
 
 
@@ -186,19 +186,19 @@ def brief(line: str, node_id: str) -> str:
     return " ".join(word for word in words if word != f"node={node_id}")
 
 
-def _map(overview: Overview, picture: ClusterStatus, width: int) -> list[Line]:
+def _map(overview: Overview, status: ClusterStatus, width: int) -> list[Line]:
     """Each partition's owner. `!` marks a replica on a node that is not up; `-` means no owner."""
     missing = overview.missing()
     marked = [
         (one.owner or "-") + ("!" if up(one.replicas, missing) < len(one.replicas) else "")
-        for one in picture.partitions
+        for one in status.partitions
     ]
     short = sum(cell.endswith("!") for cell in marked)
     legend = (
-        f"; !: fewer replicas than {max(len(one.replicas) for one in picture.partitions)}" if short else ""
+        f"; !: fewer replicas than {max(len(one.replicas) for one in status.partitions)}" if short else ""
     )
-    if picture.moves:
-        legend += f"; {len(picture.moves)} moving, {picture.lacking:,} entries missing"
+    if status.moves:
+        legend += f"; {len(status.moves)} moving, {status.lacking:,} entries missing"
     total = f", {show_rate(sum(overview.rates.values()))} events/s" if overview.rates else ""
     head = [Span(f"owners by partition{legend}", HEAD), Span(total, FAINT)]
     return [

@@ -19,7 +19,7 @@ from allsource.config.values import file_of, written_address
 from allsource.node.replica.exit import NOT_AGAIN
 
 
-def how_it_ended(child: Child) -> str:
+def exit_message(child: Child) -> str:
     """Describe a child's exit, with its last output line if that gives a new reason."""
     status = child.exit_status or 0
     if status < 0:
@@ -30,21 +30,21 @@ def how_it_ended(child: Child) -> str:
     return f"{how}: {bare(child, child.last_words)}" if child.last_words else how
 
 
-def refuses(child: Child, line: str) -> bool:
+def is_fatal_error(child: Child, line: str) -> bool:
     """Whether a line is a node's fatal error message, the last line before it exits."""
-    return line.startswith(_refusal(child))
+    return line.startswith(_fatal_prefix(child))
 
 
 def bare(child: Child, line: str) -> str:
     """A fatal error message without its prefix of program name and node id."""
-    return line.removeprefix(_refusal(child))
+    return line.removeprefix(_fatal_prefix(child))
 
 
-def _refusal(child: Child) -> str:
+def _fatal_prefix(child: Child) -> str:
     return f"allsource: {child.id}: "
 
 
-def what_now(child: Child, again_in_s: float | None) -> str:
+def restart_message(child: Child, again_in_s: float | None) -> str:
     """What `launch` does after an exit, as a suffix for the exit message."""
     if again_in_s is not None:
         return f"; it is started again in {again_in_s:g} s"
@@ -82,9 +82,9 @@ def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[st
 
 def unlaunched(children: Sequence[Child], config: Path) -> str:
     """Advice about members that the config file does not list; "" if it lists them all."""
-    picture = together([child.picture for child in children if child.picture is not None])
+    status = together([child.status for child in children if child.status is not None])
     here = {child.id for child in children}
-    others = [one for one in picture.nodes if one.id not in here] if picture is not None else []
+    others = [one for one in status.nodes if one.id not in here] if status is not None else []
     if not others:
         return ""
     names = ", ".join(one.id for one in others)
@@ -115,11 +115,11 @@ class PlainDisplay:
         self._say(f"{child.id} started: pid {child.node.pid}, {child.address}, {child.http_url}")
 
     def said(self, child: Child, line: str) -> None:
-        if not refuses(child, line):
+        if not is_fatal_error(child, line):
             say(f"{child.id} | {line}")
 
     def ended(self, child: Child, again_in_s: float | None) -> None:
-        note(f"allsource: {child.id} {how_it_ended(child)}{what_now(child, again_in_s)}")
+        note(f"allsource: {child.id} {exit_message(child)}{restart_message(child, again_in_s)}")
 
     def ready(self, seconds: float, nodes: Sequence[str]) -> None:
         for line in welcome(self._settings, self._config, seconds, nodes):
@@ -142,13 +142,13 @@ class JsonDisplay:
         self._settings = settings
 
     def started(self, child: Child) -> None:
-        self._tell("started", node=child.id, pid=child.node.pid, address=child.address, http=child.http_url)
+        self._emit("started", node=child.id, pid=child.node.pid, address=child.address, http=child.http_url)
 
     def said(self, child: Child, line: str) -> None:
-        self._tell("said", node=child.id, line=line)
+        self._emit("said", node=child.id, line=line)
 
     def ended(self, child: Child, again_in_s: float | None) -> None:
-        self._tell(
+        self._emit(
             "ended",
             node=child.id,
             status=child.exit_status,
@@ -158,21 +158,21 @@ class JsonDisplay:
         )
 
     def ready(self, seconds: float, nodes: Sequence[str]) -> None:
-        self._tell(
+        self._emit(
             "ready", cluster=self._settings.cluster_name, seconds=round(seconds, 3), nodes=list(nodes)
         )
 
     def advise(self, line: str) -> None:
-        self._tell("advice", line=line)
+        self._emit("advice", line=line)
 
     def stopping(self) -> None:
-        self._tell("stopping")
+        self._emit("stopping")
 
-    def _tell(self, happened: str, **facts: Any) -> None:
+    def _emit(self, happened: str, **facts: Any) -> None:
         echo_json({"happened": happened, **facts})
 
 
-def nobody_left(children: Sequence[Child]) -> str:
+def all_exited_message(children: Sequence[Child]) -> str:
     """The final message when all nodes exit on their own. Each reason was already printed."""
     if any(child.was_live for child in children):
         return "all nodes have ended"

@@ -30,7 +30,7 @@ class ChildState(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class NodeSeen:
+class NodeSample:
     """A node at one moment."""
 
     id: str
@@ -43,15 +43,15 @@ class NodeSeen:
     by_hand: bool = False
     """Whether a process that we did not start serves at this address."""
     is_ready: bool = False
-    picture: ClusterStatus | None = None
+    status: ClusterStatus | None = None
     """The cluster status that it reports; None if it does not respond."""
     given_up: bool = False
     exit_signal: int = 0
     """The signal that ended our child, 0 if none did."""
     starts: int = 0
-    complaint: str = ""
+    warning: str = ""
     """Its last warning, or the reason for its exit."""
-    complaint_age_s: float = 0.0
+    warning_age_s: float = 0.0
     uptime_s: float | None = None
     disk_used: int | None = None
     disk_free: int | None = None
@@ -62,75 +62,75 @@ class NodeSeen:
 class Overview:
     """What is known of the cluster at one moment."""
 
-    nodes: Sequence[NodeSeen]
+    nodes: Sequence[NodeSample]
     rates: Mapping[int, float] = field(default_factory=dict)
     """Events per second, by partition."""
 
     @cached_property
-    def picture(self) -> ClusterStatus | None:
+    def status(self) -> ClusterStatus | None:
         """The merged status of the nodes that respond."""
-        return together([node.picture for node in self.nodes if node.picture is not None])
+        return together([node.status for node in self.nodes if node.status is not None])
 
     def membership(self, node_id: str) -> str:
         """Whether a node is a member, or is joining or leaving; "" if the cluster does not know it."""
-        if self.picture is None:
+        if self.status is None:
             return "member"
-        return next((one.membership for one in self.picture.nodes if one.id == node_id), "")
+        return next((one.membership for one in self.status.nodes if one.id == node_id), "")
 
     def verdict(self, node_id: str) -> str:
         """The state that most peers report for this node: up, suspect or down; "" if none responds."""
         said = Counter(
             one.state
             for node in self.nodes
-            if node.picture is not None and node.id != node_id
-            for one in node.picture.nodes
+            if node.status is not None and node.id != node_id
+            for one in node.status.nodes
             if one.id == node_id
         )
         return said.most_common(1)[0][0] if said else ""
 
-    def isup(self, node: NodeSeen) -> bool:
+    def is_up(self, node: NodeSample) -> bool:
         """Whether a node responds and its peers consider it up."""
-        return node.picture is not None and self.verdict(node.id) in ("", UP)
+        return node.status is not None and self.verdict(node.id) in ("", UP)
 
     def missing(self) -> frozenset[str]:
         """The nodes that are not up."""
-        return frozenset(node.id for node in self.nodes if not self.isup(node))
+        return frozenset(node.id for node in self.nodes if not self.is_up(node))
 
-    def behind(self, node: NodeSeen) -> int | None:
+    def behind(self, node: NodeSample) -> int | None:
         """The node's lag: entries of its partitions that only other nodes know to be committed."""
-        if node.picture is None:
+        if node.status is None:
             return None
-        pictures = [other.picture for other in self.nodes if other.picture is not None]
+        statuses = [other.status for other in self.nodes if other.status is not None]
         return sum(
-            max(other.partitions[one.partition].commit_index for other in pictures) - one.commit_index
-            for one in node.picture.partitions
+            max(other.partitions[one.partition].commit_index for other in statuses) - one.commit_index
+            for one in node.status.partitions
             if node.id in one.replicas
         )
 
     def alarms(self) -> list[str]:
         """One sentence for each problem that stops writes or is about to."""
-        picture, missing = self.picture, self.missing()
-        if picture is None:
+        status, missing = self.status, self.missing()
+        if status is None:
             return []
-        told = []
-        lost = [one for one in picture.partitions if 2 * up(one.replicas, missing) <= len(one.replicas)]
+        alarms = []
+        lost = [one for one in status.partitions if 2 * up(one.replicas, missing) <= len(one.replicas)]
         if lost:
             who = ", ".join(sorted({node for one in lost for node in one.replicas} & missing))
-            told.append(
+            alarms.append(
                 f"NO MAJORITY of the replicas of {_partitions([one.partition for one in lost])}: appends"
                 f" fail until {who} {'is' if ',' not in who else 'or enough of them are'} back"
             )
-        for node in picture.nodes:
+        for node in status.nodes:
             if node.damaged:
-                told.append(
+                alarms.append(
                     f"DAMAGED on {node.id}: its replicas of {_partitions(node.damaged)}; see its log"
                 )
-        ownerless = [one.partition for one in picture.partitions if one.owner is None and one not in lost]
+        ownerless = [one.partition for one in status.partitions if one.owner is None and one not in lost]
         if ownerless:
-            told.append(
+            alarms.append(
                 f"NO OWNER of {_partitions(ownerless)}: an election is in progress or cannot be won"
             )
-        return told
+        return alarms
 
 
 def up(replicas: Sequence[str], missing: frozenset[str]) -> int:
@@ -149,11 +149,11 @@ class Rates:
         self._window_s = window_s
         self._seen: list[tuple[float, dict[int, int]]] = []
 
-    def add(self, now_s: float, pictures: Sequence[ClusterStatus]) -> None:
+    def add(self, now_s: float, statuses: Sequence[ClusterStatus]) -> None:
         """Record each partition's highest reported position."""
         positions: dict[int, int] = dict(self._seen[-1][1]) if self._seen else {}
-        for picture in pictures:
-            for one in picture.partitions:
+        for status in statuses:
+            for one in status.partitions:
                 positions[one.partition] = max(positions.get(one.partition, 0), one.last_position)
         self._seen.append((now_s, positions))
         while len(self._seen) > 2 and self._seen[1][0] <= now_s - self._window_s:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from allsource.cli.control.processes import uptime_s
 from allsource.cli.launch.lines import bare
-from allsource.cli.launch.overview import NodeSeen, Overview, Rates
+from allsource.cli.launch.overview import NodeSample, Overview, Rates
 from allsource.cli.launch.supervisor import Child
 
 _DISK_EVERY_S, _DISK_AT_FIRST_S = 5.0, 0.5
@@ -31,17 +31,17 @@ class Sampler:
     def overview(self) -> Overview:
         """The current state of all children."""
         now = time.monotonic()
-        pictures = [child.picture for child in self._children if child.picture is not None]
-        if pictures and now - self._rated_at >= _RATES_EVERY_S:
-            self._rates.add(now, pictures)
+        statuses = [child.status for child in self._children if child.status is not None]
+        if statuses and now - self._rated_at >= _RATES_EVERY_S:
+            self._rates.add(now, statuses)
             self._rated_at = now
         return Overview([self._seen(child, now) for child in self._children], self._rates.by_partition())
 
-    def _seen(self, child: Child, now: float) -> NodeSeen:
+    def _seen(self, child: Child, now: float) -> NodeSample:
         pid = child.node.pid if child.is_up else None
-        if child.is_by_hand and child.picture is not None:
-            pid = child.picture.pid
-        return NodeSeen(
+        if child.is_by_hand and child.status is not None:
+            pid = child.status.pid
+        return NodeSample(
             id=child.id,
             address=child.address,
             http=child.http_url,
@@ -49,18 +49,18 @@ class Sampler:
             pid=pid,
             by_hand=child.is_by_hand,
             is_ready=child.is_ready,
-            picture=child.picture,
+            status=child.status,
             given_up=child.is_given_up,
             exit_signal=max(0, -(child.exit_status or 0)),
             starts=child.starts,
-            complaint=bare(child, child.last_complaint),
-            complaint_age_s=now - child.complained_at,
+            warning=bare(child, child.last_warning),
+            warning_age_s=now - child.warned_at,
             uptime_s=None if pid is None else uptime_s(pid),
             disk_used=self._used.get(child.id),
             disk_free=self._free.get(child.id),
         )
 
-    async def look_at_disks(self) -> None:
+    async def poll_disks(self) -> None:
         """Refresh the sizes of the data directories until cancelled."""
         while True:
             for child in self._children:

@@ -26,14 +26,14 @@ STOP_GRACE_S = 15.0
 """A stopping node transfers its leaderships first. It is killed if that takes longer than this."""
 
 _BACKOFF_FIRST_S, _BACKOFF_MAX_S = 0.5, 10.0
-_WELL_AFTER_S = 30.0
+_STABLE_AFTER_S = 30.0
 """A child that ran this long restarts with the backoff reset."""
 FAILURES_MAX = 5
 """How many quick error exits in a row make the supervisor give up. The delays between them total 7.5 s,
 enough for an earlier process to free a port. Being killed does not count as a failure."""
 
 _LINE_BYTES_MAX = 64 * 1024
-_COMPLAINT = re.compile(r'\[(warning|error|critical)\s*\]|"level":\s*"(warning|error|critical)"')
+_WARNING = re.compile(r'\[(warning|error|critical)\s*\]|"level":\s*"(warning|error|critical)"')
 
 
 @dataclass(slots=True)
@@ -57,11 +57,11 @@ class Child:
     exit_status: int | None = None
     last_words: str = ""
     """Its last output line."""
-    last_complaint: str = ""
+    last_warning: str = ""
     """Its last logged warning or error. After an exit: its last line, or the signal that killed it."""
-    complained_at: float = 0.0
+    warned_at: float = 0.0
     """When that was recorded, in seconds of the monotonic clock."""
-    picture: ClusterStatus | None = None
+    status: ClusterStatus | None = None
     """The status reported by the node at this address, whoever started it; None without a response."""
     is_ready: bool = False
     """Whether that node reports that it is ready."""
@@ -78,7 +78,7 @@ class Child:
     @property
     def is_by_hand(self) -> bool:
         """Whether a process other than our child serves at this address."""
-        return self.picture is not None and self.picture.pid != self.node.pid
+        return self.status is not None and self.status.pid != self.node.pid
 
     @property
     def serves(self) -> bool:
@@ -95,12 +95,12 @@ class Child:
         """Whether it must not be restarted: it has failed too often, or needs an operator."""
         return self.failures >= FAILURES_MAX or self.exit_status in NOT_AGAIN
 
-    def seen(self, *, is_ready: bool, picture: ClusterStatus | None) -> None:
+    def seen(self, *, is_ready: bool, status: ClusterStatus | None) -> None:
         """Record the latest response from this address, if any."""
-        self.is_ready, self.picture = is_ready, picture
+        self.is_ready, self.status = is_ready, status
         if not self.is_up:
             return
-        if picture is not None and not self.is_by_hand:
+        if status is not None and not self.is_by_hand:
             self.was_live = True
             self.state = ChildState.READY if is_ready else ChildState.RUNNING
         elif self.state is ChildState.READY:
@@ -111,7 +111,7 @@ class Child:
         ending = (self.exit_status, self.last_words)
         self.ended_as_before = ending == self._ending
         self._ending = ending
-        failed = (self.exit_status or 0) > 0 and lived_s < _WELL_AFTER_S
+        failed = (self.exit_status or 0) > 0 and lived_s < _STABLE_AFTER_S
         self.failures = self.failures + 1 if failed else 0
 
 
@@ -152,16 +152,16 @@ class Supervisor:
 
     async def run(self) -> int:
         """Run until `stop` is called or no child is left. Returns the exit status of `launch`."""
-        tending = [asyncio.create_task(self._tend(child)) for child in self.children]
+        running = [asyncio.create_task(self._supervise(child)) for child in self.children]
         stopped = asyncio.create_task(self._stop.wait())
         try:
-            await self._until_over(tending, stopped)
+            await self._until_over(running, stopped)
             asked = self._stop.is_set()
             if asked:
                 self._display.stopping()
             self._stop.set()
             await stop_all([child.node for child in self.children], STOP_GRACE_S)
-            await asyncio.gather(*tending)
+            await asyncio.gather(*running)
             return 0 if asked else 1
         finally:
             stopped.cancel()
@@ -169,28 +169,28 @@ class Supervisor:
 
     async def _until_over(self, tasks: list[asyncio.Task[None]], stopped: asyncio.Task[bool]) -> None:
         """Wait until `stop` is called or all children have exited permanently."""
-        tending = set(tasks)
-        while tending and not stopped.done():
-            waiting: set[asyncio.Task[Any]] = {stopped, *tending}
+        running = set(tasks)
+        while running and not stopped.done():
+            waiting: set[asyncio.Task[Any]] = {stopped, *running}
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            tending -= done
+            running -= done
             for task in done:
                 task.result()
 
-    async def _tend(self, child: Child) -> None:
+    async def _supervise(self, child: Child) -> None:
         backoff = _BACKOFF_FIRST_S
         while not self._stop.is_set():
             begun = time.monotonic()
-            await self._live_through(child)
+            await self._run_once(child)
             if self._stop.is_set():
                 return
             lived_s = time.monotonic() - begun
             child.has_ended(lived_s)
-            if lived_s > _WELL_AFTER_S:
+            if lived_s > _STABLE_AFTER_S:
                 backoff = _BACKOFF_FIRST_S
             status = child.exit_status or 0
             # A killed process could not report a reason, so its last line is unrelated.
-            self._complained(child, child.last_words if status >= 0 else f"killed by signal {-status}")
+            self._record_warning(child, child.last_words if status >= 0 else f"killed by signal {-status}")
             again = self._restart and not child.is_given_up
             self._display.ended(child, backoff if again else None)
             if not again:
@@ -200,23 +200,23 @@ class Supervisor:
                 await asyncio.wait_for(self._stop.wait(), backoff)
             backoff = min(2 * backoff, _BACKOFF_MAX_S)
 
-    async def _live_through(self, child: Child) -> None:
+    async def _run_once(self, child: Child) -> None:
         """Run a child once, from start to exit."""
         child.node.start()
         child.starts += 1
-        child.state, child.exit_status, child.picture = ChildState.STARTING, None, None
+        child.state, child.exit_status, child.status = ChildState.STARTING, None, None
         self._display.started(child)
         async for line in _lines(child.node):
             child.last_words = line
-            if _COMPLAINT.search(line):
-                self._complained(child, line)
+            if _WARNING.search(line):
+                self._record_warning(child, line)
             self._display.said(child, line)
         await until(lambda: not child.is_up, STOP_GRACE_S, f"{child.id} to end")  # its output is closed
-        child.exit_status, child.state, child.picture = child.node.exit_status, ChildState.ENDED, None
+        child.exit_status, child.state, child.status = child.node.exit_status, ChildState.ENDED, None
 
     @staticmethod
-    def _complained(child: Child, what: str) -> None:
-        child.last_complaint, child.complained_at = what, time.monotonic()
+    def _record_warning(child: Child, what: str) -> None:
+        child.last_warning, child.warned_at = what, time.monotonic()
 
 
 async def _lines(node: NodeProcess) -> AsyncIterator[str]:

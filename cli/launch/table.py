@@ -15,7 +15,7 @@ from rich.live import Live
 from rich.text import Text
 
 from allsource.cli.launch.layout import lines
-from allsource.cli.launch.lines import how_it_ended, welcome, what_now
+from allsource.cli.launch.lines import exit_message, restart_message, welcome
 from allsource.cli.launch.overview import Overview
 from allsource.cli.launch.sampling import Sampler
 from allsource.cli.launch.supervisor import Child
@@ -31,20 +31,20 @@ class TableDisplay:
     def __init__(self, settings: Settings, config: Path, children: Sequence[Child]) -> None:
         self._settings = settings
         self._config = config
-        self._sight = Sampler(children)
+        self._sampler = Sampler(children)
         console = Console()
         self._live = Live(
             console=console,
-            get_renderable=lambda: draw(self._sight.overview(), console.width),
+            get_renderable=lambda: draw(self._sampler.overview(), console.width),
             refresh_per_second=_REFRESH_PER_S,
         )
         self._disks: asyncio.Task[None] | None = None
 
     def __enter__(self) -> TableDisplay:
         self._live.start()
-        self._disks = asyncio.create_task(self._sight.look_at_disks())
+        self._disks = asyncio.create_task(self._sampler.poll_disks())
         if places := where(self._settings):
-            self._news(f"data in {places}", "")
+            self._print(f"data in {places}", "")
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -56,23 +56,23 @@ class TableDisplay:
         """The table shows it."""
 
     def said(self, child: Child, line: str) -> None:
-        if line == child.last_complaint:
-            self._news(f"{child.id} | {line}", "yellow")
+        if line == child.last_warning:
+            self._print(f"{child.id} | {line}", "yellow")
 
     def ended(self, child: Child, again_in_s: float | None) -> None:
-        self._news(f"{child.id} {how_it_ended(child)}{what_now(child, again_in_s)}", "red")
+        self._print(f"{child.id} {exit_message(child)}{restart_message(child, again_in_s)}", "red")
 
     def ready(self, seconds: float, nodes: Sequence[str]) -> None:
         for line in welcome(self._settings, self._config, seconds, nodes):
-            self._news(line, "green" if not line.startswith(" ") else "")
+            self._print(line, "green" if not line.startswith(" ") else "")
 
     def advise(self, line: str) -> None:
-        self._news(line, "yellow")
+        self._print(line, "yellow")
 
     def stopping(self) -> None:
-        self._news("stopping all nodes (press Ctrl-C again to kill them)", "yellow")
+        self._print("stopping all nodes (press Ctrl-C again to kill them)", "yellow")
 
-    def _news(self, line: str, style: str) -> None:
+    def _print(self, line: str, style: str) -> None:
         self._live.console.print(Text(printable(line), style=style), soft_wrap=True)
 
 

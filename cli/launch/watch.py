@@ -27,49 +27,49 @@ _TIMEOUT = aiohttp.ClientTimeout(total=2)
 async def watch(children: Sequence[Child], display: Display, web: Web, config: Path) -> None:
     """Refresh the children's states until cancelled, and report once when all are ready. `config` is their
     config file."""
-    begun, told, reported = time.monotonic(), False, ""
+    begun, announced, reported = time.monotonic(), False, ""
     async with web.session(_TIMEOUT) as http:
         while True:
-            await asyncio.gather(*[_look(child, http) for child in children])
+            await asyncio.gather(*[_poll(child, http) for child in children])
             here = [child for child in children if not child.has_left]
-            conflict = founding_conflict(child.picture for child in here)
+            conflict = founding_conflict(child.status for child in here)
             if conflict and conflict != reported:
                 display.advise(reported := conflict)
-            if not told and not conflict and here and all(child.serves for child in here):
-                told = True
+            if not announced and not conflict and here and all(child.serves for child in here):
+                announced = True
                 display.ready(time.monotonic() - begun, _members(here))
                 if advice := unlaunched(children, config):
                     display.advise(advice)
-            await asyncio.sleep(_AFTERWARDS_S if told else _UNTIL_READY_S)
+            await asyncio.sleep(_AFTERWARDS_S if announced else _UNTIL_READY_S)
 
 
 def _members(children: Sequence[Child]) -> list[str]:
     """The children that are members. A removed node may serve briefly until it learns of its removal."""
-    picture = together([child.picture for child in children if child.picture is not None])
-    members = {node.id for node in picture.nodes} if picture is not None else set()
+    status = together([child.status for child in children if child.status is not None])
+    members = {node.id for node in status.nodes} if status is not None else set()
     return [child.id for child in children if child.id in members]
 
 
-async def _look(child: Child, http: aiohttp.ClientSession) -> None:
+async def _poll(child: Child, http: aiohttp.ClientSession) -> None:
     """Poll the node at a child's address and record the result."""
     life = child.starts
-    ready, picture = await _ask(child, http)
+    ready, status = await _ask(child, http)
     if child.starts != life or not life:
         return  # the response may come from before a restart
-    if picture is not None and picture.pid == child.node.pid and not child.is_up:
-        ready, picture = False, None  # it has ended since
-    child.seen(is_ready=ready, picture=picture)
+    if status is not None and status.pid == child.node.pid and not child.is_up:
+        ready, status = False, None  # it has ended since
+    child.seen(is_ready=ready, status=status)
 
 
 async def _ask(child: Child, http: aiohttp.ClientSession) -> tuple[bool, ClusterStatus | None]:
     """Return the readiness and status of the node at the address, if it is the expected node."""
     try:
-        async with http.get(f"{child.http_url}/health/ready") as answer:
-            ready = answer.status == 200
-        async with http.get(f"{child.http_url}/v1/cluster") as answer:
-            picture = ClusterStatus.read(await answer.json()) if answer.status == 200 else None
+        async with http.get(f"{child.http_url}/health/ready") as response:
+            ready = response.status == 200
+        async with http.get(f"{child.http_url}/v1/cluster") as response:
+            status = ClusterStatus.read(await response.json()) if response.status == 200 else None
     except (aiohttp.ClientError, TimeoutError, OSError, ValueError, KeyError, TypeError):
         return False, None  # the last three: not a node of ours
-    if picture is None or picture.node != child.id:
+    if status is None or status.node != child.id:
         return False, None
-    return ready, picture
+    return ready, status

@@ -21,12 +21,12 @@ from allsource.config.schema import Settings
 from allsource.config.values import written_address
 from allsource.storage.model.errors import Corrupt
 
-LOOK_TIMEOUT_S = 2.0
+POLL_TIMEOUT_S = 2.0
 CHANGE_TIMEOUT_S = 15.0
 _VIEW = "/v1/cluster"
 
 
-class Silence(click.ClickException):
+class NoResponse(click.ClickException):
     """No node responds at the moment."""
 
 
@@ -38,7 +38,7 @@ class ClusterApi:
         """`founding_id`: that of the cluster which an earlier step of the command reached."""
         self.founding_id = founding_id
         self._settings = settings
-        self._web = web_of(settings).speaking_for(given_secret())
+        self._web = web_of(settings).with_credential(given_secret())
         self._addresses = {node.id: written_address(node.host, node.http_port) for node in settings.nodes}
 
     async def __aenter__(self) -> ClusterApi:
@@ -53,7 +53,7 @@ class ClusterApi:
     async def map(self) -> ClusterMap:
         """The newest cluster map that any node knows. Raises `ClickException` if it belongs to another
         cluster or two clusters respond, and `NoResponse` if no node responds."""
-        pictures = await self.pictures()  # maps do not say which founding they belong to
+        statuses = await self.statuses()  # maps do not say which founding they belong to
         found: list[ClusterMap] = []
         for body in await self._ask_all("/v1/cluster/map"):
             try:
@@ -61,17 +61,17 @@ class ClusterApi:
             except Corrupt:  # another program at that port
                 continue
         if not found:
-            raise Silence(f"no node of the cluster responds; tried {self._asked()}")
+            raise NoResponse(f"no node of the cluster responds; tried {self._asked()}")
         for one in found:
             _check_same(one, self._settings)
         newest = max(found, key=lambda one: one.version)
         known = {one.id: written_address(one.host, one.http_port) for one in newest.members}
-        known |= {node: written_address(at.host, at.http_port) for node, at in listening(pictures).items()}
-        answered = {one.node for one in pictures}.intersection(self._addresses)
+        known |= {node: written_address(at.host, at.http_port) for node, at in listening(statuses).items()}
+        answered = {one.node for one in statuses}.intersection(self._addresses)
         self._addresses |= {node: address for node, address in known.items() if node not in answered}
         return newest
 
-    async def pictures(self) -> list[ClusterStatus]:
+    async def statuses(self) -> list[ClusterStatus]:
         """The status from each node that responds. Raises `ClickException` if two clusters respond."""
         found: list[ClusterStatus] = []
         for body in await self._ask_all(_VIEW):
@@ -84,17 +84,17 @@ class ClusterApi:
         self.founding_id = next((one.founding_id for one in found if one.founding_id), self.founding_id)
         return found
 
-    async def change(self, name: str, wish: Mapping[str, Any]) -> ClusterMap:
+    async def change(self, name: str, request: Mapping[str, Any]) -> ClusterMap:
         """Ask one node to change the map. Raises `ClickException` with the reason if it is rejected."""
-        path, body = f"/v1/cluster/{name}", json.dumps(wish).encode()
+        path, body = f"/v1/cluster/{name}", json.dumps(request).encode()
         headers = {"Content-Type": "application/json", **only_for(self.founding_id)}
-        timeout = aiohttp.ClientTimeout(total=CHANGE_TIMEOUT_S, sock_connect=LOOK_TIMEOUT_S)
+        timeout = aiohttp.ClientTimeout(total=CHANGE_TIMEOUT_S, sock_connect=POLL_TIMEOUT_S)
         refusal = f"no node of the cluster responds; tried {self._asked()}"
         for address in self._addresses.values():
             url = self._web.url(address, path)
             try:
-                async with self._http.post(url, data=body, headers=headers, timeout=timeout) as answer:
-                    said = await answer.read()
+                async with self._http.post(url, data=body, headers=headers, timeout=timeout) as response:
+                    content = await response.read()
             except aiohttp.ClientConnectorError:
                 continue
             except (aiohttp.ClientError, TimeoutError) as error:
@@ -103,10 +103,10 @@ class ClusterApi:
                     f"no response from {address} ({reason}); the change may have been applied. Check with"
                     " `allsource cluster status`. It is safe to repeat the command"
                 ) from None
-            if answer.ok:
-                return ClusterMap.decode(said)
-            refusal = _refusal(said, answer.status)
-            if answer.status != 503:  # after a 503, another node may succeed
+            if response.ok:
+                return ClusterMap.decode(content)
+            refusal = _refusal(content, response.status)
+            if response.status != 503:  # after a 503, another node may succeed
                 break
         raise click.ClickException(refusal)
 
@@ -122,12 +122,12 @@ class ClusterApi:
     async def _ask(self, url: str, headers: Mapping[str, str]) -> bytes | None:
         try:
             async with self._http.get(
-                url, headers=headers, timeout=aiohttp.ClientTimeout(total=LOOK_TIMEOUT_S)
-            ) as answer:
-                said = await answer.read()
-                if answer.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PRECONDITION_FAILED):
-                    raise click.ClickException(_refusal(said, answer.status))
-                return said if answer.ok else None
+                url, headers=headers, timeout=aiohttp.ClientTimeout(total=POLL_TIMEOUT_S)
+            ) as response:
+                content = await response.read()
+                if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PRECONDITION_FAILED):
+                    raise click.ClickException(_refusal(content, response.status))
+                return content if response.ok else None
         except (aiohttp.ClientError, TimeoutError, OSError):
             return None
 
@@ -146,9 +146,9 @@ def _check_same(now: ClusterMap, settings: Settings) -> None:
         )
 
 
-def _refusal(said: bytes, status: int) -> str:
+def _refusal(content: bytes, status: int) -> str:
     try:
-        body = json.loads(said)
+        body = json.loads(content)
         return f"{body['message']} [{body['error']}]"
     except (ValueError, KeyError, TypeError):
         return f"the node responded with HTTP status {status}"

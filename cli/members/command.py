@@ -14,7 +14,7 @@ from allsource.cli.members.api import ClusterApi
 from allsource.cli.members.progress import listening, living, progress, voters
 from allsource.cli.members.report import ADDRESS_COLUMNS, PLAN_COLUMNS, Planned, elsewhere, status_json
 from allsource.cli.members.screen import show, watch
-from allsource.cli.output import echo_json, echo_table, note, require_person, say, to_type
+from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
 from allsource.cli.targets import config_option
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.addresses import check_reachable
@@ -62,7 +62,7 @@ def apply(file: Path, **how: bool) -> int:
     """
     settings = load_settings(file, as_client=True)
 
-    def make(now: ClusterMap, pictures: Sequence[ClusterStatus]) -> ClusterMap:
+    def make(now: ClusterMap, statuses: Sequence[ClusterStatus]) -> ClusterMap:
         return changes.apply(now, changes.members_of(settings), settings.replication_factor)
 
     nodes = [
@@ -75,8 +75,8 @@ def apply(file: Path, **how: bool) -> int:
         }
         for node in settings.nodes
     ]
-    wish = {"members": nodes, "replication_factor": settings.replication_factor}
-    return _run(_Change(file, "apply", wish, make, **how))
+    request = {"members": nodes, "replication_factor": settings.replication_factor}
+    return _run(_Change(file, "apply", request, make, **how))
 
 
 @cluster.command()
@@ -90,9 +90,9 @@ def remove(node: str, config: Path, dead: bool, **how: bool) -> int:
     The other members take over its replicas. Then NODE leaves the cluster and its process exits.
     """
 
-    def make(now: ClusterMap, pictures: Sequence[ClusterStatus]) -> ClusterMap:
+    def make(now: ClusterMap, statuses: Sequence[ClusterStatus]) -> ClusterMap:
         return (
-            changes.take_out(now, node, living(pictures), voters(pictures))
+            changes.take_out(now, node, living(statuses), voters(statuses))
             if dead
             else changes.leave(now, node)
         )
@@ -111,35 +111,35 @@ def replace(node: str, config: Path, **how: bool) -> int:
     from the other members.
     """
 
-    def make(now: ClusterMap, pictures: Sequence[ClusterStatus]) -> ClusterMap:
-        return changes.replace(now, node, living(pictures), voters(pictures))
+    def make(now: ClusterMap, statuses: Sequence[ClusterStatus]) -> ClusterMap:
+        return changes.replace(now, node, living(statuses), voters(statuses))
 
     return _run(_Change(config, "replace", {"node": node}, make, **how))
 
 
 @cluster.command()
 @config_option
-@click.option("--watch", "keeps_on", is_flag=True, help="Keep updating the display until Ctrl-C.")
+@click.option("--watch", "watching", is_flag=True, help="Keep updating the display until Ctrl-C.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
-def status(config: Path, keeps_on: bool, as_json: bool) -> int:
+def status(config: Path, watching: bool, as_json: bool) -> int:
     """Show members, replica moves and missing replicas."""
-    return run_loop(_status(load_settings(config, as_client=True), keeps_on=keeps_on, as_json=as_json))
+    return run_loop(_status(load_settings(config, as_client=True), watching=watching, as_json=as_json))
 
 
-async def _status(settings: Settings, *, keeps_on: bool, as_json: bool) -> int:
-    async with ClusterApi(settings) as door:
-        newest = await door.map()
-        if keeps_on:
-            await watch(door, newest.version, until_done=False)
-        pictures = await door.pictures()
-    now = progress(pictures)
+async def _status(settings: Settings, *, watching: bool, as_json: bool) -> int:
+    async with ClusterApi(settings) as api:
+        newest = await api.map()
+        if watching:
+            await watch(api, newest.version, until_done=False)
+        statuses = await api.statuses()
+    now = progress(statuses)
     if now is None:
         raise click.ClickException("the nodes of the cluster stopped responding")
     if as_json:
         echo_json(status_json(now))
     else:
         show(now)
-        for line in elsewhere(newest, pictures):
+        for line in elsewhere(newest, statuses):
             say(line)
     return 0
 
@@ -151,7 +151,7 @@ class _Change:
         self,
         file: Path,
         name: str,
-        wish: Mapping[str, Any],
+        request: Mapping[str, Any],
         make: Callable[[ClusterMap, Sequence[ClusterStatus]], ClusterMap],
         *,
         as_json: bool,
@@ -162,7 +162,7 @@ class _Change:
         """`file` is the config file. `make` predicts the map after `request`, from the current map and the
         nodes' statuses."""
         self.file, self.settings = file, load_settings(file, as_client=True)
-        self.name, self.wish, self.make = name, wish, make
+        self.name, self.request, self.make = name, request, make
         self.as_json, self.waits, self.asks = as_json, not no_wait, not yes
         self.only_plan = only_plan or (as_json and not yes)  # a program cannot answer a prompt
         self.founding_id = ""
@@ -174,7 +174,7 @@ def _run(change: _Change) -> int:
     if change.only_plan:
         return 0
     version = plan.before.version
-    if plan.is_news:
+    if plan.has_changes:
         if change.asks:
             _ask()  # outside the event loop, where Ctrl-C would wait for the answer
         version = run_loop(_make(change, plan.before))
@@ -191,50 +191,50 @@ def _run(change: _Change) -> int:
 
 class _Plan(NamedTuple):
     before: ClusterMap
-    is_news: bool
+    has_changes: bool
     """Whether the change would change anything."""
 
 
 async def _plan(change: _Change) -> _Plan:
     """Compute and show the plan."""
-    async with ClusterApi(change.settings) as door:
-        before, pictures = await door.map(), await door.pictures()
-        change.founding_id = door.founding_id
+    async with ClusterApi(change.settings) as api:
+        before, statuses = await api.map(), await api.statuses()
+        change.founding_id = api.founding_id
     try:
-        after = change.make(before, pictures)
+        after = change.make(before, statuses)
     except InvalidRequest as refusal:
-        if "node" in change.wish and before.member(change.wish["node"]) is None:
+        if "node" in change.request and before.member(change.request["node"]) is None:
             raise
         # The arguments are valid; the cluster's current state prevents the change.
         raise click.ClickException(refusal.message) from None
-    planned = Planned.of(before, after, pictures, change.settings.storage.catch_up_bytes_per_s)
+    planned = Planned.of(before, after, statuses, change.settings.storage.catch_up_bytes_per_s)
     plan = _Plan(before, after is not before)
     if change.as_json:
         echo_json({"cluster": change.settings.cluster_name, **planned.as_json()})
     else:
         say(f"cluster {change.settings.cluster_name!r}, version {before.version} of the map")
-        _show(planned, is_news=plan.is_news)
+        _show(planned, has_changes=plan.has_changes)
     try:  # after the plan, which shows the addresses
-        found = {node: at.address for node, at in listening(pictures).items()}
-        check_reachable(before, after, found, voters(pictures))
+        found = {node: at.address for node, at in listening(statuses).items()}
+        check_reachable(before, after, found, voters(statuses))
     except InvalidRequest as refusal:
         raise click.ClickException(refusal.message) from None
     if planned.plan.addresses and not change.as_json:
-        for line in elsewhere(after, pictures):
+        for line in elsewhere(after, statuses):
             say(f"after this change, {line}")
     return plan
 
 
 async def _make(change: _Change, before: ClusterMap) -> int:
     """Apply the change if the map has not changed since the plan. Returns the version to wait for."""
-    async with ClusterApi(change.settings, change.founding_id) as door:
-        await door.map()  # learns the addresses of members that the file lacks
-        made = await door.change(change.name, {"map_version": before.version, **change.wish})
+    async with ClusterApi(change.settings, change.founding_id) as api:
+        await api.map()  # learns the addresses of members that the file lacks
+        made = await api.change(change.name, {"map_version": before.version, **change.request})
     return made.version
 
 
-def _show(planned: Planned, *, is_news: bool) -> None:
-    if not is_news:
+def _show(planned: Planned, *, has_changes: bool) -> None:
+    if not has_changes:
         say("the cluster map already matches; nothing to change")
         return
     echo_table("", PLAN_COLUMNS, planned.rows())
@@ -244,11 +244,11 @@ def _show(planned: Planned, *, is_news: bool) -> None:
 
 
 def _ask() -> None:
-    require_person("pass --yes to apply the change, or --plan to only show it")
+    require_terminal("pass --yes to apply the change, or --plan to only show it")
     click.confirm("Apply this change?", abort=True, err=True)
 
 
 async def _wait(change: _Change, version: int) -> None:
-    async with ClusterApi(change.settings, change.founding_id) as door:
-        await door.map()
-        await watch(door, version, until_done=True)
+    async with ClusterApi(change.settings, change.founding_id) as api:
+        await api.map()
+        await watch(api, version, until_done=True)

@@ -30,7 +30,7 @@ class Progress:
         ]
 
     @property
-    def under_way(self) -> list[NodeStatus]:
+    def in_transition(self) -> list[NodeStatus]:
         """Members that are joining or leaving."""
         return [node for node in self.newest.nodes if node.membership != "member"]
 
@@ -42,7 +42,7 @@ class Progress:
         return [one.partition for one in ownerless if one.wanted and joining.issuperset(one.wanted)]
 
     @property
-    def strayed(self) -> list[PartitionStatus]:
+    def off_preferred_leader(self) -> list[PartitionStatus]:
         """Partitions that are not led by their preferred leader, although it is available."""
         able = {node.id for node in self.newest.nodes if node.state != DOWN and not node.yields}
         ownerless = self.newest.ownerless()
@@ -59,16 +59,20 @@ class Progress:
     def is_done(self) -> bool:
         """Whether all replicas have moved and caught up, and all preferred leaders lead."""
         return not (
-            self.newest.moves or self.late or self.under_way or self.strayed or self.newest.ownerless()
+            self.newest.moves
+            or self.late
+            or self.in_transition
+            or self.off_preferred_leader
+            or self.newest.ownerless()
         )
 
 
-def progress(pictures: Sequence[ClusterStatus], version: int = 0) -> Progress | None:
+def progress(statuses: Sequence[ClusterStatus], version: int = 0) -> Progress | None:
     """Merge the statuses. Returns None while no node knows this version of the map."""
-    newest = together(pictures)
+    newest = together(statuses)
     if newest is None or newest.map_version < version:
         return None
-    answered = {one.node: one for one in pictures}
+    answered = {one.node: one for one in statuses}
     members = [node.id for node in newest.nodes]
     return Progress(
         newest,
@@ -79,19 +83,19 @@ def progress(pictures: Sequence[ClusterStatus], version: int = 0) -> Progress | 
     )
 
 
-def living(pictures: Sequence[ClusterStatus]) -> frozenset[str]:
+def living(statuses: Sequence[ClusterStatus]) -> frozenset[str]:
     """The members that are not down, according to their peers. A node with an empty directory responds to
     us but is not a member."""
-    newest = together(pictures)
+    newest = together(statuses)
     return frozenset(node.id for node in newest.nodes if node.state != DOWN) if newest else frozenset()
 
 
-def listening(pictures: Sequence[ClusterStatus]) -> dict[str, Endpoint]:
+def listening(statuses: Sequence[ClusterStatus]) -> dict[str, Endpoint]:
     """Where each member that is not down listens: by its own report, or else by that of the others."""
-    newest = together(pictures)
+    newest = together(statuses)
     reports = {node.id: node for node in newest.nodes} if newest else {}
-    reports |= {node.id: node for one in pictures for node in one.nodes if node.id == one.node}
-    up = living(pictures)
+    reports |= {node.id: node for one in statuses for node in one.nodes if node.id == one.node}
+    up = living(statuses)
     return {
         node.id: Endpoint(*read_address(node.address), read_address(node.http_address)[1])
         for node in reports.values()
@@ -99,13 +103,13 @@ def listening(pictures: Sequence[ClusterStatus]) -> dict[str, Endpoint]:
     }
 
 
-def voters(pictures: Sequence[ClusterStatus]) -> dict[int, tuple[str, ...]]:
+def voters(statuses: Sequence[ClusterStatus]) -> dict[int, tuple[str, ...]]:
     """The nodes that vote in each partition of events, as its leader reports them."""
-    newest = together(pictures)
+    newest = together(statuses)
     return {one.partition: one.replicas for one in newest.partitions} if newest else {}
 
 
-class Pace:
+class TimeEstimate:
     """Estimates the remaining time from the rate at which the missing entries decrease."""
 
     def __init__(self, window_s: float = 10.0) -> None:

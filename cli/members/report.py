@@ -33,10 +33,10 @@ class Planned(NamedTuple):
 
     @classmethod
     def of(
-        cls, before: ClusterMap, after: ClusterMap, pictures: Sequence[ClusterStatus], bytes_per_s: int
+        cls, before: ClusterMap, after: ClusterMap, statuses: Sequence[ClusterStatus], bytes_per_s: int
     ) -> Planned:
         """Plan the change from `before` to `after`, using the data sizes in the statuses."""
-        plan, sizes = difference(before, after), sizes_in(pictures)
+        plan, sizes = difference(before, after), sizes_in(statuses)
         seconds = plan.bytes_of_one_sender(sizes) / bytes_per_s
         return cls(plan, after, plan.bytes(sizes), seconds, bytes_per_s)
 
@@ -64,16 +64,16 @@ class Planned(NamedTuple):
     def summary(self) -> str:
         """Describe how much is copied and how long it will take."""
         count, fewest = len(self.plan.moves), min(map(len, self.after.replicas[:-1]))
-        told = f"{count} {'replica' if count == 1 else 'replicas'} to create" if count else ""
+        text = f"{count} {'replica' if count == 1 else 'replicas'} to create" if count else ""
         if count and self.bytes:
-            told += (
+            text += (
                 f", about {size(self.bytes)}: roughly {duration(max(1.0, self.seconds))} at up to"
                 f" {size(self.bytes_per_s)}/s from each node"
             )
         if fewest < self.after.replication_factor:
-            told += f"{'; ' if told else ''}each partition will have {fewest} replicas, not"
-            told += f" {self.after.replication_factor}"
-        return told or "nothing has to be copied"
+            text += f"{'; ' if text else ''}each partition will have {fewest} replicas, not"
+            text += f" {self.after.replication_factor}"
+        return text or "nothing has to be copied"
 
     def as_json(self) -> dict[str, Any]:
         """The plan as JSON."""
@@ -91,15 +91,15 @@ class Planned(NamedTuple):
         }
 
 
-def sizes_in(pictures: Sequence[ClusterStatus]) -> dict[int, int]:
+def sizes_in(statuses: Sequence[ClusterStatus]) -> dict[int, int]:
     """Estimate the bytes in one replica of each partition: a node's stored bytes, weighted by the
     partition's share of its events."""
     sizes: dict[int, int] = {}
-    for picture in pictures:
-        events = sum(one.last_position for one in picture.partitions)
-        for one in picture.partitions:
+    for status in statuses:
+        events = sum(one.last_position for one in status.partitions)
+        for one in status.partitions:
             if one.last_position:
-                share = picture.stored_bytes * one.last_position // events
+                share = status.stored_bytes * one.last_position // events
                 sizes[one.partition] = max(sizes.get(one.partition, 0), share)
     return sizes
 
@@ -113,9 +113,9 @@ def _addresses(at: Endpoint) -> tuple[str, str]:
     return written_address(at.host, at.port), written_address(at.host, at.http_port)
 
 
-def elsewhere(cluster: ClusterMap, pictures: Sequence[ClusterStatus]) -> list[str]:
+def elsewhere(cluster: ClusterMap, statuses: Sequence[ClusterStatus]) -> list[str]:
     """A line for each running member that does not listen where this map says."""
-    found = listening(pictures)
+    found = listening(statuses)
     return [
         f"{one.id} listens at {' and '.join(_addresses(found[one.id]))}, not at the map's"
         f" {' and '.join(_addresses(Endpoint.of(one)))}: start it with a config file that has the correct"
@@ -130,10 +130,10 @@ def head(now: Progress) -> str:
     one = now.newest
     changes = "healthy" if now.is_done else "changes are in progress"
     who = f"cluster {one.cluster!r}: {len(one.nodes)} members, version {one.map_version} of the map"
-    return f"{who}; {'; '.join(troubles(now)) or changes}"
+    return f"{who}; {'; '.join(problems(now)) or changes}"
 
 
-def troubles(now: Progress) -> list[str]:
+def problems(now: Progress) -> list[str]:
     """The problems that need attention, worst first."""
     nodes, ownerless = now.newest.nodes, now.newest.ownerless()
     full = [node.id for node in nodes if node.yields and node.state != DOWN]
@@ -184,7 +184,7 @@ def _missing(move: MoveStatus) -> str:
     return ", ".join(found) or "-"
 
 
-def short_of_copies(now: Progress) -> list[str]:
+def missing_replicas(now: Progress) -> list[str]:
     """Describe the partitions that lack replicas, with a line for each node that is down."""
     lines = []
     for node in now.newest.nodes:
@@ -207,28 +207,28 @@ def short_of_copies(now: Progress) -> list[str]:
     return lines
 
 
-def going(now: Progress, left_s: float | None) -> str:
+def progress_line(now: Progress, left_s: float | None) -> str:
     """A one-line summary of a change's progress."""
     if now.is_done:
         return "done: all replicas have caught up and leaders are in place"
-    told = []
+    text = []
     if ownerless := now.newest.ownerless():
-        told.append(f"{len(ownerless)} partitions have no owner")
+        text.append(f"{len(ownerless)} partitions have no owner")
     if now.awaited:
-        told.append(f"waiting for {', '.join(now.awaited)} to be started")
+        text.append(f"waiting for {', '.join(now.awaited)} to be started")
     if now.newest.moves:
         entries = f", {now.newest.lacking:,} entries missing" if now.newest.lacking else ""
-        told.append(f"{len(now.newest.moves)} partitions are moving{entries}")
+        text.append(f"{len(now.newest.moves)} partitions are moving{entries}")
     if left_s is not None:
-        told.append(f"about {duration(left_s)} left")
-    if not now.newest.moves and now.strayed:
-        told.append(f"{len(now.strayed)} partitions are returning to their preferred leaders")
+        text.append(f"about {duration(left_s)} left")
+    if not now.newest.moves and now.off_preferred_leader:
+        text.append(f"{len(now.off_preferred_leader)} partitions are returning to their preferred leaders")
     if now.late:
-        told.append(f"waiting for {', '.join(now.late)} to apply the new map")
-    leaving = [node.id for node in now.under_way if node.membership == "leaving"]
-    if not told and leaving:
-        told.append(f"{', '.join(leaving)} is about to leave")
-    return "; ".join(told) or "nearly done"
+        text.append(f"waiting for {', '.join(now.late)} to apply the new map")
+    leaving = [node.id for node in now.in_transition if node.membership == "leaving"]
+    if not text and leaving:
+        text.append(f"{', '.join(leaving)} is about to leave")
+    return "; ".join(text) or "nearly done"
 
 
 def status_json(now: Progress) -> dict[str, Any]:
@@ -237,7 +237,7 @@ def status_json(now: Progress) -> dict[str, Any]:
     return {
         "cluster": one.cluster,
         "map_version": one.map_version,
-        "settled": now.is_done and not troubles(now),
+        "settled": now.is_done and not problems(now),
         "without_owner": one.ownerless(),
         "without_copy": now.without_copy,
         "members": [_member_json(row) for row in member_rows(now)],

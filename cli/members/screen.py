@@ -7,16 +7,16 @@ import sys
 import time
 from collections.abc import Sequence
 
-from allsource.cli.members.api import ClusterApi, Silence
-from allsource.cli.members.progress import Pace, Progress, progress
+from allsource.cli.members.api import ClusterApi, NoResponse
+from allsource.cli.members.progress import Progress, TimeEstimate, progress
 from allsource.cli.members.report import (
     MEMBER_COLUMNS,
     MOVE_COLUMNS,
-    going,
     head,
     member_rows,
+    missing_replicas,
     move_rows,
-    short_of_copies,
+    progress_line,
 )
 from allsource.cli.output import echo_table, note, plain_table, say
 
@@ -26,21 +26,21 @@ LINE_EVERY_S = 5.0
 _MOVES_SHOWN = 12
 
 
-async def watch(door: ClusterApi, version: int, *, until_done: bool) -> None:
+async def watch(api: ClusterApi, version: int, *, until_done: bool) -> None:
     """Show the progress toward this version of the map or a newer one, until done or indefinitely."""
-    pace = Pace()
+    estimate = TimeEstimate()
     with _Screen() as screen:
         while True:
-            now = progress(await door.pictures(), version)
+            now = progress(await api.statuses(), version)
             if now is not None:
-                pace.add(time.monotonic(), now.newest.lacking)
-                screen.show(now, pace.left_s())
+                estimate.add(time.monotonic(), now.newest.lacking)
+                screen.show(now, estimate.left_s())
                 if until_done and now.is_done:
                     return
             try:
-                await door.map()  # learns the addresses of new members
-            except Silence as silence:  # the change resumes when the nodes restart
-                screen.show_silence(f"{silence.message}; trying again")
+                await api.map()  # learns the addresses of new members
+            except NoResponse as error:  # the change resumes when the nodes restart
+                screen.show_no_response(f"{error.message}; trying again")
             await asyncio.sleep(LOOK_EVERY_S)
 
 
@@ -50,10 +50,10 @@ def show(now: Progress) -> None:
     echo_table("", MEMBER_COLUMNS, member_rows(now))
     if now.newest.moves:
         echo_table("moves", MOVE_COLUMNS, move_rows(now))
-    for line in short_of_copies(now):
+    for line in missing_replicas(now):
         say(line)
     if not now.is_done:
-        say(going(now, None))
+        say(progress_line(now, None))
 
 
 def _lines(now: Progress, left_s: float | None) -> list[str]:
@@ -61,7 +61,7 @@ def _lines(now: Progress, left_s: float | None) -> list[str]:
     moves = plain_table(MOVE_COLUMNS, rows[:_MOVES_SHOWN]) if rows else []
     more = [f"... and {len(rows) - _MOVES_SHOWN} more"] if len(rows) > _MOVES_SHOWN else []
     members = plain_table(MEMBER_COLUMNS, member_rows(now))
-    return [head(now), *members, *moves, *more, *short_of_copies(now), going(now, left_s)]
+    return [head(now), *members, *moves, *more, *missing_replicas(now), progress_line(now, left_s)]
 
 
 class _Screen:
@@ -69,7 +69,7 @@ class _Screen:
 
     def __init__(self) -> None:
         self._live = None
-        self._told, self._told_at = "", 0.0
+        self._printed, self._printed_at = "", 0.0
         if sys.stdout.isatty():
             from rich.live import Live  # not imported for pipes
 
@@ -86,9 +86,9 @@ class _Screen:
 
     def show(self, now: Progress, left_s: float | None) -> None:
         """Update the display, or print a line if the progress has changed."""
-        self._show(_lines(now, left_s), going(now, left_s), is_last=now.is_done)
+        self._show(_lines(now, left_s), progress_line(now, left_s), is_last=now.is_done)
 
-    def show_silence(self, sentence: str) -> None:
+    def show_no_response(self, sentence: str) -> None:
         """Replace the display with a notice that no node responds, since it may be outdated."""
         self._show([sentence], sentence)
 
@@ -99,6 +99,6 @@ class _Screen:
 
             self._live.update(Text("\n".join(lines)), refresh=True)
             return
-        if line != self._told and (is_last or time.monotonic() - self._told_at >= LINE_EVERY_S):
+        if line != self._printed and (is_last or time.monotonic() - self._printed_at >= LINE_EVERY_S):
             note(line)
-            self._told, self._told_at = line, time.monotonic()
+            self._printed, self._printed_at = line, time.monotonic()

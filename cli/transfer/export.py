@@ -24,7 +24,7 @@ from allsource.cli.transfer.lines import (
     new_export_id,
     other_bytes,
 )
-from allsource.cli.transfer.progress import ProgressLine, telling_trouble
+from allsource.cli.transfer.progress import ProgressLine, reporting_outages
 from allsource.cli.transfer.sections import (
     COMPRESSED,
     PlainSink,
@@ -93,11 +93,11 @@ def export(
                 **error.details,
             ) from error
         except KeyboardInterrupt:
-            note(f"interrupted after {command.pace.events:,} events")
+            note(f"interrupted after {command.progress.events:,} events")
             if str(file) != "-":
                 note(f"{place} is intact up to that point; run the same command to resume")
             raise
-    note(f"{command.pace.events:,} events exported to {place}")
+    note(f"{command.progress.events:,} events exported to {place}")
     return 0
 
 
@@ -132,7 +132,7 @@ class Export:
     """One run of `export`. `what` holds the selection options as the header stores them."""
 
     def __init__(self, selection: Selection, start: Start, what: dict[str, Any]) -> None:
-        self.pace = ProgressLine("exported")
+        self.progress = ProgressLine("exported")
         self._selection = selection
         self._start = start
         self._what = what
@@ -150,7 +150,7 @@ class Export:
                 if not after:
                     sink.write(other_bytes(header))
                     sink.end_section(SectionEnd(cursor=events.cursor, count=0))
-                async with telling_trouble(events):
+                async with reporting_outages(events):
                     await self._write(events, now, sink)
 
     def _begin(self, path: Path, file: BinaryIO, header: Header) -> tuple[Sink, str]:
@@ -196,7 +196,7 @@ class Export:
                 cursor, missing = batch.cursor, now.missing(batch.cursor)
                 size += sum(map(len, lines))
                 self._count += len(lines)
-                self.pace.passed(len(lines), 1 - missing / total)
+                self.progress.passed(len(lines), 1 - missing / total)
                 if size >= SECTION_BYTES or time.monotonic() >= ends or not missing:
                     sink.end_section(SectionEnd(cursor=cursor, count=self._count))
                     size, ends = 0, time.monotonic() + SECTION_S
@@ -206,7 +206,7 @@ class Export:
             sink.end_section(SectionEnd(cursor=cursor, count=self._count))
             raise
         finally:
-            self.pace.end()
+            self.progress.end()
 
 
 def _lines(events: Sequence[Event]) -> list[bytes]:

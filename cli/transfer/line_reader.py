@@ -30,7 +30,7 @@ class Source(Protocol):
     def read1(self, size: int = -1, /) -> bytes: ...
 
 
-class _AsItComes:
+class _PartialReads:
     """Adapts a pipe so that `read` returns the available bytes without waiting for more."""
 
     def __init__(self, file: BufferedReader) -> None:
@@ -42,15 +42,15 @@ def unpacked(file: BufferedReader) -> Source:
     if not file.peek(len(_FRAME)).startswith(_FRAME):
         return file
     unpacker = zstandard.ZstdDecompressor()
-    return cast(Source, unpacker.stream_reader(_AsItComes(file), read_across_frames=True, closefd=False))  # type: ignore[arg-type]
+    return cast(Source, unpacker.stream_reader(_PartialReads(file), read_across_frames=True, closefd=False))  # type: ignore[arg-type]
 
 
 class LineReader:
     """Reads a source in a daemon thread, which calls `notify` whenever there is something to take."""
 
-    def __init__(self, source: Source, told: Callable[[], None]) -> None:
+    def __init__(self, source: Source, notify: Callable[[], None]) -> None:
         self._source = source
-        self._told = told
+        self._notify = notify
         self._blocks: deque[bytes] = deque()
         self._held = 0
         self._change = threading.Condition()
@@ -86,7 +86,7 @@ class LineReader:
                 with self._change:
                     self._blocks.append(block)
                     self._held += len(block)
-                    self._told()
+                    self._notify()
                     while self._held > AHEAD_BYTES_MAX:
                         self._change.wait()
         except zstandard.ZstdError as error:
@@ -95,4 +95,4 @@ class LineReader:
             self._error = error
         with self._change:
             self._ended = True
-            self._told()
+            self._notify()

@@ -185,7 +185,7 @@ def header_in(line: bytes) -> Header | None:
     return header
 
 
-def mark_in(line: bytes) -> SectionEnd | None:
+def section_end_in(line: bytes) -> SectionEnd | None:
     """Parse a section end; None if the line is not one."""
     if not line.startswith(_MARK):
         return None

@@ -26,7 +26,7 @@ from allsource.cli.loop import run_loop
 from allsource.cli.output import say
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.line_reader import LineReader, unpacked
-from allsource.cli.transfer.lines import Header, Stored, event_in, header_in, mark_in
+from allsource.cli.transfer.lines import Header, Stored, event_in, header_in, section_end_in
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.storing import Storing
 from allsource.client import Client, InvalidRequest, Mark, MarkRefused
@@ -59,7 +59,7 @@ def load(target: Target, file: Path, behind: bool, again: bool) -> int:
         except InvalidRequest as error:  # caused by the file or the cluster, not by the arguments
             raise click.ClickException(error.message) from None
         finally:
-            command.pace.end()
+            command.progress.end()
     say(command.summary())
     return 0
 
@@ -80,11 +80,11 @@ class Import:
     """One run of `import`."""
 
     def __init__(self, *, behind: bool, again: bool) -> None:
-        self.pace = ProgressLine("imported")
+        self.progress = ProgressLine("imported")
         self._behind = behind
         self._again = again
         self._storing: Storing | None = None
-        self._place: _Place | None = None
+        self._place: _ImportMark | None = None
         self._line = 0
         self._at = 0
         """Bytes of text that were read."""
@@ -105,22 +105,22 @@ class Import:
         return ", ".join(words)
 
     async def run(self, target: Target, file: BufferedReader) -> None:
-        news, loop = asyncio.Event(), asyncio.get_running_loop()
+        readable, loop = asyncio.Event(), asyncio.get_running_loop()
 
-        def told() -> None:
+        def notify() -> None:
             with suppress(RuntimeError):  # the loop has ended before the file
-                loop.call_soon_threadsafe(news.set)
+                loop.call_soon_threadsafe(readable.set)
 
         size = os.fstat(file.fileno()).st_size
         async with target.connect() as client:
-            inflow = LineReader(unpacked(file), told)
-            while (lines := inflow.take()) is not None:
+            reader = LineReader(unpacked(file), notify)
+            while (lines := reader.take()) is not None:
                 if lines:
                     await self._take(client, lines)
-                    self._tell(file, size)
+                    self._report_progress(file, size)
                 else:
-                    await news.wait()
-                    news.clear()
+                    await readable.wait()
+                    readable.clear()
             if self._known is not None:
                 raise _other_text()
 
@@ -142,7 +142,7 @@ class Import:
         whole = header is not None and header.whole_streams
         self._storing = Storing(client, partitions, whole=whole, behind=self._behind)
         if header is not None:
-            self._place = _Place(header.export, partitions)
+            self._place = _ImportMark(header.export, partitions)
             self._known = await self._place.read(client, again=self._again)
 
     def _read(self, lines: list[bytes], events: list[Stored]) -> None:
@@ -152,7 +152,7 @@ class Import:
             self._at += len(line) + 1
             if self._known is not None:
                 self._pass_over(line, self._known)
-            elif mark_in(line):
+            elif section_end_in(line):
                 self._ended = _Section.ending(self._at, line)
             elif line.strip() and not (self._line == 1 and header_in(line)):
                 try:
@@ -163,16 +163,16 @@ class Import:
     def _pass_over(self, line: bytes, known: _Section) -> None:
         if self._at < known.size:
             return
-        mark = mark_in(line)
+        mark = section_end_in(line)
         if mark is None or _Section.ending(self._at, line) != known:
             raise _other_text()
         self._skipped = mark.count
         self._known = None
 
-    def _tell(self, file: BufferedReader, size: int) -> None:
+    def _report_progress(self, file: BufferedReader, size: int) -> None:
         assert self._storing is not None
-        done = self._storing.new + self._storing.known - self.pace.events
-        self.pace.passed(done, os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size else None)
+        done = self._storing.new + self._storing.known - self.progress.events
+        self.progress.passed(done, os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size else None)
 
 
 class _Section(NamedTuple):
@@ -188,7 +188,7 @@ class _Section(NamedTuple):
         return cls(size, int.from_bytes(blake2b(line, digest_size=7).digest()))
 
 
-class _Place:
+class _ImportMark:
     """The mark that records an import's progress. Its generation, which only increases, holds the restart
     count in the high bits and the byte offset in the low bits. Its position holds the checksum."""
 

@@ -13,7 +13,7 @@ from allsource.client import Subscription
 
 _AT_TERMINAL_S = 0.5
 _ELSEWHERE_S = 10.0
-PATIENCE_S = 2.0
+OUTAGE_REPORT_S = 2.0
 """An error is reported only if it lasts this long. A failover takes less."""
 
 
@@ -24,7 +24,7 @@ class ProgressLine:
     def __init__(self, doing: str) -> None:
         self.events = 0
         self._doing = doing
-        self._begun = self._told = time.monotonic()
+        self._begun = self._shown_at = time.monotonic()
         self._shown = 0
         self._terminal = sys.stderr.isatty()
 
@@ -32,9 +32,9 @@ class ProgressLine:
         """Add `events` to the count. `share` is the completed fraction from 0 to 1, if known."""
         self.events += events
         now = time.monotonic()
-        if now - self._told < (_AT_TERMINAL_S if self._terminal else _ELSEWHERE_S):
+        if now - self._shown_at < (_AT_TERMINAL_S if self._terminal else _ELSEWHERE_S):
             return
-        self._told = now
+        self._shown_at = now
         rate = self.events / (now - self._begun)
         line = f"{self._doing} {self.events:,} events, {rate:,.0f}/s"
         if share is not None:
@@ -55,18 +55,18 @@ class ProgressLine:
 
 
 @asynccontextmanager
-async def telling_trouble(events: Subscription) -> AsyncIterator[None]:
+async def reporting_outages(events: Subscription) -> AsyncIterator[None]:
     """Report a persistent subscription error, once per outage."""
 
     async def watch() -> None:
-        told = False
+        reported = False
         while True:
             before = events.trouble
-            await asyncio.sleep(PATIENCE_S)
+            await asyncio.sleep(OUTAGE_REPORT_S)
             if events.trouble is None:
-                told = False
-            elif before is not None and not told:
-                told = True
+                reported = False
+            elif before is not None and not reported:
+                reported = True
                 note(f"allsource: not receiving events, retrying: {events.trouble.message}")
 
     watching = asyncio.create_task(watch())

@@ -16,7 +16,7 @@ from typing import BinaryIO, NamedTuple, Protocol
 
 import zstandard
 
-from allsource.cli.transfer.lines import Header, SectionEnd, header_in, mark_in, other_bytes
+from allsource.cli.transfer.lines import Header, SectionEnd, header_in, other_bytes, section_end_in
 from allsource.storage.files.durable import fsync
 from allsource.storage.model.errors import InvalidRequest
 
@@ -122,16 +122,16 @@ def _plain(file: BinaryIO, size: int) -> Found | None:
     header = header_in(file.readline(_LAST_LINE_MAX))
     if header is None:
         return None
-    for at in _starts_of_marks(file, size):
+    for at in _section_end_offsets(file, size):
         file.seek(at)
         line = file.readline(_LAST_LINE_MAX)
-        mark = mark_in(line) if line.endswith(b"\n") else None
+        mark = section_end_in(line) if line.endswith(b"\n") else None
         if mark is not None:
             return Found(header, mark, at + len(line))
     return None
 
 
-def _starts_of_marks(file: BinaryIO, size: int) -> Iterator[int]:
+def _section_end_offsets(file: BinaryIO, size: int) -> Iterator[int]:
     """Yield the offsets of lines that look like section ends, last first. Event lines never contain a line
     break."""
     begin = b'\n{"cursor"'
@@ -153,7 +153,7 @@ def _packed(file: BinaryIO) -> Found | None:
     found: Found | None = None
     for first, last, end in _frames(file):
         header = header or header_in(first)
-        mark = mark_in(last)
+        mark = section_end_in(last)
         if header is None or mark is None:
             break
         found = Found(header, mark, end)

@@ -52,7 +52,7 @@ class Occupied(InvalidRequest):
     """A stream has other events than the file."""
 
 
-class _Look(NamedTuple):
+class _Existing(NamedTuple):
     """A stream already has the first `there` of some events; the next belongs after version `place`."""
 
     there: int
@@ -77,12 +77,14 @@ class Storing:
 
     async def store(self, events: Iterable[Stored]) -> None:
         """Store the events durably. Raises `Occupied`, or `InvalidRequest` for an invalid event."""
-        lanes: dict[int, list[Stored]] = {}
+        by_partition: dict[int, list[Stored]] = {}
         for one in events:
             if is_reserved(one.stream):
                 one = one._replace(stream=await self._name_for_reserved(one.stream))
-            lanes.setdefault(partition_of(one.stream, self._partitions), []).append(one)
-        done = await asyncio.gather(*map(self._store_lane, lanes.values()), return_exceptions=True)
+            by_partition.setdefault(partition_of(one.stream, self._partitions), []).append(one)
+        done = await asyncio.gather(
+            *map(self._store_partition, by_partition.values()), return_exceptions=True
+        )
         for result in done:
             if result is not None:
                 raise result
@@ -93,13 +95,13 @@ class Storing:
         if stream not in self._reserved:
             self._reserved[stream] = f"_{stream[1:]}"
             with suppress(NotFound):
-                if (await self._patiently(self._client.stream_info, stream)).partition < self._partitions:
+                if (await self._retrying(self._client.stream_info, stream)).partition < self._partitions:
                     self._reserved[stream] = stream
             if self._reserved[stream] != stream:
                 note(f"stream {stream!r} has a reserved name and is imported as {self._reserved[stream]!r}")
         return self._reserved[stream]
 
-    async def _store_lane(self, events: Sequence[Stored]) -> None:
+    async def _store_partition(self, events: Sequence[Stored]) -> None:
         for some in appends_of(events, whole=self._whole):
             left = some
             if any(is_reserved(one.stream) for one in some):  # it refuses an append that expects version 0
@@ -111,9 +113,7 @@ class Storing:
         """Append the missing events, in one request if the size limit allows."""
         while events:
             try:
-                done = await self._patiently(
-                    self._client.append_many, self._parts(events), timeout_s=CALL_S
-                )
+                done = await self._retrying(self._client.append_many, self._parts(events), timeout_s=CALL_S)
             except TooLarge:
                 if len(events) == 1:
                     raise
@@ -170,7 +170,7 @@ class Storing:
             streams.setdefault(one.stream, []).append(one)
         there: dict[str, int] = {}
         for stream, own in streams.items():
-            there[stream], place = await self._look(own)
+            there[stream], place = await self._find_existing(own)
             self._remember(stream, place)
         left = []
         for one in events:
@@ -180,7 +180,7 @@ class Storing:
                 left.append(one)
         return left
 
-    async def _look(self, events: Sequence[Stored]) -> _Look:
+    async def _find_existing(self, events: Sequence[Stored]) -> _Existing:
         """Find which of these events their stream already has. Raises `Occupied`."""
         if self._whole and events[0].stream not in self._places:
             found = await self._at_their_versions(events)
@@ -194,18 +194,18 @@ class Storing:
                 )
         return await self._anywhere(events)
 
-    async def _at_their_versions(self, events: Sequence[Stored]) -> _Look | None:
+    async def _at_their_versions(self, events: Sequence[Stored]) -> _Existing | None:
         """Like `_find_existing`, if the stream has these events at their original versions or ends just
         before them; otherwise None."""
         first = events[0].version
         found, head = await self._read(events[0].stream, first, len(events))
         if head < first:
-            return _Look(0, head) if head == first - 1 else None
+            return _Existing(0, head) if head == first - 1 else None
         if any(one.event.id != event.id for one, event in zip(events, found, strict=False)):
             return None
-        return _Look(len(found), found[-1].version)
+        return _Existing(len(found), found[-1].version)
 
-    async def _anywhere(self, events: Sequence[Stored]) -> _Look:
+    async def _anywhere(self, events: Sequence[Stored]) -> _Existing:
         """Search for the events at any version after the last one seen. If all are found, later events of
         the same file may follow them. If one is missing, none follow, and it belongs at the stream's
         end."""
@@ -218,14 +218,14 @@ class Storing:
                 if event.id == events[there].event.id:
                     there += 1
                     if there == len(events):
-                        return _Look(there, seen)
+                        return _Existing(there, seen)
             if not found:
-                return _Look(there, seen)
+                return _Existing(there, seen)
 
     async def _read(self, stream: str, first: int, limit: int) -> tuple[list[Event], int]:
         """Events of a stream from a version on, and its newest version."""
         try:
-            page = await self._patiently(
+            page = await self._retrying(
                 self._client.read_stream, stream, from_version=first, limit=limit, timeout_s=CALL_S
             )
         except NotFound:
@@ -234,7 +234,7 @@ class Storing:
 
     # -- the cluster
 
-    async def _patiently(
+    async def _retrying(
         self,
         call: Callable[_Arguments, Awaitable[_Answer]],
         *given: _Arguments.args,

@@ -17,7 +17,7 @@ from allsource.cli.output import echo, note
 from allsource.cli.show import event_json, event_line, partition_line, stream_line, tag_line
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.newest import newest_events
-from allsource.cli.transfer.progress import telling_trouble
+from allsource.cli.transfer.progress import reporting_outages
 from allsource.cli.transfer.selection import EndPositions, start_of, subscribed, type_options
 from allsource.client import Client, Event
 from allsource.storage.model.subscriptions import Selection, selection_of
@@ -129,15 +129,15 @@ class Tail:
                 begin, self.cursor = begin._replace(after=now.cursor), now.cursor
                 if not self._follow:
                     return
-            await self._go_on(client, begin, now)
+            await self._continue(client, begin, now)
 
-    async def _go_on(self, client: Client, begin: Begin, now: EndPositions) -> None:
+    async def _continue(self, client: Client, begin: Begin, now: EndPositions) -> None:
         """Print events from `begin` up to `now`, or indefinitely when following."""
         async with subscribed(client, self._selection, after=begin.after, start=begin.start) as events:
             self.cursor = events.cursor
             if not self._follow and not now.missing(self.cursor):
                 return
-            async with telling_trouble(events):
+            async with reporting_outages(events):
                 async for batch in events.batches():
                     self._print(batch.events)
                     self.cursor = batch.cursor

@@ -72,19 +72,19 @@ def add(
     _check_allowed(user)
     place = users_files_of(file)
 
-    def added(book: UsersDocument) -> UsersDocument:
-        if any(one.name == name for one in book.users):
+    def added(document: UsersDocument) -> UsersDocument:
+        if any(one.name == name for one in document.users):
             raise click.UsageError(
                 f"{shown(place.paths[0])} already has a user {name}. Run `allsource users rotate` for a"
                 " new token, or edit the file to change the grants"
             )
-        return book.with_user(user)
+        return document.with_user(user)
 
     place.change(added)
     note(f"Grants of {name}: {in_words(grants)}")
     if token is None:
         note(f"To create the certificate: {to_type('certs', 'client', file, name)}")
-    _hand_out(token, place)
+    _print_token(token, place)
     return 0
 
 
@@ -101,24 +101,24 @@ def rotate(file: Path, name: str, drop_old: bool) -> int:
     place = users_files_of(file)
     token = None if drop_old else _new_token(name)
 
-    def rotated(book: UsersDocument) -> UsersDocument:
-        user = place.named(book, name)
+    def rotated(document: UsersDocument) -> UsersDocument:
+        user = place.named(document, name)
         if token is None:
             if len(user.tokens) < TOKENS_MAX:
                 raise click.UsageError(
                     f"{name} has no older token to revoke; omit --drop-old to create a new one"
                 )
-            return book.with_tokens(user, user.tokens[1:])
+            return document.with_tokens(user, user.tokens[1:])
         if len(user.tokens) >= TOKENS_MAX:
             raise click.UsageError(
                 f"{name} already has {TOKENS_MAX} tokens; first revoke the older one with --drop-old"
             )
-        return book.with_tokens(user, (*user.tokens, token.digest))
+        return document.with_tokens(user, (*user.tokens, token.digest))
 
     place.change(rotated)
     if token is None:
         note(f"The older token of {name} is revoked.")
-    _hand_out(token, place)
+    _print_token(token, place)
     return 0
 
 
@@ -129,10 +129,10 @@ def remove(file: Path, names: tuple[str, ...]) -> int:
     """Remove users and close their connections."""
     place = users_files_of(file)
 
-    def removed(book: UsersDocument) -> UsersDocument:
+    def removed(document: UsersDocument) -> UsersDocument:
         for name in names:
-            book = book.without(place.named(book, name))
-        return book
+            document = document.without(place.named(document, name))
+        return document
 
     place.change(removed)
     note(f"Removed: {', '.join(names)}")
@@ -173,7 +173,7 @@ def check(file: Path, as_json: bool) -> int:
         found = place.read().users
     except ConfigFault as fault:
         faults = fault.faults
-    warnings = [one for path in place.there if (one := exposure(path, "who may do what"))]
+    warnings = [one for path in place.there if (one := exposure(path, "users and grants"))]
     warnings += [
         f"{user.name} has no token and no certificate, and cannot authenticate"
         for user in found
@@ -204,7 +204,7 @@ def _check_allowed(user: User) -> None:
         raise click.UsageError("; ".join(fault.message for fault in faults))
 
 
-def _hand_out(token: AccessToken | None, place: UsersFiles) -> None:
+def _print_token(token: AccessToken | None, place: UsersFiles) -> None:
     """Print the remaining setup steps and the new token, if any."""
     if place.unwritten:
         note(

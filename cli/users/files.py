@@ -64,21 +64,21 @@ class UsersFiles(NamedTuple):
         """Create or replace the files with the result of `make`. A lock serializes concurrent commands."""
         for folder in {path.parent for path in self.paths}:
             folder.mkdir(parents=True, exist_ok=True)
-        with _alone_in(self.paths[0].parent):
+        with _locked(self.paths[0].parent):
             after = make(self.read())
-            if not _says(after):
+            if not _parses_as_intended(after):
                 raise click.ClickException(
                     f"{shown(self.paths[0])} uses a YAML style that this command cannot edit. Start each"
                     " user with a dash (`- name: ...`), or edit the file by hand"
                 )
             put(*[NewFile(path.resolve(), after.text.encode(), _mode_of(path)) for path in self.paths])
 
-    def named(self, book: UsersDocument, name: str) -> User:
+    def named(self, document: UsersDocument, name: str) -> User:
         """The user of this name; raises `UsageError` if there is none."""
-        for user in book.users:
+        for user in document.users:
             if user.name == name:
                 return user
-        known = ", ".join(user.name for user in book.users) or "nobody"
+        known = ", ".join(user.name for user in document.users) or "nobody"
         raise click.UsageError(f"{shown(self.paths[0])} has no user {name!r}; it has {known}")
 
 
@@ -93,10 +93,10 @@ def users_files_of(file: Path) -> UsersFiles:
     return UsersFiles(file, settings.cluster_name, tuple(paths), unwritten)
 
 
-def _says(book: UsersDocument) -> bool:
+def _parses_as_intended(document: UsersDocument) -> bool:
     """Whether the text parses to the intended users."""
     faults: list[Fault] = []
-    return tuple(users_in(book.text, faults)) == book.users and not faults
+    return tuple(users_in(document.text, faults)) == document.users and not faults
 
 
 def _mode_of(path: Path) -> int:
@@ -105,7 +105,7 @@ def _mode_of(path: Path) -> int:
 
 
 @contextmanager
-def _alone_in(folder: Path) -> Iterator[None]:
+def _locked(folder: Path) -> Iterator[None]:
     """Lock the directory against other commands that change users."""
     opened = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:

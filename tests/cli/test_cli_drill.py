@@ -170,8 +170,8 @@ def test_a_tag_puts_streams_where_they_belong(partition: int) -> None:
 
 
 def a_round(number: int, victim: str, owned: tuple[int, ...], takeover: float) -> Round:
-    silences = {p: takeover if p in owned else 0.01 for p in range(PARTITIONS)}
-    return Round(number, (victim,), owned, silences, dict.fromkeys(range(PARTITIONS), 0.02), 0.2, 1.5)
+    outages = {p: takeover if p in owned else 0.01 for p in range(PARTITIONS)}
+    return Round(number, (victim,), owned, outages, dict.fromkeys(range(PARTITIONS), 0.02), 0.2, 1.5)
 
 
 def a_report(**changes: object) -> Report:

@@ -12,7 +12,7 @@ from allsource.cli.transfer import line_reader as inflow
 from allsource.cli.transfer.line_reader import LineReader, Source, unpacked
 from allsource.client import InvalidRequest
 
-PATIENCE_S = 60.0
+OUTAGE_REPORT_S = 60.0
 
 
 def lines_of(source: Source) -> list[bytes]:
@@ -22,7 +22,7 @@ def lines_of(source: Source) -> list[bytes]:
     while (lines := flow.take()) is not None:
         found += lines
         if not lines:
-            assert news.wait(PATIENCE_S)
+            assert news.wait(OUTAGE_REPORT_S)
             news.clear()
     return found
 

@@ -21,8 +21,8 @@ from allsource.cli.launch import supervisor as supervising
 from allsource.cli.launch.lines import (
     JsonDisplay,
     PlainDisplay,
-    how_it_ended,
-    nobody_left,
+    all_exited_message,
+    exit_message,
     unlaunched,
     welcome,
 )
@@ -114,8 +114,8 @@ async def test_when_no_node_can_start_the_launch_is_over_and_tells_why() -> None
         assert await Supervisor(children, witness, restart=False).run() == 1
     assert ("ended", "n1", 69, None) in witness.seen
     assert ("ended", "n2", 69, None) in witness.seen
-    assert children[0].last_complaint == "allsource: n1: the port is taken"
-    assert nobody_left(children) == "no node could be started"
+    assert children[0].last_warning == "allsource: n1: the port is taken"
+    assert all_exited_message(children) == "no node could be started"
 
 
 async def test_a_child_that_always_fails_is_given_up_after_growing_waits(
@@ -202,7 +202,7 @@ async def test_complaints_are_kept_and_endless_lines_cut() -> None:
     assert lines[:2] == ["2026-01-01T00:00:00Z [warning  ] disk is slow", "[info ] fine"]
     assert "".join(map(str, lines[2:-1])) == "x" * 200_000
     assert lines[-1] == "last"
-    assert talker.last_complaint == "last"  # it ended by itself: its last words are the best guess
+    assert talker.last_warning == "last"  # it ended by itself: its last words are the best guess
 
 
 async def test_of_a_killed_child_the_signal_is_told_not_what_it_said_long_before() -> None:
@@ -210,7 +210,7 @@ async def test_of_a_killed_child_the_signal_is_told_not_what_it_said_long_before
     killed = child(code)
     async with asyncio.timeout(TIMEOUT_S):
         await Supervisor([killed], Witness(), restart=False).run()
-    assert killed.last_complaint == "killed by signal 9"
+    assert killed.last_warning == "killed by signal 9"
 
 
 @contextlib.asynccontextmanager
@@ -257,7 +257,7 @@ async def test_a_node_that_was_started_by_hand_is_seen(node: str, is_by_hand: bo
             assert one.is_ready
         else:
             await until(lambda: len(asked) > 2, TIMEOUT_S, "several answers")
-            assert one.picture is None
+            assert one.status is None
         watching.cancel()
         await asyncio.gather(watching, return_exceptions=True)
     assert (one.state, one.was_live) == (ChildState.ENDED, False)
@@ -359,7 +359,7 @@ def test_what_to_do_about_members_names_the_file_they_belong_to() -> None:
     ]
     addresses = {"address": "127.0.0.1:7101", "http_address": "127.0.0.1:8101"}
     facts = dict.fromkeys(("node", "cluster", "storage", "durability", "durability_means"), "x")
-    here.picture = ClusterStatus.read(
+    here.status = ClusterStatus.read(
         {**facts, "pid": 1, "nodes": [{**node, **addresses} for node in nodes], "partitions": []}
     )
     assert unlaunched([here], file).endswith("cluster remove n4 --config 'my clusters/one.yaml'")
@@ -383,13 +383,13 @@ def test_json_lines_tell_the_same_to_programs(capsys: pytest.CaptureFixture[str]
 def test_endings_are_told_in_words() -> None:
     one = child(BROKEN)
     one.exit_status = -9
-    assert how_it_ended(one) == "was killed by signal 9"
+    assert exit_message(one) == "was killed by signal 9"
     one.exit_status, one.last_words = 74, "a sync failed"
-    assert how_it_ended(one) == "ended with status 74: a sync failed"
+    assert exit_message(one) == "ended with status 74: a sync failed"
     one.has_ended(1.0)
-    assert how_it_ended(one) == "ended with status 74: a sync failed"
+    assert exit_message(one) == "ended with status 74: a sync failed"
     one.has_ended(1.0)
-    assert how_it_ended(one) == "ended with status 74 again", "the reason is told once"
+    assert exit_message(one) == "ended with status 74 again", "the reason is told once"
     one.last_words = "the port is taken"
     one.has_ended(1.0)
-    assert how_it_ended(one) == "ended with status 74: the port is taken"
+    assert exit_message(one) == "ended with status 74: the port is taken"

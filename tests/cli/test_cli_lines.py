@@ -16,8 +16,8 @@ from allsource.cli.transfer.lines import (
     event_bytes,
     event_in,
     header_in,
-    mark_in,
     other_bytes,
+    section_end_in,
 )
 from allsource.cli.transfer.sections import sink_for, what_is_in
 from allsource.client import Event, InvalidRequest, NewEvent
@@ -140,5 +140,5 @@ def test_nothing_else_is_written_over(tmp_path: Path, name: str) -> None:
 def test_marks_are_told_from_events() -> None:
     lines = [other_bytes(header()), other_bytes(SectionEnd(cursor="c", count=1)), event_bytes(stored(b"1"))]
     assert [header_in(line) is not None for line in lines] == [True, False, False]
-    assert [mark_in(line) is not None for line in lines] == [False, True, False]
+    assert [section_end_in(line) is not None for line in lines] == [False, True, False]
     assert list(accumulate(map(len, lines)))[-1] == len(b"".join(lines))

@@ -22,8 +22,8 @@ from allsource.cli.app import run
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.members import screen
 from allsource.cli.members.api import ClusterApi
-from allsource.cli.members.progress import Pace, living, progress
-from allsource.cli.members.report import going, head, short_of_copies, sizes_in, status_json
+from allsource.cli.members.progress import TimeEstimate, living, progress
+from allsource.cli.members.report import head, missing_replicas, progress_line, sizes_in, status_json
 from allsource.cli.targets import DEFAULT_CONFIG
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
@@ -285,7 +285,7 @@ def test_a_member_is_removed(toy: ToyCluster, file: Path, capsys: pytest.Capture
     assert left is not None
     assert left.state is MemberState.LEAVING
     assert run(["cluster", "remove", "n9", "--config", str(file), "--yes"]) == 2
-    assert "the cluster has no member 'n9'; it has n1, n2, n3" in capsys.readouterr().err
+    assert "the cluster has no member 'n9'; its members are n1, n2, n3" in capsys.readouterr().err
 
 
 def test_a_lost_disk_is_replaced(toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -332,7 +332,7 @@ def test_the_file_of_another_cluster_is_refused(
     words = what.replace("FILE", str(other)).split()
     named = [] if "apply" in words else ["--config", str(other)]
     assert run(["cluster", *words, *named]) == 1
-    assert "describes another cluster, 'other'" in capsys.readouterr().err
+    assert "another cluster: 'other'" in capsys.readouterr().err
     assert toy.map.version == 0
 
 
@@ -340,7 +340,7 @@ def test_a_cluster_that_does_not_answer(tmp_path: Path, capsys: pytest.CaptureFi
     file = tmp_path / "silent.yaml"
     file.write_text(yaml(201, (1, 2, 3)))
     assert run(["cluster", "status", "--config", str(file)]) == 1
-    assert "no node of the cluster answers; asked 127.0.0.1:201" in capsys.readouterr().err
+    assert "no node of the cluster responds; tried 127.0.0.1:201" in capsys.readouterr().err
 
 
 async def test_watching_outlasts_an_outage(
@@ -350,16 +350,16 @@ async def test_watching_outlasts_an_outage(
     monkeypatch.setattr(screen, "LOOK_EVERY_S", 0.0)
     monkeypatch.setattr(screen, "LINE_EVERY_S", 0.0)
 
-    class Door(ClusterApi):
+    class FlakyApi(ClusterApi):
         looks = 0
 
         async def _ask_all(self, path: str) -> list[bytes]:
             self.looks += 1
             return [json.dumps(describe(three)).encode()] if self.looks > 4 else []
 
-    await screen.watch(Door(load_settings(EXAMPLE)), three.version, until_done=True)
+    await screen.watch(FlakyApi(load_settings(EXAMPLE)), three.version, until_done=True)
     outage, end = capsys.readouterr().err.splitlines()
-    assert outage.startswith("no node of the cluster answers; asked 127.0.0.1:8101")
+    assert outage.startswith("no node of the cluster responds; tried 127.0.0.1:8101")
     assert end == "done: all replicas have caught up and leaders are in place"
 
 
@@ -377,33 +377,33 @@ def test_who_is_up_is_said_by_those_who_take_part(three: ClusterMap) -> None:
     """A node with an empty directory answers too, and knows only itself."""
     wiped = describe(three, {"n1", "n3"}, node="n2")
     wiped["partitions"] = [{**one, "owner": None, "term": 0} for one in wiped["partitions"]]
-    pictures = [ClusterStatus.read(one) for one in (wiped, describe(three, {"n2"}))]
-    assert living(pictures) == {"n1", "n3"}
+    statuses = [ClusterStatus.read(one) for one in (wiped, describe(three, {"n2"}))]
+    assert living(statuses) == {"n1", "n3"}
 
 
 def test_a_change_is_done_when_all_know_it_and_lead_as_planned(three: ClusterMap) -> None:
     newer = changes.renew(three, 5, "n2", 0)
-    pictures = [ClusterStatus.read(describe(newer)), ClusterStatus.read(describe(three, node="n2"))]
-    assert progress(pictures, newer.version + 1) is None, "nobody knows that version"
-    late = progress(pictures)
+    statuses = [ClusterStatus.read(describe(newer)), ClusterStatus.read(describe(three, node="n2"))]
+    assert progress(statuses, newer.version + 1) is None, "nobody knows that version"
+    late = progress(statuses)
     assert late is not None
     assert late.late == ("n2",)
     assert not late.is_done
-    assert going(late, None) == "waiting for n2 to apply the new map"
+    assert progress_line(late, None) == "waiting for n2 to apply the new map"
 
-    strayed = describe(three)
-    strayed["partitions"][7]["owner"] = "n3"
-    found = progress([ClusterStatus.read(strayed)])
+    off_preferred_leader = describe(three)
+    off_preferred_leader["partitions"][7]["owner"] = "n3"
+    found = progress([ClusterStatus.read(off_preferred_leader)])
     assert found is not None
-    assert going(found, None) == "1 partitions are returning to their preferred leaders"
-    strayed["nodes"][1]["state"] = "suspect"  # for a moment: it will lead
-    found = progress([ClusterStatus.read(strayed)])
+    assert progress_line(found, None) == "1 partitions are returning to their preferred leaders"
+    off_preferred_leader["nodes"][1]["state"] = "suspect"  # for a moment: it will lead
+    found = progress([ClusterStatus.read(off_preferred_leader)])
     assert found is not None
     assert not found.is_done
     found = progress([ClusterStatus.read(describe(three, {"n2"}))])  # which cannot lead what it should
     assert found is not None
     assert found.is_done
-    assert short_of_copies(found) == ["n2 has been down for 3m10s: 32 partitions (0-31) lack a replica"]
+    assert missing_replicas(found) == ["n2 has been down for 3m10s: 32 partitions (0-31) lack a replica"]
 
 
 def test_an_outage_comes_before_all_else(three: ClusterMap) -> None:
@@ -418,7 +418,7 @@ def test_an_outage_comes_before_all_else(three: ClusterMap) -> None:
         "no owner, so no writes: 32 partitions (0-31); n2 is down; n3 is down;"
         " n1 is damaged: 1 partition (4)"
     )
-    assert going(found, None) == "32 partitions have no owner"
+    assert progress_line(found, None) == "32 partitions have no owner"
     assert not found.is_done, "who waits for a change waits for owners too"
     assert status_json(found)["settled"] is False
 
@@ -451,13 +451,13 @@ def test_plain_status_counts_partitions_without_an_owner(
 
 
 def test_how_long_it_takes_is_told_from_what_was_done() -> None:
-    pace = Pace()
-    pace.add(0.0, 1000)
-    assert pace.left_s() is None
-    pace.add(2.0, 600)
-    assert pace.left_s() == 3.0
-    pace.add(3.0, 5000)  # further copies have begun
-    assert pace.left_s() is None
+    estimate = TimeEstimate()
+    estimate.add(0.0, 1000)
+    assert estimate.left_s() is None
+    estimate.add(2.0, 600)
+    assert estimate.left_s() == 3.0
+    estimate.add(3.0, 5000)  # further copies have begun
+    assert estimate.left_s() is None
 
 
 def test_a_partition_is_as_large_as_its_share_of_the_events(three: ClusterMap) -> None:

@@ -18,15 +18,15 @@ from allsource.cli.control.status import (
     PartitionStatus,
     together,
 )
-from allsource.cli.launch.layout import COMPLAINT_S, brief, lines
-from allsource.cli.launch.overview import ChildState, NodeSeen, Overview, Rates
+from allsource.cli.launch.layout import WARNING_S, brief, lines
+from allsource.cli.launch.overview import ChildState, NodeSample, Overview, Rates
 from allsource.cli.launch.table import draw
 from allsource.cli.numbers import duration, size
 
 GIB = 1 << 30
 
 
-def picture(
+def status(
     of: str,
     owners: list[str | None],
     *,
@@ -56,17 +56,17 @@ def picture(
     return ClusterStatus(of, 1, "c", "rocksdb", "fsync", "on disks", nodes, partitions)
 
 
-def seen(number: int, **changed: Any) -> NodeSeen:
+def seen(number: int, **changed: Any) -> NodeSample:
     """A node that is well, or changed."""
     owners: list[str | None] = [f"n{p % 3 + 1}" for p in range(32)]
-    well = NodeSeen(
+    well = NodeSample(
         id=f"n{number}",
         address=f"127.0.0.1:710{number}",
         http=f"http://127.0.0.1:810{number}",
         state=ChildState.READY,
         pid=16_000 + number,
         is_ready=True,
-        picture=picture(f"n{number}", owners),
+        status=status(f"n{number}", owners),
         starts=1,
         uptime_s=12.0,
         disk_used=GIB // 2,
@@ -101,7 +101,7 @@ def test_a_healthy_cluster() -> None:
 
 def test_who_was_started_by_hand_and_serves_is_up_and_its_end_forgotten() -> None:
     """It was called `ended ... killed` for ever."""
-    n2 = seen(2, state=ChildState.ENDED, by_hand=True, exit_signal=9, complaint="killed by signal 9")
+    n2 = seen(2, state=ChildState.ENDED, by_hand=True, exit_signal=9, warning="killed by signal 9")
     text = text_of(Overview([seen(1), n2, seen(3)]))
     assert row(Overview([seen(1), n2, seen(3)]), "n2").startswith("n2    ready (by hand)")
     assert not any("killed" in line for line in text)
@@ -120,21 +120,21 @@ def test_who_was_started_by_hand_and_serves_is_up_and_its_end_forgotten() -> Non
     ],
 )
 def test_how_a_node_is_that_does_not_answer(changed: dict[str, Any], word: str) -> None:
-    away = seen(2, picture=None, is_ready=False, **changed)
+    away = seen(2, status=None, is_ready=False, **changed)
     assert row(Overview([seen(1), away, seen(3)]), "n2").startswith(f"n2    {word}")
 
 
 def test_a_node_that_the_others_miss_is_not_called_well() -> None:
     """It answers us and is cut off from them."""
     owners: list[str | None] = ["n1"] * 32
-    others = [seen(n, picture=picture(f"n{n}", owners, states={"n2": "down"}, term=2)) for n in (1, 3)]
+    others = [seen(n, status=status(f"n{n}", owners, states={"n2": "down"}, term=2)) for n in (1, 3)]
     overview = Overview([others[0], seen(2), others[1]])
     assert "ready, down to others" in row(overview, "n2")
     assert overview.missing() == {"n2"}
 
 
 def test_dead_nodes_among_the_replicas_are_marked() -> None:
-    overview = Overview([seen(1), seen(2, picture=None, state=ChildState.ENDED), seen(3)])
+    overview = Overview([seen(1), seen(2, status=None, state=ChildState.ENDED), seen(3)])
     assert "32 off" in row(overview, "n2")
     text = text_of(overview)
     assert any(line.startswith("owners by partition; !: fewer replicas than 3") for line in text)
@@ -143,7 +143,7 @@ def test_dead_nodes_among_the_replicas_are_marked() -> None:
 
 
 def test_no_majority_is_an_alarm_that_names_whom_to_bring_back() -> None:
-    overview = Overview([seen(1), seen(2, picture=None), seen(3, picture=None)])
+    overview = Overview([seen(1), seen(2, status=None), seen(3, status=None)])
     (alarm,) = overview.alarms()
     assert alarm.startswith(
         "NO MAJORITY of the replicas of 32 partitions (0-31): appends fail until n2, n3"
@@ -152,22 +152,22 @@ def test_no_majority_is_an_alarm_that_names_whom_to_bring_back() -> None:
 
 
 def test_a_damaged_copy_is_an_alarm() -> None:
-    drawn = picture("n1", ["n1"] * 4, damaged={"n2": (1, 2)})
-    overview = Overview([seen(n, picture=drawn) for n in (1, 2, 3)])
+    drawn = status("n1", ["n1"] * 4, damaged={"n2": (1, 2)})
+    overview = Overview([seen(n, status=drawn) for n in (1, 2, 3)])
     assert "ready, damaged" in row(overview, "n2")
     assert overview.alarms() == ["DAMAGED on n2: its replicas of 2 partitions (1-2); see its log"]
 
 
 def test_no_owner_is_an_alarm() -> None:
     owners: list[str | None] = ["n1", None, None, "n2"]
-    (alarm,) = Overview([seen(n, picture=picture(f"n{n}", owners)) for n in (1, 2, 3)]).alarms()
+    (alarm,) = Overview([seen(n, status=status(f"n{n}", owners)) for n in (1, 2, 3)]).alarms()
     assert alarm.startswith("NO OWNER of 2 partitions (1-2)")
 
 
 def test_errors_vanish_when_they_no_longer_hold() -> None:
     line = "2026-01-01T00:00:00Z [warning  ] peer is down          node=n1 peer=n2"
-    fresh = seen(1, complaint=line, complaint_age_s=COMPLAINT_S - 1)
-    old = replace(fresh, complaint_age_s=COMPLAINT_S + 1)
+    fresh = seen(1, warning=line, warning_age_s=WARNING_S - 1)
+    old = replace(fresh, warning_age_s=WARNING_S + 1)
     assert "n1: peer is down peer=n2" in text_of(Overview([fresh]))
     assert not any("peer is down" in one for one in text_of(Overview([old])))
     still = replace(old, is_ready=False)
@@ -177,25 +177,25 @@ def test_errors_vanish_when_they_no_longer_hold() -> None:
 
 def test_how_far_a_node_is_behind_the_others() -> None:
     owners: list[str | None] = ["n1"] * 4
-    ahead = seen(1, picture=picture("n1", owners, commit=100))
-    late = seen(2, picture=picture("n2", owners, commit=90))
-    overview = Overview([ahead, late, seen(3, picture=None)])
+    ahead = seen(1, status=status("n1", owners, commit=100))
+    late = seen(2, status=status("n2", owners, commit=90))
+    overview = Overview([ahead, late, seen(3, status=None)])
     assert [overview.behind(node) for node in overview.nodes] == [0, 40, None]
 
 
 def test_the_newest_picture_counts() -> None:
     """A node that was cut off has an old one."""
-    old, new = picture("n1", ["n1"], term=1), picture("n2", ["n2"], term=2)
-    assert Overview([seen(1, picture=old), seen(2, picture=new)]).picture == new
-    assert Overview([seen(1, picture=None)]).picture is None
-    assert not any("owners" in line for line in text_of(Overview([seen(1, picture=None)])))
+    old, new = status("n1", ["n1"], term=1), status("n2", ["n2"], term=2)
+    assert Overview([seen(1, status=old), seen(2, status=new)]).status == new
+    assert Overview([seen(1, status=None)]).status is None
+    assert not any("owners" in line for line in text_of(Overview([seen(1, status=None)])))
 
 
 def test_rates_are_of_the_last_seconds() -> None:
     rates = Rates(window_s=3.0)
     assert rates.by_partition() == {}
     for now, position in enumerate((0, 100, 200, 300, 300, 300, 300)):
-        rates.add(float(now), [picture("n1", ["n1"], position=position), picture("n2", ["n1"], position=0)])
+        rates.add(float(now), [status("n1", ["n1"], position=position), status("n2", ["n1"], position=0)])
         if now == 2:
             assert rates.by_partition() == {0: 100.0}
     assert rates.by_partition() == {0: 0.0}
@@ -207,10 +207,10 @@ def test_rates_are_of_the_last_seconds() -> None:
 def eight() -> Overview:
     ids = tuple(f"n{n}" for n in range(1, 9))
     owners: list[str | None] = [ids[p % 8] for p in range(32)]
-    nodes = [seen(n, picture=picture(f"n{n}", owners, ids=ids), uptime_s=90_000.0) for n in range(1, 9)]
+    nodes = [seen(n, status=status(f"n{n}", owners, ids=ids), uptime_s=90_000.0) for n in range(1, 9)]
     nodes[4] = replace(nodes[4], by_hand=True, state=ChildState.ENDED)
     nodes[6] = replace(
-        nodes[6], picture=None, state=ChildState.ENDED, exit_signal=9, pid=None, uptime_s=None
+        nodes[6], status=None, state=ChildState.ENDED, exit_signal=9, pid=None, uptime_s=None
     )
     return Overview(nodes, dict.fromkeys(range(32), 12_345.0))
 
@@ -253,7 +253,7 @@ def drawn(overview: Overview, *, terminal: bool, width: int = 120) -> str:
 
 def test_colours_on_a_terminal_and_none_without_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NO_COLOR", raising=False)
-    overview = Overview([seen(1), seen(2, picture=None, state=ChildState.ENDED), seen(3)])
+    overview = Overview([seen(1), seen(2, status=None, state=ChildState.ENDED), seen(3)])
     assert "\x1b[32mready" in drawn(overview, terminal=True)
     assert "\x1b[1;31mended" in drawn(overview, terminal=True)
     monkeypatch.setenv("NO_COLOR", "1")
@@ -271,7 +271,7 @@ def test_what_is_not_a_terminal_gets_plain_text(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_log_lines_are_never_read_as_markup() -> None:
-    loud = seen(1, complaint="[bold]loud[/bold]", is_ready=False)
+    loud = seen(1, warning="[bold]loud[/bold]", is_ready=False)
     assert "[bold]loud[/bold]" in drawn(Overview([loud]), terminal=False)
 
 
@@ -288,11 +288,11 @@ def test_times_and_sizes_are_short() -> None:
 
 
 def test_moves_and_who_joins_are_shown() -> None:
-    old = picture("n1", ["n1"] * 32)
+    old = status("n1", ["n1"] * 32)
     joining = (*old.nodes[:2], replace(old.nodes[2], membership="joining"))
     moves = (MoveStatus(3, ("n1", "n2"), ("n1", "n3"), {"n3": 1234}),)
     newest = replace(old, nodes=joining, moves=moves, map_version=1)
-    overview = Overview([seen(1, picture=newest), seen(2), seen(3), seen(4)])
+    overview = Overview([seen(1, status=newest), seen(2), seen(3), seen(4)])
     assert "ready, joining" in row(overview, "n3")
     assert "ready, asks to join" in row(overview, "n4")
     assert any("; 1 moving, 1,234 entries missing" in line for line in text_of(overview))
@@ -300,7 +300,7 @@ def test_moves_and_who_joins_are_shown() -> None:
 
 def test_copies_are_what_each_owner_says() -> None:
     """Who keeps no copy knows only where they should be."""
-    stranger, owner = picture("n3", ["n1"], term=2), picture("n1", ["n1"])
+    stranger, owner = status("n3", ["n1"], term=2), status("n1", ["n1"])
     owner = replace(owner, partitions=(replace(owner.partitions[0], replicas=("n1", "n2")),))
     found = together([stranger, owner])
     assert found is not None

@@ -116,7 +116,7 @@ async def exported(target: Target, path: Path, **what: Any) -> int:
         pass
     with path.open("r+b") as file:
         await command.run(target, path, file)
-    return command.pace.events
+    return command.progress.events
 
 
 async def imported(target: Target, path: Path, *, behind: bool = False, again: bool = False) -> str:

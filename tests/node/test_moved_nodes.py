@@ -92,7 +92,7 @@ async def check_met(nodes):
         await asyncio.gather(*[client.append(f"s-{i}", [NewEvent.json("T", i)]) for i in range(16)])
     async with ClusterApi(replace(nodes.settings, nodes=listed[:1])) as door:
         await door.map()
-        assert {one.node for one in await door.pictures()} == {one.id for one in listed}
+        assert {one.node for one in await door.statuses()} == {one.id for one in listed}
 
 
 async def check_applied(nodes):

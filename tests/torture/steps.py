@@ -206,7 +206,7 @@ class Steps:
                 if self._has_refused(node_id, file):
                     return True
                 self._supervise()
-            has_started = await self._cluster.picture(node_id) is not None
+            has_started = await self._cluster.status(node_id) is not None
             return has_started and await self._are_renewed(node_id, partitions, before)
 
         try:
@@ -280,17 +280,17 @@ class Steps:
 
     async def _is_well(self) -> bool:
         self._supervise()
-        pictures = await asyncio.gather(*[self._cluster.picture(node_id) for node_id in self.members])
-        if any(picture is None for picture in pictures):
+        statuses = await asyncio.gather(*[self._cluster.status(node_id) for node_id in self.members])
+        if any(status is None for status in statuses):
             return False
-        seen = [picture for picture in pictures if picture is not None]
+        seen = [status for status in statuses if status is not None]
         return (
-            len({picture.map_version for picture in seen}) == 1
-            and not any(picture.moves for picture in seen)
+            len({status.map_version for status in seen}) == 1
+            and not any(status.moves for status in seen)
             and all(
-                sorted(node.id for node in picture.nodes) == self.members
-                and all(_is_in_order(node) for node in picture.nodes)
-                and all(one.owner == one.wanted[0] for one in picture.partitions)
-                for picture in seen
+                sorted(node.id for node in status.nodes) == self.members
+                and all(_is_in_order(node) for node in status.nodes)
+                and all(one.owner == one.wanted[0] for one in status.partitions)
+                for status in seen
             )
         )

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from allsource.cli.certs.files import read_certificates
-from allsource.cli.certs.handshake import Speaker, introduce
+from allsource.cli.certs.handshake import Peer, mutual_handshake
 from tests.cli.certs.conftest import Cluster
 
 NODES = ("n1", "n2", "n3")
@@ -24,10 +24,10 @@ class Step(NamedTuple):
 
     folder: Path
 
-    def speaks(self, node_id: str, *, trusting: Step) -> Speaker:
+    def speaks(self, node_id: str, *, trusting: Step) -> Peer:
         """A node that shows what it had at this step, and trusts whom it did at another."""
         certs = self.folder / "certs"
-        return Speaker(
+        return Peer(
             certs / f"{node_id}.pem", certs / f"{node_id}.key", trusting.folder / "certs" / "nodes-ca.pem"
         )
 
@@ -55,7 +55,7 @@ def all_accept_each_other(shown: list[Step], trusted: list[Step]) -> None:
         step.speaks(node, trusting=other) for step, other, node in product(shown, trusted, ("n1", "n2"))
     ]
     for server, client in product(sides, repeat=2):
-        introduce(server, client)
+        mutual_handshake(server, client)
 
 
 def test_at_no_step_does_a_node_refuse_another(cluster: Cluster, steps: Path) -> None:
@@ -70,7 +70,7 @@ def test_at_no_step_does_a_node_refuse_another(cluster: Cluster, steps: Path) ->
     all_accept_each_other([renewed, end], [begin, both, end])
     # And this is why all nodes need their new certificates first.
     with pytest.raises(ssl.SSLCertVerificationError):
-        introduce(begin.speaks("n1", trusting=end), end.speaks("n2", trusting=end))
+        mutual_handshake(begin.speaks("n1", trusting=end), end.speaks("n2", trusting=end))
 
 
 def test_who_has_missed_a_whole_change_is_still_reached(cluster: Cluster, steps: Path) -> None:
@@ -96,9 +96,9 @@ def test_clients_change_their_authority_too(cluster: Cluster) -> None:
 
     def greets(client: str, authorities: str) -> None:
         nodes = folder / "certs" / "nodes-ca.pem"
-        introduce(
-            Speaker(*node, folder / authorities),
-            Speaker(folder / client / "orders.pem", folder / client / "orders.key", nodes),
+        mutual_handshake(
+            Peer(*node, folder / authorities),
+            Peer(folder / client / "orders.pem", folder / client / "orders.key", nodes),
         )
 
     for client, authorities in product(("old", "new"), ("before.pem", "certs/clients-ca.pem")):
@@ -118,7 +118,7 @@ def test_a_lost_authority_cannot_vouch(cluster: Cluster, steps: Path) -> None:
     renewed = after(cluster, steps, "node", *NODES)
     all_accept_each_other([begin, renewed], [renewed])
     with pytest.raises(ssl.SSLCertVerificationError):
-        introduce(renewed.speaks("n1", trusting=renewed), begin.speaks("n2", trusting=begin))
+        mutual_handshake(renewed.speaks("n1", trusting=renewed), begin.speaks("n2", trusting=begin))
 
 
 def test_nothing_is_dropped_unasked(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -34,7 +34,7 @@ BLOCK = f"""\
 """
 
 
-def book(text: str) -> UsersDocument:
+def document(text: str) -> UsersDocument:
     faults: list[Fault] = []
     users = tuple(users_in(text, faults))
     assert faults == []
@@ -43,7 +43,7 @@ def book(text: str) -> UsersDocument:
 
 def says(changed: UsersDocument) -> bool:
     """Whether the text of a changed book says what the book says."""
-    return book(changed.text).users == changed.users
+    return document(changed.text).users == changed.users
 
 
 def tokens(name: str, *listed: str) -> Callable[[UsersDocument], UsersDocument]:
@@ -82,7 +82,7 @@ CHANGES: dict[str, tuple[Callable[[UsersDocument], UsersDocument], str]] = {
 @pytest.mark.parametrize("change", CHANGES)
 def test_only_what_is_meant_changes(change: str) -> None:
     act, expected = CHANGES[change]
-    changed = act(book(BLOCK))
+    changed = act(document(BLOCK))
     assert changed.text == expected
     assert says(changed)
 
@@ -100,7 +100,7 @@ def test_only_what_is_meant_changes(change: str) -> None:
     ],
 )
 def test_however_it_is_written(text: str) -> None:
-    more = book(text).with_user(
+    more = document(text).with_user(
         User("null", (token_of("x").digest,), True, (grant("read", streams="ä-*"),))
     )
     assert more.text.startswith(text)
@@ -116,12 +116,12 @@ def test_however_it_is_written(text: str) -> None:
 
 
 def test_who_was_added_can_be_removed_without_a_trace() -> None:
-    more = book(BLOCK).with_user(User("new"))
-    assert without("new")(more) == book(BLOCK)
+    more = document(BLOCK).with_user(User("new"))
+    assert without("new")(more) == document(BLOCK)
 
 
 @pytest.mark.parametrize("text", ["[{name: a}]\n", "- name: a\n...\n"])
 def test_it_can_be_told_when_a_text_is_written_in_another_way(text: str) -> None:
-    more = book(text).with_user(User("b"))
+    more = document(text).with_user(User("b"))
     faults: list[Fault] = []
     assert tuple(users_in(more.text, faults)) != more.users or faults

@@ -220,15 +220,17 @@ def test_commands_at_the_same_time_lose_nothing(shop: Shop, monkeypatch: pytest.
     place = files.users_files_of(shop.file)
     reached, go_on = threading.Event(), threading.Event()
 
-    def slowly(book: files.Book) -> files.Book:
+    def slowly(document: files.Book) -> files.Book:
         reached.set()
         assert go_on.wait(60)
-        return book.with_user(User("first"))
+        return document.with_user(User("first"))
 
     first = threading.Thread(target=place.change, args=(slowly,))
     first.start()
     assert reached.wait(60)
-    second = threading.Thread(target=place.change, args=(lambda book: book.with_user(User("second")),))
+    second = threading.Thread(
+        target=place.change, args=(lambda document: document.with_user(User("second")),)
+    )
     lock = files.fcntl.flock
     waits = threading.Event()
 
