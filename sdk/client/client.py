@@ -1,4 +1,4 @@
-"""The client: what users call. Asynchronous; `blocking` has the same for scripts.
+"""The asynchronous client. `blocking` has the synchronous one.
 
 ::
 
@@ -7,9 +7,9 @@
         async for event in client.stream("account-1"):
             print(event.version, event.type, event.json())
 
-It talks to every node over the msgpack port, many calls at a time over one connection each, and sends
-each call to the node that leads its partition. When a node goes away its calls go elsewhere at once,
-with the same event ids, until their deadline. `errors` says how a call can end.
+The client keeps one connection to each node's native port, pipelines calls over it, and sends each call to
+its partition's leader. When a node fails, its calls are retried elsewhere with the same event ids until
+their deadline. `errors` describes the possible outcomes.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_eac
 from allsource.storage.subscriptions.subscription import Start, Subscription
 
 PAGE_EVENTS = 1000
-"""Events that the iterators ask for at a time."""
+"""The page size of the iterators."""
 
 DEFAULT_BACKOFF = Backoff()
 
@@ -64,19 +64,18 @@ _H = TypeVar("_H", bound=Callable[..., Any])
 
 
 class Client(ClientStatistics):
-    """A connection to a cluster, for one event loop. Use it as an async context manager.
+    """A connection to a cluster, for one event loop. Use it with `async with`.
 
-    `addresses`: one or more nodes as `"host:port"` (the peer port); the others are learned. `secret`: what
-    the cluster's file calls its client secret, or a user's token; empty, if the certificate in `tls` speaks
-    for a user. `cluster_id`: refuse any other cluster; empty takes any that knows the secret. `name`: for
-    the nodes' logs. `timeout_s`: how long a call may take unless it says otherwise. `inflight_max` and
-    `inflight_bytes_max` bound the calls on their way; further ones wait, or raise `QueueFull` if their turn
-    does not come in time. `compression`: pack events with zstd where that makes them smaller; it saves the
-    network and the nodes' disks for some of this process's CPU. `tls`: speak TLS with the nodes
-    (`tls_context` makes it from files); None if they do not. `founding_id`: use only nodes with this
-    founding id; if it is empty, calls fail while nodes with two different ids answer.
+    `addresses`: one or more `"host:port"` of native ports; the other nodes are discovered. `secret`: the
+    client secret or an access token; empty if the certificate in `tls` authenticates a user. `cluster_id`:
+    reject any other cluster. `name`: shown in the nodes' logs. `timeout_s`: the default timeout of a call.
+    `inflight_max`, `inflight_bytes_max`: bound the calls in flight; further calls wait, and raise
+    `QueueFull` at their timeout. `compression`: compress events with zstd when that makes them smaller,
+    which trades client CPU time for network and disk. `tls`: the context for a cluster with TLS (see
+    `tls_context`). `founding_id`: use only nodes with this founding id; if it is empty, calls fail while
+    nodes with two different ids respond.
 
-    Every call checks its arguments before anything is sent; `InvalidRequest` names the wrong one.
+    Every call validates its arguments before it sends anything, and `InvalidRequest` names the invalid one.
     """
 
     def __init__(
@@ -121,7 +120,7 @@ class Client(ClientStatistics):
         tls: ssl.SSLContext | None = None,
         founding_id: str = "",
     ) -> Client:
-        """The same as `Client(...)`, to be read aloud: `async with Client.connect([...]) as client`."""
+        """The same as `Client(...)`. It does not connect: use `async with` or `open()`."""
         return cls(
             addresses,
             secret=secret,
@@ -149,21 +148,22 @@ class Client(ClientStatistics):
         timeout_s: float | None = None,
         expected: Expectation = compat.UNSET,
     ) -> AppendResult:
-        """Append one event or several to a stream, all or nothing.
+        """Append one or more events to a stream atomically.
 
-        `expected_version`: `"any"`, `"no_stream"`, `"exists"` or the stream's exact version, else
-        `WrongExpectedVersion`. `expected_tag`: the number of the newest event of the stream's `{tag}`
-        (0: none yet), else `WrongExpectedTag`. `marks`: each a `Mark` (or `(name, position, generation)`)
-        of the stream's partition that moves forward with the events, else `MarkRefused`.
+        `expected_version` is `"any"`, `"no_stream"`, `"exists"` or the stream's exact version; a mismatch
+        raises `WrongExpectedVersion`. `expected_tag` is the number of the newest event under the stream's
+        `{tag}`, or 0 for none; a mismatch raises `WrongExpectedTag`. `marks` are `Mark`s, or `(name,
+        position, generation)`, of the stream's partition that advance with the events; one that cannot
+        raises `MarkRefused`.
 
-        Appending the same events (with the same ids) again is safe: the result is the first one's, with
+        Appends are idempotent: repeating one with the same event ids returns the first result with
         `duplicate` set. Raises `Rejected` or `OutcomeUnknown`.
         """
         if expected is not compat.UNSET:
             expected_version = arguments.deprecated_expected(expected, expected_version)
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         part = append_part(stream, events, expected_version, compress=self._compress)
-        del events  # they are packed: the garbage collector need not go through them while the call waits
+        del events  # already packed; the garbage collector need not scan them while the call waits
         request = arguments.append_of((part,), expected_tag, marks)
         dispatcher = self._open_dispatcher()
         partition = partition_of(stream, dispatcher.map.partitions)
@@ -177,10 +177,10 @@ class Client(ClientStatistics):
         marks: Iterable[tuple[str, int, int]] = (),
         timeout_s: float | None = None,
     ) -> AppendResult:
-        """Append to several streams of one partition (same `{tag}`), all or nothing.
+        """Append atomically to several streams of one partition (with the same `{tag}`).
 
-        `parts`: a `StreamAppend`, or `(stream, events, expected_version)`, for each stream. The others as
-        in `append`.
+        `parts` has a `StreamAppend`, or `(stream, events, expected_version)`, for each stream. The other
+        arguments are as in `append`.
         """
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         packed = arguments.packed_parts(parts, compress=self._compress)
@@ -196,10 +196,10 @@ class Client(ClientStatistics):
         *,
         timeout_s: float | None = None,
     ) -> AppendResult:
-        """Move marks of a partition, all or none, without appending an event.
+        """Move marks of a partition atomically, without appending events.
 
-        A mark moves if its generation is higher than the stored one's, or the same and its position is
-        higher; else `MarkRefused` says where it is. `duplicate`: they were all just there.
+        A mark moves to a higher generation, or to a higher position in the same generation. Otherwise
+        `MarkRefused` reports its state. `duplicate` means that all marks already had these values.
         """
         wait_s = arguments.timeout(timeout_s, self._timeout_s)
         dispatcher = self._open_dispatcher()
@@ -248,14 +248,14 @@ class Client(ClientStatistics):
         token: str = "",
         timeout_s: float | None = None,
     ) -> StreamEvents:
-        """A page of a stream: at most `limit` events, or fewer; `next_from` says where to read on.
+        """Read one page of a stream, with at most `limit` events. `next_from` is where the next page
+        starts.
 
-        Without `from_version` it begins at the natural end: with the first event, or backward the newest.
-        Only events of these `types`, none of `not_types`: a page may then be short, or empty, and still
-        lead on. `as_of`: what there was at that time.
-        `consistency`: `"linearizable"` sees every append acknowledged before; `"local"` asks any replica
-        and may be a little behind, unless `token` (of an append's result) says what it must have seen.
-        Raises `NotFound` if there is no such stream.
+        The read starts at `from_version`, by default at the first event (the newest, if `backward`).
+        `types` and `not_types` filter it; a filtered page may be short or empty and still have a next page.
+        `as_of` leaves out later events. A `"linearizable"` read sees every append that was acknowledged
+        before. A `"local"` read goes to any replica and may lag, but always sees the append that returned
+        `token`. Raises `NotFound` if the stream does not exist.
         """
         request = arguments.stream_read(
             stream,
@@ -279,7 +279,7 @@ class Client(ClientStatistics):
         token: str = "",
         timeout_s: float | None = None,
     ) -> StreamInfo:
-        """A stream's facts without its events; raises `NotFound` if there is no such stream."""
+        """Read a stream's metadata. Raises `NotFound` if the stream does not exist."""
         request = arguments.stream_facts(stream, consistency=consistency, token=token)
         call = await self._start_stream(request, arguments.timeout(timeout_s, self._timeout_s))
         return unpacking.info_of(await call.future)
@@ -297,7 +297,7 @@ class Client(ClientStatistics):
         token: str = "",
         page: int = PAGE_EVENTS,
     ) -> AsyncGenerator[Event, None]:
-        """Every event of a stream, page after page; the next page is fetched while one is read."""
+        """Iterate over every event of a stream. The next page is prefetched."""
         first = arguments.stream_read(
             stream,
             from_version,
@@ -328,11 +328,11 @@ class Client(ClientStatistics):
         token: str = "",
         timeout_s: float | None = None,
     ) -> PartitionEvents:
-        """A page of a partition's committed events by position: at most `limit` events, or fewer.
+        """Read one page of a partition by position, with at most `limit` events.
 
-        Without `from_position` it begins at the natural end. Only events of streams with the `prefix`, of
-        these `types` and none of `not_types`, not before `since` and not after `until`: a page may then be
-        short, or empty, and still lead on, for how much a node looks through for one is bounded.
+        The read starts at `from_position`, by default at the first event (the newest, if `backward`).
+        `prefix`, `types`, `not_types`, `since` and `until` filter it. A node scans a bounded amount for
+        each page, so a filtered page may be short or empty and still have a next page.
         """
         request = arguments.partition_read(
             partition,
@@ -363,11 +363,11 @@ class Client(ClientStatistics):
         token: str = "",
         timeout_s: float | None = None,
     ) -> TagEvents:
-        """A page of the events of all streams with this `{tag}` (`"order-7"`, without braces), in the order
-        of their tag numbers.
+        """Read one page of the events of all streams with this `{tag}` (`"order-7"`, without braces),
+        ordered by tag number.
 
-        `from_number`: the `tag_number` to begin with; without it the first one, or backward the newest.
-        The others as in `read_stream`. A tag that nobody has used has no events, and 0 for its last number.
+        The read starts at `from_number`, by default at the first event (the newest, if `backward`). The
+        other arguments are as in `read_stream`. An unused tag has no events, and its last number is 0.
         """
         request = arguments.tag_read(
             tag,
@@ -392,7 +392,7 @@ class Client(ClientStatistics):
         token: str = "",
         timeout_s: float | None = None,
     ) -> MarkState:
-        """Where a mark of a partition is; position and generation 0 if it was never set."""
+        """Read a mark of a partition. Position and generation are 0 if it was never set."""
         request = arguments.mark_read(partition, name, consistency=consistency, token=token)
         arguments.check_partition(partition, self._open_dispatcher().map.partitions)
         call = await self._start_read(request, partition, arguments.timeout(timeout_s, self._timeout_s))
@@ -411,10 +411,10 @@ class Client(ClientStatistics):
         consistency: Consistency = "linearizable",
         page: int = PAGE_EVENTS,
     ) -> AsyncGenerator[Event, None]:
-        """Every committed event of these partitions (all of them by default) up to where each ends.
+        """Iterate over every committed event of these partitions (by default all), up to their current
+        ends.
 
-        Each partition's events come in order of position; events of several partitions mix. `prefix`,
-        `types`, `not_types`, `since` and `until` as in `read_partition`.
+        Each partition is in order, and partitions interleave. The filters are as in `read_partition`.
         """
         first = arguments.partition_read(
             0,
@@ -437,7 +437,7 @@ class Client(ClientStatistics):
         consistency: Consistency = "linearizable",
         page: int = PAGE_EVENTS,
     ) -> AsyncGenerator[PartitionPage, None]:
-        """As `scan`, but pages of events still packed; `.events()` unpacks one's."""
+        """Like `scan`, but yields packed pages. `.events()` unpacks one."""
         first = arguments.partition_read(0, None, page, consistency=consistency, limit_name="page")
         return paging.without_calls(self._scan(partitions, first))
 
@@ -463,16 +463,16 @@ class Client(ClientStatistics):
         after: str = "",
         start: Start = "beginning",
     ) -> Subscription:
-        """Every event from some point on, as it is committed, for as long as you listen::
+        """Subscribe to stored events from a starting point, and then to new events as they commit::
 
             async with client.subscribe(prefix="order-", types=["Paid"], after=cursor) as events:
                 async for event in events: ...
 
-        It follows one `stream`, one `tag`, one `partition`, the streams with a `prefix`, or everything;
-        only events of these `types`, none of `not_types`. It begins behind the cursor `after`
-        (`Subscription.cursor`, `Batch.cursor`), or at the `start`: `"beginning"`, `"end"` or a `datetime`.
-        Events of one partition come in order, so those of one stream too. Any replica serves them; when a
-        node dies, it goes on at another one.
+        Choose one `stream`, `tag`, `partition` or stream `prefix`, or none for all events, and filter with
+        `types` and `not_types`. The subscription starts after the cursor `after` (`Subscription.cursor`,
+        `Batch.cursor`), or at `start`: `"beginning"`, `"end"` or a `datetime`. The events of a partition,
+        and so of a stream, arrive in order. Any replica can serve them, so the subscription survives a node
+        failure.
         """
         selection = selection_of(stream, tag, partition, prefix, types, not_types, types_max=None)
         return Subscription(self._feed.among(selection.prefix), selection, after=after, start=start)
@@ -493,21 +493,22 @@ class Client(ClientStatistics):
         poison: Poison = "stop",
         table: Table | None = None,
     ) -> Callable[[_H], Consumer[_H]]:
-        """Make a function the handler of a group: all events are shared among the group's members, each is
-        handled, and those of one stream in order::
+        """Make a function the handler of a consumer group. The group's members share the events, and each
+        stream is handled in order::
 
             @client.consumer("billing", types=["OrderPaid"], concurrency=16)
             async def bill(event: Event, context: Context) -> None: ...
 
             await bill.run()
 
-        `prefix`, `types`, `not_types`: as in `subscribe`. `start`: where a new group begins.
-        `concurrency`: events of so many streams of a partition are handled at a time. `batch`: the handler
-        gets lists of up to so many events of one partition. `retry`, and then `poison`: stop the consumer
-        (`"stop"`, which raises `HandlerFailed`), or set the event aside, with what comes behind it in its
-        stream (`"park"`). `table`: exactly once into a database of yours (`SqliteTable`, `PostgresTable`).
+        `prefix`, `types`, `not_types`: as in `subscribe`. `start`: where a new group starts. `concurrency`:
+        how many streams of a partition are handled at once. `batch`: pass the handler lists of up to this
+        many events of one partition. `retry`: how a failing handler is retried. `poison`: what happens
+        after the last attempt; `"stop"` raises `HandlerFailed`, and `"park"` parks the event and the later
+        events of its stream. `table`: a `SqliteTable` or `PostgresTable`, for exactly-once effects in your
+        database.
 
-        Without a `table` an event may be handled again when a member dies or loses its partition.
+        Without a `table`, an event may be handled again after a member dies or loses its partition.
         """
         options = Options(
             group,
@@ -523,11 +524,11 @@ class Client(ClientStatistics):
         return lambda handler: Consumer(access, options, handler)
 
     def group(self, name: str) -> ConsumerGroup:
-        """A consumer group, to look at it and to change it: pause, reset, replay."""
+        """Return a handle to inspect, pause, reset or replay a consumer group."""
         return ConsumerGroup(self._access, name)
 
     async def cluster(self, *, timeout_s: float | None = None) -> dict[str, Any]:
-        """Nodes, partitions, owners and durability, as one of the nodes sees them."""
+        """Return the cluster's nodes, partitions, leaders and durability, as one node sees them."""
         call = await self._start(
             DescribeCluster(), -1, arguments.timeout(timeout_s, self._timeout_s), local=False
         )

@@ -1,8 +1,8 @@
 """`Consumer`: this process as a member of a group.
 
-Once a second it tells the group's coordinator what it holds, and is told what it is to have: it claims what
-is new, and gives up what is not its any more. A handler may take as long as it likes; while the member
-beats, nobody takes its partitions.
+Once a second it sends the coordinator a heartbeat with the partitions that it holds, and receives its
+assignment. It claims new partitions and releases those that it has lost. A handler may take any amount of
+time: a member keeps its partitions as long as it sends heartbeats.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from allsource.storage.subscriptions.outputs import batch_handler
 
 BEAT_S = 1.0
 LEAVING_S = 2.0
-"""How long the last word to the coordinator may take; without it, others wait for the session's end."""
+"""The timeout of the last heartbeat. If it is lost, the other members wait for the session to expire."""
 
 _log = logging.getLogger("allsource.consumer")
 _H = TypeVar("_H", bound=Callable[..., Any])
@@ -41,9 +41,9 @@ def _new_name() -> str:
 
 
 class Consumer(Generic[_H]):
-    """A handler and its group. `await run()` works until `stop()` is called or the task is cancelled.
+    """A handler and its group. `await run()` runs until `stop()` is called or the task is cancelled.
 
-    Calling the consumer calls the handler, as a test may want to.
+    Calling the consumer calls the handler, which is useful in tests.
     """
 
     def __init__(self, access: Access, options: Options, handler: _H) -> None:
@@ -55,8 +55,8 @@ class Consumer(Generic[_H]):
             )
         self.handler = handler
         self.member = ""
-        """The name under which the group knows this consumer. It is drawn when it first runs: a program may
-        have made the consumer before it forked its workers."""
+        """This member's name in the group. It is generated at the first run, because a program may create
+        the consumer before it forks its workers."""
         self._access = access
         self._options = options
         self._holdings: dict[int, asyncio.Task[None]] = {}
@@ -71,20 +71,20 @@ class Consumer(Generic[_H]):
 
     @property
     def partitions(self) -> tuple[int, ...]:
-        """Those that this member holds now."""
+        """The partitions that this member holds now."""
         return tuple(sorted(self._holdings))
 
     def stop(self) -> None:
-        """Finish what was begun, and let `run` return; also one that has yet to begin. If the cluster is
-        away, what cannot be written down is handled again by another member."""
+        """Finish the events in progress and let `run` return, even if it has not started yet. If the
+        cluster is unreachable, another member handles again whatever could not be recorded."""
         self._stop.set()
         self._news.set()
 
     async def run(self) -> None:
-        """Be a member of the group and have its events handled. Raises `HandlerFailed` if the handler gives
-        up on an event (what else was begun is finished before), and what the cluster refuses for good.
+        """Join the group and handle its events. Raises `HandlerFailed` if the handler uses up its attempts,
+        after the other events in progress have finished. Also raises the cluster's permanent rejections.
 
-        When it is cancelled, what is under way is cancelled too, and handled again by another member.
+        Cancelling it cancels the handlers in progress, and another member handles their events again.
         """
         if self._is_running:
             raise InvalidRequest("this consumer runs already")
@@ -115,12 +115,12 @@ class Consumer(Generic[_H]):
                 share = share._replace(partitions=())
                 if not self._holdings:
                     return
-            if share.version != version:  # somebody has changed the group, and perhaps its marks
+            if share.version != version:  # the group was changed, and perhaps its marks
                 version = share.version
                 for holding in self._held.values():
                     holding.look_at_claim()
                 with suppress(GivenUp):
-                    await self._create()  # it may have been deleted, and lives on in its members
+                    await self._create()  # a deleted group continues while it has members
             self._take_up(share)
             self._news.clear()
             with suppress(TimeoutError):
@@ -131,7 +131,7 @@ class Consumer(Generic[_H]):
                 share = await self._beat()
             except ClientClosed:
                 raise
-            except (Unavailable, OutcomeUnknown):  # the coordinator is away: go on with what is held
+            except (Unavailable, OutcomeUnknown):  # the coordinator is unreachable: keep the current partitions
                 share = share._replace(partitions=tuple(self._holdings))
 
     async def _beat(self) -> MemberShare:
@@ -145,7 +145,7 @@ class Consumer(Generic[_H]):
         )
 
     async def _create(self) -> None:
-        """Write down that there is the group, unless that is known."""
+        """Record that the group exists, unless that is already recorded."""
         stream, created = stream_of_group(self._options.group), NewEvent.json(CREATED, {"by": self.member})
         try:
             await persist(lambda: self._access.store.append(stream, created, "no_stream"), self._stop)
@@ -155,7 +155,7 @@ class Consumer(Generic[_H]):
             )
             if not group_exists(page.events[0].type):
                 expected = page.current_version
-                with suppress(WrongExpectedVersion):  # another member was quicker, or it is paused
+                with suppress(WrongExpectedVersion):  # another member was first, or the group is paused
                     await persist(lambda: self._access.store.append(stream, created, expected), self._stop)
 
     async def _leave(self) -> None:
@@ -164,7 +164,7 @@ class Consumer(Generic[_H]):
                 await self._access.beat(self._options.group, self.member, (), leaves=True)
 
     def _take_up(self, share: MemberShare) -> None:
-        """Claim what is new, and give up what is this member's no longer."""
+        """Claim newly assigned partitions, and release those that are no longer assigned."""
         for partition in share.partitions:
             if partition not in self._holdings:
                 holding = PartitionWorker(self._access, self._options, self._handle, partition)
@@ -176,8 +176,8 @@ class Consumer(Generic[_H]):
                 holding.give_up()
 
     def _look_after_holdings(self) -> None:
-        """Forget those that have ended; raises what one of them failed with. If that was its handler, first
-        everything that was begun in the others is finished."""
+        """Remove finished workers and raise their errors. After a handler failure, the other workers first
+        finish their events in progress."""
         for partition, task in list(self._holdings.items()):
             if task.done():
                 del self._holdings[partition], self._held[partition]
@@ -192,7 +192,7 @@ class Consumer(Generic[_H]):
 
     @property
     def _handle(self) -> Handle:
-        """The handler, as it is called here: with a list of events."""
+        """The handler, adapted to take a list of events."""
         handler = self.handler
 
         async def batch(events: list[Event], context: Context) -> None:
