@@ -9,7 +9,7 @@ Only declarations change, and every line keeps its number, so tracebacks match t
 - Exceptions stay ordinary classes.
 - The classes in `modules.OPEN` and `modules.INTERPRETED` are marked, and `__slots__` are dropped.
 
-Two constructs that mypyc silently miscompiles are rejected here. `modules` lists its other differences.
+Three constructs that mypyc silently miscompiles are rejected here. `modules` lists its other differences.
 """
 
 from __future__ import annotations
@@ -76,6 +76,8 @@ def _lower_class(name: str, cls: ast.ClassDef, lines: _Lines) -> None:
         _lower_struct(cls, fields, lines)
     elif bases in (["msgspec.Struct"], ["PackedStruct"], ["NamedTuple"]):
         for field in fields:
+            if isinstance(field.annotation, ast.BinOp) and bases != ["NamedTuple"]:
+                raise ValueError(f"{name}: mypyc turns a union into `type`, which msgspec cannot decode")
             field.annotation = ast.Constant(ast.unparse(field.annotation))
             lines.replace(field, ast.unparse(field))
     for statement in cls.body:

@@ -509,7 +509,8 @@ class Configuration(NamedTuple):
             found = _decode_configuration(payload)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise Corrupt(f"unreadable configuration entry: {error}") from error
-        return cls(found.voters, found.learners, found.outgoing, found.fork and Fork(*found.fork))
+        fork = None if found.fork[1] == ORIGIN else Fork(*found.fork)
+        return cls(found.voters, found.learners, found.outgoing, fork)
 
     def members(self) -> tuple[str, ...]:
         """All replicas that receive the log, sorted and without duplicates."""
@@ -526,7 +527,7 @@ class _Configuration(msgspec.Struct):
     voters: tuple[str, ...]
     learners: tuple[str, ...]
     outgoing: tuple[str, ...]
-    fork: tuple[_Natural, Annotated[int, msgspec.Meta(ge=1, le=HISTORY_MAX)]] | None = None
+    fork: tuple[_Natural, Annotated[int, msgspec.Meta(ge=1, le=HISTORY_MAX)]] = (0, ORIGIN)
 
 
 _decode_configuration = msgspec.msgpack.Decoder(_Configuration).decode

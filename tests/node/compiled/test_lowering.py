@@ -65,6 +65,12 @@ def test_options_that_mypyc_would_drop_are_refused() -> None:
         lowered("m", HEAD + "class A(msgspec.Struct, array_like=True):\n    a: int\n")
 
 
+def test_a_union_in_a_decoded_struct_is_refused() -> None:
+    """A compiled node could not decode such a field, and quarantined every restored partition."""
+    with pytest.raises(ValueError, match=r"m\.A: mypyc turns a union"):
+        lowered("m", HEAD + "class A(msgspec.Struct):\n    a: tuple[int, int] | None = None\n")
+
+
 def test_handlers_that_mypyc_would_confuse_are_refused() -> None:
     """A driver whose turn had raised was not stopped, and acknowledged an append afterwards."""
     text = (
