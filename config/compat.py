@@ -42,7 +42,7 @@ MODULES: dict[str, str] = {
     "client.facts": "client.statistics",
     "client.following": "client.feed",
     "client.gate": "client.inflight",
-    "client.life": "client.lifecycle",
+    "client.life": "client.client",
     "client.watch": "client.monitor",
     "cluster.budgets.deliveries": "cluster.budgets.peer_inbox",
     "cluster.budgets.holdings": "cluster.budgets.memory",
@@ -200,6 +200,10 @@ MODULES: dict[str, str] = {
 
 NAMES: dict[str, str] = {
     "cluster.requests.Chunk": "cluster.protocol.requests.Run",
+    "client.facts.ClientFacts": "client.client.Client",
+    "client.life.ClientLife": "client.client.Client",
+    "config.knobs.Knob": "config.fields.SettingField",
+    "config.knobs.knobs_of": "config.fields.fields_of",
     "client.client.Expected": "storage.model.expected.Expectation",
     "storage.answers.Appended": "storage.model.answers.AppendResult",
     "storage.answers.AppendedTo": "storage.model.answers.AppendedStream",

@@ -12,7 +12,7 @@ import sys
 import uuid
 from collections.abc import Callable
 
-from allsource.client import Client, Event, NewEvent, NotFound, WrongExpectedVersion
+from allsource import Client, Event, NewEvent, NotFound, WrongExpectedVersion
 
 NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")

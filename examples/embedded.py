@@ -7,8 +7,7 @@ with a cluster: `allsource://127.0.0.1:7101?secret=...`.
 import asyncio
 import sys
 
-from allsource.client import NewEvent, WrongExpectedVersion
-from allsource.repository import open_repository
+from allsource import NewEvent, WrongExpectedVersion, open_repository
 
 ADDRESS = sys.argv[1] if len(sys.argv) > 1 else "memory://"
 

@@ -9,7 +9,7 @@ import os
 import sys
 import uuid
 
-from allsource.client import Client, NewEvent
+from allsource import Client, NewEvent
 
 NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")

@@ -17,7 +17,7 @@ from datetime import UTC, datetime, timedelta
 
 from aiohttp import web
 
-from allsource.client import Batch, Client, InvalidRequest, NewEvent
+from allsource import Batch, Client, InvalidRequest, NewEvent
 
 NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")

@@ -14,7 +14,7 @@ import uuid
 import aiohttp
 from aiohttp import web
 
-from allsource.client import Backoff, Client, Consumer, Context, Event, NewEvent
+from allsource import Backoff, Client, Consumer, Context, Event, NewEvent
 
 NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")

@@ -16,7 +16,7 @@ import tempfile
 import uuid
 from pathlib import Path
 
-from allsource.client import Client, Consumer, Context, Event, NewEvent, SqliteTable
+from allsource import Client, Consumer, Context, Event, NewEvent, SqliteTable
 
 IS_WORKER = sys.argv[1:2] == ["--worker"]
 NODES = sys.argv[3 if IS_WORKER else 1 :] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]

@@ -11,7 +11,7 @@ import uuid
 
 import asyncpg
 
-from allsource.client import Client, Context, Event, NewEvent, PostgresTable
+from allsource import Client, Context, Event, NewEvent, PostgresTable
 
 NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")

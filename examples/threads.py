@@ -5,7 +5,7 @@ import sys
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
-from allsource.client import BlockingClient, NewEvent
+from allsource import BlockingClient, NewEvent
 
 NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")

@@ -12,7 +12,7 @@ import uuid
 from dataclasses import dataclass, replace
 from typing import Any
 
-from allsource.client import Client, NewEvent, WrongExpectedVersion
+from allsource import Client, NewEvent, WrongExpectedVersion
 from allsource.typed import EventTypes, Snapshots, Typed
 
 NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]

@@ -103,7 +103,7 @@ def test_examples_import_only_the_documented_modules() -> None:
         for node in ast.walk(ast.parse(program))
         if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("allsource")
     }
-    assert "allsource.client" in imported
+    assert "allsource" in imported
     assert imported <= public
 
 

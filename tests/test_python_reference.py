@@ -19,7 +19,7 @@ import allsource.telemetry
 import allsource.testing
 import allsource.typed
 from allsource.client import BlockingClient, Client
-from allsource.storage.model.errors import AllsourceError, StorageFault, Unavailable
+from allsource.storage.model.errors import AllsourceError
 from allsource.storage.repository import ADDRESSES, EventStreamRepository, open_repository
 from allsource.testing.node import MemoryNode
 from allsource.typed import EventTypes, Snapshots, Typed
@@ -27,7 +27,6 @@ from tests.examples import page
 
 PAGE = page("reference/python")
 ERRORS = page("reference/errors").partition("\n## HTTP\n")[0]
-EXPORTED_ERRORS, _, OTHER_ERRORS = ERRORS.partition("\n### ")
 
 
 def section(title: str) -> str:
@@ -113,33 +112,25 @@ def test_the_page_has_every_field_of_what_is_answered() -> None:
         assert re.findall(r"`(\w+)`", told) == fields(getattr(allsource.client, name)), name
 
 
-def test_the_page_has_every_name_that_is_imported_from_the_client() -> None:
-    missing = [name for name in allsource.client.__all__ if f"`{name}" not in PAGE + EXPORTED_ERRORS]
-    assert not missing
-
-
-def test_the_errors_of_the_page_are_those_of_the_client() -> None:
-    exported = {
-        name
-        for name in allsource.client.__all__
-        if isinstance(one := getattr(allsource.client, name), type) and issubclass(one, AllsourceError)
-    }
-    general = {"AllsourceError", "OutcomeUnknown", "Rejected"}
-    assert {name for name, _ in rows(EXPORTED_ERRORS)} == exported - general
+def test_the_page_has_every_exported_name() -> None:
+    assert [name for name in allsource.__all__ if f"`{name}" not in PAGE + ERRORS] == []
 
 
 def family(cls: type[AllsourceError]) -> set[type[AllsourceError]]:
     return {cls}.union(*map(family, cls.__subclasses__()))
 
 
-def test_the_page_has_the_errors_that_the_client_does_not_export() -> None:
-    modules = ("allsource.client.errors", "allsource.storage.model.errors")
-    wanted = {
-        (cls.__name__, cls.__bases__[0].__name__, cls.code)
-        for cls in family(Unavailable) | family(StorageFault)
-        if cls.__module__ in modules and cls.__name__ not in allsource.client.__all__
-    }
-    assert set(re.findall(r"^\| `(\w+)` \| `(\w+)` \| `(\w+)` \|", OTHER_ERRORS, re.MULTILINE)) == wanted
+def test_the_page_lists_exactly_the_exported_errors() -> None:
+    exported = {cls.__name__ for cls in family(AllsourceError)}.intersection(allsource.__all__)
+    general = {"AllsourceError", "OutcomeUnknown", "Rejected"}
+    assert {name for name, _ in rows(ERRORS)} == exported - general
+
+
+def test_every_error_that_a_caller_can_meet_is_exported() -> None:
+    modules = ("allsource.client.", "allsource.storage.model.errors", "allsource.storage.files.checkpoint")
+    defined = {cls.__name__ for cls in family(AllsourceError) if cls.__module__.startswith(modules)}
+    internal = {"NotOwner", "MapChanged", "TooManyCheckpoints"}  # retried, or only of admin routes
+    assert defined - set(allsource.__all__) == internal
 
 
 @pytest.mark.parametrize("cls", [EventTypes, Typed, Snapshots, MemoryNode])
@@ -154,7 +145,7 @@ def test_the_page_has_every_call_of_the_classes_for_applications(cls: type) -> N
     assert {call for call, _ in rows(text)} == {making, *(call for call, _ in calls_of(cls))}
 
 
-@pytest.mark.parametrize("room", [allsource.telemetry, allsource.testing, allsource.typed])
-def test_the_page_has_every_name_for_applications(room: ModuleType) -> None:
+@pytest.mark.parametrize("package", [allsource.telemetry, allsource.testing, allsource.typed])
+def test_the_page_has_every_name_for_applications(package: ModuleType) -> None:
     text = section("Typed events, tests and tracing")
-    assert [name for name in room.__all__ if f"`{name}" not in text] == []
+    assert [name for name in package.__all__ if f"`{name}" not in text] == []

@@ -9,6 +9,7 @@ calls                  decides what one attempt's error means for the whole call
 dispatch               sends and retries calls until their deadline
 inflight               bounds the calls in flight
 paging, unpacking      reads of several pages, and bounded decompression of a page
+statistics             stream listings and partition statistics
 feed                   the long polls behind subscriptions
 connection, dialler    one connection, and reconnecting; tls builds the TLS context
 opening, same_cluster  the first connection, and the check that all nodes are of one cluster
@@ -31,7 +32,7 @@ from allsource.client.consuming.errors import HandlerFailed, PartitionLost
 from allsource.client.consuming.group import ConsumerGroup, GroupPartition, GroupState, ParkedEvent
 from allsource.client.consuming.options import Backoff, Context
 from allsource.client.consuming.tables import PostgresTable, SqliteTable
-from allsource.client.errors import ConnectionRefused, UnreadableAnswer
+from allsource.client.errors import ClientClosed, ConnectionRefused, UnreadableAnswer
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.client.tls import tls_context
 from allsource.cluster.protocol.requests import MarkState
@@ -46,6 +47,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     AccessDenied,
     AllsourceError,
+    DiskFull,
     EventIdConflict,
     HistoryChanged,
     InvalidRequest,
@@ -54,17 +56,21 @@ from allsource.storage.model.errors import (
     NoOwner,
     NotFound,
     OutcomeUnknown,
+    Overloaded,
     QueueFull,
     Rejected,
+    ShuttingDown,
     TooLarge,
     Unavailable,
     WrongExpectedTag,
     WrongExpectedVersion,
 )
-from allsource.storage.model.events import Event, NewEvent
+from allsource.storage.model.events import BINARY, JSON, Event, NewEvent
 from allsource.storage.subscriptions.subscription import Batch, Subscription
 
 __all__ = [
+    "BINARY",
+    "JSON",
     "AccessDenied",
     "AllsourceError",
     "AppendResult",
@@ -73,10 +79,12 @@ __all__ = [
     "Batch",
     "BlockingClient",
     "Client",
+    "ClientClosed",
     "ConnectionRefused",
     "Consumer",
     "ConsumerGroup",
     "Context",
+    "DiskFull",
     "Event",
     "EventIdConflict",
     "GroupPartition",
@@ -92,6 +100,7 @@ __all__ = [
     "NoOwner",
     "NotFound",
     "OutcomeUnknown",
+    "Overloaded",
     "ParkedEvent",
     "PartitionEvents",
     "PartitionLost",
@@ -99,6 +108,7 @@ __all__ = [
     "PostgresTable",
     "QueueFull",
     "Rejected",
+    "ShuttingDown",
     "SqliteTable",
     "StreamAppend",
     "StreamEvents",

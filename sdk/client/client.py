@@ -14,42 +14,56 @@ their deadline. `errors` describes the possible outcomes.
 
 from __future__ import annotations
 
+import asyncio
 import ssl
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
+from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import Any, TypeVar
+from types import TracebackType
+from typing import Any, Self, TypeVar
 
-from allsource.client import arguments, paging, unpacking
+from allsource.client import arguments, paging, statistics, unpacking
 from allsource.client.arguments import Consistency
 from allsource.client.calls import Call
+from allsource.client.cluster_map import Address
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup
 from allsource.client.consuming.options import Backoff, Options, Poison, Table
 from allsource.client.consuming.store import Access
+from allsource.client.dialler import Dialler
 from allsource.client.dispatch import Dispatcher
+from allsource.client.errors import ClientClosed
 from allsource.client.feed import ClientFeed
+from allsource.client.inflight import InflightLimit
+from allsource.client.opening import compare_seeds, connect_to_one, shut_out, two_clusters
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
-from allsource.client.statistics import ClientStatistics
+from allsource.client.same_cluster import SameCluster
+from allsource.cluster.protocol.handshake import DiallerConfig
 from allsource.cluster.protocol.requests import (
     AppendRequest,
     AppendResult,
     ClusterView,
     DescribeCluster,
+    ListStreams,
     MarkState,
     MemberShare,
     PartitionPage,
     ReadPartition,
     ReadRequest,
+    ReadStats,
     ReadStream,
+    Request,
 )
 from allsource.config import compat
-from allsource.storage.model.answers import StreamInfo
+from allsource.storage.model.answers import PartitionStats, StreamInfo
 from allsource.storage.model.append import append_part, partition_of_append
+from allsource.storage.model.arguments import flag, seconds, whole_number
+from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event, Events
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.groups import stream_of_group
-from allsource.storage.model.partition import partition_of, partition_of_tag
+from allsource.storage.model.partition import partition_of, partition_of_tag, partitions_of
 from allsource.storage.model.subscriptions import selection_of
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
 from allsource.storage.subscriptions.subscription import Start, Subscription
@@ -59,11 +73,12 @@ PAGE_EVENTS = 1000
 
 DEFAULT_BACKOFF = Backoff()
 
-_REQUEST_ROOM = 256
+_REQUEST_BYTES = 256
+_READ_BYTES = 16_384
 _H = TypeVar("_H", bound=Callable[..., Any])
 
 
-class Client(ClientStatistics):
+class Client:
     """A connection to a cluster, for one event loop. Use it with `async with`.
 
     `addresses`: one or more `"host:port"` of native ports; the other nodes are discovered. `secret`: the
@@ -92,18 +107,23 @@ class Client(ClientStatistics):
         tls: ssl.SSLContext | None = None,
         founding_id: str = "",
     ) -> None:
-        super().__init__(
-            addresses,
-            secret=secret,
-            cluster_id=cluster_id,
-            name=name,
-            timeout_s=timeout_s,
-            inflight_max=inflight_max,
-            inflight_bytes_max=inflight_bytes_max,
-            compression=compression,
-            tls=tls,
-            founding_id=founding_id,
+        self._seeds = arguments.seeds(addresses)
+        self._cluster = SameCluster(arguments.name_of("founding_id", founding_id))
+        config = DiallerConfig.client(
+            arguments.secret_of(secret, tls),
+            cluster_id=arguments.name_of("cluster_id", cluster_id),
+            name=arguments.name_of("name", name),
         )
+        self._config = replace(config, origins=self._cluster)
+        self._timeout_s = seconds("timeout_s", timeout_s, arguments.TIMEOUT_S_MAX)
+        self._inflight = InflightLimit(
+            whole_number("inflight_max", inflight_max),
+            whole_number("inflight_bytes_max", inflight_bytes_max),
+        )
+        self._compress = flag("compression", compression)
+        self._tls = arguments.tls_of(tls)
+        self._dispatcher: Dispatcher | None = None
+        self._dialler: Dialler | None = None
 
     @classmethod
     def connect(
@@ -133,6 +153,52 @@ class Client(ClientStatistics):
             tls=tls,
             founding_id=founding_id,
         )
+
+    async def open(self) -> None:
+        """Connect to at least one node. A client can be opened only once.
+
+        Raises `ConnectionRefused` at once for a wrong secret, a wrong cluster or two clusters. Raises
+        `Unavailable`, with the reason for each address, if no node is reachable within the timeout.
+        """
+        if self._dispatcher is not None:
+            raise InvalidRequest("a client is opened once; make a new one to connect again")
+        news = asyncio.Event()
+
+        def changed() -> None:
+            dispatcher.refuse_calls(two_clusters(dialler))
+            news.set()
+
+        def learned(members: Mapping[str, Address]) -> None:
+            dialler.dial_members(members)
+            changed()
+
+        dispatcher = Dispatcher(self._inflight, learned, lambda: shut_out(dialler))
+        dialler = Dialler(self._config, dispatcher, changed, self._tls)
+        self._dispatcher, self._dialler = dispatcher, dialler
+        try:
+            await connect_to_one(self._seeds, dialler, dispatcher.connected, news, self._timeout_s)
+            if not self._cluster.is_given:
+                await compare_seeds(self._seeds, dialler, news)
+        except BaseException:  # also on cancellation, after which nobody would call `close`
+            await self.close()
+            raise
+
+    async def close(self) -> None:
+        """Close every connection. Calls in flight are rejected, or raise `OutcomeUnknown` if they were
+        sent."""
+        if self._dispatcher is not None:
+            self._dispatcher.close()
+        if self._dialler is not None:
+            await self._dialler.close()
+
+    async def __aenter__(self) -> Self:
+        await self.open()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.close()
 
     # -- appending
 
@@ -217,18 +283,18 @@ class Client(ClientStatistics):
         if IN_BATCH_HANDLER.get() and request.parts and not as_is:
             send = partial(self._append, dispatcher, partition=partition, wait_s=wait_s, as_is=True)
             return append_each_once(request, send, compress=self._compress)
-        size = _REQUEST_ROOM
+        size = _REQUEST_BYTES
         for part in request.parts:
             for chunk in part.chunks:
-                size += len(chunk.data) + _REQUEST_ROOM
-        if self._gate.try_enter(size):
+                size += len(chunk.data) + _REQUEST_BYTES
+        if self._inflight.try_enter(size):
             return dispatcher.start(request, partition, wait_s, size).future
-        return self._append_when_let_in(dispatcher, request, partition, wait_s, size)
+        return self._append_after_waiting(dispatcher, request, partition, wait_s, size)
 
-    async def _append_when_let_in(
+    async def _append_after_waiting(
         self, dispatcher: Dispatcher, request: AppendRequest, partition: int, wait_s: float, size: int
     ) -> AppendResult:
-        wait_s = await self._wait_for_room(size, wait_s)
+        wait_s = await self._wait_for_capacity(size, wait_s)
         result: AppendResult = await dispatcher.start(request, partition, wait_s, size).future
         return result
 
@@ -451,6 +517,42 @@ class Client(ClientStatistics):
             lambda read: self._start_partition(read, self._timeout_s),
         )
 
+    async def list_streams(
+        self,
+        *,
+        partition: int | None = None,
+        prefix: str = "",
+        after: str = "",
+        limit: int | None = 1000,
+        consistency: Consistency = "linearizable",
+        timeout_s: float | None = None,
+    ) -> list[StreamInfo]:
+        """List up to `limit` streams (None: all) with this `prefix` that sort after `after`, of one
+        partition or of all. They are ordered by the UTF-8 bytes of their names.
+
+        `consistency` is as in `read_stream`.
+        """
+        first = arguments.streams_list(prefix, after, limit, consistency=consistency)
+        wait_s = arguments.timeout(timeout_s, self._timeout_s)
+        count = self._open_dispatcher().map.partitions
+        if partition is not None:
+            arguments.check_partition(partition, count)
+        partitions = partitions_of(prefix, count) if partition is None else [partition]
+        return await statistics.list_streams(self._start_page, first, partitions, wait_s)
+
+    async def partition_stats(
+        self,
+        partition: int,
+        *,
+        consistency: Consistency = "linearizable",
+        timeout_s: float | None = None,
+    ) -> PartitionStats:
+        """Return statistics of a partition and its streams. The node scans them page by page."""
+        asked = ReadStats(partition, local=arguments.is_local(consistency))
+        wait_s = arguments.timeout(timeout_s, self._timeout_s)
+        arguments.check_partition(partition, self._open_dispatcher().map.partitions)
+        return await statistics.partition_stats(self._start_page, asked, wait_s)
+
     def subscribe(
         self,
         *,
@@ -535,7 +637,7 @@ class Client(ClientStatistics):
         view: ClusterView = await call.future
         return view.value
 
-    # -- within
+    # -- internals
 
     @property
     def _feed(self) -> ClientFeed:
@@ -571,6 +673,28 @@ class Client(ClientStatistics):
     async def _start_read(self, request: ReadRequest, partition: int, wait_s: float) -> Call:
         arguments.check_token(request.token, partition)
         return await self._start(request, partition, wait_s, local=request.local)
+
+    async def _start_page(self, request: ListStreams | ReadStats, wait_s: float) -> Call:
+        return await self._start(request, request.partition, wait_s, local=request.local)
+
+    async def _start(self, request: Request, partition: int, wait_s: float, *, local: bool) -> Call:
+        dispatcher = self._open_dispatcher()
+        if not self._inflight.try_enter(_READ_BYTES):
+            wait_s = await self._wait_for_capacity(_READ_BYTES, wait_s)
+        return dispatcher.start(request, partition, timeout_s=wait_s, size=_READ_BYTES, local=local)
+
+    async def _wait_for_capacity(self, size: int, wait_s: float) -> float:
+        """Wait for the in-flight limit, and return what is left of `wait_s`."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + wait_s
+        await self._inflight.enter(size, deadline)
+        return max(0.0, deadline - loop.time())
+
+    def _open_dispatcher(self) -> Dispatcher:
+        if self._dispatcher is None:
+            raise ClientClosed("this client is not open: use `async with`, or `await client.open()`")
+        self._dispatcher.check_usable()
+        return self._dispatcher
 
 
 compat.install(__name__)

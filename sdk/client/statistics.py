@@ -1,81 +1,57 @@
-"""`ClientStatistics`: which streams there are, and figures over them."""
+"""Lists streams and computes a partition's statistics, from several pages under one deadline."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, TypeAlias
 
-from allsource.client import arguments, paging
-from allsource.client.arguments import Consistency
+from allsource.client import paging
 from allsource.client.calls import Call
 from allsource.client.errors import UnreadableAnswer
-from allsource.client.lifecycle import ClientLife
 from allsource.cluster.protocol.listing import MergedStreams
 from allsource.cluster.protocol.requests import ListStreams, ReadStats, StatsPage, StreamsPage
 from allsource.storage.model.answers import PartitionStats, StreamInfo
-from allsource.storage.model.partition import partitions_of
+
+StartPage: TypeAlias = Callable[[ListStreams | ReadStats, float], Awaitable[Call]]
+"""Sends the request for one page, with a timeout in seconds."""
 
 
-class ClientStatistics(ClientLife):
-    """The calls of a `Client` that take several pages and answer with one thing."""
+async def list_streams(
+    start: StartPage, first: ListStreams, partitions: Sequence[int], wait_s: float
+) -> list[StreamInfo]:
+    """Merge the streams of these partitions into one sorted list."""
+    deadline = _Deadline(wait_s)
+    merged = MergedStreams(first, partitions)
+    while requests := merged.questions():
+        merged.answered(await _pages(start, requests, deadline))
+    return merged.streams
 
-    async def list_streams(
-        self,
-        *,
-        partition: int | None = None,
-        prefix: str = "",
-        after: str = "",
-        limit: int | None = 1000,
-        consistency: Consistency = "linearizable",
-        timeout_s: float | None = None,
-    ) -> list[StreamInfo]:
-        """List up to `limit` streams (None: all) with this `prefix` that sort after `after`, of one
-        partition or of all. They are ordered by the UTF-8 bytes of their names.
 
-        `consistency` is as in `read_stream`.
-        """
-        first = arguments.streams_list(prefix, after, limit, consistency=consistency)
-        deadline = _Deadline(arguments.timeout(timeout_s, self._timeout_s))
-        count = self._open_dispatcher().map.partitions
-        if partition is not None:
-            arguments.check_partition(partition, count)
-        merged = MergedStreams(first, partitions_of(prefix, count) if partition is None else [partition])
-        while questions := merged.questions():
-            merged.answered(await self._answers(questions, deadline))
-        return merged.streams
+async def partition_stats(start: StartPage, request: ReadStats, wait_s: float) -> PartitionStats:
+    """Read every page of a partition's statistics, and add them up."""
+    deadline = _Deadline(wait_s)
+    pages: list[StatsPage] = []
+    while not pages or pages[-1].next_after:
+        pages += await _pages(start, [request], deadline)
+        request = request._replace(after=pages[-1].next_after)
+    return _total(request.partition, pages)
 
-    async def partition_stats(
-        self,
-        partition: int,
-        *,
-        consistency: Consistency = "linearizable",
-        timeout_s: float | None = None,
-    ) -> PartitionStats:
-        """Return statistics of a partition and its streams. The node scans them page by page."""
-        asked = ReadStats(partition, local=arguments.is_local(consistency))
-        deadline = _Deadline(arguments.timeout(timeout_s, self._timeout_s))
-        arguments.check_partition(partition, self._open_dispatcher().map.partitions)
-        pages: list[StatsPage] = []
-        while not pages or pages[-1].next_after:
-            pages += await self._answers([asked], deadline)
-            asked = asked._replace(after=pages[-1].next_after)
-        return _put_together(partition, pages)
 
-    async def _answers(
-        self, questions: Sequence[ListStreams | ReadStats], deadline: _Deadline
-    ) -> list[Any]:
-        """Send these requests concurrently and return their pages."""
-        calls: list[Call] = []
-        try:
-            for one in questions:
-                calls.append(await self._start(one, one.partition, deadline.left_s(), local=one.local))
-            pages = [await call.future for call in calls]
-            for asked, page in zip(questions, pages, strict=True):
-                _check_page(asked, page)
-            return pages
-        finally:
-            paging.abandon(calls)
+async def _pages(
+    start: StartPage, requests: Sequence[ListStreams | ReadStats], deadline: _Deadline
+) -> list[Any]:
+    """Send these requests concurrently and return their pages."""
+    calls: list[Call] = []
+    try:
+        for request in requests:
+            calls.append(await start(request, deadline.left_s()))
+        pages = [await call.future for call in calls]
+        for request, page in zip(requests, pages, strict=True):
+            _check_page(request, page)
+        return pages
+    finally:
+        paging.abandon(calls)
 
 
 class _Deadline:
@@ -88,14 +64,14 @@ class _Deadline:
         return max(0.0, self._at - asyncio.get_running_loop().time())
 
 
-def _check_page(asked: ListStreams | ReadStats, page: StreamsPage | StatsPage) -> None:
+def _check_page(request: ListStreams | ReadStats, page: StreamsPage | StatsPage) -> None:
     """Reject a page that does not advance, which would be requested forever."""
-    leads_on = not page.next_after or page.next_after.encode() > asked.after.encode()
-    if page.partition != asked.partition or not leads_on:
+    advances = not page.next_after or page.next_after.encode() > request.after.encode()
+    if page.partition != request.partition or not advances:
         raise UnreadableAnswer("a node answered with a page of streams that does not advance")
 
 
-def _put_together(partition: int, pages: Sequence[StatsPage]) -> PartitionStats:
+def _total(partition: int, pages: Sequence[StatsPage]) -> PartitionStats:
     streams = sum(page.stream_count for page in pages)
     events = sum(page.total_events for page in pages)
     some = [page for page in pages if page.stream_count]

@@ -24,15 +24,7 @@ record is a mark that moves in the same append as the events, so an upstream eve
 once.
 """
 
-from allsource.eventsourcing import (
-    library as library,
-)  # imported first, because its error says what to install
-from allsource.eventsourcing.async_recorders import (
-    AsyncAllsourceAggregateRecorder,
-    AsyncAllsourceApplicationRecorder,
-    AsyncAllsourceProcessRecorder,
-    AsyncAllsourceTrackingRecorder,
-)
+from allsource.eventsourcing import library as library  # first: its error says what to install
 from allsource.eventsourcing.factory import AllsourceFactory
 from allsource.eventsourcing.recorders import (
     AllsourceAggregateRecorder,

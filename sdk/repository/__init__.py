@@ -2,7 +2,7 @@
 
 ::
 
-    from allsource.repository import open_repository
+    from allsource import NewEvent, open_repository
 
     async with open_repository(os.environ["EVENTS"]) as events:
         await events.append_to_stream("order-1", NewEvent.json("OrderPlaced", {"total": 5}))
@@ -23,6 +23,34 @@ link      the client behind a `ClusterRepository`
 from allsource.repository.blocking import BlockingRepository
 from allsource.repository.cluster import ClusterRepository
 from allsource.storage.embedded.stream_repository import EventStreamRepository
+from allsource.storage.files.checkpoint import CheckpointExists, CheckpointFailed
+from allsource.storage.model.errors import (
+    CheckpointsUnsupported,
+    Corrupt,
+    DirectoryInUse,
+    DiskRanFull,
+    ForeignDirectory,
+    FormatTooNew,
+    FormatTooOld,
+    StorageFault,
+)
+from allsource.storage.model.streams import EventStream
 from allsource.storage.repository import open_repository
 
-__all__ = ["BlockingRepository", "ClusterRepository", "EventStreamRepository", "open_repository"]
+__all__ = [
+    "BlockingRepository",
+    "CheckpointExists",
+    "CheckpointFailed",
+    "CheckpointsUnsupported",
+    "ClusterRepository",
+    "Corrupt",
+    "DirectoryInUse",
+    "DiskRanFull",
+    "EventStream",
+    "EventStreamRepository",
+    "ForeignDirectory",
+    "FormatTooNew",
+    "FormatTooOld",
+    "StorageFault",
+    "open_repository",
+]

@@ -96,10 +96,28 @@ class BlockingRepository:
         return self._wait(self._events.append_to_stream(entity_id, events, expected_version))
 
     def append(
-        self, *appends: StreamAppend, expected_tag: int | None = None, marks: Iterable[Mark] = ()
+        self,
+        *appends: StreamAppend | str | Events | Expectation,
+        expected_version: Expectation | None = None,
+        expected_tag: int | None = None,
+        marks: Iterable[Mark] = (),
     ) -> AppendResult:
         """See `EventStreamRepository.append`."""
-        return self._wait(self._events.append(*appends, expected_tag=expected_tag, marks=marks))
+        return self._wait(
+            self._events.append(
+                *appends, expected_version=expected_version, expected_tag=expected_tag, marks=marks
+            )
+        )
+
+    def append_many(
+        self,
+        parts: Iterable[tuple[str, Events, Expectation]],
+        *,
+        expected_tag: int | None = None,
+        marks: Iterable[Mark] = (),
+    ) -> AppendResult:
+        """See `EventStreamRepository.append_many`."""
+        return self._wait(self._events.append_many(parts, expected_tag=expected_tag, marks=marks))
 
     def move_marks(self, partition: int, marks: Iterable[Mark]) -> AppendResult:
         """See `EventStreamRepository.move_marks`."""
@@ -122,6 +140,18 @@ class BlockingRepository:
                 entity_id, from_version=from_version, limit=limit, backward=backward, as_of=as_of
             )
         )
+
+    def stream(
+        self,
+        stream: str,
+        *,
+        from_version: int | None = None,
+        backward: bool = False,
+        as_of: datetime | None = None,
+    ) -> Iterator[Event]:
+        """See `EventStreamRepository.stream`."""
+        events = self._events.stream(stream, from_version=from_version, backward=backward, as_of=as_of)
+        return self._thread.each(events, _AT_ONCE)
 
     def read_partition(
         self,
@@ -165,6 +195,10 @@ class BlockingRepository:
         """See `EventStreamRepository.get_mark`."""
         return self._wait(self._events.get_mark(partition, name))
 
+    def read_mark(self, partition: int, name: str) -> Mark:
+        """See `EventStreamRepository.read_mark`."""
+        return self._wait(self._events.read_mark(partition, name))
+
     def read_all(
         self,
         *,
@@ -174,6 +208,8 @@ class BlockingRepository:
     ) -> Iterator[Event]:
         """See `EventStreamRepository.read_all`."""
         return self._thread.each(self._events.read_all(types=types, since=since, until=until), _AT_ONCE)
+
+    scan = read_all
 
     def subscribe(
         self,
@@ -200,17 +236,21 @@ class BlockingRepository:
         )
         return BlockingSubscription(self._thread, subscription)
 
-    # -- copies
+    # -- checkpoints
 
     def checkpoint(self, path: Path | str) -> None:
         """See `EventStreamRepository.checkpoint`."""
         self._wait(self._events.checkpoint(path))
 
-    # -- facts
+    # -- stream metadata
 
     def get_stream_info(self, entity_id: str) -> StreamInfo:
         """See `EventStreamRepository.get_stream_info`."""
         return self._wait(self._events.get_stream_info(entity_id))
+
+    def stream_info(self, stream: str) -> StreamInfo:
+        """See `EventStreamRepository.stream_info`."""
+        return self._wait(self._events.stream_info(stream))
 
     def get_watermark(self, entity_id: str) -> int:
         """See `EventStreamRepository.get_watermark`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable, Sequence
-from typing import TYPE_CHECKING, TypeAlias, cast
+from typing import TYPE_CHECKING, TypeAlias
 
 from allsource.storage.model.answers import AppendResult, StreamAppend
 from allsource.storage.model.arguments import is_async, shown
@@ -32,12 +32,9 @@ async def append(
     base: Base, parts: Sequence[StreamAppend], expected_tag: int | None, marks: Iterable[Mark]
 ) -> AppendResult:
     """Append to one or more streams atomically."""
-    if hasattr(base, "append_many"):
-        client = cast("Client", base)
-        if len(parts) == 1:  # so that `telemetry` sees the stream
-            return await client.append(*parts[0], expected_tag=expected_tag, marks=marks)
-        return await client.append_many(parts, expected_tag=expected_tag, marks=marks)
-    return await base.append(*parts, expected_tag=expected_tag, marks=marks)
+    if len(parts) == 1:  # so that `telemetry` sees the stream
+        return await base.append(*parts[0], expected_tag=expected_tag, marks=marks)
+    return await base.append_many(parts, expected_tag=expected_tag, marks=marks)
 
 
 async def pages(
@@ -50,13 +47,11 @@ async def pages(
         size = PAGE if left is None else min(left, PAGE)
         page = await base.read_stream(stream, from_version=start, limit=size, backward=backward)
         if isinstance(page, list):
-            events, following = page, _behind(page, backward)
+            events, following = page, _next_version(page, backward)
         else:
             events, following = page.events, page.next_from
             newest = newest or page.current_version
-        if not (newest or backward) and hasattr(
-            base, "get_watermark"
-        ):  # a repository's page does not report the end
+        if not (newest or backward) and hasattr(base, "get_watermark"):  # a list does not report the end
             newest = await base.get_watermark(stream)
         yield events
         if not following or (following > newest and not backward):
@@ -65,7 +60,7 @@ async def pages(
         left = None if left is None else left - len(events)
 
 
-def _behind(events: Sequence[Event], backward: bool) -> int:
+def _next_version(events: Sequence[Event], backward: bool) -> int:
     """The version at which the next page starts; 0 if there is none."""
     if not events:
         return 0

@@ -23,7 +23,7 @@ from itertools import takewhile
 from pathlib import Path
 from time import time_ns
 from types import TracebackType
-from typing import ClassVar, Self
+from typing import Any, ClassVar, Self
 
 from allsource.config.schema import Limits
 from allsource.storage.embedded.queries import (
@@ -41,7 +41,7 @@ from allsource.storage.model.append import (
     check_append,
     partition_of_append,
 )
-from allsource.storage.model.arguments import is_deprecated_zero
+from allsource.storage.model.arguments import is_deprecated_zero, shown
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
@@ -62,8 +62,8 @@ from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_eac
 from allsource.storage.subscriptions.repository_feed import News, RepositoryFeed
 from allsource.storage.subscriptions.subscription import Start, Subscription
 
-_PAGE_OF_EACH = 100
-"""The page size that `read_all` uses for each partition."""
+_PAGE_EVENTS = 100
+"""The page size of iterators. `read_all` holds one page for each partition."""
 
 
 class EventStreamRepository(ABC):
@@ -177,9 +177,14 @@ class EventStreamRepository(ABC):
         return await self.append(StreamAppend(entity_id, events, expected_version))
 
     async def append(
-        self, *appends: StreamAppend, expected_tag: int | None = None, marks: Iterable[Mark] = ()
+        self,
+        *appends: StreamAppend | str | Events | Expectation,
+        expected_version: Expectation | None = None,
+        expected_tag: int | None = None,
+        marks: Iterable[Mark] = (),
     ) -> AppendResult:
-        """Append atomically to one or more streams of one partition. Returns when the append is durable.
+        """Append atomically, and return when the append is durable. The arguments are either `stream,
+        events, expected_version`, as for a client, or a `StreamAppend` for each stream of one partition.
 
         `expected_tag` is the number of the newest event under the streams' `{tag}`, or 0 for none. `marks`
         move atomically with the append. Appending the same event ids again returns the original result.
@@ -188,8 +193,25 @@ class EventStreamRepository(ABC):
         `TooLarge`, `Overloaded` and `DiskFull` mean that nothing was written. After `OutcomeUnknown`,
         reopen the repository and retry with the same ids.
         """
-        request = append_request("appends", appends, expected_tag, marks, compress=self._compresses)
-        return await self._append_checked(request, [as_events(events) for _, events, _ in appends])
+        return await self._append_parts("appends", _parts(appends, expected_version), expected_tag, marks)
+
+    async def append_many(
+        self,
+        parts: Iterable[tuple[str, Events, Expectation]],
+        *,
+        expected_tag: int | None = None,
+        marks: Iterable[Mark] = (),
+    ) -> AppendResult:
+        """Append `(stream, events, expected_version)` to several streams atomically; see `append`."""
+        if not isinstance(parts, Iterable):
+            raise InvalidRequest(f"parts must be a list of StreamAppend, not {shown(parts)}")
+        return await self._append_parts("parts", list(parts), expected_tag, marks)
+
+    async def _append_parts(
+        self, argument: str, parts: Sequence[Any], expected_tag: int | None, marks: Iterable[Mark]
+    ) -> AppendResult:
+        request = append_request(argument, parts, expected_tag, marks, compress=self._compresses)
+        return await self._append_checked(request, [as_events(events) for _, events, _ in parts])
 
     async def move_marks(self, partition: int, marks: Iterable[Mark]) -> AppendResult:
         """Move marks of a partition atomically and durably. Raises `MarkRefused`."""
@@ -254,6 +276,24 @@ class EventStreamRepository(ABC):
             StreamRead.of(entity_id, self.partition_count, from_version, limit, backward, as_of)
         )
 
+    async def stream(
+        self,
+        stream: str,
+        *,
+        from_version: int | None = None,
+        backward: bool = False,
+        as_of: datetime | None = None,
+    ) -> AsyncGenerator[Event, None]:
+        """Iterate over a stream's events, fetching them lazily. The arguments are as in `read_stream`."""
+        while page := await self._read_stream(
+            StreamRead.of(stream, self.partition_count, from_version, _PAGE_EVENTS, backward, as_of)
+        ):
+            for event in page:
+                yield event
+            from_version = page[-1].version + (-1 if backward else 1)
+            if not from_version:
+                return
+
     @abstractmethod
     async def _read_stream(self, wanted: StreamRead) -> list[Event]: ...
 
@@ -311,6 +351,12 @@ class EventStreamRepository(ABC):
         found = await self._mark(checked_partition(partition, self.partition_count), name)
         return None if found is None else Mark(name, found.position, found.generation)
 
+    async def read_mark(self, partition: int, name: str) -> Mark:
+        """Return a mark of a partition, with position and generation 0 if it was never set."""
+        check_name(name, "a mark")
+        found = await self._mark(checked_partition(partition, self.partition_count), name)
+        return Mark(name, 0, 0) if found is None else Mark(name, found.position, found.generation)
+
     @abstractmethod
     async def _mark(self, partition: int, name: str) -> MarkAt | None: ...
 
@@ -357,7 +403,8 @@ class EventStreamRepository(ABC):
         """
         wanted = checked_types(types)
         partitions = [
-            self._following(partition, wanted, since, until) for partition in range(self.partition_count)
+            self._scan_partition(partition, wanted, since, until)
+            for partition in range(self.partition_count)
         ]
         waiting: list[tuple[int, int, Event]] = []
         first = await asyncio.gather(*(anext(events, None) for events in partitions))
@@ -368,13 +415,23 @@ class EventStreamRepository(ABC):
         while waiting:
             _, partition, event = waiting[0]
             yield event
-            following = await anext(partitions[partition], None)
-            if following is None:
+            next_event = await anext(partitions[partition], None)
+            if next_event is None:
                 heapq.heappop(waiting)
             else:
-                heapq.heapreplace(waiting, (following.timestamp_us, partition, following))
+                heapq.heapreplace(waiting, (next_event.timestamp_us, partition, next_event))
 
-    async def _following(
+    def scan(
+        self,
+        *,
+        types: Collection[str] | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+    ) -> AsyncGenerator[Event, None]:
+        """The client's name for `read_all`."""
+        return self.read_all(types=types, since=since, until=until)
+
+    async def _scan_partition(
         self, partition: int, types: Collection[str] | None, since: datetime | None, until: datetime | None
     ) -> AsyncIterator[Event]:
         newest = await self.read_partition(partition, limit=1, backward=True)
@@ -383,7 +440,7 @@ class EventStreamRepository(ABC):
             page := await self.read_partition(
                 partition,
                 from_position=position,
-                limit=_PAGE_OF_EACH,
+                limit=_PAGE_EVENTS,
                 types=types,
                 since=since,
                 until=until,
@@ -414,6 +471,10 @@ class EventStreamRepository(ABC):
     async def get_stream_info(self, entity_id: str) -> StreamInfo:
         """Return a stream's metadata. Raises `NotFound`."""
         return await self._stream_info(EntityId(entity_id))
+
+    async def stream_info(self, stream: str) -> StreamInfo:
+        """The client's name for `get_stream_info`."""
+        return await self._stream_info(EntityId(stream))
 
     @abstractmethod
     async def _stream_info(self, stream: EntityId) -> StreamInfo: ...
@@ -455,3 +516,14 @@ class EventStreamRepository(ABC):
 
     @abstractmethod
     async def _partition_stats(self, partition: int) -> PartitionStats: ...
+
+
+def _parts(arguments: Sequence[Any], expected_version: Expectation | None) -> Sequence[Any]:
+    """Convert either form of `append`'s arguments to one `StreamAppend` for each stream."""
+    given = [*arguments] if expected_version is None else [*arguments, expected_version]
+    if not (arguments and isinstance(arguments[0], str)):
+        if expected_version is None:
+            return arguments
+    elif len(arguments) >= 2 and len(given) <= 3:
+        return [StreamAppend(*given)]
+    raise InvalidRequest("append takes (stream, events, expected_version), or StreamAppend values")

@@ -290,7 +290,7 @@ WRONG = {
     ),
     "consumer batch": Wrong(lambda c, v: c.consumer("g", batch=v), "batch", [-1, 10_001, True, None]),
     "consumer batch beside concurrency": Wrong(
-        lambda c, v: c.consumer("g", batch=5, concurrency=v), "one after another", [2]
+        lambda c, v: c.consumer("g", batch=5, concurrency=v), "one at a time", [2]
     ),
     "consumer retry": Wrong(
         lambda c, v: c.consumer("g", retry=v),
@@ -386,7 +386,7 @@ async def test_what_cannot_be_encoded_fails_alone(client: Client, cluster: FakeC
     await until(dispatcher.routes.all_owners_are_connected)
     calls = [asyncio.create_task(client.append(f"s{n}", NewEvent.json("T", n))) for n in range(10)]
     await asyncio.sleep(0)
-    assert client._gate.try_enter(0)
+    assert client._inflight.try_enter(0)
     slipped = dispatcher.start(ReadStream("s1", token=odd), partition_of("s1"), timeout_s=5, size=0)
     calls += [asyncio.create_task(client.append(f"s{n}", NewEvent.json("T", n))) for n in range(10, 20)]
     assert len(await asyncio.gather(*calls)) == 20
@@ -541,5 +541,5 @@ async def test_a_cancelled_call_that_was_not_sent_is_not_sent(client: Client, cl
     with pytest.raises(asyncio.CancelledError):
         await call
     await client.append("t", GOOD)
-    await until(lambda: client._gate.calls == 0)
+    await until(lambda: client._inflight.calls == 0)
     assert cluster.store.version("s") == 0

@@ -222,7 +222,7 @@ async def test_an_iterator_that_is_left_early_leaves_nothing_behind(client: Clie
     scan = client.scan(page=2)
     await anext(scan)
     await scan.aclose()
-    await until(lambda: client._gate.calls == 0)
+    await until(lambda: client._inflight.calls == 0)
 
 
 @pytest.mark.parametrize("read", ["stream", "scan"])
@@ -303,5 +303,5 @@ async def test_an_idle_node_is_not_silent(client: Client) -> None:
     assert client._dispatcher is not None
     await client.append("s", numbered(1))
     far = asyncio.get_running_loop().time() + 100
-    await until(lambda: client._gate.calls == 0)
+    await until(lambda: client._inflight.calls == 0)
     assert {c.silence_s(far) for c in client._dispatcher.routes.open.values()} == {0.0}

@@ -331,7 +331,7 @@ async def test_sent_and_not_answered_is_unknown(ready: Client, cluster: FakeClus
     with pytest.raises(OutcomeUnknown, match="same ids") as caught:
         await ready.append("s", event(), timeout_s=0.1)
     assert not caught.value.definite
-    assert ready._gate.calls == 0
+    assert ready._inflight.calls == 0
 
 
 async def test_the_node_is_told_to_answer_before_we_give_up(ready: Client, cluster: FakeCluster) -> None:
@@ -427,7 +427,7 @@ async def test_a_cancelled_call_leaves_no_trace(ready: Client, cluster: FakeClus
     call.cancel()
     with pytest.raises(asyncio.CancelledError):
         await call
-    await until(lambda: ready._gate.calls == 0)
+    await until(lambda: ready._inflight.calls == 0)
 
 
 # -- how often a call is sent

@@ -18,6 +18,7 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import (
     Corrupt,
     DirectoryInUse,
+    InvalidRequest,
     NotFound,
     Unavailable,
     WrongExpectedVersion,
@@ -72,6 +73,49 @@ def test_every_call(address: str, tmp_path: Path) -> None:
             assert [event for _, event in zip(stored, subscription, strict=False)] == stored
         if address.startswith("rocksdb"):
             events.checkpoint(tmp_path / "copy")
+
+
+def uses_the_shared_names(events):
+    partition = partition_of("{t}a")
+    assert events.append("{t}a", new(250), "no_stream").streams == (("{t}a", 1, 250),)
+    events.append("{t}a", new()[0], expected_version=250, marks=[Mark("m", 1, 0)])
+    events.append_many(iter([("{t}a", new(), 251), ("{t}b", new(), "no_stream")]), expected_tag=251)
+    with pytest.raises(WrongExpectedVersion):
+        events.append("{t}a", new(), expected_version=7)
+    assert events.stream_info("{t}a").current_version == 252
+    assert [event.version for event in events.stream("{t}a", from_version=2)] == list(range(2, 253))
+    assert [event.version for event in events.stream("{t}a", backward=True)] == list(range(252, 0, -1))
+    with pytest.raises(NotFound):
+        list(events.stream("nobody"))
+    assert [events.read_mark(partition, name).position for name in ("m", "unset")] == [1, 0]
+    assert [event.position for event in events.scan(types=["T"])] == list(range(1, 254))
+
+
+def test_a_repository_has_the_names_of_a_client(address):
+    with BlockingRepository(address) as events:
+        uses_the_shared_names(events)
+
+
+def test_the_same_program_runs_on_a_client():
+    with MemoryNode() as node, node.blocking_client() as client:
+        uses_the_shared_names(client)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        (("s",), None),
+        (("s",), 1),
+        (("s", new(), 0), 0),
+        (("s", new(), 0, 0), None),
+        ((StreamAppend("s", new()),), 0),
+    ],
+)
+def test_arguments_of_neither_form_of_append_are_refused(arguments, expected):
+    with BlockingRepository("memory://") as events:
+        with pytest.raises(InvalidRequest, match="append takes"):
+            events.append(*arguments, expected_version=expected)
+        assert events.count_streams() == 0
 
 
 def test_a_subscription_that_is_left_in_the_middle_goes_on_there() -> None:

@@ -101,7 +101,7 @@ class WorkGroup:
             compression=False,
             timeout_s=self.plan.load.timeout_us / SECOND,
         )
-        calls = Calls(number, self.world, self.plan, self._nodes, self._history, loop, client._gate)
+        calls = Calls(number, self.world, self.plan, self._nodes, self._history, loop, client._inflight)
         client._dispatcher = calls  # type: ignore[assignment]
         return client
 

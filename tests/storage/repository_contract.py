@@ -141,7 +141,7 @@ class RepositoryContract(
                     await events.append_to_stream(*wrong)
             for appends in (
                 (),
-                ("order-1", new()),  # as `append_to_stream` is called
+                ("order-1",),
                 (("order-1", new()),),
             ):
                 with pytest.raises(InvalidRequest):

@@ -131,7 +131,7 @@ class Consumer(Generic[_H]):
                 share = await self._beat()
             except ClientClosed:
                 raise
-            except (Unavailable, OutcomeUnknown):  # the coordinator is unreachable: keep the current partitions
+            except (Unavailable, OutcomeUnknown):  # no coordinator: keep the current partitions
                 share = share._replace(partitions=tuple(self._holdings))
 
     async def _beat(self) -> MemberShare:
