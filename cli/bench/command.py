@@ -108,7 +108,7 @@ def bench(
     json_: bool,
     markdown_: bool,
 ) -> int:
-    """Measure throughput, latency and CPU time on a real cluster."""
+    """Measure a cluster's throughput, latency and CPU time."""
     if running and "kill-owner" in names:
         raise click.UsageError(
             "kill-owner kills only nodes that the benchmark started: leave out --running"
