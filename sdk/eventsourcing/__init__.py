@@ -25,6 +25,12 @@ once.
 """
 
 from allsource.eventsourcing import library as library  # first: its error says what to install
+from allsource.eventsourcing.async_recorders import (
+    AsyncAllsourceAggregateRecorder,
+    AsyncAllsourceApplicationRecorder,
+    AsyncAllsourceProcessRecorder,
+    AsyncAllsourceTrackingRecorder,
+)
 from allsource.eventsourcing.factory import AllsourceFactory
 from allsource.eventsourcing.recorders import (
     AllsourceAggregateRecorder,
