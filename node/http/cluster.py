@@ -216,7 +216,8 @@ def _whom(asked: msgspec.Struct) -> str:
 def _member(one: ListedMember, replica_id: str = "") -> Member:
     """The member that a body describes, validated like a node in the config file."""
     for key, setting in fields_of(NodeSettings).items():
-        if text := str(getattr(one, key, "")):
+        text = str(getattr(one, key, ""))
+        if text or (hasattr(one, key) and key != "zone"):
             try:
                 setting.kind.parse(text)
             except ValueError:
