@@ -13,10 +13,10 @@ from allsource.cli.postgres_check import require_driver, schema_fault
 from allsource.cluster.transport.certificates import BadCertificates, CertificateFiles, read_contexts
 from allsource.config import compat
 from allsource.config.describe import describe
-from allsource.config.durability import promise_of
+from allsource.config.durability import guarantee_of
 from allsource.config.file_permissions import exposures
 from allsource.config.load import ConfigFault, Fault, load_settings
-from allsource.config.network_exposure import openness_of
+from allsource.config.network_exposure import exposure_of
 from allsource.config.schema import Settings
 from allsource.config.values import file_of
 from allsource.node.admission.file import read_users
@@ -56,8 +56,8 @@ def check(file: Path, as_json: bool) -> int:
         return 2
     warnings = _warnings(settings, file)
     if as_json:
-        promise = promise_of(settings)
-        less = [f"{promise.durability}: {promise.meaning}"] if promise.is_less else []
+        promise = guarantee_of(settings)
+        less = [f"{promise.durability}: {promise.meaning}"] if promise.is_weak else []
         echo_json({"ok": True, "faults": [], "warnings": [*less, *warnings]})
         return 0
     echo(printable_lines(describe(settings).rstrip()))  # the first line states the durability
@@ -115,7 +115,7 @@ def _missing(settings: Settings) -> dict[Path, str]:
 def _warnings(settings: Settings, file: Path) -> list[str]:
     """Warnings about settings that are valid but unusual, or that will not work on this machine."""
     found = [*exposures(file), *dict.fromkeys(compat.notice(waiver.form) for waiver in settings.waived)]
-    if is_open := openness_of(settings):
+    if is_open := exposure_of(settings):
         found.append(f"INSECURE: {is_open}")
     if absent := _missing(settings):  # not an error: the files may exist on the nodes' machines
         listed = ", ".join(f"{key} ({path})" for path, key in absent.items())

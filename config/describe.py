@@ -10,7 +10,7 @@ from typing import Any
 
 import yaml
 
-from allsource.config.durability import promise_of
+from allsource.config.durability import guarantee_of
 from allsource.config.fields import NODES, SECTIONS, fields_of
 from allsource.config.schema import Settings
 from allsource.config.values import Count
@@ -18,7 +18,7 @@ from allsource.config.values import Count
 
 def describe(settings: Settings) -> str:
     """The settings as YAML in schema order, below a comment that states the durability guarantee."""
-    promise = promise_of(settings)
+    promise = guarantee_of(settings)
     top = _shown(settings)
     if promise.durability != settings.durability:
         del top["durability"]  # it has no effect with this backend

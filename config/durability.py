@@ -19,7 +19,7 @@ class DurabilityGuarantee(NamedTuple):
     """`fsync`, `os` or `memory`."""
     meaning: str
     """A sentence for users, without its full stop."""
-    is_less: bool
+    is_weak: bool
     """Whether the guarantee is weaker than users expect of a cluster, and so needs a warning."""
 
 
@@ -30,7 +30,7 @@ _ON_DISK = {
 }
 
 
-def promise_of(settings: Settings) -> DurabilityGuarantee:
+def guarantee_of(settings: Settings) -> DurabilityGuarantee:
     """The durability guarantee of a cluster with these settings."""
     if shares_a_server(settings):
         return _in_one_server(settings)

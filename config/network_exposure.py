@@ -21,7 +21,7 @@ def reachable_nodes(settings: Settings) -> list[NodeSettings]:
     return [node for node in settings.nodes if not is_loopback(node.host)]
 
 
-def openness_of(settings: Settings) -> str:
+def exposure_of(settings: Settings) -> str:
     """What others on the network can do, as a sentence without its full stop; empty if nothing."""
     if not reachable_nodes(settings):
         return ""

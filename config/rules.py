@@ -12,7 +12,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from allsource.config.fields import fields_of
-from allsource.config.network_exposure import openness_of, reachable_nodes
+from allsource.config.network_exposure import exposure_of, reachable_nodes
 from allsource.config.schema import NODES_MAX, Limits, NodeSettings, Settings, TlsSettings
 from allsource.config.values import EXAMPLE_SECRET, Secret, written_duration, written_size
 
@@ -163,7 +163,7 @@ def _tls(tls: TlsSettings) -> Iterator[Contradiction]:
 
 def _openness(settings: Settings) -> Iterator[Contradiction]:
     """Exposing a cluster to the network requires an explicit `insecure: true`."""
-    if (told := openness_of(settings)) and not settings.insecure:
+    if (told := exposure_of(settings)) and not settings.insecure:
         node = reachable_nodes(settings)[0]
         place = settings.nodes.index(node)
         yield Contradiction(

@@ -125,7 +125,7 @@ def build_node(
     - `stop` is called with the reason when this node must stop because of another cluster or founder.
     - `obsolete`: the founding id of a cluster whose claim on this node's name is to be ignored.
 
-    Raises `TakenOut` if the cluster has already removed this data directory, `TooFewDescriptors` if the
+    Raises `NodeRemoved` if the cluster has already removed this data directory, `TooFewDescriptors` if the
     limit on open files is too low, and `ConfigFault` if the users file is invalid.
     """
     loop, clocks = asyncio.get_running_loop(), Clocks(clock_us, wall_us)
@@ -183,12 +183,12 @@ def build_node(
 
     def remember(newest: ClusterMap) -> None:
         bootstrap.adopt(newest)
-        links.go_by(bootstrap.addresses)
+        links.set_members(bootstrap.addresses)
         server.look_again(bootstrap.refusal_of)
 
     def taken_in(by_map: ClusterMap) -> None:
         incarnation_check.taken_in(by_map)
-        links.go_by(bootstrap.addresses)
+        links.set_members(bootstrap.addresses)
         peer_events.joined()
 
     def join_at(addresses: Sequence[str]) -> None:
@@ -276,13 +276,13 @@ def build_node(
         outgoing_bytes_max=_outgoing_bytes_max(settings.limits),
         held_bytes_max=settings.limits.held_bytes_max,
         connections_max=caps.clients,
-        strangers_max=caps.strangers,
+        unauthenticated_max=caps.strangers,
         on_fault=Faults(log, instruments, clocks.steady).met,
         on_refusal=incarnation_check.refused_by,
         on_violation=ProtocolViolations(log, instruments, clocks.steady).heard,
         on_trouble=partial(_log_rejected_connection, ClientErrorLog(log)),
         certificates=certificates,
-        on_stranger=lambda origin: audit.turned_away("", origin, "connect", "wrong key or token"),
+        on_wrong_secret=lambda origin: audit.on_rejected("", origin, "connect", "wrong key or token"),
         shares=shares,
         refusal_of=partial(refusal_of, accounts),
     )
@@ -346,7 +346,7 @@ def _log_ends(storage: Storage, partitions: int) -> list[LogEnd]:
     return log_ends_of(DamagedPartitions(storage, sorted(kept)).states())
 
 
-class TakenOut(StorageFault):
+class NodeRemoved(StorageFault):
     """The cluster has removed the node that this data directory belongs to."""
 
     code = "taken_out"
@@ -355,7 +355,7 @@ class TakenOut(StorageFault):
 def _check_join_state(bootstrap: Bootstrap) -> None:
     """Refuse to start with a data directory that no longer belongs to a member."""
     if bootstrap.standing is JoinState.REMOVED:
-        raise TakenOut(
+        raise NodeRemoved(
             "the cluster has removed this node, and nothing in its data directory is needed any more. "
             "To join again, start the node with an empty data directory"
         )

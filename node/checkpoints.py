@@ -21,7 +21,7 @@ from allsource.node.cut import CutParticipant
 from allsource.node.replica.member import ServingNode
 from allsource.storage.files.checkpoint import (
     CheckpointInfo,
-    check_room,
+    check_checkpoint_limit,
     list_checkpoints,
     place_for,
     read_checkpoint,
@@ -94,7 +94,7 @@ class Checkpoints:
 
     def _place_for(self, name: str) -> Path:
         place = place_for(self._data_dir, name)
-        check_room(place.parent, self._most)
+        check_checkpoint_limit(place.parent, self._most)
         return place
 
     async def listed(self) -> dict[str, Any]:

@@ -41,12 +41,12 @@ from allsource.cluster.budgets.descriptors import wanted
 from allsource.cluster.transport.certificates import LOOK_S, BadCertificates
 from allsource.config import compat
 from allsource.config.document import ConfigFault
-from allsource.config.durability import promise_of
+from allsource.config.durability import guarantee_of
 from allsource.config.file_permissions import is_open_to_others
-from allsource.config.network_exposure import openness_of
+from allsource.config.network_exposure import exposure_of
 from allsource.config.schema import Settings
 from allsource.config.upgraded import with_old_defaults
-from allsource.node.assembly import Parts, TakenOut, build_node, open_node_storage
+from allsource.node.assembly import NodeRemoved, Parts, build_node, open_node_storage
 from allsource.node.bootstrap.origins import LISTEN_FIRST_S
 from allsource.node.compiled import loading
 from allsource.node.observe.logging import node_log
@@ -140,7 +140,7 @@ async def _run(
             listen_first_s=LISTEN_FIRST_S,
             while_opening=_exit_at_signal,
         )
-    except TakenOut as error:
+    except NodeRemoved as error:
         return _refuse(node_id, error.message, EXIT_LEFT)
     except (StorageFault, DiskFull) as error:
         return _refuse(node_id, error.message, EXIT_STORAGE)
@@ -275,7 +275,7 @@ async def start_node(
                 in_map=known,
                 in_file=here,
             )
-        if is_open := openness_of(settings):
+        if is_open := exposure_of(settings):
             log.warning(
                 "this node is insecure" + (", as the configuration allows" if settings.insecure else ""),
                 means=is_open,
@@ -347,8 +347,8 @@ def _log_forced_recoveries(storage: Storage, settings: Settings, log: FilteringB
 
 
 def _log_durability(settings: Settings, node_id: str, log: FilteringBoundLogger) -> None:
-    promise = promise_of(settings)
-    say = log.warning if promise.is_less else log.info
+    promise = guarantee_of(settings)
+    say = log.warning if promise.is_weak else log.info
     place = _data_dir(settings, node_id)
     say(
         "storage is open",

@@ -75,7 +75,7 @@ class UnjoinedNode:
                 )
             )
 
-    def eased(self, source: Source) -> None:
+    def on_drain(self, source: Source) -> None:
         """Do nothing: no response is waiting."""
 
     def messages(self, peer: str, messages: list[Message]) -> None:
@@ -147,9 +147,9 @@ class Participation:
         return self.now.submit
 
     @property
-    def eased(self) -> Callable[[Source], None]:
+    def on_drain(self) -> Callable[[Source], None]:
         """The callback for a connection that can accept responses again, or has closed."""
-        return self.now.eased
+        return self.now.on_drain
 
     def take(self, member: ServingNode) -> None:
         """Switch to `member`, and start it."""

@@ -22,8 +22,8 @@ from allsource.cluster.membership.cluster_map import Member as MapMember
 from allsource.cluster.membership.liveness import SUSPECT, UP
 from allsource.cluster.membership.registry import Readiness
 from allsource.cluster.membership.replica_names import node_of
-from allsource.config.durability import promise_of
-from allsource.config.network_exposure import openness_of
+from allsource.config.durability import guarantee_of
+from allsource.config.network_exposure import exposure_of
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
 from allsource.node.consumer_groups.coordinator import GroupMetrics
@@ -44,7 +44,7 @@ _STORED_BYTES_US = 1_000_000
 """How long their sum is cached. Querying storage is a third of the cost of describing the cluster."""
 
 
-PICTURE_US = 10_000
+STATUS_CACHE_US = 10_000
 """How long a description of the cluster is cached, unless something changes."""
 BEHIND_MAX = 1_000
 """The most entries, over all partitions, that a ready node may lack. A busy follower always lacks some."""
@@ -54,7 +54,7 @@ def shared(
     draw: Callable[[], dict[str, Any]],
     stamp: Callable[[], object],
     now_us: Callable[[], int],
-    good_for_us: int = PICTURE_US,
+    good_for_us: int = STATUS_CACHE_US,
 ) -> Callable[[], dict[str, Any]]:
     """Cache the result of `draw` for `good_for_us`, or until `stamp` changes.
 
@@ -134,7 +134,7 @@ class NodeStatus:
 
     def describe(self) -> dict[str, Any]:
         """The cluster as JSON."""
-        promise, newest = promise_of(self._settings), self._map()
+        promise, newest = guarantee_of(self._settings), self._map()
         return {
             "node": self._node_id,
             "pid": os.getpid(),
@@ -144,7 +144,7 @@ class NodeStatus:
             "storage": self._settings.storage.backend,
             "durability": promise.durability,
             "durability_means": promise.meaning,
-            "open_to_others": openness_of(self._settings),
+            "open_to_others": exposure_of(self._settings),
             "replication_factor": newest.replication_factor,
             "map_version": newest.version,
             **self._recently_stored(),
@@ -266,7 +266,7 @@ class NodeStatus:
             "cluster": self._settings.cluster_name,
             "node": self._node_id,
             "storage": self._settings.storage.backend,
-            "durability": promise_of(self._settings).durability,
+            "durability": guarantee_of(self._settings).durability,
         }
 
     @property

@@ -227,7 +227,7 @@ class ToyService:
         self.timeouts_ms: list[int] = []
         self.meet: Callable[[Request, Reply], Any] = lambda request, reply: self.PASS
 
-    def eased(self, source: object) -> None:
+    def on_drain(self, source: object) -> None:
         """A connection has ended."""
 
     def submit(

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from allsource.cli.bench.events import Events
 from allsource.cli.numbers import percentile, show_ms
-from allsource.config.durability import promise_of
+from allsource.config.durability import guarantee_of
 from allsource.config.schema import Settings
 from allsource.node.compiled import loading
 from allsource.storage.files.durable import fsync
@@ -21,7 +21,7 @@ _BLOCK = b"\0" * 4096
 
 def machine_facts(settings: Settings, directory: Path, seconds: float) -> dict[str, str]:
     """Machine and settings, by name."""
-    durability = promise_of(settings).durability
+    durability = guarantee_of(settings).durability
     return {
         "processor": f"{_processor()}, {os.cpu_count()} cores, shared by servers and client",
         "system": f"{platform.system()} {platform.release()}",

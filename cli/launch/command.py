@@ -20,7 +20,7 @@ from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.cli.output import note
 from allsource.cli.postgres_check import require_driver
 from allsource.cli.web import web_of
-from allsource.config.durability import promise_of
+from allsource.config.durability import guarantee_of
 from allsource.config.file_permissions import exposures
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
@@ -40,7 +40,9 @@ def launch(file: Path, restart: bool, as_json: bool) -> int:
     """Run every node of FILE on this machine until Ctrl-C."""
     settings = load_settings(file)
     if restart and not settings.storage.traits.survives_restart:
-        raise click.UsageError(f"storage is in memory: {promise_of(settings).meaning}; leave out --restart")
+        raise click.UsageError(
+            f"storage is in memory: {guarantee_of(settings).meaning}; leave out --restart"
+        )
     require_driver(settings)
     reject_misplaced_data(settings, file, [node.id for node in settings.nodes])
     for sentence in exposures(file):

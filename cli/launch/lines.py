@@ -12,8 +12,8 @@ from typing import Any
 from allsource.cli.control.status import together
 from allsource.cli.launch.supervisor import Child
 from allsource.cli.output import echo_json, note, say
-from allsource.config.durability import promise_of
-from allsource.config.network_exposure import openness_of
+from allsource.config.durability import guarantee_of
+from allsource.config.network_exposure import exposure_of
 from allsource.config.schema import Settings
 from allsource.config.values import file_of, written_address
 from allsource.node.replica.exit import NOT_AGAIN
@@ -57,9 +57,9 @@ def restart_message(child: Child, again_in_s: float | None) -> str:
 
 def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[str]) -> list[str]:
     """The ready message, with commands to try and any durability or security warnings."""
-    promise = promise_of(settings)
-    warnings = [f"{promise.durability}: {promise.meaning}"] if promise.is_less else []
-    if is_open := openness_of(settings):
+    promise = guarantee_of(settings)
+    warnings = [f"{promise.durability}: {promise.meaning}"] if promise.is_weak else []
+    if is_open := exposure_of(settings):
         warnings.append(f"INSECURE: {is_open}")
     nodes = [settings.node(node_id) for node_id in ready]
     urls = [f"{settings.http_scheme}://{written_address(node.host, node.http_port)}" for node in nodes]

@@ -156,14 +156,14 @@ class FairShares:
 class UserWindow:
     """One user's requests in flight. `limit` is the user's fixed maximum."""
 
-    __slots__ = ("__weakref__", "_shares", "_waiting", "limit", "under_way", "user")
+    __slots__ = ("__weakref__", "_shares", "_waiting", "in_flight", "limit", "user")
 
     def __init__(self, shares: FairShares, user: str) -> None:
         self._shares = shares
         self.user = user
         self._waiting: dict[Waiter, None] = {}
         self.limit = UNBOUNDED
-        self.under_way = 0
+        self.in_flight = 0
 
     def room(self, waiter: Waiter, now_us: int, request: Request | InvalidRequest) -> int:
         """How many more requests may start, counting this one. If none, the waiter is notified later.
@@ -171,12 +171,12 @@ class UserWindow:
         shares = self._shares
         if shares.last != self.user and type(request) not in _NO_WORK:
             shares.met(self.user, now_us)
-        room = self.limit - self.under_way
+        room = self.limit - self.in_flight
         if now_us < shares.compete_until_us:
-            room = min(shares.most - self.under_way, room)
+            room = min(shares.most - self.in_flight, room)
         if room <= 0:
             self._waiting[waiter] = None
-            if self.under_way < self.limit:
+            if self.in_flight < self.limit:
                 shares.hold(self, now_us)
         elif self._waiting:
             self.forget(waiter)
@@ -184,7 +184,7 @@ class UserWindow:
 
     def ended(self, count: int) -> None:
         """Release `count` slots. A negative count takes slots again."""
-        self.under_way -= count
+        self.in_flight -= count
         if count > 0:
             if self._shares.compete_until_us:
                 self._shares.answered(count)
@@ -194,7 +194,7 @@ class UserWindow:
     def pass_on(self) -> None:
         """Wake as many waiters as there are free slots."""
         shares = self._shares
-        room = (min(shares.most, self.limit) if shares.compete() else self.limit) - self.under_way
+        room = (min(shares.most, self.limit) if shares.compete() else self.limit) - self.in_flight
         for waiter in tuple(islice(self._waiting, max(0, room))):
             self.forget(waiter)
             waiter.go_on()

@@ -33,7 +33,7 @@ class Connection(Protocol):
 
     closing: bool
 
-    def may_be_given_answers(self) -> bool:
+    def accepts_responses(self) -> bool:
         """Whether the client is reading its responses. If not, the connection calls `RequestInbox.go_on`
         when it resumes."""
         ...
@@ -56,7 +56,7 @@ class Connection(Protocol):
 
 
 class RequestInbox:
-    """The queued requests of one connection. `under_way_max` limits the requests in flight; it is None for
+    """The queued requests of one connection. `in_flight_max` limits the requests in flight; it is None for
     a peer, which limits its own."""
 
     __slots__ = (
@@ -65,20 +65,20 @@ class RequestInbox:
         "_decoded_bytes",
         "_frames",
         "_turns",
+        "in_flight",
+        "in_flight_max",
         "share",
-        "under_way",
-        "under_way_max",
     )
 
-    def __init__(self, connection: Connection, turns: TimeSlices, under_way_max: int | None) -> None:
+    def __init__(self, connection: Connection, turns: TimeSlices, in_flight_max: int | None) -> None:
         self._connection = connection
         self._turns = turns
         self._frames: deque[tuple[int, Payload]] = deque()
         self._backlog: deque[tuple[int, RequestItem]] = deque()
         """Both queues record the arrival time, at which a request's timeout starts."""
         self._decoded_bytes = 0
-        self.under_way = 0
-        self.under_way_max = under_way_max
+        self.in_flight = 0
+        self.in_flight_max = in_flight_max
         self.share: UserWindow | None = None
         """The window of the connection's user; None for a peer."""
 
@@ -92,7 +92,7 @@ class RequestInbox:
     @property
     def is_idle(self) -> bool:
         """Whether every request has been answered, except for long polls."""
-        return not (self.under_way or self._backlog or self._frames)
+        return not (self.in_flight or self._backlog or self._frames)
 
     def take_frames(self, payloads: Iterable[Payload]) -> None:
         """A client's frames have arrived."""
@@ -110,17 +110,17 @@ class RequestInbox:
 
     def answered(self) -> None:
         """A dispatched request has been answered."""
-        self.under_way -= 1
+        self.in_flight -= 1
         if self.share is not None:
             self.share.ended(1)
-        if self.under_way + 1 == self.under_way_max and (self._backlog or self._frames):
+        if self.in_flight + 1 == self.in_flight_max and (self._backlog or self._frames):
             self._schedule()
 
     def rests(self, more: int) -> None:
         """Release the slots of `more` requests that are now waiting as long polls. A negative number takes
         slots again."""
-        was_full = self.under_way == self.under_way_max
-        self.under_way -= more
+        was_full = self.in_flight == self.in_flight_max
+        self.in_flight -= more
         if self.share is not None:
             self.share.ended(more)
         if was_full and more > 0 and (self._backlog or self._frames):
@@ -141,7 +141,7 @@ class RequestInbox:
         if (share := self.share) is not None:
             self.share = None
             share.forget(self)
-            share.ended(self.under_way)
+            share.ended(self.in_flight)
 
     def step(self) -> bool:
         """Dispatch a few requests, decoding a frame first if necessary (`time_slices.Worker`)."""
@@ -151,20 +151,20 @@ class RequestInbox:
             return False
         if not backlog and self._frames and not self._decode():
             return False
-        now, most, share = self._turns.now_us(), self.under_way_max, self.share
+        now, most, share = self._turns.now_us(), self.in_flight_max, self.share
         room = HANDED_OVER_AT_ONCE
         if share is not None and backlog and (room := share.room(self, now, backlog[0][1][2])) <= 0:
             return False
         for _ in range(min(room, HANDED_OVER_AT_ONCE)):
             if not backlog:
                 break
-            if most is not None and (self.under_way >= most or not connection.may_be_given_answers()):
+            if most is not None and (self.in_flight >= most or not connection.accepts_responses()):
                 if share is not None:
                     share.pass_on()
                 return False
-            self.under_way += 1
+            self.in_flight += 1
             if share is not None:
-                share.under_way += 1
+                share.in_flight += 1
             arrived, item = backlog.popleft()
             connection.hand_over(item, (now - arrived) // 1000)
         if not backlog:

@@ -887,7 +887,7 @@ class MultiRaft:
 
     def moves(self) -> list[Move]:
         """The partitions that this node leads and whose voters differ from the newest map."""
-        return self._moves.under_way(self.groups.values())
+        return self._moves.in_flight(self.groups.values())
 
     def is_moving(self, partition: int) -> bool:
         """Whether the voters of a hosted partition differ from the map."""

@@ -206,7 +206,7 @@ class Moves:
                 served.add(partition)
         return sorted(at_once.union([partition for partition, progress in lagging if not progress.waits]))
 
-    def under_way(self, groups: Iterable[Group]) -> list[Move]:
+    def in_flight(self, groups: Iterable[Group]) -> list[Move]:
         """The reassignments in progress in the groups that this node leads."""
         return [self._describe(group) for group in groups if group.leadership and self.is_moving(group)]
 

@@ -80,6 +80,6 @@ class Syncs:
             held.messages = [(peer, m) for peer, m in held.messages if not is_of(m, partition)]
             held.ends = [end for end in held.ends if end.partition != partition]
 
-    def under_way(self) -> list[Held]:
+    def in_flight(self) -> list[Held]:
         """Everything that is held."""
         return list(self._held)

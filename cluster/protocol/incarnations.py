@@ -166,7 +166,7 @@ def check_history(node_id: str, remembered: Start | None, answer: bytes) -> None
         )
 
 
-def outpaced(
+def check_superseded(
     node_id: str, start: Start, asked: Start | None, remembered: Start | None
 ) -> ProtocolError | None:
     """The error for a handshake during which a concurrent one recorded a different start, which makes its

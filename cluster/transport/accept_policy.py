@@ -24,11 +24,11 @@ class AcceptPolicy:
 
     is_full = False
 
-    def __init__(self, strangers_max: int, on_trouble: Callable[[str, str], None]) -> None:
+    def __init__(self, unauthenticated_max: int, on_trouble: Callable[[str, str], None]) -> None:
         """`on_trouble` is called with the reason for a failed connection and its source."""
-        self.on_place: Callable[[], None] = lambda: None
+        self.on_slot: Callable[[], None] = lambda: None
         self._unauthenticated: UnauthenticatedConnections[Unauthenticated] = UnauthenticatedConnections(
-            strangers_max
+            unauthenticated_max
         )
         self._on_trouble = on_trouble
 
@@ -46,11 +46,11 @@ class AcceptPolicy:
 
     # -- called by the listener
 
-    def take_place(self) -> bool:
+    def take_slot(self) -> bool:
         """Always succeeds."""
         return True
 
-    def give_place(self) -> None:
+    def release_slot(self) -> None:
         """Nothing to release: this policy does not count slots."""
 
     def greet(self, pending: PendingHandshake) -> None:

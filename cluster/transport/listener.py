@@ -69,7 +69,7 @@ class PendingHandshake:
 class Acceptor(Protocol):
     """The policy that decides which connections a listener accepts."""
 
-    on_place: Callable[[], None]
+    on_slot: Callable[[], None]
     """Called when a slot may have become free."""
 
     @property
@@ -77,11 +77,11 @@ class Acceptor(Protocol):
         """Whether all slots are taken."""
         ...
 
-    def take_place(self) -> bool:
+    def take_slot(self) -> bool:
         """Take a slot for a connection that is about to be accepted. False if none is free."""
         ...
 
-    def give_place(self) -> None:
+    def release_slot(self) -> None:
         """Release the slot of a connection that was never established."""
         ...
 
@@ -131,7 +131,7 @@ class Listener:
         self._pending: set[PendingHandshake] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._pause: asyncio.TimerHandle | None = None
-        acceptor.on_place = self._resume
+        acceptor.on_slot = self._resume
 
     @property
     def port(self) -> int:
@@ -181,13 +181,13 @@ class Listener:
         for nth in range(ACCEPTS_PER_ITERATION):
             if nth and self._acceptor.is_full:
                 return  # if another connection is pending, the loop calls again
-            if not self._acceptor.take_place():
+            if not self._acceptor.take_slot():
                 self._hold_off()
                 return
             try:
                 accepted, _ = listening.accept()
             except OSError as error:
-                self._acceptor.give_place()
+                self._acceptor.release_slot()
                 if not isinstance(error, BlockingIOError | ConnectionAbortedError | InterruptedError):
                     self._acceptor.cannot_accept(error)
                     self._hold_off()
@@ -213,7 +213,7 @@ class Listener:
                 await encrypt(accepted, make, context, self._turns, HANDSHAKE_TIMEOUT_S)
         except OSError:  # already disconnected, or its handshake failed
             accepted.close()
-            self._acceptor.give_place()
+            self._acceptor.release_slot()
             if context is not None:
                 raise
 
@@ -251,7 +251,7 @@ class Listener:
             await pending.turn
         except OSError:  # includes TimeoutError
             accepted.close()
-            self._acceptor.give_place()
+            self._acceptor.release_slot()
             raise
         await self._connect(accepted, make, self._encryption.context())
 

@@ -69,9 +69,9 @@ class PeerLinks:
         certificates: NodeCertificates | None = None,
         alternatives: Callable[[str], Sequence[Address]] = lambda peer: (),
     ) -> None:
-        """`addresses` lists all members; this node's own is skipped (see `go_by`). `config.channel` and
-        `config.expected_node` are set per link. `jitter` returns a random number from 0 to 1, to spread the
-        redials. Without `certificates`, TLS is off. `alternatives` returns further addresses at which a
+        """`addresses` lists all members; this node's own is skipped (see `set_members`). `config.channel`
+        and `config.expected_node` are set per link. `jitter` returns a random number from 0 to 1, to spread
+        the redials. Without `certificates`, TLS is off. `alternatives` returns further addresses at which a
         peer may listen."""
         self._alternatives = alternatives
         self._listener = listener
@@ -91,9 +91,9 @@ class PeerLinks:
     def start(self) -> None:
         """Start dialling all members."""
         self._started = True
-        self.go_by(self._wanted)
+        self.set_members(self._wanted)
 
-    def go_by(self, addresses: Mapping[str, tuple[str, int]]) -> None:
+    def set_members(self, addresses: Mapping[str, tuple[str, int]]) -> None:
         """Update the members: dial those that are new or have moved, and disconnect from those that
         left."""
         self._wanted = dict(addresses)

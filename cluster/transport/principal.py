@@ -42,8 +42,8 @@ class Caller(Protocol):
         """Respond to a request. This does nothing if the caller is closing."""
         ...
 
-    def may_be_given_answers(self) -> bool:
-        """Whether the caller is reading its responses. If not, `Handler.eased` is called when it
+    def accepts_responses(self) -> bool:
+        """Whether the caller is reading its responses. If not, `Handler.on_drain` is called when it
         resumes."""
         ...
 
@@ -56,7 +56,7 @@ class Caller(Protocol):
 class Link(Protocol):
     """The part of a peer's connection that its users need."""
 
-    def may_be_given_answers(self) -> bool: ...
+    def accepts_responses(self) -> bool: ...
 
     def answer(self, request_id: int, result: Result | AllsourceError) -> None: ...
 
@@ -70,7 +70,7 @@ class Principal:
 
     def __init__(self, link: Link, turns: TimeSlices, share: UserWindow) -> None:
         self._link = link
-        self._request_inbox = RequestInbox(self, turns, under_way_max=None)
+        self._request_inbox = RequestInbox(self, turns, in_flight_max=None)
         self._request_inbox.share = share
         self.rests = self._request_inbox.rests
         self.closing = False
@@ -97,9 +97,9 @@ class Principal:
             self._request_inbox.answered()
             self._link.answer(request_id, result)
 
-    def may_be_given_answers(self) -> bool:
+    def accepts_responses(self) -> bool:
         """Whether the peer reads what is sent to it."""
-        return self._link.may_be_given_answers()
+        return self._link.accepts_responses()
 
     def end(self) -> None:
         """The link has ended."""

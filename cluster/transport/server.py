@@ -104,7 +104,7 @@ class Server:
         *,
         outgoing_bytes_max: int = OUTGOING_BYTES_MAX,
         connections_max: int = CONNECTIONS_MAX,
-        strangers_max: int = UNAUTHENTICATED_MAX,
+        unauthenticated_max: int = UNAUTHENTICATED_MAX,
         client_idle_s: float = CLIENT_IDLE_S,
         held_bytes_max: int = HELD_BYTES_MAX,
         now_us: Callable[[], int] = _monotonic_us,
@@ -114,7 +114,7 @@ class Server:
         on_violation: Callable[[str, ProtocolError], None] = lambda _peer, _error: None,
         on_trouble: Callable[[str, str], None] = lambda _why, _origin: None,
         certificates: NodeCertificates | None = None,
-        on_stranger: Callable[[str], None] = lambda _origin: None,
+        on_wrong_secret: Callable[[str], None] = lambda _origin: None,
         shares: FairShares | None = None,
         refusal_of: Callable[[ServerConnection], ProtocolError | None] = lambda _client: None,
     ) -> None:
@@ -126,7 +126,7 @@ class Server:
         * `on_refusal`: an authenticated peer closed its connection with this error.
         * `on_violation`: a peer's connection was closed for a protocol violation.
         * `on_trouble`: a new connection failed; the arguments are the reason and the source.
-        * `on_stranger`: a connection from this source presented a wrong secret.
+        * `on_wrong_secret`: a connection from this source presented a wrong secret.
         * `shares`: the users' windows of requests in flight, shared with the other listeners.
         * `refusal_of`: returns the reason to reject an authenticated client, or None.
         """
@@ -144,11 +144,11 @@ class Server:
         self.on_fault = on_fault
         self._on_refusal = on_refusal
         self._on_violation = on_violation
-        self._on_wrong_secret = on_stranger
+        self._on_wrong_secret = on_wrong_secret
         self._refusal_of = refusal_of
         self._connections_max = connections_max
         self._clients: set[ServerConnection] = set()
-        self._accept_policy = AcceptPolicy(strangers_max, on_trouble)
+        self._accept_policy = AcceptPolicy(unauthenticated_max, on_trouble)
         self.certificates = certificates
         self._connections: set[ServerConnection] = set()
         self._peers: dict[_PeerChannel, ServerConnection] = {}

@@ -74,8 +74,8 @@ class Handler(Protocol):
         """A heartbeat. Raises `ProtocolViolation`."""
         ...
 
-    def eased(self, connection: Caller) -> None:
-        """A caller whose `may_be_given_answers` was false is reading again, or has disconnected."""
+    def on_drain(self, connection: Caller) -> None:
+        """A caller whose `accepts_responses` was false is reading again, or has disconnected."""
         ...
 
     def lost(self, peer: str) -> None:
@@ -177,11 +177,11 @@ class ServerConnection(Connection[ServerEvent]):
         else:  # no other response can share the frame, so do not wait for other callers' work
             self.flush()
 
-    def may_be_given_answers(self) -> bool:
+    def accepts_responses(self) -> bool:
         """Whether the caller is reading its responses. If not, work that may produce a large response
         should wait.
 
-        `Handler.eased` is called when the caller reads again, or when the connection ends.
+        `Handler.on_drain` is called when the caller reads again, or when the connection ends.
         """
         if self.closing:
             return True
@@ -344,9 +344,9 @@ class ServerConnection(Connection[ServerEvent]):
         self._notify_drained()
 
     def _notify_drained(self) -> None:
-        self._handler.eased(self)
+        self._handler.on_drain(self)
         for principal in self._principals.values():
-            self._handler.eased(principal)
+            self._handler.on_drain(principal)
 
     # -- memory accounting (`memory.MemoryUser`)
 
@@ -395,7 +395,7 @@ class ServerConnection(Connection[ServerEvent]):
         self._is_peer = hello.role == PEER
         if self._is_peer:
             self._peer = hello.node_id
-            self._request_inbox.under_way_max = None
+            self._request_inbox.in_flight_max = None
         else:
             assert self._transport is not None
             set_options(self._transport.get_extra_info("socket"), int(STALLED_S * 1000))
@@ -407,7 +407,7 @@ class ServerConnection(Connection[ServerEvent]):
 
     def _look_idle(self) -> None:
         quiet = self._loop.time() - self._heard
-        if self._request_inbox.under_way == self._long_polls == 0 and quiet >= self._server.client_idle_s:
+        if self._request_inbox.in_flight == self._long_polls == 0 and quiet >= self._server.client_idle_s:
             self.fail(
                 ProtocolError("idle", f"no request for {quiet:.0f} s; reconnect for the next request")
             )

@@ -32,7 +32,7 @@ from allsource.node.admission.grants import Rights, Role
 from allsource.node.admission.users import User
 from allsource.storage.model.arguments import NUMBER_MAX
 from allsource.storage.model.errors import AccessDenied
-from allsource.storage.model.groups import group_behind, owner_of_mark
+from allsource.storage.model.groups import group_owning, owner_of_mark
 from allsource.storage.model.partition import GROUPS, OWN, STREAM_ID_BYTES_MAX, tag_of
 
 
@@ -69,7 +69,7 @@ def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
     for part in request.parts:
         stream = part.stream
         if stream[:1] == OWN:
-            group = group_behind(stream)
+            group = group_owning(stream)
             if not group:
                 return MissingGrant("append", "the system stream", stream)
             if not rights.consume.covers(group):
@@ -87,7 +87,7 @@ def _append(rights: Rights, request: AppendRequest) -> MissingGrant | None:
 def _read_stream(rights: Rights, request: ReadStream) -> MissingGrant | None:
     stream = request.stream
     if stream[:1] == OWN:
-        return _read_own(rights, group_behind(stream))
+        return _read_own(rights, group_owning(stream))
     return None if rights.read_streams.covers(stream) else MissingGrant("read", "stream", stream)
 
 

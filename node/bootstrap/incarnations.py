@@ -20,8 +20,8 @@ from allsource.cluster.protocol.incarnations import (
     REMOVED,
     LogEnd,
     Start,
+    check_superseded,
     lost_acknowledgement,
-    outpaced,
 )
 from allsource.cluster.protocol.origin import WRONG_CLUSTER
 from allsource.node.bootstrap.join_state import Bootstrap
@@ -66,7 +66,7 @@ class IncarnationCheck:
         remembered = self._bootstrap.remembered().get(peer)
         if start == remembered:
             return None
-        refusal = outpaced(peer, start, asked, remembered) or lost_acknowledgement(
+        refusal = check_superseded(peer, start, asked, remembered) or lost_acknowledgement(
             peer, self._acknowledged_by(peer), log_ends
         )
         if refusal is not None:

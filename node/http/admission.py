@@ -153,7 +153,7 @@ class _Queue:
             if not turn.done():  # else it has timed out or was cancelled
                 if self.share.room(self, self._now_us(), request) <= 0:
                     return
-                self.share.under_way += 1
+                self.share.in_flight += 1
                 turn.set_result(None)
             self._turns.popleft()
         self.share.forget(self)

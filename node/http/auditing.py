@@ -34,7 +34,7 @@ async def audited(
         found = await act
     except Exception as error:  # audit internal errors too: the action may have taken effect
         code = error.code if isinstance(error, AllsourceError) else AllsourceError.code
-        (audit.turned_away if repeats else audit.acted)(who, address, what, code)
+        (audit.on_rejected if repeats else audit.acted)(who, address, what, code)
         raise
     audit.acted(who, address, what, "done")
     return found

@@ -136,7 +136,7 @@ class Callers:
         role = ROLE_OF[route] if route else None
         if role is not None and not caller.user.has(role):
             origin = origin_of((request.remote,))
-            self._audit.turned_away(caller.user.name, origin, route, f"lacks the role {role}")
+            self._audit.on_rejected(caller.user.name, origin, route, f"lacks the role {role}")
             raise denied(caller.user, MissingGrant(role))
         if not caller.user.has_key and self._accounts is not None:
             self._count(request, caller.user.name, self._accounts)
@@ -177,7 +177,7 @@ class Callers:
         """Audit the failed authentication and raise `Unauthorized`."""
         token = read_access_token(_bearer_in(request))
         is_given = bool({SIGNATURE_HEADER, "Authorization"} & request.headers.keys())
-        self._audit.turned_away(
+        self._audit.on_rejected(
             token.user if token is not None else "",
             origin_of((request.remote,)),
             "ask over HTTP",

@@ -151,7 +151,7 @@ def cluster_routes(
                 try:
                     check_signed(request.headers, secrets, request.method, request.raw_path, body.data)
                 except NotSigned as error:
-                    audit.turned_away(user.name, request.remote or "", name, error.code)
+                    audit.on_rejected(user.name, request.remote or "", name, error.code)
                     raise
                 user = WITH_CLUSTER_SECRET
             asked = body.decoded(kind)

@@ -68,7 +68,7 @@ class HttpListener:
         """Connections with a streaming response."""
         self.streaming_max = limits.connections_max // 2
         """Leaves slots for other requests, such as probes."""
-        self.on_place: Callable[[], None] = lambda: None
+        self.on_slot: Callable[[], None] = lambda: None
         """Called when a connection has ended."""
         self._waiting: OrderedDict[ListenerConnection, None] = OrderedDict()
         self._places_taken = 0
@@ -98,7 +98,7 @@ class HttpListener:
         """Whether all slots are taken."""
         return self._places_taken >= self.connections_max
 
-    def take_place(self) -> bool:
+    def take_slot(self) -> bool:
         """Take a slot for a connection that is about to be accepted. If none is free, evict the connection
         that has waited longest for a request or for closing. Returns False if there is none to evict."""
         if self.is_full:
@@ -110,10 +110,10 @@ class HttpListener:
         self._places_taken += 1
         return True
 
-    def give_place(self) -> None:
+    def release_slot(self) -> None:
         """Release a slot."""
         self._places_taken -= 1
-        self.on_place()
+        self.on_slot()
 
     def cannot_accept(self, error: OSError) -> None:
         """The system refused to accept a connection."""
@@ -147,7 +147,7 @@ class HttpListener:
     def ended(self, connection: ListenerConnection) -> None:
         self.connections.discard(connection)
         self._waiting.pop(connection, None)
-        self.give_place()
+        self.release_slot()
 
     def _look(self) -> None:
         self._timer = self._loop.call_later(self.timeouts.look_s, self._look)

@@ -23,7 +23,7 @@ class Connection(Hashable, Protocol):
     closing: bool
     user: str
 
-    def may_be_given_answers(self) -> bool: ...
+    def accepts_responses(self) -> bool: ...
 
     def reply(self, request_id: int, result: Result | AllsourceError) -> None: ...
 
@@ -90,11 +90,11 @@ class NativeHandler:
             user=connection.user,
         )
 
-    def eased(self, connection: Connection) -> None:
+    def on_drain(self, connection: Connection) -> None:
         """A connection is writable again, or has closed."""
         if connection.closing and self._accounts is not None:
             self._accounts.parted(connection)
-        self._part.now.eased(connection)
+        self._part.now.on_drain(connection)
 
     def messages(self, peer: str, messages: list[Message]) -> None:
         """Consensus messages of a peer, in order."""

@@ -58,7 +58,7 @@ class Audit:
         self._log.info("audit", **told)
         self._keep(DONE if result == "done" else FAILED, told)
 
-    def turned_away(self, who: str, address: str, what: str, result: str) -> None:
+    def on_rejected(self, who: str, address: str, what: str, result: str) -> None:
         """Record a wrong or missing credential, or a denied request that a program keeps repeating.
 
         `who` is the name that the caller claims.

@@ -18,7 +18,7 @@ class _Say(Protocol):
     def __call__(self, event: str, /, *, partitions: list[int], terms: str) -> object: ...
 
 
-class LeadershipNews:
+class LeadershipLog:
     """Batches leadership changes. `say` writes a log line; `later` schedules a callback in seconds."""
 
     def __init__(self, say: _Say, later: Callable[[float, Callable[[], None]], object]) -> None:

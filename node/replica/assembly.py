@@ -26,7 +26,7 @@ from allsource.cluster.shell.replica import Links
 from allsource.config.schema import Settings
 from allsource.node.consumer_groups.host import GroupHost
 from allsource.node.observe.instruments import Instruments
-from allsource.node.observe.leadership import LeadershipNews
+from allsource.node.observe.leadership import LeadershipLog
 from allsource.node.reconcile.controller import Controller
 from allsource.node.reconcile.local_replicas import LocalReplicas
 from allsource.node.reconcile.reconciler import Reconciler
@@ -53,7 +53,7 @@ from allsource.storage.model.log import PartitionState
 PARKED_MAX = 8192
 """The most requests that may wait for a leader. All are released when the leader is known, and that must
 not take so long that the node looks dead."""
-UNDER_WAY_MAX = 65_536
+IN_FLIGHT_MAX = 65_536
 """The most requests in flight, unless the queue is configured to hold more. The loop must be able to
 handle, between two heartbeats, everything that an election, a lost link or a commit releases."""
 MAP_TIMEOUT_MS = 2_000
@@ -200,7 +200,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
                 now_s=lambda: clocks.wall() / 1e6,
                 log=log,
             ),
-            news=LeadershipNews(log.info, context.loop.call_later),
+            news=LeadershipLog(log.info, context.loop.call_later),
             cluster_clock=cluster_clock,
             clock=clocks.steady,
             instruments=context.instruments,
@@ -319,7 +319,7 @@ def _build_requests(
         describe=context.describe,
         instruments=instruments,
         turns=context.turns(RETRIES_US),
-        under_way_max=max(settings.limits.queue_capacity, UNDER_WAY_MAX),
+        in_flight_max=max(settings.limits.queue_capacity, IN_FLIGHT_MAX),
         held_bytes_max=settings.limits.held_bytes_max,
     )
     return service, batcher

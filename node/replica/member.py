@@ -17,7 +17,7 @@ from allsource.cluster.membership.clocks import ClusterClock
 from allsource.cluster.protocol.incarnations import LogEnd
 from allsource.cluster.shell.replica import Outcome
 from allsource.node.observe.instruments import Instruments
-from allsource.node.observe.leadership import LeadershipNews
+from allsource.node.observe.leadership import LeadershipLog
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.reconcile.controller import Controller
 from allsource.node.reconcile.reconciler import Reconciler
@@ -52,7 +52,7 @@ class ServingNode:
         peers: PeerWatch,
         rounds: Rounds,
         scrub: Scrub,
-        news: LeadershipNews,
+        news: LeadershipLog,
         cluster_clock: ClusterClock,
         clock: Callable[[], int],
         instruments: Instruments,
@@ -83,7 +83,7 @@ class ServingNode:
         self._logged_stuck = False
         self._led: set[int] = set()
         self.submit = service.submit
-        self.eased = service.eased
+        self.on_drain = service.on_drain
         self.messages = driver.messages
         self.save_commits = driver.save_commits
         self.pump = batcher.pump
@@ -106,10 +106,10 @@ class ServingNode:
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
         # This happens once, so polling is cheaper than a notification from every response.
-        while self.batcher.under_way() and loop.time() < end - timeout_s / 2:  # noqa: ASYNC110
+        while self.batcher.in_flight() and loop.time() < end - timeout_s / 2:  # noqa: ASYNC110
             await asyncio.sleep(_LEAVING_STEP_S)
         while loop.time() < end:
-            if self.driver.hand_over() and not self.service.under_way():
+            if self.driver.hand_over() and not self.service.in_flight():
                 return
             await asyncio.sleep(_LEAVING_STEP_S)
 

@@ -52,8 +52,9 @@ class Source(Protocol):
 
     closing: bool
 
-    def may_be_given_answers(self) -> bool:
-        """Whether the connection can accept more responses. If not, `Reads.eased` is called once it can."""
+    def accepts_responses(self) -> bool:
+        """Whether the connection can accept more responses. If not, `Reads.on_drain` is called once it
+        can."""
         ...
 
     def rests(self, more: int) -> None:

@@ -93,11 +93,11 @@ class Service:
         describe: Callable[[], dict[str, Any]],
         instruments: Instruments,
         turns: Scheduler,
-        under_way_max: int,
+        in_flight_max: int,
         held_bytes_max: int,
     ) -> None:
         """`describe` builds the response to `GET /v1/cluster`. `turns` limits how many retries start in one
-        loop iteration. At most `under_way_max` requests, of `held_bytes_max` bytes in total, may be in
+        loop iteration. At most `in_flight_max` requests, of `held_bytes_max` bytes in total, may be in
         flight."""
         self._router = router
         self._decide = router.decide
@@ -107,7 +107,7 @@ class Service:
         self._parking = parking
         self._instruments = instruments
         self._retries = RetryQueue(turns, self._start)
-        self._in_flight_max = under_way_max
+        self._in_flight_max = in_flight_max
         self._held_bytes_max = held_bytes_max
         self._loop = loop
         self._now_us = now_us
@@ -220,9 +220,9 @@ class Service:
             else:
                 self._instruments.refused(context.refuse(decision.error))
 
-    def eased(self, source: Source) -> None:
+    def on_drain(self, source: Source) -> None:
         """Handle a connection that can accept responses again, or has closed."""
-        self._reads.eased(source)
+        self._reads.on_drain(source)
 
     def _try_parked(self) -> None:
         """Retry the parked requests whose route may have changed.
@@ -310,7 +310,7 @@ class Service:
             if context.waits:  # a long poll that was forwarded to a peer
                 context.refuse(leaving())
 
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """The number of requests in flight."""
         return len(self._deadlines)
 

@@ -27,7 +27,7 @@ from allsource.storage.embedded.queries import (
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.interface import Storage
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
-from allsource.storage.model.append import AppendRequest, Known, Unmet, answer_again, decide, result_of
+from allsource.storage.model.append import AppendRequest, Known, Unmet, decide, result_of, result_of_retry
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, Place, make_entry
 from allsource.storage.model.errors import EventIdConflict, NotFound, StorageFault
@@ -121,7 +121,7 @@ class LogRepository(EventStreamRepository):
             case Known((index, ordinal)):
                 await self._wait_until_durable(partition, index)
                 entry = storage.entries_at(partition, [index])[0]
-                answer = answer_again(request, entry.stored(ordinal), entry.content(ordinal))
+                answer = result_of_retry(request, entry.stored(ordinal), entry.content(ordinal))
                 if isinstance(answer, EventIdConflict):
                     raise answer
                 return answer

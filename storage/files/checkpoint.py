@@ -206,7 +206,7 @@ def list_checkpoints(checkpoints: Path) -> list[CheckpointInfo]:
     return found
 
 
-def check_room(checkpoints: Path, most: int) -> None:
+def check_checkpoint_limit(checkpoints: Path, most: int) -> None:
     """Raise `TooManyCheckpoints` if one more would be more than `most` in a directory."""
     if not checkpoints.is_dir():
         return

@@ -6,8 +6,8 @@ The order of the checks is part of the contract (RULES.md rule 27):
    raise `InvalidRequest` or `TooLarge` regardless of what is stored, even for a retry.
 2. *Is it a retry?* Each part is identified by its first event id. A retry gets the original result, even if
    its expected version is long out of date. Its marks are ignored, because they moved with the original.
-   The same ids with different events are a conflict (`answer_again`). An append of marks alone has no event
-   ids: it is a retry if every mark already has exactly the requested value.
+   The same ids with different events are a conflict (`result_of_retry`). An append of marks alone has no
+   event ids: it is a retry if every mark already has exactly the requested value.
 3. *Are the expectations met?* Each mark must move forward (`moves`), then the tag must be at its expected
    number, then each stream at its expected version. The first failure rejects the whole append.
 4. Each part gets `first_version = version + 1`, and its events get the next numbers of its tag. If a stream
@@ -485,7 +485,7 @@ def _last_tag_number(parts: Sequence[Part], count: int) -> int:
     return min([part.first_tag_number for part in parts]) + count - 1
 
 
-def answer_again(
+def result_of_retry(
     request: AppendRequest, stored: StoredAppend, content: Sequence[Sequence[Chunk]]
 ) -> AppendResult | EventIdConflict:
     """The outcome of an append whose ids are `Known`. `content` holds the chunks of each stored part.

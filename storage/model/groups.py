@@ -57,7 +57,7 @@ def group_of_stream(stream: str) -> str:
     return name if len(name) < len(stream) and "/" not in name else ""
 
 
-def group_behind(stream: str) -> str:
+def group_owning(stream: str) -> str:
     """The group that owns this stream (its own or a parked stream), or "" for any other stream."""
     return stream[len(GROUPS) :].partition("/")[0] if stream.startswith(GROUPS) else ""
 

@@ -22,9 +22,9 @@ from allsource.storage.model.append import (
     AppendRequest,
     Known,
     Unmet,
-    answer_again,
     decide,
     result_of,
+    result_of_retry,
 )
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events, unpack_chunks
 from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend
@@ -120,7 +120,7 @@ class Appending:
         match decide(self.request, self.checked, log):
             case Known(place):
                 stored, content = await self._stored(connection, place.index)
-                answer = answer_again(self.request, stored, content)
+                answer = result_of_retry(self.request, stored, content)
                 if isinstance(answer, EventIdConflict):
                     raise answer
                 return answer

@@ -36,14 +36,14 @@ CONFIG = Path(__file__).parents[2] / DEFAULT_CONFIG
 
 
 async def test_a_closed_loop_never_has_more_in_flight_than_workers() -> None:
-    under_way, most = 0, 0
+    in_flight, most = 0, 0
 
     async def operation(worker: int) -> int:
-        nonlocal under_way, most
-        under_way += 1
-        most = max(most, under_way)
+        nonlocal in_flight, most
+        in_flight += 1
+        most = max(most, in_flight)
         await asyncio.sleep(0.001)
-        under_way -= 1
+        in_flight -= 1
         return 10
 
     measured = await closed_loop(
@@ -55,7 +55,7 @@ async def test_a_closed_loop_never_has_more_in_flight_than_workers() -> None:
         clock=asyncio.get_running_loop().time,
     )
     assert most == 4
-    assert under_way == 0
+    assert in_flight == 0
     assert measured.units == 10 * len(measured.latencies) > 0
     assert min(measured.latencies) >= 0.001
     assert measured.per_second == pytest.approx(measured.units / 0.2)

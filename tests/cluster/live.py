@@ -80,7 +80,7 @@ class Recorder:
     def beat(self, peer: str, beat: Beat) -> None:
         self.beats_of.setdefault(peer, []).append(beat)
 
-    def eased(self, connection: principal.Caller) -> None:
+    def on_drain(self, connection: principal.Caller) -> None:
         self.eased_count += 1
 
     def connected(self, peer: str, welcome: Welcome) -> None:

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from allsource.config.describe import describe
-from allsource.config.durability import losses_survived, promise_of
+from allsource.config.durability import guarantee_of, losses_survived
 from allsource.config.schema import Settings
 from tests.config.conftest import Load
 
@@ -34,7 +34,7 @@ def cluster(load: Load, nodes: int, text: str = "") -> Settings:
     ],
 )
 def test_a_promise_is_what_the_storage_can_keep(load: Load, text: str, durability: str, word: str) -> None:
-    promise = promise_of(cluster(load, 3, text))
+    promise = guarantee_of(cluster(load, 3, text))
     assert promise.durability == durability
     assert word in promise.meaning
 
@@ -46,7 +46,7 @@ def test_a_promise_is_what_the_storage_can_keep(load: Load, text: str, durabilit
 def test_memory_says_how_many_ends_it_survives(load: Load, nodes: int, text: str, losses: int) -> None:
     settings = cluster(load, nodes, f"storage: {{backend: memory}}\n{text}")
     assert losses_survived(settings) == losses
-    meaning = promise_of(settings).meaning
+    meaning = guarantee_of(settings).meaning
     if nodes == 1:
         assert meaning.startswith("all events are lost")
     else:
@@ -79,7 +79,7 @@ def test_copies_in_one_server_are_said_to_fail_together(
 ) -> None:
     settings = cluster(load, len(hosts), f"storage: {{backend: postgres, dsn: '{dsn}'}}\n")
     nodes = tuple(replace(node, host=host) for node, host in zip(settings.nodes, hosts, strict=True))
-    promise = promise_of(replace(settings, nodes=nodes))
+    promise = guarantee_of(replace(settings, nodes=nodes))
     assert ("one PostgreSQL server" in promise.meaning) is shared
-    assert promise.is_less is shared
+    assert promise.is_weak is shared
     assert promise.durability == "fsync"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from allsource.config.network_exposure import openness_of
+from allsource.config.network_exposure import exposure_of
 from allsource.config.rules import ENTRY_ROOM_BYTES, EVENT_OVERHEAD_BYTES
 from allsource.node.requests.write.pending import GROUP_APPENDS_MAX, GROUP_BYTES_MAX, size_in_record
 from allsource.storage.model.append import MARKS_MAX, STREAMS_MAX
@@ -154,14 +154,14 @@ def test_what_others_could_do_has_to_be_meant(
     load: Load, faults: Faults, minimal: str, more: str, told: list[str]
 ) -> None:
     text = minimal.replace("127.0.0.1, port: 7002", "10.0.0.2, port: 7002") + more
-    assert openness_of(load(minimal + more, whole=True)) == ""
+    assert exposure_of(load(minimal + more, whole=True)) == ""
     if not told:
-        assert openness_of(load(text, whole=True)) == ""
+        assert exposure_of(load(text, whole=True)) == ""
         return
     (fault,) = faults(text, whole=True)
     assert (fault.line, fault.key) == (5, "insecure")
     assert "n2 can be reached from other machines (10.0.0.2)" in fault.message
-    means = openness_of(load(text + "insecure: true\n", whole=True))
+    means = exposure_of(load(text + "insecure: true\n", whole=True))
     assert means in fault.message
     assert [one.split(",")[0].startswith(start) for one, start in zip(means.split("; "), told, strict=True)]
 

@@ -12,7 +12,7 @@ from allsource.cluster.protocol.requests import AppendResult, MemberBeat
 from allsource.node import status as module
 from allsource.node.consumer_groups import idle
 from allsource.node.consumer_groups.coordinator import GroupMetrics
-from allsource.node.status import PICTURE_US, NodeStatus, shared
+from allsource.node.status import STATUS_CACHE_US, NodeStatus, shared
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import Corrupt
@@ -80,11 +80,11 @@ def test_a_crowd_is_shown_one_picture() -> None:
     now_us, drawn = 0, []
     picture = shared(lambda: drawn.append(now_us) or {"at": now_us}, lambda: 1, lambda: now_us)  # type: ignore[func-returns-value]
     assert [picture()["at"] for _ in range(100)] == [0] * 100
-    now_us = PICTURE_US - 1
+    now_us = STATUS_CACHE_US - 1
     assert picture()["at"] == 0
-    now_us = PICTURE_US
-    assert picture()["at"] == PICTURE_US
-    assert drawn == [0, PICTURE_US]
+    now_us = STATUS_CACHE_US
+    assert picture()["at"] == STATUS_CACHE_US
+    assert drawn == [0, STATUS_CACHE_US]
 
 
 async def test_whoever_was_acknowledged_an_event_is_shown_its_commit() -> None:

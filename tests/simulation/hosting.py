@@ -1,8 +1,8 @@
 """Which copies of partitions a simulated node keeps, and the cluster map that it goes by.
 
-This is `node.reconcile` in its smallest honest form. What it writes down is durable at once; the interesting
-moments lie between the steps, so a new copy sometimes begins only a while after its map was adopted, and a
-crash may come first.
+This is `node.reconcile` in its smallest honest form. What it writes down is durable at once; the
+interesting moments lie between the steps, so a new copy sometimes begins only a while after its map was
+adopted, and a crash may come first.
 """
 
 from __future__ import annotations

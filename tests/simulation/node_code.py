@@ -150,7 +150,7 @@ class NodeCode(Door):
             describe=dict,
             instruments=instruments,
             turns=Scheduler(),
-            under_way_max=Limits().queue_capacity,
+            in_flight_max=Limits().queue_capacity,
             held_bytes_max=Limits().held_bytes_max,
         )
 
@@ -193,7 +193,7 @@ class NodeCode(Door):
 
     def left(self, source: Source) -> None:
         """Who asked is gone."""
-        self._real.eased(source)
+        self._real.on_drain(source)
 
     def _ask(
         self, request: Request, reply: Reply, translate: Callable[[Result | AllsourceError], Answer]

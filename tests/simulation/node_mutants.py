@@ -17,7 +17,7 @@ from allsource.node.requests.write.log_view import LogView
 from allsource.node.requests.write.pending import PendingAppends, Proposed
 from allsource.node.requests.write.responder import Responder
 from allsource.storage.model import append
-from allsource.storage.model.append import AppendRequest, answer_again, result_of
+from allsource.storage.model.append import AppendRequest, result_of, result_of_retry
 from allsource.storage.model.entry import Place, StoredAppend
 from allsource.storage.model.errors import (
     AllsourceError,
@@ -102,7 +102,7 @@ _answers = Proposed.answers
 def _answer_again_for_all(self: Responder, place: Place, context: RequestContext) -> None:
     (entry,) = self._entries.at(context.partition, [place.index])
     assert isinstance(context.request, AppendRequest)
-    answer = answer_again(context.request, entry.stored(place.ordinal), entry.content(place.ordinal))
+    answer = result_of_retry(context.request, entry.stored(place.ordinal), entry.content(place.ordinal))
     if isinstance(answer, EventIdConflict):
         self.refuse(context, answer)
     else:

@@ -99,7 +99,7 @@ class Operator:
         return [self.map.nodes_of(partition) for partition in range(self.map.partitions + 1)]
 
     def _is_settled_by_the_leaders(self) -> bool:
-        """Whether the node says so that would take the next step in a real cluster (`keeping.controller`)."""
+        """Whether the node that would take the next step in a real cluster reports this."""
         control = self.map.control
         return any(
             node.alive

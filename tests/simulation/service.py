@@ -1,11 +1,11 @@
 """What the real node does around its core, in its smallest honest form: decide appends, answer them.
 
 The core replicates whatever it is given; that an append finds its expected version, is not stored
-twice, and is answered once and rightly, is the work of the node's pump (`node/requests/write/batcher.py`). This
-is a second, independent telling of it: gather the appends of a turn, decide each behind those before it
-(`draft`), propose them as one entry, and keep each answer under (partition, term, index) and its number in
-the entry until that is committed or the leadership is lost (rule 6). A rejection waits for a read barrier,
-so that a deposed leader never gives one.
+twice, and is answered once and rightly, is the work of the node's pump (`node/requests/write/batcher.py`).
+This is a second, independent telling of it: gather the appends of a turn, decide each behind those before
+it (`draft`), propose them as one entry, and keep each answer under (partition, term, index) and its number
+in the entry until that is committed or the leadership is lost (rule 6). A rejection waits for a read
+barrier, so that a deposed leader never gives one.
 """
 
 from __future__ import annotations

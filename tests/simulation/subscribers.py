@@ -45,7 +45,7 @@ class Connection:
     def __init__(self) -> None:
         self.closing = False
 
-    def may_be_given_answers(self) -> bool:
+    def accepts_responses(self) -> bool:
         return True
 
     def rests(self, more: int) -> None:

@@ -58,7 +58,7 @@ class Service(Protocol):
     ) -> None: ...
 
     @property
-    def eased(self) -> Callable[[Source], None]: ...
+    def on_drain(self) -> Callable[[Source], None]: ...
 
 
 class ServiceFeed:
@@ -90,7 +90,7 @@ class ServiceFeed:
         self._turn = asyncio.Lock()
         self._sent = asyncio.Event()
 
-    def may_be_given_answers(self) -> bool:
+    def accepts_responses(self) -> bool:
         """Always true: the feed limits its own buffering."""
         return True
 
@@ -130,7 +130,7 @@ class ServiceFeed:
         for track, first in list(self._sizes):
             self.sent(track, first)
         self.closing = True
-        self._service.eased(self)
+        self._service.on_drain(self)
         self.closing = False
 
     def _hold(self, place: _Place, size: int) -> None:

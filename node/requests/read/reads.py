@@ -233,7 +233,7 @@ class Reads:
         self._ready_count += 1
         self._turns.add(queue, queue.user)
 
-    def eased(self, source: Source) -> None:
+    def on_drain(self, source: Source) -> None:
         """Handle a connection that can accept responses again, or has closed."""
         if source.closing:
             self.watchers.forget(source)
@@ -244,7 +244,7 @@ class Reads:
     def serve_next(self, queue: _ReadQueue) -> bool:
         """Serve the first read of a queue, if its caller accepts responses. True if more can be served."""
         source, contexts = queue.source, queue.contexts
-        if contexts and source is not None and not source.may_be_given_answers():
+        if contexts and source is not None and not source.accepts_responses():
             return False
         if contexts:
             self._ready_count -= 1

@@ -407,9 +407,9 @@ class Batcher:
             if not backlog.pending:  # the view holds nothing that storage still lacks
                 self._touched.pop(change.partition, None)
 
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """How many appends are queued here or waiting for a quorum."""
-        return len(self._queue) + sum(backlog.under_way() for backlog in self._backlogs.values())
+        return len(self._queue) + sum(backlog.in_flight() for backlog in self._backlogs.values())
 
     def rejection_confirmed(self, context: RequestContext, error: AllsourceError, *, ok: bool) -> None:
         """Handle the result of the read barrier for a failed expectation."""

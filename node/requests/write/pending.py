@@ -141,7 +141,7 @@ class PendingAppends:
                 self.view.proposed(proposed.entry)
         return contexts
 
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """The number of requests waiting here."""
         return sum(map(len, self.pending)) + len(self.waiting) + len(self._contexts)
 

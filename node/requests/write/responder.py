@@ -23,7 +23,7 @@ from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.queue import LockFreeEventQueue
 from allsource.node.requests.write.pending import PendingAppends, WaitingRetry
 from allsource.node.requests.write.service_rate import ServiceRate
-from allsource.storage.model.append import answer_again
+from allsource.storage.model.append import result_of_retry
 from allsource.storage.model.entry import Place
 from allsource.storage.model.errors import AllsourceError, Corrupt
 from allsource.storage.model.history import Lineage, current_history, history_at
@@ -187,7 +187,7 @@ class Responder:
                 (entry,) = self._entries.at(context.partition, [place.index])
                 history = history_at(self._core.lineage(context.partition), place.index)
                 stored = entry.stored(place.ordinal, history)
-                answer = answer_again(request, stored, entry.content(place.ordinal))
+                answer = result_of_retry(request, stored, entry.content(place.ordinal))
             except Corrupt as error:
                 self._core.quarantine(context.partition, error)
                 self._lose([context])

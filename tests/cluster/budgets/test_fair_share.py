@@ -55,7 +55,7 @@ class Asker(Connection):
     def __init__(self, node: Node, user: str = "", requests: int = 0) -> None:
         super().__init__()
         self.node = node
-        self.intake = RequestInbox(self, node.turns, under_way_max=4096)
+        self.intake = RequestInbox(self, node.turns, in_flight_max=4096)
         self.intake.share = node.shares.of(user or f"user {next(NUMBERS)}")
         if requests:
             self.ask(requests)
@@ -79,13 +79,13 @@ class Asker(Connection):
 def test_a_user_alone_is_not_held_up() -> None:
     node = Node()
     greedy = Asker(node, requests=1000)
-    assert greedy.share.under_way == 1000
+    assert greedy.share.in_flight == 1000
 
 
 def test_a_modest_user_is_served_at_once_beside_a_flood() -> None:
     node = Node()
     modest, greedy = Asker(node, requests=1), Asker(node, requests=1000)
-    assert (len(modest.handed_over), greedy.share.under_way) == (1, FIRST)
+    assert (len(modest.handed_over), greedy.share.in_flight) == (1, FIRST)
     modest.ask(1)
     assert len(modest.handed_over) == 2
 
@@ -135,7 +135,7 @@ def test_who_asks_for_few_large_things_at_a_time_is_held_up_too() -> None:
         while node.goes_round(2 * WORK_US):
             pass
     greedy.ask(FIRST // 2)
-    assert greedy.share.under_way == LEAST
+    assert greedy.share.in_flight == LEAST
 
 
 def test_on_a_node_that_is_nearly_idle_nobody_waits() -> None:
@@ -196,7 +196,7 @@ def test_many_connections_of_one_user_have_one_share() -> None:
 def test_a_users_own_limit_holds_alone_too_and_follows_the_file() -> None:
     node = Node(limit=3)
     user = Asker(node, "orders", requests=20)
-    assert user.share.under_way == 3
+    assert user.share.in_flight == 3
     node.limit = None
     node.shares.look_again()
     node.goes_round()
@@ -243,7 +243,7 @@ def test_whatever_happens_nobody_is_forgotten(acts: list[tuple[int, str, int]]) 
             asker.intake.forget()
         else:
             node.goes_round(10)
-        assert all(one.intake.under_way >= 0 for one in askers if not one.closing)
+        assert all(one.intake.in_flight >= 0 for one in askers if not one.closing)
     for asker in askers:
         asker.takes_answers = True
         asker.intake.go_on()

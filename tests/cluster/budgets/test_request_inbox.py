@@ -25,7 +25,7 @@ class Connection:
         self.handed_over: list[int] = []
         self._ids = count(1)
 
-    def may_be_given_answers(self) -> bool:
+    def accepts_responses(self) -> bool:
         return self.takes_answers
 
     def requests_in(self, payload: Payload) -> list[RequestItem]:
@@ -61,7 +61,7 @@ def frame(requests: int) -> bytes:
 
 def test_no_more_are_handed_over_than_may_be_under_way() -> None:
     connection, loop = Connection(), Loop()
-    intake = RequestInbox(connection, loop.turns, under_way_max=2)
+    intake = RequestInbox(connection, loop.turns, in_flight_max=2)
     intake.take_frames([frame(5)])
     loop.run()
     assert connection.handed_over == [1, 2]
@@ -75,11 +75,11 @@ def test_no_more_are_handed_over_than_may_be_under_way() -> None:
 
 def test_frames_that_wait_are_gone_on_with_when_the_limit_fell_on_the_end_of_one() -> None:
     connection, loop = Connection(), Loop()
-    intake = RequestInbox(connection, loop.turns, under_way_max=2)
+    intake = RequestInbox(connection, loop.turns, in_flight_max=2)
     intake.take_frames([frame(2), frame(2), frame(1)])
     loop.run()
     for _ in range(5):
-        assert 1 <= intake.under_way <= 2
+        assert 1 <= intake.in_flight <= 2
         intake.answered()
         loop.run()
     assert connection.handed_over == [1, 2, 3, 4, 5]
@@ -90,7 +90,7 @@ def test_frames_that_wait_are_gone_on_with_when_the_limit_fell_on_the_end_of_one
 def test_a_connection_that_takes_no_answers_is_given_no_work_until_it_does() -> None:
     connection, loop = Connection(), Loop()
     connection.takes_answers = False
-    intake = RequestInbox(connection, loop.turns, under_way_max=2)
+    intake = RequestInbox(connection, loop.turns, in_flight_max=2)
     intake.take_frames([frame(1)])
     loop.run()
     assert connection.handed_over == []
@@ -103,7 +103,7 @@ def test_a_connection_that_takes_no_answers_is_given_no_work_until_it_does() -> 
 def test_a_peer_has_no_limit_here() -> None:
     connection, loop = Connection(), Loop()
     connection.takes_answers = False
-    intake = RequestInbox(connection, loop.turns, under_way_max=None)
+    intake = RequestInbox(connection, loop.turns, in_flight_max=None)
     intake.take_requests([(number, TIMEOUT_MS, DescribeCluster()) for number in range(40)])
     loop.run()
     assert connection.handed_over == list(range(40))

@@ -21,7 +21,13 @@ from allsource.cluster.consensus.messages import (
 )
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import AcceptorConfig, DiallerConfig
-from allsource.cluster.protocol.incarnations import REMOVED, LogEnd, Start, lost_acknowledgement, outpaced
+from allsource.cluster.protocol.incarnations import (
+    REMOVED,
+    LogEnd,
+    Start,
+    check_superseded,
+    lost_acknowledgement,
+)
 from allsource.cluster.protocol.node_session import PeerSession, ServerEvent, ServerSession
 from allsource.cluster.protocol.requests import (
     AppendedStream,
@@ -254,7 +260,7 @@ class Memory:
     ) -> ProtocolError | None:
         if self.known.get(peer) == start:
             return None
-        refusal = outpaced(peer, start, asked, self.known.get(peer)) or lost_acknowledgement(
+        refusal = check_superseded(peer, start, asked, self.known.get(peer)) or lost_acknowledgement(
             peer, self.acknowledged, log_ends
         )
         if refusal is None:

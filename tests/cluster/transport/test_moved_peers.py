@@ -67,7 +67,7 @@ async def test_a_wrong_address_in_a_new_map_does_not_end_a_connection_that_works
     server = await serve(handler)
     async with linked(server.port, [server.port]) as (links, told):
         await until(lambda: told.told("connected"))
-        links.go_by({"n2": at(unused)})
+        links.set_members({"n2": at(unused)})
         links.renew("n2")
         await until(lambda: told.told("connected") >= 2)
         assert (told.told("lost"), told.told("refused")) == (0, 0)

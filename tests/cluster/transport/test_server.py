@@ -609,7 +609,7 @@ async def test_who_has_read_all_goes_on_where_much_is_held_for_others(
     await until(lambda: connection._waits_for_drain)
     assert handler.asked == []
     unread[0] = 0
-    assert connection.may_be_given_answers(), "whoever else asks first"
+    assert connection.accepts_responses(), "whoever else asks first"
     assert await caller.answer(1) == ClusterView({"up": True})
     caller.close()
     await server.close()
@@ -753,7 +753,7 @@ async def knock(port: int, host: str = "127.0.0.1") -> tuple[asyncio.StreamReade
 
 async def test_mute_sockets_crowd_nobody_out(handler: Recorder) -> None:
     """Silent sockets must not take all slots and lock out peers and clients."""
-    server = await serve(handler, strangers_max=4)
+    server = await serve(handler, unauthenticated_max=4)
     for _ in range(50):
         await knock(server.port)
     for config in (client(), dialler(), dialler(channel="beat")):
@@ -765,7 +765,7 @@ async def test_mute_sockets_crowd_nobody_out(handler: Recorder) -> None:
 
 async def test_the_oldest_of_the_largest_crowd_is_put_out(handler: Recorder) -> None:
     """A flood does not evict a slow handshake from another address."""
-    server = await serve(handler, strangers_max=4)
+    server = await serve(handler, unauthenticated_max=4)
     slow, _ = await knock(server.port, "127.0.0.2")
     crowd = [await knock(server.port) for _ in range(30)]
     await until(lambda: len(server.connections) == 4)
@@ -780,7 +780,7 @@ async def test_the_oldest_of_the_largest_crowd_is_put_out(handler: Recorder) -> 
 
 
 async def test_who_has_proved_a_key_makes_room_for_strangers(handler: Recorder) -> None:
-    server = await serve(handler, strangers_max=2)
+    server = await serve(handler, unauthenticated_max=2)
     callers = [await Caller(client()).connect(server.port) for _ in range(5)]
     for _ in range(10):
         await knock(server.port)
@@ -790,7 +790,7 @@ async def test_who_has_proved_a_key_makes_room_for_strangers(handler: Recorder) 
 
 
 async def test_strangers_take_no_places_of_clients(handler: Recorder) -> None:
-    server = await serve(handler, connections_max=2, strangers_max=3)
+    server = await serve(handler, connections_max=2, unauthenticated_max=3)
     for _ in range(3):
         await knock(server.port)
     callers = [await Caller(client()).connect(server.port) for _ in range(2)]

@@ -234,7 +234,7 @@ async def knock(server: Server) -> tuple[asyncio.StreamReader, asyncio.StreamWri
 
 async def test_strangers_in_their_handshake_put_out_each_other_and_nobody_else(office: Office) -> None:
     handler, told = Recorder(), Recorder()
-    server = await serve(handler, certificates=certificates(office.files("n2")), strangers_max=4)
+    server = await serve(handler, certificates=certificates(office.files("n2")), unauthenticated_max=4)
     links = PeerLinks(
         {"n2": ("127.0.0.1", server.port)},
         dialler(),
@@ -258,7 +258,7 @@ async def test_strangers_in_their_handshake_put_out_each_other_and_nobody_else(o
 async def test_a_newcomer_does_not_put_out_itself(office: Office) -> None:
     """If its handshake and its connection both counted, a finished handshake could evict its own
     connection."""
-    server = await serve(Recorder(), certificates=certificates(office.files("n2")), strangers_max=1)
+    server = await serve(Recorder(), certificates=certificates(office.files("n2")), unauthenticated_max=1)
     caller = await Caller(client()).connect(server.port, trusting(office.place / "nodes-ca.pem"))
     assert await caller.ask(1, DescribeCluster()) == ClusterView({"up": True})
     caller.close()
@@ -271,7 +271,7 @@ async def test_who_is_put_out_does_not_wait_for_its_handshake(
     """More connections are accepted per iteration than handshakes start. If evicted ones kept their
     descriptors while queued, a flood would leave none for the database."""
     monkeypatch.setattr(listener, "HANDSHAKES_PER_ITERATION", 0)
-    server = await serve(Recorder(), certificates=certificates(office.files("n2")), strangers_max=4)
+    server = await serve(Recorder(), certificates=certificates(office.files("n2")), unauthenticated_max=4)
     listening = server._listener
     assert listening is not None
     flood = []

@@ -70,7 +70,7 @@ class Connection:
         self.user = user
         self.told: list[Result | AllsourceError] = []
 
-    def may_be_given_answers(self) -> bool:
+    def accepts_responses(self) -> bool:
         return True
 
     def rests(self, more: int) -> None: ...
@@ -287,7 +287,7 @@ async def test_a_token_that_is_taken_out_before_its_turn_does_nothing(tmp_path: 
         share.ended(1)
         assert (await asking).status == 401
     assert service.seen == []
-    assert share.under_way == 0
+    assert share.in_flight == 0
 
 
 async def test_a_seal_is_for_one_request_and_a_few_minutes(http: TestClient[Any, Any]) -> None:

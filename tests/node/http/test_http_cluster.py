@@ -102,6 +102,12 @@ async def test_a_node_joins_and_the_map_says_so(http: Http, controller: ToyContr
     assert await ask(http, "join", NEWCOMER) == (200, body), "to join twice changes nothing"
 
 
+@pytest.mark.parametrize("key", ["id", "host"])
+async def test_a_member_without_an_id_or_a_host_is_rejected(http, controller, key):
+    status, body = await ask(http, "join", {**NEWCOMER, key: ""})
+    assert (status, body["error"], controller.map.version) == (400, "invalid_request", 0)
+
+
 async def test_members_become_those_of_a_file(http: Http, controller: ToyController) -> None:
     wish = {
         "map_version": 0,

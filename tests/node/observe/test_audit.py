@@ -39,9 +39,9 @@ def test_an_act_is_a_line_and_a_record() -> None:
 def test_an_address_that_is_turned_away_has_a_line_now_and_then() -> None:
     case = Case()
     for _ in range(5):
-        case.audit.turned_away("eve", "10.6.6.6", "connect", "wrong key or token")
+        case.audit.on_rejected("eve", "10.6.6.6", "connect", "wrong key or token")
     case.now += QUIET_S
-    case.audit.turned_away("eve", "10.6.6.6", "connect", "wrong key or token")
+    case.audit.on_rejected("eve", "10.6.6.6", "connect", "wrong key or token")
     assert [(kind, facts["times"]) for kind, facts in case.kept] == [("TurnedAway", 1), ("TurnedAway", 5)]
     assert case.lines() == [facts for _, facts in case.kept]
 
@@ -49,6 +49,6 @@ def test_an_address_that_is_turned_away_has_a_line_now_and_then() -> None:
 def test_many_addresses_share_a_line() -> None:
     case = Case()
     for number in range(ADDRESSES_MAX + 50):
-        case.audit.turned_away("", f"10.0.{number // 256}.{number % 256}", "connect", "no token")
+        case.audit.on_rejected("", f"10.0.{number // 256}.{number % 256}", "connect", "no token")
     assert len(case.kept) == ADDRESSES_MAX + 1
     assert case.kept[-1][1]["address"] == OTHERS

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import structlog
 from structlog.testing import LogCapture
 
-from allsource.node.observe.leadership import WINDOW_S, LeadershipNews
+from allsource.node.observe.leadership import WINDOW_S, LeadershipLog
 from tests.node.members import Cluster, until
 
 
@@ -18,7 +18,7 @@ class Told:
     def __init__(self) -> None:
         self.lines: list[tuple[str, list[int], str]] = []
         self.timers: list[Callable[[], None]] = []
-        self.news = LeadershipNews(self._say, self._later)
+        self.news = LeadershipLog(self._say, self._later)
 
     def _say(self, event: str, /, *, partitions: list[int], terms: str) -> None:
         self.lines.append((event, partitions, terms))

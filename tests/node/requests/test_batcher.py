@@ -49,7 +49,7 @@ def test_nothing_is_answered_before_it_is_committed() -> None:
     _, second = desk.ask(append(("a", events(2))))
     desk.turn()
     assert (first, second) == ([], [])
-    assert desk.batcher.under_way() == 2
+    assert desk.batcher.in_flight() == 2
     desk.commit(1)
     assert isinstance(first[0], AppendResult)
     assert second == []
@@ -400,7 +400,7 @@ def test_so_many_wait_for_a_majority_and_the_rest_in_the_queue(monkeypatch: pyte
     assert len(desk.core.log) == 160
     desk.depose()
     assert len(desk.retried) == 100
-    assert desk.batcher.under_way() == 90
+    assert desk.batcher.in_flight() == 90
     assert sum(map(len, answers)) == 60
 
 
@@ -464,7 +464,7 @@ def test_what_was_committed_is_answered_so_even_if_the_leadership_ends_before_it
     desk.depose()
     assert all(isinstance(answer[0], AppendResult) for answer in answers[:150])
     assert len(desk.retried) == 50
-    assert desk.batcher.under_way() == 0
+    assert desk.batcher.in_flight() == 0
 
 
 @pytest.mark.parametrize("index", ["head", "mark"])

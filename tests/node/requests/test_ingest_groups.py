@@ -52,7 +52,7 @@ def test_all_appends_of_a_turn_are_one_entry_and_each_has_its_own_answer() -> No
     asked = several(desk, 100)
     desk.turn()
     assert desk.proposed() == [100]
-    assert desk.batcher.under_way() == 100
+    assert desk.batcher.in_flight() == 100
     desk.commit(1)
     position = 1
     for number, (request, (answer,)) in enumerate(asked):
@@ -61,7 +61,7 @@ def test_all_appends_of_a_turn_are_one_entry_and_each_has_its_own_answer() -> No
             P, 1, position, position + count - 1, ((request.parts[0].stream, 1, count),), False
         )
         position += count
-    assert desk.batcher.under_way() == 0
+    assert desk.batcher.in_flight() == 0
 
 
 def test_a_lone_append_is_proposed_in_the_turn_in_which_it_came() -> None:
@@ -247,7 +247,7 @@ def test_after_a_change_of_leadership_each_append_of_an_entry_is_in_doubt() -> N
     desk.depose()
     assert desk.retried == contexts
     assert all(context.in_doubt for context in contexts)
-    assert desk.batcher.under_way() == 0
+    assert desk.batcher.in_flight() == 0
 
 
 def test_of_an_entry_that_is_answered_in_part_only_the_rest_is_lost() -> None:
@@ -304,7 +304,7 @@ def test_what_is_decided_when_the_partition_is_given_up_is_tried_elsewhere_and_n
     assert desk.core.log == []
     assert sorted(map(id, desk.retried)) == sorted(id(context) for context, _ in asked)
     assert not any(context.in_doubt or context.out for context, _ in asked)
-    assert desk.batcher.under_way() == desk.batcher._responder.pending_count == 0
+    assert desk.batcher.in_flight() == desk.batcher._responder.pending_count == 0
 
 
 def test_a_group_that_was_given_up_leaves_nothing_behind_in_the_owners_mind() -> None:

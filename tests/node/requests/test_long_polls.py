@@ -31,7 +31,7 @@ class Caller:
         self.resting = 0
         self.takes_answers = True
 
-    def may_be_given_answers(self) -> bool:
+    def accepts_responses(self) -> bool:
         return self.takes_answers
 
     def rests(self, more: int) -> None:
@@ -306,7 +306,7 @@ def test_a_connection_that_ends_takes_its_own_with_it(log: Log) -> None:
     ask(log, partition(4), caller)
     assert (caller.resting, other.resting) == (2, 1)
     caller.closing = True
-    log.reads.eased(caller)
+    log.reads.on_drain(caller)
     assert (caller.resting, other.resting, log.reads.watchers.count) == (0, 1, 1)
     log.append(("a", 1))
     commit(log)

@@ -248,7 +248,7 @@ class Caller:
         self.takes = True
         self.answers: list[Any] = []
 
-    def may_be_given_answers(self) -> bool:
+    def accepts_responses(self) -> bool:
         return self.takes or self.closing
 
 
@@ -332,7 +332,7 @@ def test_no_read_is_served_to_a_caller_that_does_not_take_its_answers() -> None:
     contexts[0].expire()
     slow.log.reads.forget_finished()
     deaf.takes = True
-    slow.log.reads.eased(deaf)
+    slow.log.reads.on_drain(deaf)
     slow.goes_round()
     assert [type(answer) for answer in deaf.answers] == [NoOwner, StreamPage, StreamPage]
 
@@ -342,7 +342,7 @@ def test_the_reads_of_a_connection_that_has_ended_cost_nothing() -> None:
     gone.takes = False
     contexts = slow.ask(gone, 50)
     gone.closing = True
-    slow.log.reads.eased(gone)
+    slow.log.reads.on_drain(gone)
     assert slow.served == 0
     assert all(context.reply is None for context in contexts)
     assert not slow.log.reads._queues

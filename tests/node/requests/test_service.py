@@ -180,7 +180,7 @@ async def test_a_token_from_the_future_is_refused_at_once_and_leaves_nothing_beh
                 assert type(error) is InvalidRequest
                 assert error.details["reason"] == "token_from_the_future"
         leader = cluster.leader(0)
-        assert leader.service.under_way() == 0
+        assert leader.service.in_flight() == 0
         assert not leader.core._rounds._confirmed
 
 
@@ -790,7 +790,7 @@ async def test_a_stopped_member_answers_everything_that_it_had() -> None:
             if other != victim:
                 cluster.cut(victim, other)
         asked = [asyncio.ensure_future(cluster.ask(victim, append(("a", events())))) for _ in range(3)]
-        await until(lambda: cluster.members[victim].batcher.under_way() == 3)
+        await until(lambda: cluster.members[victim].batcher.in_flight() == 3)
         member = cluster.members.pop(victim)
         member.stop()
         assert [type(answer) for answer in await asyncio.gather(*asked)] == [OutcomeUnknown] * 3

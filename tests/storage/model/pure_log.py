@@ -12,11 +12,11 @@ from allsource.storage.model.append import (
     AppendRequest,
     Known,
     Unmet,
-    answer_again,
     append_part,
     check_append,
     decide,
     result_of,
+    result_of_retry,
 )
 from allsource.storage.model.entry import EVENTS, Entry, Mark, NewAppend, Place, make_entry
 from allsource.storage.model.errors import EventIdConflict
@@ -57,7 +57,7 @@ class PureLog:
         if isinstance(decision, Known):
             index, ordinal = decision.place
             entry = self.entries[index - 1]
-            answer = answer_again(request, entry.stored(ordinal), entry.content(ordinal))
+            answer = result_of_retry(request, entry.stored(ordinal), entry.content(ordinal))
             if isinstance(answer, EventIdConflict):
                 raise answer
             return answer

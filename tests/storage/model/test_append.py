@@ -14,12 +14,12 @@ from allsource.storage.model.append import (
     AppendRequest,
     Known,
     Unmet,
-    answer_again,
     append_part,
     check_append,
     check_append_in_steps,
     partition_of_append,
     result_of,
+    result_of_retry,
 )
 from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
 from allsource.storage.model.entry import Mark, NewAppend, Place, StoredAppend
@@ -325,7 +325,7 @@ def test_a_retry_is_answered_for_its_own_append_of_an_entry() -> None:
     entry = log.turn(one, two, three)
     for ordinal, (sent, span) in enumerate(((one, (5, 6)), (two, (7, 9)), (three, (10, 13)))):
         assert ask(log, sent) == Known(Place(2, ordinal))
-        answer = answer_again(sent, entry.stored(ordinal), entry.content(ordinal))
+        answer = result_of_retry(sent, entry.stored(ordinal), entry.content(ordinal))
         assert not isinstance(answer, EventIdConflict)
         assert (answer.index, answer.first_position, answer.last_position) == (2, *span)
         assert [stream.stream for stream in answer.streams] == [part.stream for part in sent.parts]
@@ -349,7 +349,7 @@ def test_part_of_an_append_is_no_retry_of_it() -> None:
     whole = request(("a", events(2)), ("b", events(1)))
     entry = log_with(whole).entries[0]
     for part in whole.parts:
-        answer = answer_again(AppendRequest((part,)), entry.stored(0), entry.content(0))
+        answer = result_of_retry(AppendRequest((part,)), entry.stored(0), entry.content(0))
         assert isinstance(answer, EventIdConflict)
 
 
@@ -366,7 +366,7 @@ def test_known_ids_with_other_content_are_a_conflict() -> None:
         (request(("a", [event, NewEvent("T", b"3")])), {}),
         (request(("a", [event]), ("c", events())), listed),
     ):
-        conflict = answer_again(other, entry.stored(0), entry.content(0))
+        conflict = result_of_retry(other, entry.stored(0), entry.content(0))
         assert isinstance(conflict, EventIdConflict)
         assert conflict.details == {"partition": 0, "first_position": 5, **more}
         assert conflict.message.startswith(
@@ -379,4 +379,4 @@ def test_a_retry_of_what_went_bad_is_not_answered() -> None:
     (chunk,) = wanted.parts[0].chunks
     entry = log_with(wanted).entries[0]
     with pytest.raises(Corrupt):
-        answer_again(wanted, entry.stored(0), [[chunk._replace(data=b"\xc1" * len(chunk.data))]])
+        result_of_retry(wanted, entry.stored(0), [[chunk._replace(data=b"\xc1" * len(chunk.data))]])

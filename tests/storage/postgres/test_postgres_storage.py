@@ -159,7 +159,7 @@ class InFlight(PostgresBackend):
 
 @pytest.mark.parametrize("seed", range(4))
 def test_reads_are_right_while_a_sync_is_under_way(postgres_url: str, seed: int) -> None:
-    """Replay one alone: `pytest -k 'under_way and [SEED]'` with this file."""
+    """Replay one alone: `pytest -k 'in_flight and [SEED]'` with this file."""
     RandomHistory(InFlight(postgres_url, Random(seed)), seed).run(steps=80)
 
 
