@@ -27,7 +27,9 @@ and the [exit statuses](../operating/troubleshooting.md#exit-statuses).
 
 def sections(command: click.Command, name: str, parent: click.Context | None = None) -> Iterator[str]:
     """The help of a command, followed by that of its subcommands."""
-    context = click.Context(command, parent, name, terminal_width=WIDTH, max_content_width=WIDTH)
+    context = click.Context(
+        command, parent, name, terminal_width=WIDTH, max_content_width=WIDTH, **command.context_settings
+    )
     level = "###" if parent and parent.parent else "##"
     yield f"{level} `{context.command_path}`\n\n```text\n{command.get_help(context)}\n```\n"
     if isinstance(command, click.Group):
