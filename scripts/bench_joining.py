@@ -29,7 +29,7 @@ from allsource.cli.control.ports import LOOPBACK, free_ports
 from allsource.cli.control.processes import NodeProcess, node_command
 from allsource.cli.control.scratch import Scratch
 from allsource.cli.loop import run_loop
-from allsource.cli.members.screen import LOOK_EVERY_S
+from allsource.cli.members.screen import POLL_INTERVAL_S
 from allsource.cli.numbers import percentile, show_ms
 from allsource.cli.output import echo_table, note
 from allsource.client import Client
@@ -96,7 +96,7 @@ async def one_round(config: Path, events: int, pause_s: float) -> Waits:
     """Fill, kill, start again, let two join."""
     waits = Waits()
     with Scratch(config, "joining") as scratch:
-        async with ClusterProcess(with_newcomers(scratch.config), poll_s=LOOK_EVERY_S) as cluster:
+        async with ClusterProcess(with_newcomers(scratch.config), poll_s=POLL_INTERVAL_S) as cluster:
             founders = [node_id for node_id in cluster.ids if node_id not in NEWCOMERS]
             for node_id in founders:
                 log = scratch.directory / f"{node_id}.log"

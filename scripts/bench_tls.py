@@ -22,7 +22,7 @@ import yaml
 from allsource.cli.app import run
 from allsource.cli.bench.events import Events
 from allsource.cli.bench.measure import Measured, Operation, closed_loop
-from allsource.cli.certs.places import places_to_be
+from allsource.cli.certs.places import proposed_places
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.scratch import Scratch
 from allsource.cli.loop import run_loop
@@ -87,7 +87,7 @@ async def measure(cluster: ClusterProcess, secret: str) -> Figures:
 
 def encrypt(config: Path) -> None:
     """Give the cluster of a file certificates."""
-    missing = places_to_be(config).unwritten
+    missing = proposed_places(config).unwritten
     with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):
         assert run(["certs", "init", str(config)]) == 0
     with config.open("a") as file:

@@ -13,7 +13,7 @@ from typing import Any
 
 import click
 
-from allsource.cli.certs.places import Side, places_of, places_to_be
+from allsource.cli.certs.places import Side, places_of, proposed_places
 from allsource.cli.certs.report import findings_json, show_done, show_findings
 from allsource.cli.output import echo, echo_json, require_terminal, say, shown
 from allsource.config.values import Host, Name
@@ -82,7 +82,7 @@ def init(file: Path, authorities: Path | None, days: int, further: tuple[str, ..
     """
     from allsource.cli.certs.making import Terms, make_missing
 
-    places = places_to_be(file, authorities)
+    places = proposed_places(file, authorities)
     show_done(make_missing(places, Terms(_now(), days, further)))
     if places.authorities.exists():
         where = shown(places.authorities)

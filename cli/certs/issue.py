@@ -69,7 +69,7 @@ class Authority(NamedTuple):
     certificates, for peers that trust only an older CA."""
 
 
-def found_authority(
+def create_authority(
     key: ec.EllipticCurvePrivateKey,
     cluster_name: str,
     side: str,

@@ -22,7 +22,7 @@ from allsource.cli.certs.files import (
     write_pair,
 )
 from allsource.cli.certs.inspection import hosts_in, uris_in
-from allsource.cli.certs.issue import Authority, Period, found_authority, hosts_of, is_wildcard, issue
+from allsource.cli.certs.issue import Authority, Period, create_authority, hosts_of, is_wildcard, issue
 from allsource.cli.certs.places import Pair, Places, Side
 from allsource.cli.output import shown, to_type
 from allsource.cluster.protocol.certificate_names import Certified
@@ -147,7 +147,7 @@ def _make_authority(places: Places, side: Side, terms: Terms) -> Iterator[Done]:
         yield Done(f"signs for {side}", file, None)
     elif not there:  # otherwise the CA is kept elsewhere or is external
         lasts = period(AUTHORITY_DAYS, terms.now)
-        write_authority(file, found_authority(new_key(), places.settings.cluster_name, side, lasts))
+        write_authority(file, create_authority(new_key(), places.settings.cluster_name, side, lasts))
         yield Done(f"signs for {side}", file, lasts.end)
     for path in trusted:
         if path in there:

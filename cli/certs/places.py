@@ -91,7 +91,7 @@ def places_of(file: Path, authorities: Path | None = None) -> Places:
     return Places(file, settings, authorities or _authorities(file, settings))
 
 
-def places_to_be(file: Path, authorities: Path | None = None) -> Places:
+def proposed_places(file: Path, authorities: Path | None = None) -> Places:
     """The paths in a config file, or proposed ones (see `unwritten`) if it has no `tls` section."""
     settings = load_unfinished(file)
     unwritten = {} if settings.tls.is_on else _proposed(settings.cluster_name)

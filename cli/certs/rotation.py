@@ -24,7 +24,7 @@ from allsource.cli.certs.files import (
     read_certificates,
     write_authority,
 )
-from allsource.cli.certs.issue import Authority, found_authority
+from allsource.cli.certs.issue import Authority, create_authority
 from allsource.cli.certs.making import AUTHORITY_DAYS, Done, new_key, period, signer_of, trust
 from allsource.cli.certs.places import Places, Side
 from allsource.cli.output import to_type
@@ -36,7 +36,7 @@ def start_rotation(places: Places, side: Side, now: datetime) -> tuple[list[Done
     certificates until they trust the new CA."""
     predecessor = _predecessor(places.authority(side), now)
     lasts = period(AUTHORITY_DAYS, now)
-    authority = found_authority(new_key(), places.settings.cluster_name, side, lasts, predecessor)
+    authority = create_authority(new_key(), places.settings.cluster_name, side, lasts, predecessor)
     certificate = certificates_pem([authority.certificate])
     done = []
     for path in places.trusted(side):  # before it has signed anything

@@ -88,7 +88,7 @@ class History:
         return {event.stream for attempt in self.attempts for event in attempt.events}
 
 
-def longest_silence(acknowledged: Iterable[float], start: float, end: float) -> float:
+def longest_outage(acknowledged: Iterable[float], start: float, end: float) -> float:
     """The longest time within `start..end` in which nothing was acknowledged, in seconds.
 
     The interval before the first acknowledgement counts, so the moment of a kill as `start` gives

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from random import Random
 
 from allsource.cli.control.cluster import ClusterFault, ClusterProcess
-from allsource.cli.drill.history import History, longest_silence
+from allsource.cli.drill.history import History, longest_outage
 from allsource.cli.drill.writers import Writers
 from allsource.cli.numbers import ranges
 
@@ -147,6 +147,6 @@ async def _accepting(writers: Writers, since: float, after: str) -> None:
 
 def _outages(history: History, partitions: int, start: float, end: float) -> dict[int, float]:
     return {
-        partition: longest_silence(history.since(partition, start), start, end)
+        partition: longest_outage(history.since(partition, start), start, end)
         for partition in range(partitions)
     }

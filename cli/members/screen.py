@@ -20,7 +20,7 @@ from allsource.cli.members.report import (
 )
 from allsource.cli.output import echo_table, note, plain_table, say
 
-LOOK_EVERY_S = 0.5
+POLL_INTERVAL_S = 0.5
 LINE_EVERY_S = 5.0
 """The interval between progress lines in a pipe."""
 _MOVES_SHOWN = 12
@@ -41,7 +41,7 @@ async def watch(api: ClusterApi, version: int, *, until_done: bool) -> None:
                 await api.map()  # learns the addresses of new members
             except NoResponse as error:  # the change resumes when the nodes restart
                 screen.show_no_response(f"{error.message}; trying again")
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
 
 def show(now: Progress) -> None:

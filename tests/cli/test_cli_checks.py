@@ -16,7 +16,7 @@ from allsource.cli.drill.history import (
     History,
     Place,
     Written,
-    longest_silence,
+    longest_outage,
 )
 from allsource.storage.model.events import JSON, Event
 
@@ -247,17 +247,17 @@ def test_a_replica_with_one_other_byte_differs(story: Story) -> None:
 
 
 def test_the_longest_silence_starts_with_the_injury() -> None:
-    assert longest_silence([1.0, 1.1, 1.9, 2.0], 1.0, 2.1) == pytest.approx(0.8)
-    assert longest_silence([1.7, 1.8], 1.0, 2.0) == pytest.approx(0.7)
+    assert longest_outage([1.0, 1.1, 1.9, 2.0], 1.0, 2.1) == pytest.approx(0.8)
+    assert longest_outage([1.7, 1.8], 1.0, 2.0) == pytest.approx(0.7)
 
 
 def test_silence_until_the_end_counts() -> None:
-    assert longest_silence([1.1], 1.0, 3.0) == pytest.approx(1.9)
-    assert longest_silence([], 1.0, 3.0) == 2.0
+    assert longest_outage([1.1], 1.0, 3.0) == pytest.approx(1.9)
+    assert longest_outage([], 1.0, 3.0) == 2.0
 
 
 def test_acknowledgements_outside_the_interval_do_not_count() -> None:
-    assert longest_silence([0.5, 1.5, 9.0], 1.0, 2.0) == pytest.approx(0.5)
+    assert longest_outage([0.5, 1.5, 9.0], 1.0, 2.0) == pytest.approx(0.5)
 
 
 def test_history_finds_the_acknowledgements_from_a_moment_on(story: Story) -> None:

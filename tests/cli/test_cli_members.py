@@ -153,7 +153,7 @@ def describe(
 
 @pytest.fixture
 def toy(monkeypatch: pytest.MonkeyPatch) -> Iterator[ToyCluster]:
-    monkeypatch.setattr(screen, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(screen, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(screen, "LINE_EVERY_S", 0.0)
     return ToyCluster()
 
@@ -347,7 +347,7 @@ async def test_watching_outlasts_an_outage(
     three: ClusterMap, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Of one node that is started again, or of all after a power cut."""
-    monkeypatch.setattr(screen, "LOOK_EVERY_S", 0.0)
+    monkeypatch.setattr(screen, "POLL_INTERVAL_S", 0.0)
     monkeypatch.setattr(screen, "LINE_EVERY_S", 0.0)
 
     class FlakyApi(ClusterApi):

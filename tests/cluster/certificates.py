@@ -9,7 +9,7 @@ from pathlib import Path
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from allsource.cli.certs.issue import LOOPBACK, Authority, Period, found_authority, issue
+from allsource.cli.certs.issue import LOOPBACK, Authority, Period, create_authority, issue
 from allsource.cluster.protocol.certificate_names import Certified
 from allsource.cluster.transport.certificates import CertificateFiles
 
@@ -26,7 +26,7 @@ class Office:
         self.place = place
         place.mkdir(exist_ok=True)
         self.nodes, self.clients = (
-            found_authority(ec.generate_private_key(ec.SECP256R1()), CLUSTER, side, VALID)
+            create_authority(ec.generate_private_key(ec.SECP256R1()), CLUSTER, side, VALID)
             for side in ("nodes", "clients")
         )
         self.write("nodes-ca.pem", self.nodes)

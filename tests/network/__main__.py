@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from allsource.cli.drill.checks import Fault, judge
-from allsource.cli.drill.history import longest_silence
+from allsource.cli.drill.history import longest_outage
 from allsource.cli.drill.readback import read_back
 from allsource.cli.drill.writers import Clock, Writers
 from allsource.cli.numbers import percentile, ranges
@@ -79,7 +79,7 @@ async def tell(story: Story, config: Path, lan: Lan, options: argparse.Namespace
 
 def _silences(writers: Writers, partitions: int, start: float, end: float) -> list[float]:
     return [
-        longest_silence(writers.history.since(partition, start), start, end)
+        longest_outage(writers.history.since(partition, start), start, end)
         for partition in range(partitions)
     ]
 

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from allsource.cli.certs import issue
 from allsource.cli.certs.files import write_authority, write_pair
-from allsource.cli.certs.issue import Authority, Period, found_authority
+from allsource.cli.certs.issue import Authority, Period, create_authority
 from allsource.cli.certs.making import new_key, signer_of
 from allsource.cluster.protocol.certificate_names import Certified
 from tests.cli.certs.conftest import Cluster
@@ -37,7 +37,7 @@ def lasting(cluster: Cluster, begin: int, end: int, authority: Authority | None 
 def authority_lasting(days: int) -> Authority:
     """One that expires in so many days."""
     period = Period(NOW - timedelta(days=100), NOW + timedelta(days=days))
-    return found_authority(new_key(), "shop", "nodes", period)
+    return create_authority(new_key(), "shop", "nodes", period)
 
 
 def with_authority(cluster: Cluster, authority: Authority) -> None:
