@@ -1,4 +1,4 @@
-"""`GET /v1/asyncapi.json` against what a subscription really says."""
+"""`GET /v1/asyncapi.json` matches the messages that a subscription really sends."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def references(value: Any) -> Iterator[str]:
             yield from references(one)
 
 
-def test_every_reference_leads_somewhere() -> None:
+def test_every_reference_resolves() -> None:
     found = set(references(PAGE))
     assert found
     for reference in found:
@@ -38,12 +38,12 @@ def test_every_reference_leads_somewhere() -> None:
 
 
 def schema_of(message: str) -> dict[str, Any]:
-    """Of a message's payload, with the schemas that it refers to."""
+    """Return the schema of a message's payload, with the schemas that it refers to."""
     payload = PAGE["channels"]["subscription"]["messages"][message]["payload"]
     return {**payload, "components": PAGE["components"]}
 
 
-async def test_what_is_said_is_as_described(http: aiohttp.ClientSession) -> None:
+async def test_messages_match_their_schemas(http: aiohttp.ClientSession) -> None:
     await append(http, "s", 1, {"a": None})
     names = {one["name"]: name for name, one in PAGE["channels"]["subscription"]["messages"].items()}
     kinds = []
@@ -58,7 +58,7 @@ async def test_what_is_said_is_as_described(http: aiohttp.ClientSession) -> None
         jsonschema.validate({**said, "kind": "else"}, schema_of("caughtUp"))
 
 
-async def test_it_names_the_parameters_that_there_are(http: aiohttp.ClientSession) -> None:
+async def test_the_document_lists_the_real_parameters(http: aiohttp.ClientSession) -> None:
     async with http.get(URL("/v1/subscribe?nonsense=1")) as answer:
         known = re.findall(r"\w+", (await answer.json())["message"].partition("known here: ")[2])
     told = PAGE["channels"]["subscription"]["bindings"]["ws"]["query"]["properties"]

@@ -1,4 +1,4 @@
-"""CloudEvents through the door: what goes in comes out the same, and a repetition is known as one."""
+"""CloudEvents over the HTTP API: events round-trip unchanged, and retries are idempotent."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ UUID_TEXT = "0b6f5c1e-3d7a-4f7e-9a51-0c7d1f0a2b3c"
 
 
 def event(**more: Any) -> dict[str, Any]:
-    """That of the specification's examples."""
+    """The event from the specification's examples."""
     return {
         "specversion": "1.0",
         "type": "com.example.someevent",
@@ -62,7 +62,7 @@ EXAMPLES = {
     "null": event(data=None),
     "nothing": event(),
 }
-"""Those of section 3.2 of the JSON format, and two that it has in words (3.1.1)."""
+"""The examples of section 3.2 of the JSON format, and two that section 3.1.1 describes in prose."""
 
 
 @pytest.fixture
@@ -92,7 +92,7 @@ async def test_an_event_comes_out_as_it_went_in(http: Http, name: str) -> None:
     assert await read(http) == [{key: value for key, value in sent.items() if key not in unset}]
 
 
-async def test_the_example_of_the_api_is_one(http: Http) -> None:
+async def test_the_documented_example_is_a_valid_cloud_event(http: Http) -> None:
     told = await (await http.get("/v1/openapi.json")).json()
     [example] = told["components"]["schemas"]["CloudEvent"]["examples"]
     for url in ("/v1/streams/door-7/events", "/v1/append"):
@@ -144,7 +144,7 @@ async def test_the_official_package_gets_back_what_it_sent(http: Http, name: str
 # -- ids
 
 
-async def test_a_repetition_is_known_whatever_the_order_of_its_attributes(http: Http) -> None:
+async def test_a_retry_is_recognized_whatever_the_order_of_its_attributes(http: Http) -> None:
     sent = event(data=1)
     again = dict(reversed(sent.items()))
     first = await send(http, sent, STRUCTURED)
@@ -161,7 +161,7 @@ async def test_a_uuid_is_the_events_id(http: Http) -> None:
 
 
 async def test_the_same_event_goes_to_several_streams(http: Http) -> None:
-    """Who may append to one of them keeps nobody from appending to another in the same partition."""
+    """A writer of one stream cannot block an append to another stream in the same partition."""
     for data, stream in enumerate(("{a}-1", "{a}-2")):
         url = f"/v1/streams/{quote(stream)}/events"
         assert (await send(http, event(data=data), STRUCTURED, url))[0] == 201
@@ -171,13 +171,13 @@ async def test_the_same_event_goes_to_several_streams(http: Http) -> None:
 
 
 def test_derived_ids_never_change() -> None:
-    """Else a repetition would be a second event after an upgrade."""
+    """Otherwise a retry after an upgrade would store a second event."""
     assert UUID(bytes=event_id("order-1", "/mycontext", "C234-1234-1234")) == UUID(
         "71bdbb75-bac3-549e-ba01-14b9c4769f03"
     )
 
 
-# -- where to
+# -- the target stream
 
 
 async def test_the_url_may_name_the_expected_version(http: Http) -> None:
@@ -213,7 +213,7 @@ async def test_pages_are_linked(http: Http) -> None:
     assert found == [0, 1, 2, 3, 4]
 
 
-async def test_an_event_that_was_none_becomes_one(http: Http) -> None:
+async def test_an_ordinary_event_is_converted_to_a_cloud_event(http: Http) -> None:
     metadata = {"traceparent": "00-1", "Upper": 1, "list": [1], "big": 2**40, "type": "x", "data": None}
     own = {"events": [{"id": UUID_TEXT, "type": "Paid", "data": {"total": 42}, "metadata": metadata}]}
     await send(http, own, {"Content-Type": "application/json"}, "/v1/streams/a%2Fb/events")
@@ -231,7 +231,7 @@ async def test_an_event_that_was_none_becomes_one(http: Http) -> None:
     }
 
 
-# -- what is none
+# -- invalid events
 
 
 @pytest.mark.parametrize(
@@ -252,7 +252,7 @@ async def test_an_event_that_was_none_becomes_one(http: Http) -> None:
         ("2018-04-05T17:31:00Z\n", False),
     ],
 )
-def test_times(text: str, is_one: bool) -> None:
+def test_time_formats(text: str, is_one: bool) -> None:
     assert is_time(text) is is_one
 
 
@@ -289,7 +289,7 @@ def test_times(text: str, is_one: bool) -> None:
         (b"", "not valid JSON"),
     ],
 )
-async def test_what_is_no_cloud_event_is_refused(http: Http, body: Any, words: str) -> None:
+async def test_an_invalid_cloud_event_is_rejected(http: Http, body: Any, words: str) -> None:
     status, answer = await send(http, body, STRUCTURED)
     assert status in (400, 413), answer
     assert words in answer["message"]
@@ -315,7 +315,7 @@ CE = {"ce-specversion": "1.0", "ce-id": "1", "ce-source": "/s", "ce-type": "T"}
         ({**CE, "Content-Type": "application/cloudevents+avro"}, "CloudEvents are read as"),
     ],
 )
-async def test_bad_headers_are_refused(http: Http, headers: dict[str, str], words: str) -> None:
+async def test_bad_headers_are_rejected(http: Http, headers: dict[str, str], words: str) -> None:
     status, answer = await send(http, b"{", headers)
     assert status in (400, 415)
     assert words in answer["message"]
@@ -339,7 +339,7 @@ BOMBS = {
 
 
 @pytest.mark.parametrize("name", BOMBS)
-def test_a_bomb_is_refused_small(name: str) -> None:
+def test_a_bomb_is_rejected_in_bounded_memory(name: str) -> None:
     body = BOMBS[name]
     for mode, text in ((Mode.STRUCTURED, body), (Mode.BATCHED, b"[%b]" % body)):
         with at_most(4 * len(body) + 4 * MIB), pytest.raises(InvalidRequest) as caught:
@@ -347,7 +347,7 @@ def test_a_bomb_is_refused_small(name: str) -> None:
         assert len(caught.value.message) < 1000
 
 
-def test_a_batch_of_empty_events_is_refused_small() -> None:
+def test_a_batch_of_empty_events_is_rejected_in_bounded_memory() -> None:
     body = b"[" + b"{}," * (4 * MIB) + b"{}]"
     with at_most(2 * len(body) + 4 * MIB), pytest.raises(InvalidRequest, match="at most 10000 events"):
         cloud_events(Mode.BATCHED, (), body, 10_000)
@@ -356,8 +356,8 @@ def test_a_batch_of_empty_events_is_refused_small() -> None:
 @example(b'{"a":"\xff"}', b"\xff")
 @example(b'{"a":"\\ud800"}', b'"\\ud800"')
 @given(st.binary(max_size=40) | st.dictionaries(st.text(max_size=3), JSON_VALUES), st.binary(max_size=9))
-def test_whatever_others_stored_goes_out_as_a_cloud_event(metadata: Any, data: bytes) -> None:
-    """The native protocol does not look into metadata."""
+def test_any_stored_event_can_be_read_as_a_cloud_event(metadata: Any, data: bytes) -> None:
+    """The native protocol does not validate metadata."""
     raw = metadata if isinstance(metadata, bytes) else json.dumps(metadata).encode()
     for encoding in (JSON, BINARY):
         stored = Event("s", 1, 1, 1, 0, bytes(16), "T", data, raw, encoding)

@@ -1,4 +1,4 @@
-"""Each row of the table of doors, over a real socket, against a service in memory."""
+"""The routes of the HTTP API, over a real socket, against an in-memory service."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def service() -> ToyService:
 
 @pytest.fixture
 def missing() -> list[str]:
-    """What the node is not ready for."""
+    """The reasons why the node is not ready."""
     return []
 
 
@@ -257,7 +257,7 @@ async def test_binary_data_as_base64(http: TestClient[Any, Any], service: ToySer
     assert service.store.of_stream("s")[0].events(0)[0].data == raw
 
 
-async def test_what_a_native_client_calls_json_and_is_not_goes_out_as_base64(
+async def test_invalid_json_from_a_native_client_is_returned_as_base64(
     http: TestClient[Any, Any], service: ToyService
 ) -> None:
     evil = b'1},{"id":"forged"'
@@ -276,7 +276,7 @@ async def test_unknown_stream_is_404(http: TestClient[Any, Any]) -> None:
         assert (status, body["error"], body["definite"]) == (404, "not_found", True)
 
 
-async def test_stream_facts(http: TestClient[Any, Any], service: ToyService) -> None:
+async def test_stream_metadata(http: TestClient[Any, Any], service: ToyService) -> None:
     await append(http, "s", event())
     await append(http, "s", event(), event())
     status, body = await get(http, "/v1/streams/s")
@@ -318,7 +318,7 @@ async def test_query_parameters_reach_the_service(http: TestClient[Any, Any], se
     assert service.seen[-1] == ReadPartition(31, 2, 3, local=True)
 
 
-async def test_a_large_limit_is_cut_to_what_a_page_may_hold(
+async def test_a_large_limit_is_capped_at_the_page_maximum(
     http: TestClient[Any, Any], service: ToyService
 ) -> None:
     await http.get("/v1/partitions/0/events?limit=999999999")
@@ -423,7 +423,7 @@ async def test_errors_as_msgpack(http: TestClient[Any, Any]) -> None:
 
 
 async def test_a_read_page_can_be_appended_again(http: TestClient[Any, Any]) -> None:
-    """What a door gives, it takes: data, metadata and their encodings."""
+    """The API accepts what it returns: data, metadata and their encodings."""
     text = base64.b64encode(b"\xff").decode()
     await append(
         http, "s", event(metadata=text, metadata_encoding="base64"), event(data=text, encoding="base64")
@@ -437,7 +437,7 @@ async def test_a_read_page_can_be_appended_again(http: TestClient[Any, Any]) -> 
         assert [e.get(key) for e in copy["events"]] == [e.get(key) for e in page["events"]]
 
 
-async def test_each_answer_is_told_by_its_status(service: ToyService) -> None:
+async def test_the_status_of_each_response_is_reported(service: ToyService) -> None:
     told: list[int] = []
     app = make_app(
         service,
@@ -548,7 +548,7 @@ async def test_a_tag_is_read_in_pages_in_both_directions_and_by_type(
         "/v1/partitions/1/marks/m?token=2:7",
     ],
 )
-async def test_tags_and_marks_that_are_none_are_refused(http: TestClient[Any, Any], url: str) -> None:
+async def test_invalid_tags_and_marks_are_rejected(http: TestClient[Any, Any], url: str) -> None:
     answer = await http.get(URL(url, encoded=True))
     assert (answer.status, (await answer.json())["error"]) == (400, "invalid")
 
@@ -636,12 +636,12 @@ async def test_marks_are_moved_with_events_and_alone(http: TestClient[Any, Any],
         ({"streams": [to("a", "A")], "partition": 31}, "partition"),
     ],
 )
-async def test_appends_that_are_none_are_refused(
+async def test_invalid_appends_are_rejected(
     http: TestClient[Any, Any], service: ToyService, body: dict[str, Any], words: str
 ) -> None:
     for data, kind in ((json.dumps(body).encode(), "json"), (msgpack.packb(body), "msgpack")):
         if kind == "msgpack" and b"events" in data:
-            continue  # their data is bin there
+            continue  # in msgpack, their data has the type bin
         answer = await http.post("/v1/append", data=data, headers={"Content-Type": f"application/{kind}"})
         refused = await answer.json()
         assert (answer.status, refused["error"]) == (400, "invalid")
@@ -649,7 +649,7 @@ async def test_appends_that_are_none_are_refused(
     assert service.seen == [], "no node was asked"
 
 
-async def test_nobody_appends_to_a_stream_of_the_stores_own(
+async def test_appends_to_system_streams_are_rejected(
     http: TestClient[Any, Any], service: ToyService
 ) -> None:
     status, refused = await append(http, "$all", event())
@@ -658,12 +658,12 @@ async def test_nobody_appends_to_a_stream_of_the_stores_own(
     assert (await get(http, "/v1/streams/$all"))[0] == 404, "it may be read"
 
 
-async def test_all_rounds_of_a_list_of_streams_have_the_callers_time_together(
+async def test_all_rounds_of_a_stream_listing_share_one_timeout(
     http: TestClient[Any, Any], service: ToyService
 ) -> None:
-    """Each had all of it, so a list could take many times as long as its caller waits."""
+    """If each round had the full timeout, a listing could take many times as long as its caller waits."""
     for number in range(100):
-        await append(http, f"s{number}-{{one}}", event())  # all in one partition, which is asked anew
+        await append(http, f"s{number}-{{one}}", event())  # one partition, queried repeatedly
     before = len(service.timeouts_ms)
 
     def slowly(request: Any, reply: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The gate before the service: requests over HTTP wait for their turn, and give their place back."""
+"""HTTP admission: requests queue for a slot before they reach the service, and release it afterwards."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ LONG_MS = 60_000
 
 
 def gate(counted: list[AllsourceError] | None = None) -> UserAdmission:
-    """`counted`: takes what is refused."""
+    """`counted` is called for each rejection."""
     shares = FairShares(lambda: 0, lambda: 0, lambda name: ORDERS.limits.inflight)
     accounts = Accounts(lambda name: ORDERS, lambda: 0, lambda limit: None)
     return UserAdmission(
@@ -32,7 +32,7 @@ def gate(counted: list[AllsourceError] | None = None) -> UserAdmission:
     )
 
 
-async def test_whose_turn_does_not_come_in_time_is_refused_and_the_next_one_goes_on() -> None:
+async def test_a_request_that_times_out_in_the_queue_is_rejected_and_the_next_proceeds() -> None:
     counted, told = list[AllsourceError](), list[Any]()
     orders = gate(counted)
     first = await orders.enter(ReadStream("s"), LONG_MS, told.append)
@@ -51,7 +51,7 @@ async def test_whose_turn_does_not_come_in_time_is_refused_and_the_next_one_goes
     assert told == [Pong()] * 3
 
 
-async def test_who_gives_up_in_the_moment_of_its_turn_lets_the_next_one_go_on() -> None:
+async def test_a_request_cancelled_as_it_gets_a_slot_lets_the_next_proceed() -> None:
     orders = gate()
     first = await orders.enter(ReadStream("s"), LONG_MS, lambda _: None)
     second, third = [
@@ -64,8 +64,8 @@ async def test_who_gives_up_in_the_moment_of_its_turn_lets_the_next_one_go_on() 
         await third
 
 
-async def test_who_came_first_goes_first() -> None:
-    """Also before whoever asks in the moment in which a place is free."""
+async def test_requests_are_admitted_in_order_of_arrival() -> None:
+    """A queued request also precedes one that arrives just as a slot becomes free."""
     orders, begun = gate(), list[int]()
 
     async def ask(number: int) -> None:
@@ -81,7 +81,7 @@ async def test_who_came_first_goes_first() -> None:
     assert begun == list(range(12))
 
 
-async def test_who_is_refused_for_what_was_used_gives_its_place_back() -> None:
+async def test_a_rate_limited_request_releases_its_slot() -> None:
     limits = Limits(inflight=1, events_per_s=1)
     orders = User("orders", grants=(grant("read", "append"),), limits=limits)
     shares = FairShares(lambda: 0, lambda: 0, lambda name: 1)
@@ -94,13 +94,13 @@ async def test_who_is_refused_for_what_was_used_gives_its_place_back() -> None:
             await UserAdmission(orders, admission).enter(append, LONG_MS, lambda _: None)
 
 
-async def test_the_service_is_told_for_whom_it_works() -> None:
+async def test_the_service_is_told_the_user() -> None:
     assert (await gate().enter(ReadStream("s"), LONG_MS, lambda _: None)).user == "orders"
     with_key = User("", has_key=True)
     assert (await UserAdmission(with_key, None).enter(ReadStream("s"), LONG_MS, lambda _: None)).user == ""
 
 
-async def test_a_read_that_waits_for_news_takes_no_place() -> None:
+async def test_a_long_poll_uses_no_slot() -> None:
     orders = gate()
     follower = await orders.enter(ReadStream("s"), LONG_MS, lambda _: None)
     orders.rests(1)

@@ -1,4 +1,4 @@
-"""What the HTTP door refuses: each kind gets its documented error, and nothing reaches the service."""
+"""Bad input to the HTTP API: each kind gets its documented error, and nothing reaches the service."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def http(service: ToyService) -> AsyncIterator[Http]:
 
 
 async def refused(answer: Any, status: int, code: str, *words: str) -> dict[str, Any]:
-    """Check the one error shape, and that the message names what is wrong."""
+    """Check the common error format, and that the message names what is wrong."""
     body = json.loads(await answer.read())
     assert (answer.status, body["error"]) == (status, code), body
     assert body["definite"] is True
@@ -105,7 +105,7 @@ def nested(levels: int) -> bytes:
 
 
 def first_refused() -> int:
-    """How deep is too deep depends on the Python: some 700 levels in 3.11, 10,000 in 3.13."""
+    """The depth limit depends on the Python version: about 700 levels in 3.11, 10,000 in 3.13."""
 
     def is_refused(levels: int) -> bool:
         try:
@@ -196,7 +196,9 @@ async def test_events_of_all_streams_count_together(http: Http, service: ToyServ
     assert (body["limit"], body["actual"]) == (5, 6)
 
 
-async def test_a_body_beyond_all_limits_is_our_413(http: Http, service: ToyService) -> None:
+async def test_a_body_beyond_all_limits_gets_413_in_our_error_format(
+    http: Http, service: ToyService
+) -> None:
     answer = await http.post("/v1/streams/s/events", data=b" " * 10_000)
     await refused(answer, 413, "too_large", "split the append")
     assert service.seen == []
@@ -253,7 +255,7 @@ async def test_bad_queries(http: Http, service: ToyService, url: str, words: lis
 
 @pytest.mark.parametrize("path", ["/v1/streams?prefix=caf%E9", "/v1/subscribe?stream=caf%E9"])
 async def test_a_query_that_is_not_utf8(http: Http, service: ToyService, path: str) -> None:
-    """It would be looked for as it is written, and never be found."""
+    """Otherwise the server would search for the undecoded text, and never find it."""
     from yarl import URL
 
     answer = await http.get(URL(path, encoded=True))  # type: ignore[arg-type]
@@ -304,7 +306,7 @@ async def test_details_never_hide_the_error_itself(http: Http, service: ToyServi
     assert body == {"error": "no_owner", "message": "m", "definite": True, "owner": None}
 
 
-async def test_a_defect_is_a_500_without_a_traceback(http: Http, service: ToyService) -> None:
+async def test_an_internal_error_is_a_500_without_a_traceback(http: Http, service: ToyService) -> None:
     def broken(*_: Any) -> None:
         raise ZeroDivisionError("secret detail")
 
@@ -321,6 +323,6 @@ async def test_a_defect_is_a_500_without_a_traceback(http: Http, service: ToySer
 
 
 @pytest.mark.parametrize(("wait_ms", "seconds"), [(None, 1), (0, 1), (999, 1), (1001, 2), (7200, 8)])
-def test_a_full_queue_says_when_there_is_a_chance(wait_ms: int | None, seconds: int) -> None:
+def test_a_full_queue_says_when_to_retry(wait_ms: int | None, seconds: int) -> None:
     details = {} if wait_ms is None else {"wait_ms": wait_ms}
     assert retry_after_s(errors.QueueFull("later", **details)) == seconds

@@ -1,4 +1,4 @@
-"""Bodies that are bombs, and bodies that two parsers could understand differently."""
+"""Bodies that would exhaust memory (bombs), and bodies that two parsers could read differently."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ JSON_BOMBS = {
 
 @pytest.mark.parametrize("name", JSON_BOMBS)
 @pytest.mark.parametrize("read", [json_bodies.one_stream, json_bodies.several_streams])
-def test_a_json_bomb_is_refused_small(name: str, read: Any) -> None:
+def test_a_json_bomb_is_rejected_in_bounded_memory(name: str, read: Any) -> None:
     body = JSON_BOMBS[name]
     with at_most(2 * len(body) + 4 * MIB), pytest.raises(InvalidRequest) as caught:
         read(body, EVENTS_MAX)
@@ -72,9 +72,9 @@ DATA = {
 
 
 @pytest.mark.parametrize("name", DATA)
-def test_data_is_checked_and_never_built(name: str) -> None:
+def test_data_is_validated_without_building_objects(name: str) -> None:
     data = DATA[name]
-    with at_most(4 * len(data) + 4 * MIB):  # the body, what is kept, what is looked at for its depth
+    with at_most(4 * len(data) + 4 * MIB):  # the body, the stored data, and the depth check
         [draft] = json_bodies.one_stream(around(data), EVENTS_MAX).streams
         assert draft.events[0].data.raw == data
         assert is_json(data)
@@ -97,14 +97,14 @@ MSGPACK_BOMBS = {
 
 @pytest.mark.parametrize("name", MSGPACK_BOMBS)
 @pytest.mark.parametrize("read", [msgpack_bodies.one_stream, msgpack_bodies.several_streams])
-def test_a_msgpack_bomb_is_refused_small(name: str, read: Any) -> None:
+def test_a_msgpack_bomb_is_rejected_in_bounded_memory(name: str, read: Any) -> None:
     body = MSGPACK_BOMBS[name]
     with at_most(2 * len(body) + 4 * MIB), pytest.raises(InvalidRequest):
         read(body, EVENTS_MAX)
 
 
 @pytest.mark.parametrize("bodies", [json_bodies, msgpack_bodies])
-def test_as_many_marks_as_are_taken(bodies: Any) -> None:
+def test_the_limit_on_the_number_of_marks(bodies: Any) -> None:
     def drafted(count: int) -> AppendDraft:
         value = {"marks": [{"name": f"m{n}", "position": n} for n in range(count)], "partition": 3}
         body = json.dumps(value).encode() if bodies is json_bodies else msgpack.packb(value)
@@ -117,7 +117,7 @@ def test_as_many_marks_as_are_taken(bodies: Any) -> None:
         request_of(drafted(MARKS_MAX + 1), Limits(), 32)
 
 
-def test_as_many_events_as_are_taken() -> None:
+def test_the_limit_on_the_number_of_events() -> None:
     body = b'{"events":[' + b",".join([TINY] * 50) + b"]}"
     assert len(json_bodies.one_stream(body, 50).streams[0].events) == 50
     with pytest.raises(TooLarge):
@@ -141,7 +141,7 @@ def test_as_many_events_as_are_taken() -> None:
         b'{"type":"T","data":"x\\",\\"id\\":1","data":1,"id":1}',
     ],
 )
-def test_a_key_that_stands_twice_is_refused_wherever_it_is(event: bytes) -> None:
+def test_a_duplicate_key_is_rejected_anywhere(event: bytes) -> None:
     with pytest.raises(InvalidRequest, match="appears twice"):
         json_bodies.one_stream(b'{"events":[' + TINY + b"," + event + b"]}", 9)
     for body in (
@@ -158,7 +158,7 @@ def test_a_key_that_stands_twice_is_refused_wherever_it_is(event: bytes) -> None
     st.booleans(),
     st.permutations(["type", "data", "metadata", "encoding"]),
 )
-def test_the_bytes_of_any_data_come_out_of_any_formatting(
+def test_data_bytes_are_extracted_whatever_the_formatting(
     contents: list[tuple[Any, Any]], indent: Any, is_ascii: bool, order: list[str]
 ) -> None:
     events = []
@@ -176,7 +176,7 @@ def test_the_bytes_of_any_data_come_out_of_any_formatting(
 
 
 @given(st.text(alphabet='{}[]":,\\u0dD8ade1 \n-.truefalsn', max_size=30))
-def test_what_is_json_here_is_json_for_python_too(text: str) -> None:
+def test_accepted_json_is_also_valid_for_python(text: str) -> None:
     try:
         json.loads(text, parse_constant=lambda name: 1 / 0)
         expected = True
@@ -194,7 +194,7 @@ def test_what_is_json_here_is_json_for_python_too(text: str) -> None:
         ("id", '"\\ud83d\\ude00"'),
     ],
 )
-def test_half_a_pair_in_an_id_or_a_type_is_refused(field: str, value: str) -> None:
+def test_a_lone_surrogate_in_an_id_or_a_type_is_rejected(field: str, value: str) -> None:
 
     fields = {"type": '"T"', "data": '"\\ud800"'} | {field: value}
     event = ",".join(f'"{key}":{raw}' for key, raw in fields.items())
@@ -203,14 +203,14 @@ def test_half_a_pair_in_an_id_or_a_type_is_refused(field: str, value: str) -> No
         request_of(drafts, Limits(), 32, "s")
 
 
-def test_half_pairs_are_kept_up_to_a_number() -> None:
+def test_lone_surrogates_in_data_are_kept_up_to_a_limit() -> None:
     half = b'"' + b"\\ud800" * SURROGATES_MAX + b'"'
     assert json_bodies.one_stream(around(half), 9).streams[0].events[0].data.raw == half
     with pytest.raises(InvalidRequest, match="half a surrogate pair"):
         json_bodies.one_stream(around(half[:-1] + b'\\ud800"'), 9)
 
 
-def test_what_came_in_can_go_out_from_deeper_in_the_program() -> None:
+def test_accepted_nesting_is_still_valid_from_a_deeper_call_stack() -> None:
     deepest = next(
         depth for depth in range(20_000, 0, -1) if _is_taken(around(b"[" * depth + b"]" * depth))
     )

@@ -1,4 +1,4 @@
-"""The routes that change who belongs to the cluster: signed, planned for one version, and typed."""
+"""The routes that change the cluster's membership: signed, planned for one map version, and typed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SECRET = "the nodes' key"
 
 
 class ToyController:
-    """Changes a map in memory."""
+    """A controller that changes an in-memory cluster map."""
 
     def __init__(self) -> None:
         self.map = founding_map(settings_for(3, partitions=32))
@@ -90,7 +90,7 @@ def node(number: int, **more: Any) -> dict[str, Any]:
 NEWCOMER = node(4, replica_id="disk-4", partitions=32, replication_factor=3)
 
 
-async def test_a_node_joins_and_the_map_says_so(http: Http, controller: ToyController) -> None:
+async def test_a_joining_node_is_added_to_the_map(http: Http, controller: ToyController) -> None:
     status, body = await ask(http, "join", NEWCOMER)
     assert status == 200
     assert ClusterMap.decode(json.dumps(body).encode()) == controller.map
@@ -108,7 +108,7 @@ async def test_a_member_without_an_id_or_a_host_is_rejected(http, controller, ke
     assert (status, body["error"], controller.map.version) == (400, "invalid_request", 0)
 
 
-async def test_members_become_those_of_a_file(http: Http, controller: ToyController) -> None:
+async def test_members_are_set_from_a_config_file(http: Http, controller: ToyController) -> None:
     wish = {
         "map_version": 0,
         "members": [node(i, zone=f"z{i}") for i in (2, 3, 4)],
@@ -139,9 +139,7 @@ async def test_members_are_replaced_and_leave(http: Http, controller: ToyControl
     assert controller.map.nodes_of(0) == ("n1",)
 
 
-async def test_the_data_of_a_member_that_is_needed_is_not_given_up(
-    http: Http, controller: ToyController
-) -> None:
+async def test_the_data_of_a_needed_member_is_not_discarded(http: Http, controller: ToyController) -> None:
     controller.down = controller.needed = {"n2"}
     for name, more in (("replace", {}), ("remove", {"dead": True})):
         status, body = await ask(http, name, {"map_version": 0, "node": "n2", **more})
@@ -150,9 +148,7 @@ async def test_the_data_of_a_member_that_is_needed_is_not_given_up(
     assert (await ask(http, "remove", {"map_version": 0, "node": "n2"}))[0] == 200, "it takes its time"
 
 
-async def test_nobody_changes_the_members_without_the_nodes_key(
-    http: Http, controller: ToyController
-) -> None:
+async def test_membership_changes_require_the_cluster_secret(http: Http, controller: ToyController) -> None:
     path, body = "/v1/cluster/remove", b'{"map_version": 0, "node": "n3"}'
     good = signature(SECRET, "POST", path, body)
     json_type = {"Content-Type": "application/json"}
@@ -186,7 +182,7 @@ async def test_nobody_changes_the_members_without_the_nodes_key(
         ("apply", {"map_version": 0, "members": [node(1)], "replication_factor": 0}, ">= 1"),
     ],
 )
-async def test_what_makes_no_sense_is_refused(
+async def test_invalid_changes_are_rejected(
     http: Http, controller: ToyController, name: str, wish: Any, message: str
 ) -> None:
     status, body = await ask(http, name, wish)
@@ -208,13 +204,13 @@ async def test_bodies_are_bounded_and_may_be_msgpack(http: Http, controller: Toy
     assert msgpack.unpackb(await answer.read())["version"] == 1
 
 
-async def test_a_node_that_takes_no_part_says_so() -> None:
+async def test_a_node_that_has_not_joined_says_so() -> None:
     async with TestClient(TestServer(door(lambda: None))) as http:
         assert (await http.get("/v1/cluster/map")).status == 503
         assert (await ask(http, "join", NEWCOMER))[0] == 503
 
 
-async def test_each_change_is_on_record_and_a_node_that_asks_for_ever_now_and_then(
+async def test_each_change_is_audited_and_repeated_failed_joins_are_throttled(
     controller: ToyController,
 ) -> None:
     kept: list[tuple[str, Any]] = []
@@ -228,8 +224,8 @@ async def test_each_change_is_on_record_and_a_node_that_asks_for_ever_now_and_th
     assert kept == [("TurnedAway", "join n4"), failed, failed, failed, ("ActDone", "join n4")]
 
 
-async def test_an_act_that_ends_in_an_error_of_ours_is_written_down(controller: ToyController) -> None:
-    """What it began may stand."""
+async def test_an_action_that_ends_in_an_internal_error_is_audited(controller: ToyController) -> None:
+    """The action may have taken partial effect."""
     kept: list[tuple[str, object]] = []
     audit = Audit(structlog.get_logger(), lambda kind, facts: kept.append((kind, facts["result"])))
 

@@ -1,4 +1,6 @@
-"""Many connections that want nothing good: the door keeps its places, its bytes and its turns."""
+"""Floods of hostile connections: the HTTP listener bounds its connection slots, its memory and its work per
+loop iteration.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,7 @@ KIB, MIB = 1 << 10, 1 << 20
 BODY = json.dumps({"events": [{"type": "T", "data": 1}]}).encode()
 GET = b"GET /v1/streams/s/events HTTP/1.1\r\nHost: localhost\r\n\r\n"
 HASTY = Timeouts(head_s=0.1, idle_s=0.1, window_s=0.05, closing_s=0.1, look_s=0.02)
-"""Nobody who is slow survives this; only tests that wait for the end use it."""
+"""Timeouts that drop every slow client. Only tests that wait for the disconnect use them."""
 CALM = Timeouts(*[600.0] * 3, 0, 600.0, 0.02)
 
 
@@ -65,7 +67,7 @@ def hang_up(*connections: tuple[asyncio.StreamReader, asyncio.StreamWriter]) -> 
 
 
 async def ended(door: Door, connections: Connections) -> None:
-    """All these connections were closed by the door, and nothing is held for them."""
+    """Check that the listener closed all these connections, and holds nothing for them."""
     await until(lambda: not door.server.connections)
     assert door.server.held_bytes == 0
     hang_up(*connections)
@@ -75,7 +77,7 @@ async def ended(door: Door, connections: Connections) -> None:
 
 
 @pytest.mark.parametrize("head", [b"", b"GET / HT", b"GET / HTTP/1.1\r\nX-A: "])
-async def test_a_head_that_never_ends_is_dropped_though_it_goes_on(head: bytes) -> None:
+async def test_endless_headers_are_dropped_although_bytes_keep_arriving(head: bytes) -> None:
     async with open_door(ListenerLimits(timeouts=HASTY)) as door:
         connections = [await door.send(head) for _ in range(20)]
 
@@ -91,14 +93,14 @@ async def test_a_head_that_never_ends_is_dropped_though_it_goes_on(head: bytes) 
         await ended(door, connections)
 
 
-async def test_bodies_that_stall_are_dropped_and_hold_nothing_then() -> None:
+async def test_stalled_bodies_are_dropped_and_their_memory_is_freed() -> None:
     async with open_door(ListenerLimits(timeouts=HASTY)) as door:
         connections = [await door.send(post(b" " * 64 * KIB, length=MIB)) for _ in range(20)]
         await ended(door, connections)
         assert door.service.seen == []
 
 
-async def test_readers_that_do_not_read_are_dropped_and_hold_nothing_then() -> None:
+async def test_clients_that_do_not_read_are_dropped_and_their_memory_is_freed() -> None:
     async with open_door(ListenerLimits(timeouts=HASTY)) as door:
         fill(door.service, MIB, 4)
         connections = []
@@ -180,7 +182,7 @@ async def test_bodies_without_a_length_are_503_when_the_budget_is_used_up() -> N
         assert (await door.answer(post(BODY)))[0] == 201
 
 
-async def test_unread_answers_never_hold_more_than_the_budget() -> None:
+async def test_unread_responses_never_exceed_the_budget() -> None:
     limits = ListenerLimits(held_bytes_max=8 * MIB, timeouts=CALM)
     async with open_door(limits) as door:
         fill(door.service, MIB, 4)
@@ -197,7 +199,7 @@ async def test_unread_answers_never_hold_more_than_the_budget() -> None:
         assert (await door.answer(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")))[0] == 200
 
 
-async def test_what_comes_ahead_of_an_answer_is_bounded() -> None:
+async def test_pipelined_input_is_bounded() -> None:
     async with open_door(ListenerLimits(timeouts=CALM)) as door:
         door.service.meet = lambda request, reply: ToyService.SWALLOW
         reader, writer = await door.send(GET)
@@ -209,10 +211,10 @@ async def test_what_comes_ahead_of_an_answer_is_bounded() -> None:
         hang_up((reader, writer))
 
 
-# -- places
+# -- connection slots
 
 
-async def test_idle_connections_make_room_for_new_ones_and_are_never_more_than_allowed() -> None:
+async def test_idle_connections_are_evicted_for_new_ones_within_the_limit() -> None:
     async with open_door(ListenerLimits(connections_max=20, timeouts=CALM)) as door:
         connections: Connections = []
         for number in range(100):
@@ -225,8 +227,8 @@ async def test_idle_connections_make_room_for_new_ones_and_are_never_more_than_a
         await until(lambda: not door.server.connections)
 
 
-async def test_one_newcomer_costs_one_idle_connection_its_place() -> None:
-    """It cost two: the second place was made before it was known that nobody waited for it."""
+async def test_one_new_connection_evicts_only_one_idle_connection() -> None:
+    """Guards against freeing a second slot before it is known whether a connection waits for it."""
     async with open_door(ListenerLimits(connections_max=5, timeouts=CALM)) as door:
         idle = [await door.send(post(BODY, close=False)) for _ in range(5)]
         for reader, _ in idle:
@@ -239,14 +241,14 @@ async def test_one_newcomer_costs_one_idle_connection_its_place() -> None:
         hang_up(*idle, (reader, writer))
 
 
-async def test_who_does_not_say_goodbye_makes_room_for_others(tmp_path: Path) -> None:
-    """TLS ends with a word from both sides. A stranger who kept it back held a place for ten seconds."""
+async def test_a_client_that_withholds_the_tls_shutdown_is_evicted(tmp_path: Path) -> None:
+    """Both sides must confirm a TLS shutdown. A silent client must not hold a slot for ten seconds."""
     office = Office(tmp_path)
     certificates = NodeCertificates(office.files("n1"), Certified(CLUSTER, "node", "n1"))
     trust = trusting(office.place / "nodes-ca.pem")
 
     def ask(port: int) -> ssl.SSLSocket:
-        """Blocking: it hears nothing, and answers nothing, unless it is read."""
+        """Use a blocking socket, which receives and answers nothing unless the test reads from it."""
         connection = trust.wrap_socket(
             socket.create_connection(("127.0.0.1", port), 30), server_hostname="localhost"
         )
@@ -261,10 +263,10 @@ async def test_who_does_not_say_goodbye_makes_room_for_others(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
-async def test_who_reads_its_last_answer_slowly_gets_all_of_it(
+async def test_a_slow_reader_gets_all_of_its_last_response(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encrypted: bool
 ) -> None:
-    """TLS takes it from us at once: we thought that it was over."""
+    """The TLS layer accepts the whole response at once, which does not mean that it has been sent."""
     office = Office(tmp_path)
     certificates = NodeCertificates(office.files("n1"), Certified(CLUSTER, "node", "n1"))
     trust = trusting(office.place / "nodes-ca.pem")
@@ -305,9 +307,10 @@ async def test_who_reads_its_last_answer_slowly_gets_all_of_it(
         assert json.loads(await asyncio.to_thread(read, connection))["current_version"] == 16
 
 
-async def test_it_is_seen_that_a_slow_reader_gets_on() -> None:
-    """The kernel took megabytes of an answer at once, and then nothing while they were read: who needed
-    more than some seconds for them was taken for somebody who does not read."""
+async def test_the_progress_of_a_slow_reader_is_detected() -> None:
+    """The kernel can accept megabytes of a response at once, and then nothing while the client reads them.
+    A client that needs more than a few seconds for that must not be treated as stalled.
+    """
     async with open_door(ListenerLimits(timeouts=CALM)) as door:
         fill(door.service, 7 * MIB, 16)
         with socket.socket() as reader:
@@ -327,7 +330,7 @@ async def test_it_is_seen_that_a_slow_reader_gets_on() -> None:
                 await until(lambda: unsent() < before)  # noqa: B023 (awaited here)
 
 
-async def test_requests_under_way_are_not_closed_and_new_connections_wait_for_a_place() -> None:
+async def test_requests_in_flight_are_not_closed_and_new_connections_wait_for_a_slot() -> None:
     async with open_door(ListenerLimits(connections_max=5, timeouts=CALM)) as door:
         replies = []
 
@@ -345,11 +348,11 @@ async def test_requests_under_way_are_not_closed_and_new_connections_wait_for_a_
         assert [status for status, _, _ in await asyncio.gather(*busy, *waits)] == [201] * 8
 
 
-# -- turns
+# -- loop iterations
 
 
-async def test_a_thousand_requests_at_once_are_taken_a_few_in_each_turn() -> None:
-    """Counted in turns of the loop: what is done in one of them is what a heartbeat waits for."""
+async def test_a_thousand_simultaneous_requests_are_spread_over_loop_iterations() -> None:
+    """Measured in loop iterations, because a heartbeat waits for all the work of one iteration."""
     async with open_door(ListenerLimits(timeouts=CALM)) as door:
         loop, turn = asyncio.get_running_loop(), [0]
         is_over = False
@@ -377,10 +380,10 @@ async def test_a_thousand_requests_at_once_are_taken_a_few_in_each_turn() -> Non
         hang_up(*connections)
 
 
-async def test_large_bodies_are_parsed_beside_the_loop_and_small_ones_on_it(
+async def test_large_bodies_are_parsed_off_the_loop_and_small_ones_on_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Ten thousand events take a tenth of a second to parse, and to show: not in one turn of the loop."""
+    """Parsing or rendering 10,000 events takes a tenth of a second: too long for one loop iteration."""
     threads: list[tuple[str, bool]] = []
     loop_thread = threading.get_ident()
 
@@ -405,7 +408,7 @@ async def test_large_bodies_are_parsed_beside_the_loop_and_small_ones_on_it(
             assert threads == [("parse", is_on_loop), ("show", is_on_loop)]
 
 
-async def test_a_connection_that_is_lost_when_its_request_arrives_says_nothing() -> None:
+async def test_a_connection_lost_as_its_request_arrives_logs_no_error() -> None:
     error_log: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: error_log.append(context))
     async with open_door(ListenerLimits(timeouts=CALM)) as door:
@@ -422,7 +425,7 @@ async def test_a_connection_that_is_lost_when_its_request_arrives_says_nothing()
         assert {line["event"] for line in door.logged} == {"the test wants it"}
 
 
-async def test_many_who_ask_for_metrics_wait_for_their_turns() -> None:
+async def test_concurrent_metrics_requests_are_queued() -> None:
     async with open_door(ListenerLimits(timeouts=CALM)) as door:
         loop, turn, rendered, is_over = asyncio.get_running_loop(), [0], list[int](), False
 

@@ -1,4 +1,4 @@
-"""Web pages may not use the API through somebody's browser: other origins, other names, other types."""
+"""Web pages cannot use the API through a user's browser: checks of origin, host name and content type."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def post(http: Http, headers: dict[str, str]) -> tuple[int, dict[str, Any]
         None,
     ],
 )
-async def test_only_a_browser_must_say_that_its_body_is_json_or_msgpack(
+async def test_only_a_browser_must_declare_its_body_as_json_or_msgpack(
     http: Http, service: ToyService, kind: str | None
 ) -> None:
     typed = {} if kind is None else {"Content-Type": kind}
@@ -71,7 +71,7 @@ async def test_only_a_browser_must_say_that_its_body_is_json_or_msgpack(
 @pytest.mark.parametrize(
     "kind", ["application/json", "Application/JSON; charset=utf-8", "application/vnd.order+json"]
 )
-async def test_json_by_any_of_its_names(http: Http, kind: str) -> None:
+async def test_every_json_media_type_is_accepted(http: Http, kind: str) -> None:
     assert (await post(http, {"Content-Type": kind}))[0] == 201
 
 
@@ -90,7 +90,7 @@ async def test_json_by_any_of_its_names(http: Http, kind: str) -> None:
         {"Sec-Fetch-Site": "x", "Origin": "http://localhost:8101", "Host": "localhost:8101"},
     ],
 )
-async def test_pages_of_other_origins_are_refused(
+async def test_pages_of_other_origins_are_rejected(
     http: Http, service: ToyService, headers: dict[str, str]
 ) -> None:
     status, answer = await post(http, headers | JSON)
@@ -117,7 +117,7 @@ async def test_the_nodes_own_pages_are_served(http: Http, headers: dict[str, str
     "host",
     ["evil.example", "evil.example:8101", "127.0.0.1.evil.example", "wide.example", "xlocalhost", "1.2.3"],
 )
-async def test_other_names_are_refused(http: Http, service: ToyService, host: str) -> None:
+async def test_unknown_host_names_are_rejected(http: Http, service: ToyService, host: str) -> None:
     status, answer = await post(http, {"Host": host} | JSON)
     assert (status, answer["error"]) == (403, "host_refused")
     assert "http.allowed_hosts" in answer["message"]
@@ -144,7 +144,7 @@ async def test_known_names_and_addresses_are_served(http: Http, host: str) -> No
     assert (await post(http, {"Host": host} | JSON))[0] == 201
 
 
-def test_any_name_if_the_configuration_says_so() -> None:
+def test_any_host_name_is_served_if_configured() -> None:
     assert "whatever.example" in Hosts(["*"])
 
 
@@ -155,7 +155,7 @@ async def test_no_preflight_is_answered(http: Http) -> None:
     assert not [name for name in answer.headers if name.lower().startswith("access-control")]
 
 
-async def test_v1_lists_what_there_is_and_every_answer_ends_its_line(http: Http) -> None:
+async def test_v1_lists_the_routes_and_every_response_ends_with_a_newline(http: Http) -> None:
     for path in ("/v1", "/v1/"):
         answer = await http.get(path)
         assert answer.status == 200

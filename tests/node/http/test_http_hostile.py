@@ -1,7 +1,7 @@
-"""A stranger at the HTTP port, over real sockets: hang-ups, broken framing, what is no HTTP at all.
+"""Hostile clients on the HTTP port, over real sockets: disconnects, broken framing, and non-HTTP input.
 
-Whatever arrives costs its own connection at most; the log gets a short line now and then, never a
-traceback, a body or a header; and the door goes on serving.
+Bad input costs at most its own connection, and the listener keeps serving. The log gets an occasional short
+line, never a traceback, a body or a header.
 """
 
 from __future__ import annotations
@@ -46,14 +46,14 @@ async def test_a_client_that_hangs_up_in_mid_body_is_a_quiet_400(door: Door) -> 
 
 @pytest.mark.parametrize("encoding", ["gzip", "deflate", "br", "x", "gzip, identity"])
 @pytest.mark.parametrize("packed", [True, False])
-async def test_a_compressed_body_is_not_unpacked(door: Door, encoding: str, packed: bool) -> None:
+async def test_a_compressed_body_is_not_decompressed(door: Door, encoding: str, packed: bool) -> None:
     body = gzip.compress(BODY) if packed else BODY
     status, _, answer = await door.answer(post(body, f"Content-Encoding: {encoding}"))
     assert (status, json.loads(answer)["error"]) == (415, "unsupported_body")
     assert door.logged == []
 
 
-async def test_a_body_that_says_it_is_as_it_is(door: Door) -> None:
+async def test_the_identity_content_encoding_is_accepted(door: Door) -> None:
     status, _, _ = await door.answer(post(BODY, "Content-Encoding: identity"))
     assert status == 201
 
@@ -94,7 +94,7 @@ async def test_broken_chunks_are_a_quiet_400(door: Door, rest: bytes) -> None:
         b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: " + MARK.encode() + b"\r\n\r\n",
     ],
 )
-async def test_what_is_no_http_is_answered_in_our_shape_and_repeats_nothing(door: Door, raw: bytes) -> None:
+async def test_non_http_input_gets_our_error_format_and_is_not_echoed(door: Door, raw: bytes) -> None:
     status, headers, body = await door.answer(raw)
     assert status in (400, 404)
     assert headers["Content-Type"].startswith("application/json")
@@ -103,21 +103,21 @@ async def test_what_is_no_http_is_answered_in_our_shape_and_repeats_nothing(door
         assert MARK.encode() not in body
 
 
-async def test_an_unknown_expectation_is_not_repeated(door: Door) -> None:
+async def test_an_unknown_expect_header_is_not_echoed(door: Door) -> None:
     status, headers, body = await door.answer(post(BODY, f"Expect: {MARK}"))
     assert status == 417
     assert headers["Content-Type"].startswith("application/json")
     assert MARK.encode() not in body
 
 
-async def test_a_flood_of_nonsense_is_one_line(door: Door) -> None:
+async def test_a_flood_of_malformed_requests_logs_one_line(door: Door) -> None:
     for _ in range(50):
         await door.answer(MARK.encode() + b"\r\n\r\n")
     [line] = door.logged
     assert (line["event"], line["peer"]) == ("HTTP: a client sent a request that is not HTTP", "127.0.0.1")
 
 
-async def test_a_flood_of_defects_is_one_line_without_what_the_variables_held(door: Door) -> None:
+async def test_a_flood_of_internal_errors_logs_one_line_without_variable_values(door: Door) -> None:
     def broken(*_: Any) -> None:
         raise ZeroDivisionError("x" * 10_000)
 
@@ -130,7 +130,7 @@ async def test_a_flood_of_defects_is_one_line_without_what_the_variables_held(do
     assert len(repr(line)) < 1000
 
 
-async def test_an_error_in_handling_a_packet_ends_its_connection_alone(
+async def test_an_error_in_handling_a_packet_closes_only_its_connection(
     door: Door, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reader, writer = await door.send(b"")
@@ -149,7 +149,7 @@ async def test_an_error_in_handling_a_packet_ends_its_connection_alone(
     assert (await door.answer(post(BODY)))[0] == 201
 
 
-def test_each_kind_of_complaint_is_said_once_in_a_while_and_counted() -> None:
+def test_each_kind_of_client_error_is_throttled_in_the_log_and_counted() -> None:
     now, heard = [100.0], LogCapture()
     import structlog
 

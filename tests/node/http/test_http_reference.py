@@ -1,4 +1,4 @@
-"""The HTTP and error references against the code: exactly its routes, parameters, bounds and codes."""
+"""The HTTP and error reference pages match the code exactly: routes, parameters, limits and codes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ NEVER_ANSWERED = {
     NotOwner: "between nodes: the door's node asks the owner itself",
     StorageFault: "a node does not start, or gives the partition up",
 }
-"""Errors that no HTTP answer carries, with their kinds (but `Rejected`'s), and why."""
+"""Errors that no HTTP response carries, and why. Subclasses are included, except those of `Rejected`."""
 
 IN_A_NODE = ("allsource.cluster.", "allsource.node.", "allsource.storage.")
 
@@ -48,7 +48,7 @@ LEFT_OUT = (
 
 
 class _Checkpoints:
-    """No checkpoints, but their routes."""
+    """A stub that holds no checkpoints, but enables their routes."""
 
     async def commit_indexes(self, *, hold: bool) -> dict[str, Any]:
         return {"commit_indexes": []}
@@ -84,7 +84,7 @@ async def http() -> AsyncIterator[TestClient[Any, Any]]:
 
 
 def sections() -> dict[str, str]:
-    """Of each route, `METHOD /path`, what the page says."""
+    """Return the page's text for each route, keyed by `METHOD /path`."""
     found = re.findall(r"^### `([A-Z]+ /[^`]*)`\n(.*?)(?=^##)", PAGE, re.MULTILINE | re.DOTALL)
     assert len(found) == len(dict(found)), "a route stands there twice"
     return dict(found)
@@ -132,12 +132,12 @@ WAITING = [
     for route in ROUTES
     if route != "GET /v1" and not re.search("checkpoints|/cut|cluster/|subscribe|openapi|asyncapi", route)
 ]
-"""Those that use their timeout."""
+"""The routes that use their timeout."""
 
 
 @pytest.mark.parametrize("route", ROUTES)
 async def test_the_page_has_every_parameter_of_a_route(http: TestClient[Any, Any], route: str) -> None:
-    """A door that meets an unknown parameter says which it knows."""
+    """The error for an unknown parameter lists the known ones."""
     answer = await http.request(route.split()[0], url_of(route), params={"nonsense": "1"})
     message = (await answer.json())["message"]
     assert answer.status == 400, message
@@ -146,7 +146,7 @@ async def test_the_page_has_every_parameter_of_a_route(http: TestClient[Any, Any
 
 
 def tries() -> Iterator[tuple[str, str, str, bool]]:
-    """`(route, parameter, value, allowed)`, by what the page says is allowed."""
+    """Test cases `(route, parameter, value, allowed)`, derived from the values that the page allows."""
     for route in WAITING:
         yield from ((route, "timeout", value, True) for value in ("1ms", "60s", "1500ms", "2s", "1500"))
         yield from ((route, "timeout", value, False) for value in ("0ms", "60001ms", "1m"))
@@ -174,7 +174,7 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:
 async def test_what_the_page_allows_is_allowed_and_nothing_else(http: TestClient[Any, Any]) -> None:
     for route, name, value, allowed in tries():
         if not route.startswith("GET"):
-            continue  # their bodies are looked at first; their parameters are read by the same code
+            continue  # they check the body first; the same code parses their parameters
         answer = await http.get(url_of(route), params={name: value})
         refused = answer.status == 400
         assert refused is not allowed, (route, name, value, await answer.text())
@@ -205,7 +205,7 @@ def rows() -> list[Row]:
 
 
 def kinds(cls: type[AllsourceError]) -> Iterator[type[AllsourceError]]:
-    """The class and its subclasses that are loaded, without those that no answer carries."""
+    """Yield the class and its loaded subclasses, except those that no response carries."""
     if cls not in NEVER_ANSWERED:
         yield cls
     if cls not in NEVER_ANSWERED or cls is Rejected:
@@ -215,7 +215,7 @@ def kinds(cls: type[AllsourceError]) -> Iterator[type[AllsourceError]]:
 
 
 def spelled() -> set[str]:
-    """Codes that the door writes itself: `"error": "..."`, and a variable `code`."""
+    """Codes that the HTTP layer writes itself, as `"error": "..."` or in a variable named `code`."""
     found = set()
     for path in DOOR.glob("*.py"):
         text = path.read_text()
@@ -255,7 +255,7 @@ def test_the_page_says_the_status_of_each_error_and_whether_it_is_definite() -> 
             assert row.definite == ("yes" if error.definite else "no"), row
 
 
-async def test_the_doors_own_refusals_are_as_the_page_says(http: TestClient[Any, Any]) -> None:
+async def test_the_http_layers_own_rejections_match_the_page(http: TestClient[Any, Any]) -> None:
     told = {(row.status, row.code) for row in rows()}
     for method, url in (("GET", "/nowhere"), ("PUT", "/v1"), ("POST", "/v1/append")):
         answer = await http.request(method, url)

@@ -1,4 +1,6 @@
-"""`GET /v1/subscribe` at a real node: what `EventSource` and `curl -N` get, and what becomes of them."""
+"""`GET /v1/subscribe` on a real node: what `EventSource` and `curl -N` receive, and how their connections
+end.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ UPGRADE = (
 
 
 class Said(NamedTuple):
-    """One event of a stream; `kind` is empty where only the cursor came."""
+    """One Server-Sent Event. `kind` is empty if it carried only a cursor."""
 
     kind: str
     id: str
@@ -52,7 +54,7 @@ class Follower:
         return Said(fields.get("event", ""), fields.get("id", ""), json.loads(fields.get("data", "null")))
 
     async def events(self, count: int) -> list[Any]:
-        """The data of the next so many events."""
+        """Return the data of the given number of next events."""
         found: list[Any] = []
         while len(found) < count:
             said = await self.next()
@@ -101,7 +103,7 @@ async def test_events_come_as_they_are_appended(http: aiohttp.ClientSession) -> 
         assert await follower.events(2) == [3, {"lines": "a\nb"}]
 
 
-async def test_it_goes_on_where_the_connection_broke(http: aiohttp.ClientSession) -> None:
+async def test_a_subscription_resumes_where_the_connection_broke(http: aiohttp.ClientSession) -> None:
     for number in range(10):
         await append(http, f"s{number}", number, type="Odd" if number % 2 else "Even")
     wanted = [("type", "Odd"), ("prefix", "s")]
@@ -120,10 +122,10 @@ async def test_it_goes_on_where_the_connection_broke(http: aiohttp.ClientSession
     "wanted",
     [{}, {"from": "end"}, {"prefix": "s"}, {"stream": "none"}, {"tag": "none"}, {"partition": "0"}],
 )
-async def test_who_has_everything_hears_so_at_once(
+async def test_a_caught_up_subscriber_is_told_so_at_once(
     http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch, wanted: dict[str, str]
 ) -> None:
-    """Not when something comes, or when a node has waited for that in vain."""
+    """The message does not wait for a new event, or for a long poll to time out."""
     monkeypatch.setattr(feed, "WAIT_MS", 600_000)
     await append(http, "s", 1)
     async with http.get("/v1/subscribe", params=wanted) as answer:
@@ -135,7 +137,7 @@ async def test_who_has_everything_hears_so_at_once(
         assert [one.kind for one in said] == ["", "caught-up"]
 
 
-async def test_where_it_begins(http: aiohttp.ClientSession) -> None:
+async def test_the_start_position(http: aiohttp.ClientSession) -> None:
     await append(http, "s", 1, 2)
     async with http.get("/v1/subscribe", params={"from": "end"}) as answer:
         follower = Follower(answer)
@@ -162,14 +164,14 @@ async def test_where_it_begins(http: aiohttp.ClientSession) -> None:
         {"what": "else"},
     ],
 )
-async def test_a_wrong_question_is_refused_as_everywhere(
+async def test_an_invalid_query_gets_the_usual_error(
     http: aiohttp.ClientSession, wrong: dict[str, str]
 ) -> None:
     async with http.get("/v1/subscribe", params=wrong) as answer:
         assert (answer.status, (await answer.json())["error"]) == (400, "invalid")
 
 
-async def test_nobody_asks_for_its_head_alone(http: aiohttp.ClientSession) -> None:
+async def test_the_head_method_is_not_allowed(http: aiohttp.ClientSession) -> None:
     await append(http, "s", 1)
     async with http.head("/v1/subscribe?stream=s") as answer:
         assert (answer.status, answer.headers["Allow"]) == (405, "GET")
@@ -188,7 +190,7 @@ async def test_the_cursor_moves_without_events(
         assert [one.kind for one in said].count("event") == 0
 
 
-async def test_nothing_is_left_of_a_client_that_has_gone(node: Nodes, http: aiohttp.ClientSession) -> None:
+async def test_a_disconnected_client_leaves_no_state(node: Nodes, http: aiohttp.ClientSession) -> None:
     member = node.running["n1"].parts.part.member
     assert member is not None
     watchers = member.service.watchers
@@ -198,7 +200,7 @@ async def test_nothing_is_left_of_a_client_that_has_gone(node: Nodes, http: aioh
     await until(lambda: watchers.count == 0, "its reads to be forgotten")
 
 
-async def test_half_of_the_places_are_for_others(
+async def test_subscriptions_leave_connection_slots_for_other_requests(
     node: Nodes, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listener = node.running["n1"].parts.http._http_listener
@@ -212,7 +214,7 @@ async def test_half_of_the_places_are_for_others(
     await until(lambda: listener.streaming == 0)
 
 
-async def test_a_node_that_ends_does_not_wait_for_them(node: Nodes, http: aiohttp.ClientSession) -> None:
+async def test_shutdown_does_not_wait_for_subscribers(node: Nodes, http: aiohttp.ClientSession) -> None:
     async with http.get("/v1/subscribe") as answer:
         follower = Follower(answer)
         await follower.next()
@@ -225,7 +227,7 @@ async def test_a_node_that_ends_does_not_wait_for_them(node: Nodes, http: aiohtt
 
 
 @pytest.mark.parametrize("upgrade", ["", UPGRADE])
-async def test_who_never_reads_is_cut_off(
+async def test_a_subscriber_that_never_reads_is_disconnected(
     node: Nodes, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch, upgrade: str
 ) -> None:
     listener = node.running["n1"].parts.http._http_listener
@@ -245,7 +247,7 @@ async def test_who_never_reads_is_cut_off(
 
 
 class SlowNetwork(asyncio.WriteTransport):
-    """Carries `speed` bytes of a large event between two looks."""
+    """Transfers `speed` bytes of a large event between two progress checks."""
 
     def __init__(self, speed: int) -> None:
         super().__init__()
@@ -263,7 +265,7 @@ class SlowNetwork(asyncio.WriteTransport):
         await self.is_taken.wait()
 
 
-async def test_who_reads_slowly_gets_a_large_event(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_slow_subscriber_gets_a_large_event(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transports, "UNREAD_S", 0.1)
     monkeypatch.setattr(transports, "LOOK_S", 0.005)  # so it takes half a second
     network = SlowNetwork(50_000)
@@ -278,7 +280,7 @@ async def test_who_reads_slowly_gets_a_large_event(monkeypatch: pytest.MonkeyPat
 
 
 async def messages(socket: aiohttp.ClientWebSocketResponse, count: int) -> list[Any]:
-    """The data of the next so many events."""
+    """Return the data of the given number of next events."""
     found: list[Any] = []
     async with asyncio.timeout(PATIENCE_S):
         while len(found) < count:
@@ -288,7 +290,7 @@ async def messages(socket: aiohttp.ClientWebSocketResponse, count: int) -> list[
     return found
 
 
-async def test_a_websocket_says_the_same(http: aiohttp.ClientSession) -> None:
+async def test_a_websocket_gets_the_same_messages(http: aiohttp.ClientSession) -> None:
     await append(http, "s", 1, {"lines": "a\nb"})
     async with http.ws_connect("/v1/subscribe?stream=s") as socket:
         begun = await socket.receive_json()
@@ -302,7 +304,7 @@ async def test_a_websocket_says_the_same(http: aiohttp.ClientSession) -> None:
         assert await messages(socket, 1) == [3]
 
 
-async def test_a_websocket_gets_what_it_grants(http: aiohttp.ClientSession) -> None:
+async def test_a_websocket_gets_only_as_many_events_as_it_has_credit(http: aiohttp.ClientSession) -> None:
     await append(http, "s", *range(10))
     async with http.ws_connect("/v1/subscribe?stream=s&grant=3") as socket:
         assert await messages(socket, 3) == [0, 1, 2]
@@ -313,10 +315,10 @@ async def test_a_websocket_gets_what_it_grants(http: aiohttp.ClientSession) -> N
         assert await messages(socket, 6) == [3, 4, 5, 6, 7, 8]
 
 
-async def test_what_a_websocket_does_not_want_yet_leaves_room_for_others(
+async def test_events_that_wait_for_credit_leave_memory_for_others(
     node: Nodes, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It counts as held, and after a while it is forgotten and read again when it is wanted."""
+    """They count as held memory. After a while they are dropped, and read again when credit arrives."""
     monkeypatch.setattr(module, "UNWANTED_S", 0.5)
     listener = node.running["n1"].parts.http._http_listener
     assert listener is not None
@@ -333,7 +335,7 @@ async def test_what_a_websocket_does_not_want_yet_leaves_room_for_others(
         assert await messages(idle, 7) == [f"{number}" * 100_000 for number in range(1, 8)]
 
 
-async def test_nothing_waits_for_news_that_a_websocket_does_not_want_yet(
+async def test_no_long_poll_runs_for_a_websocket_without_credit(
     node: Nodes, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "UNWANTED_S", 0.05)
@@ -351,7 +353,7 @@ async def test_nothing_waits_for_news_that_a_websocket_does_not_want_yet(
         await until(lambda: watchers.count == 8, "a read that waits for each partition")
 
 
-async def test_partitions_take_turns_where_there_is_little_room(
+async def test_partitions_alternate_when_capacity_is_low(
     http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feed, "AHEAD_BYTES", 1000)
@@ -367,7 +369,7 @@ async def test_partitions_take_turns_where_there_is_little_room(
 @pytest.mark.parametrize(
     "said", ["{", '{"grant": 0}', '{"grant": true}', '{"grant": 5, "x": 1}', "[" * 4000]
 )
-async def test_what_else_a_websocket_says_ends_it(
+async def test_an_unexpected_message_closes_a_websocket(
     node: Nodes, http: aiohttp.ClientSession, said: str
 ) -> None:
     async with http.ws_connect("/v1/subscribe?stream=s") as socket:
@@ -383,8 +385,10 @@ async def test_what_else_a_websocket_says_ends_it(
 
 
 @pytest.mark.parametrize("dropped", ["Connection", "Sec-WebSocket-Version", "Sec-WebSocket-Key"])
-async def test_half_a_handshake_is_refused_as_everywhere(http: aiohttp.ClientSession, dropped: str) -> None:
-    """Many a proxy sends on one of its headers and not the others."""
+async def test_an_incomplete_handshake_gets_the_usual_error(
+    http: aiohttp.ClientSession, dropped: str
+) -> None:
+    """Many proxies forward one of the handshake's headers but not the others."""
     headers = dict(line.split(": ") for line in UPGRADE.splitlines())
     del headers[dropped]
     async with http.get("/v1/subscribe", headers=headers) as answer:
@@ -392,10 +396,10 @@ async def test_half_a_handshake_is_refused_as_everywhere(http: aiohttp.ClientSes
         assert (answer.status, body["error"], "handshake" in body["message"]) == (400, "invalid", True)
 
 
-async def test_what_a_websocket_says_leaves_turns_of_the_loop_to_others(
+async def test_websocket_input_does_not_monopolize_the_loop(
     node: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Before the answer to its handshake, and later: heartbeats would wait for all of it."""
+    """Both before and after the handshake response. Otherwise heartbeats would wait for all the input."""
     heard, most = 0, 0
 
     def grant_in(text: str) -> int:
@@ -427,7 +431,7 @@ async def test_a_page_of_another_origin_gets_no_websocket(http: aiohttp.ClientSe
 async def test_a_websocket_whose_client_has_vanished_is_closed(
     node: Nodes, http: aiohttp.ClientSession, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One that has used up its grant is sent nothing, and would keep its place for ever."""
+    """A client that has used up its credit is sent nothing, so it would keep its slot forever."""
     monkeypatch.setattr(transports, "HEARTBEAT_S", 0.05)
     listener = node.running["n1"].parts.http._http_listener
     assert listener is not None

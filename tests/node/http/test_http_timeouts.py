@@ -1,4 +1,4 @@
-"""How long a connection may take, in virtual time."""
+"""The timeouts of an HTTP connection, in virtual time."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ P = Timeouts(head_s=10, idle_s=75, window_s=5, bytes_per_s=1000, closing_s=3)
 
 
 @pytest.mark.parametrize(("phase", "seconds"), [(Phase.HEAD, 10), (Phase.IDLE, 75), (Phase.CLOSING, 3)])
-def test_some_phases_end_in_time_whatever_arrives(phase: Phase, seconds: float) -> None:
+def test_some_phases_time_out_however_much_data_arrives(phase: Phase, seconds: float) -> None:
     watch = TimeoutWatch(P, 0)
     watch.enter(phase, 100)
     watch.moved(1 << 30)
@@ -22,14 +22,14 @@ def test_some_phases_end_in_time_whatever_arrives(phase: Phase, seconds: float) 
     assert watch.is_overdue(100.1 + seconds)
 
 
-def test_who_waits_for_us_is_never_overdue() -> None:
+def test_a_client_that_waits_for_the_server_never_times_out() -> None:
     watch = TimeoutWatch(P, 0)
     watch.enter(Phase.WORKING, 0)
     assert not watch.is_overdue(1e9)
 
 
 @pytest.mark.parametrize("phase", [Phase.BODY, Phase.ANSWER])
-def test_bodies_and_answers_get_on_in_each_window(phase: Phase) -> None:
+def test_bodies_and_responses_must_progress_in_each_window(phase: Phase) -> None:
     watch = TimeoutWatch(P, 0)
     watch.enter(phase, 0)
     for second in range(1, 100):
@@ -39,7 +39,7 @@ def test_bodies_and_answers_get_on_in_each_window(phase: Phase) -> None:
     assert dropped[0] <= 100 + 2 * P.window_s
 
 
-def test_a_burst_does_not_pay_for_the_windows_behind_it() -> None:
+def test_a_burst_does_not_count_for_later_windows() -> None:
     watch = TimeoutWatch(P, 0)
     watch.enter(Phase.BODY, 0)
     watch.moved(1 << 30)
@@ -47,8 +47,8 @@ def test_a_burst_does_not_pay_for_the_windows_behind_it() -> None:
     assert watch.is_overdue(10)
 
 
-async def test_a_turn_has_its_ration_and_the_rest_waits_in_order() -> None:
-    """Counted in turns of the loop, not in time."""
+async def test_each_loop_iteration_has_a_budget_and_the_rest_waits_in_order() -> None:
+    """Measured in loop iterations, not in time."""
     ration, turns, done = AcceptBudget(4, asyncio.get_running_loop()), [0], list[tuple[int, int]]()
 
     def each_turn() -> None:
@@ -66,7 +66,7 @@ async def test_a_turn_has_its_ration_and_the_rest_waits_in_order() -> None:
     assert max(spread.count(turn) for turn in spread) == 4
 
 
-async def test_what_is_larger_than_a_ration_has_a_turn_of_its_own() -> None:
+async def test_work_larger_than_the_budget_gets_its_own_loop_iteration() -> None:
     ration, running, most = AcceptBudget(10, asyncio.get_running_loop()), [0], [0]
 
     async def work() -> None:
@@ -77,10 +77,10 @@ async def test_what_is_larger_than_a_ration_has_a_turn_of_its_own() -> None:
         running[0] -= 1
 
     await asyncio.gather(*[work() for _ in range(10)])
-    assert most[0] <= 2  # the next one begins in the turn in which the one before it ends
+    assert most[0] <= 2  # the next one starts in the loop iteration in which the previous one ends
 
 
-async def test_a_turn_that_was_given_up_is_the_next_ones() -> None:
+async def test_a_cancelled_waiter_passes_its_slot_to_the_next() -> None:
     loop = asyncio.get_running_loop()
     ration, turns = AcceptBudget(1, loop), 0
     await ration.turn(1)

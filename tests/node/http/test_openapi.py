@@ -1,4 +1,4 @@
-"""`GET /v1/openapi.json` against the door: every route, parameter and limit, and examples that are true."""
+"""`GET /v1/openapi.json` matches the HTTP API: every route, parameter, limit and example."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.node.test_daemon import Nodes, settings_in
 from tests.toy_service import ToyService
 
 VARIES = {"created_at", "path", "size_bytes", "taken", "timestamp", "token", "updated_at"}
-"""Keys of answers whose values are other ones each time."""
+"""Response keys whose values differ from run to run."""
 
 
 def described(limits: Limits | None = None, partitions: int = 32) -> dict[str, Any]:
@@ -44,11 +44,11 @@ def test_every_route_is_in_the_table_and_no_other() -> None:
     assert OPERATIONS.keys() == routes
 
 
-def test_it_is_valid() -> None:
+def test_the_document_is_valid() -> None:
     validate(described())
 
 
-def test_it_has_the_limits_of_its_node() -> None:
+def test_the_document_has_the_limits_of_its_node() -> None:
     limits = Limits(append_events_max=7, read_events_max=11, request_timeout_ms=1234)
     found = described(limits, partitions=5)
     schemas = found["components"]["schemas"]
@@ -91,8 +91,8 @@ def url_of(route: str, operation: Operation) -> str:
 
 
 @pytest.mark.parametrize("route", [route for route in OPERATIONS if " /v1" in route])
-async def test_every_query_parameter_of_a_route_is_told(route: str) -> None:
-    """A door that meets an unknown parameter says which it knows."""
+async def test_every_query_parameter_of_a_route_is_described(route: str) -> None:
+    """The error for an unknown parameter lists the known ones."""
     operation = OPERATIONS[route]
     async with TestClient(TestServer(door())) as http:
         url = url_of(route, operation._replace(about="")).partition("?")[0]
@@ -103,7 +103,7 @@ async def test_every_query_parameter_of_a_route_is_told(route: str) -> None:
     assert {one.name for one in operation.parameters if one.place == "query"} == set(known)
 
 
-def test_the_schema_of_a_timeout_is_the_rule_that_is_kept() -> None:
+def test_the_timeout_schema_matches_the_enforced_rule() -> None:
     numbers = [*range(1100), 9_999, 10_000, 59_999, 60_000, 60_001, 99_999, 100_000]
     texts = [
         "",
@@ -129,7 +129,7 @@ def is_timeout(text: str) -> bool:
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[str]:
-    """The address of a node that is new."""
+    """The address of a new node."""
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     nodes = Nodes(settings_in(tmp_path, 1, partitions=32))
     await nodes.start()
@@ -139,7 +139,7 @@ async def node(tmp_path: Path) -> AsyncIterator[str]:
 
 
 def same(shown: Any, answered: Any) -> bool:
-    """Whether an answer is the one that is shown, but for what differs each time."""
+    """Whether a response equals the example, apart from values that differ from run to run."""
     if isinstance(shown, dict) and isinstance(answered, dict):
         return shown.keys() == answered.keys() and all(
             key in VARIES or same(value, answered[key]) for key, value in shown.items()
@@ -150,7 +150,7 @@ def same(shown: Any, answered: Any) -> bool:
 
 
 def closed(schema: Any) -> Any:
-    """The schema, but no object may have a key that is not told."""
+    """Return the schema, changed so that no object may have an undocumented key."""
     if isinstance(schema, list):
         return [closed(one) for one in schema]
     if not isinstance(schema, dict):
@@ -161,8 +161,8 @@ def closed(schema: Any) -> Any:
     return found
 
 
-async def test_the_examples_are_true(node: str) -> None:
-    """In the order of the table: what one of them appends, the next one reads."""
+async def test_the_examples_match_real_responses(node: str) -> None:
+    """The examples run in the order of the table, because later ones read what earlier ones append."""
     compared = 0
     async with aiohttp.ClientSession(node) as http:
         told = await (await http.get("/v1/openapi.json")).json()

@@ -1,7 +1,8 @@
-"""What the API's description allows, and what it forbids, asked of a node: schemathesis makes the requests.
+"""Schemathesis sends a node requests that the OpenAPI document allows, and requests that it forbids.
 
-Nothing may be a defect (500), no status and no answer may be other than described, what is forbidden is
-refused, and what is allowed accepted, but for rules that JSON Schema has no words for (`UNTOLD`).
+No request may cause an internal error (500), and every status and response must match the document.
+Forbidden requests must be rejected. Allowed requests must be accepted, except under rules that JSON Schema
+cannot express (`UNTOLD`).
 """
 
 from __future__ import annotations
@@ -44,13 +45,14 @@ UNTOLD = re.compile(
     "|one commit index for each of the"
     r"|not -?\d+\.0|Expected `int`, got `float` - at `\$\.cut"  # for JSON Schema, 1.0 is an integer
 )
-"""Why a request is refused that the schemas allow."""
+"""Reasons for rejecting a request that the schemas allow."""
 ANYTHING = re.compile("")
 
 
 class Effort(NamedTuple):
-    """How many requests a route gets: at the edges of what is described, for each parameter (or the body),
-    right and wrong; and drawn at random."""
+    """How many requests a route gets: valid and invalid boundary cases for each parameter (or the body),
+    and random cases.
+    """
 
     edges: int
     drawn: int
@@ -60,15 +62,16 @@ QUICK, LONG = Effort(1, 2), Effort(10_000, 40)
 
 
 class Judge:
-    """Sends requests, and keeps what is wrong with the answers. `sent` goes with each. Requests that the
-    schemas allow may be refused for the reasons in `untold`."""
+    """Sends requests, and collects what is wrong with the responses. `sent` is added to each request.
+    Requests that the schemas allow may be rejected for the reasons in `untold`.
+    """
 
     def __init__(self, url: str, untold: re.Pattern[str], **sent: Any) -> None:
         self.faults: list[str] = []
         self.asked = 0
         self._url = url
         self._untold = untold
-        # Longer than any request may ask to wait: a busy machine is no fault.
+        # Longer than any request may ask to wait, so that a busy machine causes no failure.
         self._sent = {"session": requests.Session(), "timeout": 100, **sent}
 
     def ask(self, case: Case) -> None:
@@ -85,23 +88,24 @@ class Judge:
                     )
 
     def _is_fine(self, fault: Failure, status: int, text: str) -> bool:
-        """Whether schemathesis finds fault with what is as it should be."""
+        """Whether schemathesis reports a failure for correct behaviour."""
         if isinstance(fault, ServerError):
-            return status in (503, 504)  # try again; it is described
+            return status in (503, 504)  # documented, retryable statuses
         if isinstance(fault, AcceptedNegativeData):
-            return status == 413  # refused: there is more of it than there may be
+            return status == 413  # rejected because it exceeds a size limit
         return isinstance(fault, RejectedPositiveData) and self._untold.search(text) is not None
 
 
 def operations(url: str, path: str) -> Iterator[Any]:
-    """What the node at this address says of the routes with such paths."""
+    """The operations with matching paths, as the node at this address describes them."""
     told = requests.get(f"{url}/v1/openapi.json", timeout=60).json()
     for methods in told["paths"].values():
         for operation in methods.values():
             operation.get("requestBody", {}).get("content", {}).pop(
                 "application/msgpack", None
             )  # no schema
-            # A token that is drawn is none that an append gave, or the node waits a minute for its append.
+            # A random token was not issued by any append: it is invalid, or the node waits a minute for its
+            # append.
             operation["parameters"] = [
                 one for one in operation.get("parameters", []) if one["name"] != "token"
             ]
@@ -111,7 +115,7 @@ def operations(url: str, path: str) -> Iterator[Any]:
 
 
 def ask(operation: Any, effort: Effort, seed: int, judge: Judge) -> None:
-    """Put so many requests to a route."""
+    """Send the given number of requests to a route."""
     schema, modes = operation.schema, list(GenerationMode)
     config = schema.config.generation_for(operation=operation)
     edges = list(schema.iter_coverage_cases(operation, generation_modes=modes, generation_config=config))
@@ -136,7 +140,7 @@ def ask(operation: Any, effort: Effort, seed: int, judge: Judge) -> None:
 
 
 def ask_all(url: str, path: str, effort: Effort, untold: re.Pattern[str] = UNTOLD, **sent: Any) -> None:
-    """Put requests to all routes with such paths; fail with everything that was found."""
+    """Send requests to all routes with matching paths, and fail with everything that was found."""
     seed = int(os.environ.get(SEED_VARIABLE) or (1 if effort is QUICK else Random().randrange(1 << 32)))
     print(f"{SEED_VARIABLE}={seed} pytest tests/node/http/test_schemathesis.py")
     judge = Judge(url, untold, **sent)
@@ -156,8 +160,8 @@ efforts = pytest.mark.parametrize(
 
 
 @efforts
-async def test_a_node_keeps_to_its_description(tmp_path: Path, effort: Effort) -> None:
-    """But for subscriptions, which have no end, and changes of the members."""
+async def test_a_node_conforms_to_its_description(tmp_path: Path, effort: Effort) -> None:
+    """Excludes subscriptions, which never end, and membership changes."""
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     nodes = Nodes(settings_in(tmp_path, 1, durability="os"))
     await nodes.start()
@@ -170,7 +174,7 @@ async def test_a_node_keeps_to_its_description(tmp_path: Path, effort: Effort) -
 
 
 def signed(request: PreparedRequest) -> PreparedRequest:
-    """The request with the proof that its sender knows the nodes' key, if it has any at all."""
+    """Sign the request with the cluster secret, if it carries any signature at all."""
     if SIGNATURE_HEADER not in request.headers:
         return request
     body = request.body or b""
@@ -185,8 +189,10 @@ def signed(request: PreparedRequest) -> PreparedRequest:
 
 
 @efforts
-async def test_changes_of_the_members_keep_to_their_description(effort: Effort) -> None:
-    """They are put to a map in memory: a node would go by them. Which make sense, no schema can say."""
+async def test_membership_changes_conform_to_their_description(effort: Effort) -> None:
+    """The changes go to an in-memory map, because a real node would apply them. No schema can say which
+    changes make sense.
+    """
     controller = members.ToyController()
     async with TestServer(members.door(lambda: controller)) as server:
         url = str(server.make_url("")).rstrip("/")
