@@ -1,4 +1,4 @@
-"""The write path of an owner for tests: over a core that a test plays, a loop turn at a time."""
+"""Test harness for a leader's write path, over a fake consensus core, one loop iteration at a time."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ P = 0
 
 
 class Core:
-    """Leads partition 0 in a term; commits when the test says so."""
+    """A fake consensus core that leads partition 0, and commits when the test says so."""
 
     def __init__(self, storage: MemoryStorage) -> None:
         self.storage = storage
@@ -96,12 +96,12 @@ class Core:
 
 
 class Desk:
-    """The write path, a loop turn at a time."""
+    """The write path, run one loop iteration at a time."""
 
     def __init__(
         self, turns: Scheduler | None = None, limits: Limits | None = None, tag_bytes: int | None = None
     ) -> None:
-        """`tag_bytes`: what every user may store under a tag."""
+        """`tag_bytes` is how many bytes each user may store under a tag."""
         self.limits = limits or Limits()
         self.storage = MemoryStorage(partition_count=1)
         self.entries = RecentEntries(self.storage)
@@ -146,15 +146,15 @@ class Desk:
         self.batcher.committed(P, index)
 
     def counted(self, name: str) -> int:
-        """What a counter stands at."""
+        """Return the value of a counter."""
         return self.metrics.counter(name)
 
     def proposed(self) -> list[int]:
-        """How many appends each entry has."""
+        """Return the number of appends in each entry."""
         return [len(entry.appends) for entry in self.core.log]
 
     def settle(self) -> None:
-        """Everything that was asked is decided, committed and confirmed."""
+        """Decide, commit and confirm every submitted request."""
         while self.turn():
             pass
         self.commit(len(self.core.log))
@@ -168,12 +168,12 @@ class Desk:
         self.batcher.changed(RoleChange(P, self.core.term, Role.FOLLOWER, "n2"))
 
     def truncate(self, index: int) -> None:
-        """The next owner overwrote what was not committed."""
+        """Truncate the log, as when the next leader overwrites uncommitted entries."""
         del self.core.log[index - 1 :]
         self.storage.write([PartitionWrite(P, truncate_from=index)])
 
     def overwritten(self, stream: str, appends: int = 1) -> None:
-        """Another owner appends in place of what was not committed."""
+        """Append an entry as another leader would, in place of the uncommitted ones."""
         chunks = pack_events(events())
         self.core.propose(P, [new_append((stream, n + 1, 0, chunks)) for n in range(appends)], 0)
 

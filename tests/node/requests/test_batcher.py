@@ -1,4 +1,4 @@
-"""The write path against a core that a test plays: who is answered when, and never too early."""
+"""The write path over a fake consensus core: when each append is answered, and never too early."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ from tests.node.requests.desk import Desk, P
 
 @pytest.fixture
 def one_each(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An entry for each append."""
+    """Put each append in its own entry."""
     monkeypatch.setattr(lanes_module, "GROUP_APPENDS_MAX", 1)
 
 
@@ -57,7 +57,7 @@ def test_nothing_is_answered_before_it_is_committed() -> None:
     assert second[0].streams == (("a", 2, 3),)
 
 
-def test_an_entry_is_at_hand_for_readers_once_it_is_committed() -> None:
+def test_a_committed_entry_is_cached_for_readers() -> None:
     desk = Desk()
     desk.entries.at(P, [])  # the partition is being read
     desk.ask(append(("a", events())))
@@ -67,7 +67,7 @@ def test_an_entry_is_at_hand_for_readers_once_it_is_committed() -> None:
     assert desk.entries.get(P, 1) is desk.core.log[0]
 
 
-def test_a_retry_in_the_same_turn_waits_for_the_first() -> None:
+def test_a_retry_in_the_same_iteration_waits_for_the_first_attempt() -> None:
     desk = Desk()
     request = append(("a", events()), expected=NO_STREAM)
     _, first = desk.ask(request)
@@ -79,7 +79,7 @@ def test_a_retry_in_the_same_turn_waits_for_the_first() -> None:
     assert (first[0].duplicate, second[0].duplicate) == (False, True)
 
 
-def test_a_retry_of_an_entry_of_an_older_owner_waits_for_its_commit() -> None:
+def test_a_retry_of_an_earlier_leaders_entry_waits_for_its_commit() -> None:
     desk = Desk()
     request = append(("a", events()))
     desk.ask(request)
@@ -104,7 +104,7 @@ def test_a_lost_leadership_puts_everything_in_doubt() -> None:
     assert desk.retried == [first, second]
     assert first.in_doubt
     assert second.in_doubt
-    desk.commit(1)  # of another owner's entry at the same index
+    desk.commit(1)  # another leader's entry at the same index
     assert (first_answers, second_answers) == ([], [])
 
 
@@ -119,7 +119,7 @@ def test_a_new_term_of_the_same_leader_flushes_the_older_ones() -> None:
 
 
 def test_an_entry_of_another_term_at_the_same_index_confirms_nothing() -> None:
-    """Whether or not the news of the lost leadership ever came (RULES.md rule 32)."""
+    """This holds whether or not the loss of leadership was ever reported (RULES.md rule 32)."""
     desk = Desk()
     request = append(("a", events()))
     first, answers = desk.ask(request)
@@ -136,7 +136,7 @@ def test_an_entry_of_another_term_at_the_same_index_confirms_nothing() -> None:
     assert retry.in_doubt
 
 
-def test_what_was_proposed_before_the_news_of_a_new_term_does_not_save_what_is_older() -> None:
+def test_a_proposal_before_a_new_term_is_reported_does_not_confirm_older_ones() -> None:
     desk = Desk()
     old, old_answers = desk.ask(append(("a", events())))
     desk.turn()
@@ -152,7 +152,7 @@ def test_what_was_proposed_before_the_news_of_a_new_term_does_not_save_what_is_o
     assert not new.in_doubt
 
 
-def test_a_door_that_fails_to_answer_one_caller_keeps_no_other_from_its_answer() -> None:
+def test_a_failure_to_respond_to_one_caller_does_not_affect_the_others() -> None:
     desk = Desk()
 
     def broken_door(_: Any) -> None:
@@ -166,8 +166,8 @@ def test_a_door_that_fails_to_answer_one_caller_keeps_no_other_from_its_answer()
     assert len(answers) == 1
 
 
-def test_the_news_of_an_own_leadership_keeps_what_was_proposed_in_it() -> None:
-    """The pump may propose in the turn in which the core won, before the change is told."""
+def test_the_report_of_a_won_election_keeps_the_proposals_of_that_term() -> None:
+    """The batcher may propose in the iteration in which the core won, before the change is reported."""
     desk = Desk()
     _, answers = desk.ask(append(("a", events())))
     desk.turn()
@@ -176,7 +176,7 @@ def test_the_news_of_an_own_leadership_keeps_what_was_proposed_in_it() -> None:
     assert len(answers) == 1
 
 
-def test_heads_are_read_anew_after_a_truncation() -> None:
+def test_heads_are_read_again_after_a_truncation() -> None:
     desk = Desk()
     desk.ask(append(("a", events(5))))
     desk.turn()
@@ -189,7 +189,7 @@ def test_heads_are_read_anew_after_a_truncation() -> None:
     assert answers[0].streams == (("a", 1, 1),)
 
 
-def test_a_conflict_is_told_only_after_a_read_barrier() -> None:
+def test_a_conflict_is_reported_only_after_a_read_barrier() -> None:
     desk = Desk()
     desk.ask(append(("a", events())))
     _, answers = desk.ask(append(("a", events()), expected=NO_STREAM))
@@ -201,7 +201,7 @@ def test_a_conflict_is_told_only_after_a_read_barrier() -> None:
     assert isinstance(answers[0], WrongExpectedVersion)
 
 
-def test_a_conflict_of_a_deposed_owner_is_not_told() -> None:
+def test_a_deposed_leader_reports_no_conflict() -> None:
     desk = Desk()
     context, answers = desk.ask(append(("a", events()), expected=7))
     desk.turn()
@@ -211,7 +211,7 @@ def test_a_conflict_of_a_deposed_owner_is_not_told() -> None:
     assert not context.in_doubt
 
 
-def test_what_cannot_be_appended_now_says_why() -> None:
+def test_an_append_that_cannot_be_accepted_now_is_told_why() -> None:
     desk = Desk()
     desk.core.quorum = False
     _, answers = desk.ask(append(("a", events())))
@@ -229,7 +229,7 @@ def test_what_cannot_be_appended_now_says_why() -> None:
     assert desk.core.log == []
 
 
-def test_an_obstacle_does_not_keep_a_retry_from_its_answer() -> None:
+def test_a_retry_is_answered_even_while_new_appends_are_rejected() -> None:
     desk = Desk()
     request = append(("a", events()))
     desk.ask(request)
@@ -241,8 +241,8 @@ def test_an_obstacle_does_not_keep_a_retry_from_its_answer() -> None:
     assert answers[0].duplicate
 
 
-def test_a_refusal_that_leaves_the_outcome_unknown_is_counted_as_that() -> None:
-    """It stood among the rejections, of which none has happened."""
+def test_a_rejection_with_an_unknown_outcome_is_counted_as_unknown() -> None:
+    """It must not be counted among the rejections, which are known to have had no effect."""
     desk = Desk()
     context, answers = desk.ask(append(("a", events())))
     desk.turn()
@@ -266,7 +266,7 @@ def test_an_expired_append_is_not_proposed() -> None:
     assert answers[0].definite
 
 
-def test_a_burst_is_taken_in_one_turn_if_it_is_quick() -> None:
+def test_a_fast_burst_is_handled_in_one_iteration() -> None:
     desk = Desk()
     for _ in range(10 * DRAIN_AT_ONCE):
         desk.ask(append(("a", events())))
@@ -274,7 +274,7 @@ def test_a_burst_is_taken_in_one_turn_if_it_is_quick() -> None:
     assert desk.proposed() == [10 * DRAIN_AT_ONCE]
 
 
-def test_a_burst_that_takes_long_lets_the_loop_turn() -> None:
+def test_a_slow_burst_yields_to_the_loop() -> None:
     desk = Desk()
     for _ in range(3 * DRAIN_AT_ONCE):
         desk.ask(append(("a", events())))
@@ -287,14 +287,14 @@ def test_a_burst_that_takes_long_lets_the_loop_turn() -> None:
 
 
 def shared_desk() -> Desk:
-    """One at which several users ask."""
+    """A `Desk` that several users send requests to."""
     turns = Scheduler()
     turns.are_shared = lambda: True
     return Desk(turns)
 
 
-def test_while_several_users_ask_no_large_append_waits_for_the_next_in_the_same_turn() -> None:
-    """Three of 500 events took 1.5 ms, for which everybody's reads waited."""
+def test_with_several_users_large_appends_get_separate_iterations() -> None:
+    """Three appends of 500 events in one iteration took 1.5 ms, and delayed the reads of every user."""
     desk = shared_desk()
     for _ in range(3):
         desk.ask(append(("a", events())))
@@ -304,7 +304,7 @@ def test_while_several_users_ask_no_large_append_waits_for_the_next_in_the_same_
     assert desk.proposed() == [1, 1, 1]
 
 
-def test_while_several_users_ask_a_large_append_is_checked_in_as_many_turns_as_it_takes() -> None:
+def test_with_several_users_a_large_append_is_validated_over_several_iterations() -> None:
     desk = shared_desk()
     ticks = iter(range(0, 100 * SHARED_PUMP_US, SHARED_PUMP_US // 2 + 1))
     desk.batcher._now_us = lambda: next(ticks)
@@ -319,18 +319,18 @@ def test_while_several_users_ask_a_large_append_is_checked_in_as_many_turns_as_i
     assert answers[0].streams == (("a", 1, 500),)
 
 
-def test_a_small_append_does_not_wait_for_the_check_of_a_large_one_behind_it() -> None:
+def test_a_small_append_does_not_wait_for_the_validation_of_a_later_large_one() -> None:
     desk = shared_desk()
     desk.ask(append(("a", events())))
     desk.ask(append(("b", [NewEvent("T", b"1" * 60) for _ in range(500)])))
     assert desk.turn()
     assert desk.proposed() == [1]
-    desk.core.leads = False  # who does not decide about it checks nothing either
+    desk.core.leads = False  # a node that does not lead validates nothing either
     desk.turn()
     assert len(desk.retried) == 1
 
 
-def test_a_large_append_that_turns_out_to_be_wrong_is_refused_and_holds_up_nobody() -> None:
+def test_an_invalid_large_append_is_rejected_and_delays_no_other() -> None:
     desk = shared_desk()
     junk = Chunk(2, CHECKED_APART_BYTES, 0, bytes(CHECKED_APART_BYTES))
     _, wrong = desk.ask(AppendRequest((AppendPart("a", ANY, (junk,)),)))
@@ -342,11 +342,11 @@ def test_a_large_append_that_turns_out_to_be_wrong_is_refused_and_holds_up_nobod
     assert right[0].streams == (("a", 1, 1),)
 
 
-# -- no more than can be served in time
+# -- load shedding
 
 
 def busy(desk: Desk, *, waiting: int, a_second: int) -> None:
-    """Let so many appends wait at a node that commits so many a second, all that it can."""
+    """Queue the given number of appends on a saturated node that commits at the given rate."""
     for _ in range(waiting):
         desk.ask(append(("a", events())))
     while desk.turn():
@@ -357,7 +357,7 @@ def busy(desk: Desk, *, waiting: int, a_second: int) -> None:
 
 
 @pytest.mark.usefixtures("one_each")
-def test_an_append_that_those_before_it_leave_no_time_is_refused_at_once_and_definitely() -> None:
+def test_an_append_that_would_time_out_in_the_queue_is_rejected_at_once_and_definitely() -> None:
     desk = Desk()
     busy(desk, waiting=900, a_second=200)  # 800 are left: four seconds
     _, patient = desk.ask(append(("a", events())), within_us=60_000_000)
@@ -370,10 +370,10 @@ def test_an_append_that_those_before_it_leave_no_time_is_refused_at_once_and_def
 
 
 @pytest.mark.usefixtures("one_each")
-def test_what_would_end_as_unknown_is_refused_before_it_is_proposed() -> None:
+def test_an_append_that_would_end_as_unknown_is_rejected_before_it_is_proposed() -> None:
     desk = Desk()
     _, answers = desk.ask(append(("b", events())), within_us=1_000_000)
-    desk.batcher._queue.drain()  # it waits while the others fill the way to the majority
+    desk.batcher._queue.drain()  # it waits while the others fill the replication pipeline
     busy(desk, waiting=900, a_second=200)
     context = RequestContext(append(("b", events())), P, 0, desk.now + 1_000_000, False, answers.append)
     desk.batcher._queue.try_push(context)
@@ -384,7 +384,9 @@ def test_what_would_end_as_unknown_is_refused_before_it_is_proposed() -> None:
 
 
 @pytest.mark.usefixtures("one_each")
-def test_so_many_wait_for_a_majority_and_the_rest_in_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_appends_that_await_a_quorum_are_bounded_and_the_rest_stay_queued(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(batcher_module, "PENDING_MAX", 100)
     desk = Desk()
     answers = [desk.ask(append(("a", events())))[1] for _ in range(250)]
@@ -404,8 +406,8 @@ def test_so_many_wait_for_a_majority_and_the_rest_in_the_queue(monkeypatch: pyte
     assert sum(map(len, answers)) == 60
 
 
-def test_a_node_that_serves_all_there_is_refuses_nothing() -> None:
-    """However slow its callers are: it was never asked for more."""
+def test_a_node_that_keeps_up_rejects_nothing() -> None:
+    """Slow callers give a low measured rate, but that rate is not the node's capacity."""
     desk = Desk()
     for _ in range(100):
         desk.now += 100_000
@@ -417,7 +419,7 @@ def test_a_node_that_serves_all_there_is_refuses_nothing() -> None:
 
 
 @pytest.mark.parametrize("appends", [1, 100, 1024], ids=["each alone", "in groups", "all together"])
-def test_the_answers_of_one_great_commit_are_given_in_steps(
+def test_the_responses_of_a_large_commit_are_sent_in_steps(
     appends: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lanes_module, "GROUP_APPENDS_MAX", appends)
@@ -454,7 +456,7 @@ def test_the_answers_of_one_great_commit_are_given_in_steps(
 
 
 @pytest.mark.usefixtures("one_each")
-def test_what_was_committed_is_answered_so_even_if_the_leadership_ends_before_its_turn() -> None:
+def test_a_committed_append_succeeds_even_if_leadership_ends_before_the_response() -> None:
     soon = list[Any]()
     desk = Desk(TimeSlices(soon.append, lambda: 0, 0))
     answers = [desk.ask(append(("a", events())))[1] for _ in range(200)]
@@ -468,10 +470,10 @@ def test_what_was_committed_is_answered_so_even_if_the_leadership_ends_before_it
 
 
 @pytest.mark.parametrize("index", ["head", "mark"])
-def test_a_damaged_record_that_an_append_meets_costs_the_partition_and_not_the_append(
+def test_a_corrupt_record_quarantines_the_partition_and_the_append_is_retried(
     monkeypatch: pytest.MonkeyPatch, index: str
 ) -> None:
-    """The second is met where it is counted what a user has stored under the tag."""
+    """The second index is read to count what a user has stored under the tag."""
     desk = Desk(tag_bytes=1 << 20)
 
     def damaged(*_: object) -> None:
@@ -486,7 +488,7 @@ def test_a_damaged_record_that_an_append_meets_costs_the_partition_and_not_the_a
     assert (desk.retried, answers, desk.core.log) == ([context], [], [])
 
 
-def test_what_a_client_sends_wrong_is_refused_before_anything_is_decided() -> None:
+def test_a_malformed_append_is_rejected_before_anything_is_decided() -> None:
     desk = Desk()
     (event,) = events()
     wrong = AppendRequest((AppendPart("s", NO_STREAM, pack_events([event, event])),))

@@ -1,4 +1,4 @@
-"""Three outcomes and no fourth, and deadlines that are kept for all."""
+"""`RequestContext`: a request has one of exactly three outcomes, and every deadline is enforced."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def context(
     ), answers
 
 
-def test_a_ticket_is_answered_once() -> None:
+def test_a_request_is_answered_once() -> None:
     one, answers = context()
     one.finish(NoMajority("first"))
     one.finish(NoMajority("second"))
@@ -39,7 +39,7 @@ def test_a_ticket_is_answered_once() -> None:
     assert [error.message for error in answers] == ["first"]
 
 
-def test_an_append_that_is_out_at_its_deadline_is_unknown() -> None:
+def test_an_append_in_flight_at_its_deadline_is_unknown() -> None:
     one, answers = context()
     one.out = True
     one.expire()
@@ -47,7 +47,7 @@ def test_an_append_that_is_out_at_its_deadline_is_unknown() -> None:
     assert not answers[0].definite
 
 
-def test_an_append_that_never_left_is_definite_at_its_deadline() -> None:
+def test_an_append_that_was_never_sent_is_definite_at_its_deadline() -> None:
     one, answers = context()
     one.expire()
     assert type(answers[0]) is NoOwner
@@ -63,7 +63,7 @@ def test_a_lost_attempt_stays_in_doubt() -> None:
 
 
 @pytest.mark.parametrize("sent_twice", [False, True])
-def test_an_append_that_meets_its_own_first_attempt_is_no_duplicate(sent_twice: bool) -> None:
+def test_an_append_that_finds_its_own_first_attempt_is_not_a_duplicate(sent_twice: bool) -> None:
     one, answers = context()
     one.out = True
     if sent_twice:
@@ -95,7 +95,7 @@ def test_a_read_is_never_in_doubt() -> None:
         (NoMajority("two of three are down"), False),
     ],
 )
-def test_what_a_refusal_says_about_an_earlier_attempt(error: AllsourceError, settles: bool) -> None:
+def test_which_rejections_settle_an_earlier_attempt(error: AllsourceError, settles: bool) -> None:
     one, answers = context()
     one.out = True
     one.lost()
@@ -104,8 +104,8 @@ def test_what_a_refusal_says_about_an_earlier_attempt(error: AllsourceError, set
     assert answers[0].definite == settles
 
 
-def test_a_refused_mark_says_nothing_about_an_earlier_attempt_of_marks_alone() -> None:
-    """It may have happened, and what came after it is why the mark is refused now."""
+def test_a_rejected_mark_does_not_settle_an_earlier_marks_only_attempt() -> None:
+    """The earlier attempt may have succeeded, and a later change may be why the mark is rejected now."""
     one, answers = context(marks_alone(Mark("m", 3, 0)))
     one.out = True
     one.lost()
@@ -114,7 +114,7 @@ def test_a_refused_mark_says_nothing_about_an_earlier_attempt_of_marks_alone() -
     assert not answers[0].definite
 
 
-def test_the_size_of_a_request_is_that_of_what_it_holds() -> None:
+def test_the_size_of_a_request_is_the_size_of_its_content() -> None:
     small, _ = context()
     large, _ = context(append(("a", events(size=900))))
     marks, _ = context(marks_alone(*[Mark(f"m{number}", 1, 0) for number in range(10)]))
@@ -123,13 +123,13 @@ def test_the_size_of_a_request_is_that_of_what_it_holds() -> None:
 
 
 def test_the_event_types_of_a_read_count_too() -> None:
-    """Tens of thousands of reads may wait for news, each with hundreds of types."""
+    """Tens of thousands of long polls may be waiting, each with hundreds of types."""
     types = tuple(f"{number:0200}" for number in range(256))
     read, _ = context(request=ReadStream("s", types=types, not_types=types, local=True, waits=True))
     assert read.size > 2 * 256 * 200
 
 
-def test_without_an_earlier_attempt_a_refusal_is_what_it_says() -> None:
+def test_without_an_earlier_attempt_a_rejection_is_unchanged() -> None:
     one, answers = context()
     one.out = True
     error = NoMajority("two of three are down")
@@ -137,7 +137,7 @@ def test_without_an_earlier_attempt_a_refusal_is_what_it_says() -> None:
     assert answers == [error]
 
 
-def test_deadlines_expire_in_their_time_and_only_once() -> None:
+def test_deadlines_expire_on_time_and_only_once() -> None:
     deadlines = Deadlines()
     held = [context(deadline_us=deadline) for deadline in (10_000, 500_000, 10_000_000)]
     for one, _ in held:
@@ -150,7 +150,7 @@ def test_deadlines_expire_in_their_time_and_only_once() -> None:
     assert len(deadlines) == 1
 
 
-def test_a_finished_ticket_is_no_longer_watched() -> None:
+def test_a_finished_request_is_no_longer_watched() -> None:
     deadlines = Deadlines()
     one, answers = context(deadline_us=10_000)
     deadlines.add(one)
@@ -161,7 +161,7 @@ def test_a_finished_ticket_is_no_longer_watched() -> None:
     assert len(answers) == 1
 
 
-def test_nothing_is_kept_of_what_is_over() -> None:
+def test_finished_requests_are_not_retained() -> None:
     deadlines = Deadlines()
     for deadline in range(0, 60_000_000, 10_000):
         deadlines.expire(deadline)

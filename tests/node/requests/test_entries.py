@@ -1,4 +1,6 @@
-"""Decoded entries near the end of the log: found again, bounded, and only what is asked for."""
+"""`RecentEntries`: a bounded cache of decoded entries near the end of the log. It keeps only entries that
+readers ask for.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,7 @@ def test_entries_come_in_the_order_asked_for_and_each_is_fetched_once() -> None:
     assert entries.at(0, []) == []
 
 
-def test_what_this_node_writes_is_kept_while_its_partition_is_read() -> None:
+def test_new_entries_are_cached_while_their_partition_is_being_read() -> None:
     log = store(100)
     entries = RecentEntries(log)
     for index, entry in log.entries.items():
@@ -67,7 +69,7 @@ def test_the_memory_is_bounded_and_keeps_what_is_used() -> None:
     assert 15 <= held <= 45
 
 
-def test_what_is_fetched_in_passing_is_kept_the_second_time() -> None:
+def test_an_entry_fetched_in_passing_is_cached_on_its_second_use() -> None:
     log = store(1)
     entries = RecentEntries(log)
     for _ in range(3):
@@ -75,7 +77,7 @@ def test_what_is_fetched_in_passing_is_kept_the_second_time() -> None:
     assert log.fetched == [1, 1]
 
 
-def test_reads_of_old_streams_do_not_push_out_what_is_in_use() -> None:
+def test_reads_of_old_streams_do_not_evict_entries_in_use() -> None:
     log = store(200)
     entries = RecentEntries(log, bytes_max=20 * log.entries[1].memory_bytes)
     entries.at(0, [200])
@@ -84,7 +86,7 @@ def test_reads_of_old_streams_do_not_push_out_what_is_in_use() -> None:
     assert [index for index in range(1, 201) if entries.get(0, index)] == [200]
 
 
-def test_entries_that_are_too_large_to_be_kept_keep_no_other_out() -> None:
+def test_entries_too_large_to_cache_do_not_keep_others_out() -> None:
     log = LogModel(0)
     log.events(("small", 1))
     for _ in range(5):
@@ -96,7 +98,7 @@ def test_entries_that_are_too_large_to_be_kept_keep_no_other_out() -> None:
     assert counted.fetched.count(1) == 2
 
 
-def test_an_entry_that_would_push_out_all_others_is_not_kept() -> None:
+def test_an_entry_that_would_evict_all_others_is_not_cached() -> None:
     log = store(2)
     size = log.entries[1].memory_bytes
     entries = RecentEntries(log, bytes_max=15 * size)
@@ -106,7 +108,7 @@ def test_an_entry_that_would_push_out_all_others_is_not_kept() -> None:
     assert entries.fetched_bytes == size
 
 
-def test_entries_of_another_partition_are_others() -> None:
+def test_partitions_are_cached_separately() -> None:
     log = store(1)
     entries = RecentEntries(log)
     entries.at(0, [1])

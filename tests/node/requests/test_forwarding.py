@@ -1,4 +1,4 @@
-"""Requests that a peer has: when they are taken back, and which answers are passed on."""
+"""Requests forwarded to a peer: when they are withdrawn, and which responses reach the caller."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PAGE = PartitionPage(0, 0, 1, True, ())
 
 
 class Cluster:
-    """Peers that answer when the test says so, and a router that leads all to `n2`."""
+    """Peers that respond when the test says so, and a router that sends everything to `n2`."""
 
     def __init__(self) -> None:
         self.replies: list[Any] = []
@@ -40,7 +40,7 @@ class Cluster:
 
 
 class Node:
-    """What a node has forwarded, and is to try again."""
+    """Records the requests that a node has forwarded, and those that it must retry."""
 
     def __init__(self) -> None:
         self.cluster = Cluster()
@@ -59,8 +59,8 @@ class Node:
 
 
 @pytest.mark.parametrize("waits", [False, True])
-def test_local_reads_are_taken_back_from_a_peer_that_looks_dead(waits: bool) -> None:
-    """It may be paused: then it closes no connection, and says nothing for as long as the read has."""
+def test_local_reads_are_withdrawn_from_a_peer_that_looks_dead(waits: bool) -> None:
+    """The peer may be paused: it then closes no connection, and stays silent until the read times out."""
     node = Node()
     context, answers = node.ask(waits=waits)
     assert node.forwarding.take_back() == []
@@ -68,20 +68,20 @@ def test_local_reads_are_taken_back_from_a_peer_that_looks_dead(waits: bool) -> 
     assert node.forwarding.take_back() == [context]
     assert node.forwarding.take_back() == []
     (reply,) = node.cluster.replies
-    reply(NO_NEWS)  # it lives after all, and somebody else is asked by now
+    reply(NO_NEWS)  # the peer is alive after all, but the read has gone elsewhere
     assert (node.retried, answers) == ([], [])
     reply(PAGE)
     assert answers == [PAGE]
 
 
-def test_what_comes_too_late_to_be_sent_is_refused_and_counted() -> None:
+def test_a_request_too_late_to_forward_is_rejected_and_counted() -> None:
     node = Node()
     _, answers = node.ask(waits=False, within_us=900)
     assert (node.cluster.replies, [type(answer) for answer in answers]) == ([], [NoOwner])
     assert node.metrics.counter(names.REJECTIONS, NoOwner.code) == 1
 
 
-def test_who_waits_for_news_is_told_that_a_replica_has_none_to_give() -> None:
+def test_a_long_poll_is_told_that_a_replica_has_no_new_events_to_offer() -> None:
     node = Node()
     _, follower = node.ask(waits=True)
     reader, answers = node.ask(waits=False)

@@ -1,4 +1,4 @@
-"""The write path decides as the pure decision does, whatever it is asked in whatever turns."""
+"""The write path agrees with the pure decision, however appends are spread over loop iterations."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from tests.storage.decision_contract import LIMITS, comparable, drawn_seed, pack
 from tests.storage.model.pure_log import PureLog
 
 
-def test_every_outcome_is_that_of_the_pure_decision() -> None:
-    """Also of appends that are decided in one turn, so that they rest on what is not committed yet."""
+def test_every_outcome_matches_the_pure_decision() -> None:
+    """This includes appends that are decided in one loop iteration, and so depend on uncommitted ones."""
     random, desk, log = Random(drawn_seed()), Desk(limits=LIMITS), PureLog(P)
     asked: list[tuple[Any, list[Any]]] = []
     for appends in steps(random, 400):
         wanted = truth(log, appends)
         try:
             _, answers = desk.ask(packed(appends))
-        except InvalidRequest as error:  # as its caller's door says
+        except InvalidRequest as error:  # as the caller's API would report it
             answers = [error]
         asked.append((wanted, answers))
         if random.random() < 0.3:

@@ -1,4 +1,4 @@
-"""Appends that share an entry: each is decided, answered and refused for itself."""
+"""Appends that are batched into one entry: each is decided, answered and rejected individually."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ Answers = list[Any]
 
 
 def several(desk: Desk, count: int, prefix: str = "s") -> list[tuple[AppendRequest, Answers]]:
-    """So many appends of one turn, to a stream each, of one to three events."""
+    """The given number of appends for one loop iteration, each of one to three events to its own stream."""
     asked = []
     for number in range(count):
         request = append((f"{prefix}-{number}", events(1 + number % 3)))
@@ -44,10 +44,10 @@ def several(desk: Desk, count: int, prefix: str = "s") -> list[tuple[AppendReque
     return asked
 
 
-# -- one entry, and each append for itself
+# -- one entry, separate responses
 
 
-def test_all_appends_of_a_turn_are_one_entry_and_each_has_its_own_answer() -> None:
+def test_appends_of_one_iteration_share_an_entry_but_not_a_response() -> None:
     desk = Desk()
     asked = several(desk, 100)
     desk.turn()
@@ -64,7 +64,7 @@ def test_all_appends_of_a_turn_are_one_entry_and_each_has_its_own_answer() -> No
     assert desk.batcher.in_flight() == 0
 
 
-def test_a_lone_append_is_proposed_in_the_turn_in_which_it_came() -> None:
+def test_a_lone_append_is_proposed_in_the_iteration_in_which_it_arrives() -> None:
     desk = Desk()
     _, answers = desk.ask(append(("a", events())))
     desk.turn()
@@ -73,7 +73,7 @@ def test_a_lone_append_is_proposed_in_the_turn_in_which_it_came() -> None:
     assert len(answers) == 1
 
 
-def test_two_appends_to_one_stream_in_one_turn_line_up() -> None:
+def test_two_appends_to_one_stream_in_one_iteration_get_consecutive_versions() -> None:
     desk = Desk()
     answers = [desk.ask(append(("a", events(2)), expected=2 * n))[1] for n in range(50)]
     desk.turn()
@@ -82,7 +82,7 @@ def test_two_appends_to_one_stream_in_one_turn_line_up() -> None:
     assert [one.streams[0].first_version for (one,) in answers] == list(range(1, 101, 2))
 
 
-def test_a_conflict_in_the_middle_costs_none_of_the_others() -> None:
+def test_a_conflict_in_the_middle_does_not_affect_the_others() -> None:
     desk = Desk()
     before = several(desk, 3, "before")
     _, conflict = desk.ask(append(("before-1", events()), expected=NO_STREAM))
@@ -96,7 +96,7 @@ def test_a_conflict_in_the_middle_costs_none_of_the_others() -> None:
     assert positions == [1, 2, 4, 7, 8, 10], "each after the other, without gaps"
 
 
-def test_the_measures_count_appends_events_and_bytes() -> None:
+def test_the_metrics_count_appends_events_and_bytes() -> None:
     desk = Desk()
     several(desk, 100)
     desk.settle()
@@ -120,7 +120,7 @@ def test_a_retry_is_answered_for_its_own_append_of_a_shared_entry() -> None:
     assert desk.proposed() == [40], "nothing is stored again"
 
 
-def test_a_retry_in_the_same_turn_rests_on_the_open_group_which_is_proposed_for_it() -> None:
+def test_a_retry_in_the_same_iteration_causes_the_open_batch_to_be_proposed() -> None:
     desk = Desk()
     before = several(desk, 3)
     request, (_, again) = before[1][0], desk.ask(before[1][0])
@@ -135,7 +135,7 @@ def test_a_retry_in_the_same_turn_rests_on_the_open_group_which_is_proposed_for_
     assert all(len(answers) == 1 for _, answers in before + after)
 
 
-def test_ids_of_one_append_of_an_entry_with_other_content_are_a_conflict_with_it_alone() -> None:
+def test_reused_ids_conflict_only_with_their_own_append_of_an_entry() -> None:
     desk = Desk()
     asked = several(desk, 5)
     desk.settle()
@@ -150,7 +150,7 @@ def test_ids_of_one_append_of_an_entry_with_other_content_are_a_conflict_with_it
 
 
 def test_retries_of_one_entry_fetch_it_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A new owner is asked for all that were in doubt: each of a thousand would decode the thousand."""
+    """A new leader gets retries of all appends in doubt. Otherwise each of 1,000 would decode all 1,000."""
     desk = Desk()
     asked = several(desk, 100)
     desk.turn()
@@ -168,10 +168,10 @@ def test_retries_of_one_entry_fetch_it_once(monkeypatch: pytest.MonkeyPatch) -> 
     assert len(fetched) == 1
 
 
-# -- what rests on the open group
+# -- decisions that depend on the open batch
 
 
-def test_a_refusal_that_rests_on_the_open_group_asks_for_an_index_that_exists() -> None:
+def test_a_rejection_that_depends_on_the_open_batch_waits_for_an_existing_index() -> None:
     desk = Desk()
     desk.ask(append(("a", events())))
     _, answers = desk.ask(append(("a", events()), expected=NO_STREAM))
@@ -185,7 +185,7 @@ def test_a_refusal_that_rests_on_the_open_group_asks_for_an_index_that_exists() 
     assert type(answers[0]) is WrongExpectedVersion
 
 
-def test_a_refusal_that_rests_on_older_entries_leaves_the_group_open() -> None:
+def test_a_rejection_that_depends_on_older_entries_leaves_the_batch_open() -> None:
     desk = Desk()
     several(desk, 1)
     desk.turn()
@@ -199,7 +199,7 @@ def test_a_refusal_that_rests_on_older_entries_leaves_the_group_open() -> None:
 # -- limits
 
 
-def test_a_group_has_a_bounded_number_of_appends() -> None:
+def test_a_batch_has_a_bounded_number_of_appends() -> None:
     desk = Desk()
     for number in range(GROUP_APPENDS_MAX + 5):
         desk.ask(append((f"s-{number}", events())))
@@ -209,7 +209,7 @@ def test_a_group_has_a_bounded_number_of_appends() -> None:
     assert sum(desk.proposed()) == GROUP_APPENDS_MAX + 5
 
 
-def test_a_group_has_a_bounded_number_of_bytes() -> None:
+def test_a_batch_has_a_bounded_number_of_bytes() -> None:
     desk = Desk()
     random = Random(1)
     for number in range(20):
@@ -222,8 +222,8 @@ def test_a_group_has_a_bounded_number_of_bytes() -> None:
     assert all(len(entry.record) <= GROUP_BYTES_MAX for entry in desk.core.log[:5])
 
 
-def test_heads_count_as_bytes_of_a_group() -> None:
-    """A thousand marks or types are no bytes of any chunk."""
+def test_headers_count_towards_the_bytes_of_a_batch() -> None:
+    """A thousand marks or types take space, but are not part of any chunk."""
     desk = Desk()
     for append_ in range(8):
         desk.ask(
@@ -250,7 +250,7 @@ def test_after_a_change_of_leadership_each_append_of_an_entry_is_in_doubt() -> N
     assert desk.batcher.in_flight() == 0
 
 
-def test_of_an_entry_that_is_answered_in_part_only_the_rest_is_lost() -> None:
+def test_only_the_unanswered_appends_of_a_partly_answered_entry_are_lost() -> None:
     soon = list[Any]()
     desk = Desk(TimeSlices(soon.append, lambda: 0, 0))
     asked = [desk.ask(append((f"s-{number}", events())))[1] for number in range(ANSWERED_AT_ONCE + 10)]
@@ -260,7 +260,7 @@ def test_of_an_entry_that_is_answered_in_part_only_the_rest_is_lost() -> None:
     for callback in callbacks:
         callback()
     assert sum(map(len, asked)) == ANSWERED_AT_ONCE
-    desk.truncate(1)  # of what is committed nothing is: here, so that the rest can only be lost
+    desk.truncate(1)  # committed entries are never truncated; done here to force the loss of the rest
     desk.core.term += 1
     desk.overwritten("other")
     desk.batcher.changed(RoleChange(P, desk.core.term, Role.FOLLOWER, "n2"))
@@ -268,7 +268,7 @@ def test_of_an_entry_that_is_answered_in_part_only_the_rest_is_lost() -> None:
     assert len(desk.retried) == 10
 
 
-def test_an_entry_of_another_term_at_the_same_index_answers_none_of_a_group() -> None:
+def test_an_entry_of_another_term_at_the_same_index_answers_no_append_of_a_batch() -> None:
     desk = Desk()
     asked = several(desk, 3)
     _, again = desk.ask(asked[1][0])
@@ -284,10 +284,10 @@ def test_an_entry_of_another_term_at_the_same_index_answers_none_of_a_group() ->
     assert all(context.in_doubt for context in desk.retried)
 
 
-# -- a group that is given up
+# -- an abandoned batch
 
 
-def test_what_is_decided_when_the_partition_is_given_up_is_tried_elsewhere_and_not_in_doubt(
+def test_appends_decided_during_a_handover_are_retried_elsewhere_and_not_in_doubt(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     desk = Desk()
@@ -307,15 +307,15 @@ def test_what_is_decided_when_the_partition_is_given_up_is_tried_elsewhere_and_n
     assert desk.batcher.in_flight() == desk.batcher._responder.pending_count == 0
 
 
-def test_a_group_that_was_given_up_leaves_nothing_behind_in_the_owners_mind() -> None:
-    """The hand-over began in the middle of a turn, and then did not come off."""
+def test_an_abandoned_batch_leaves_no_state_on_the_leader() -> None:
+    """The leadership transfer begins in the middle of a loop iteration, and then fails."""
     desk = Desk()
     proposed = desk.ask(append(("a{t}", events(2)), marks=[Mark("m", 1, 0)]))
-    conflict = desk.ask(append(("a{t}", events()), expected=NO_STREAM))  # has the first proposed
+    conflict = desk.ask(append(("a{t}", events()), expected=NO_STREAM))  # causes the first to be proposed
     dropped = desk.ask(append(("a{t}", events(3)), ("b{t}", events()), marks=[Mark("m", 2, 0)]))
     last = desk.ask(append(("z", events()), expected=7))
-    rests = desk.ask(append(("a{t}", events()), expected=2))  # on the group, and it cannot be proposed
-    meets = desk.ask(append(("a{t}", events()), expected=2))  # what is true without the group
+    rests = desk.ask(append(("a{t}", events()), expected=2))  # depends on the unproposable batch
+    meets = desk.ask(append(("a{t}", events()), expected=2))  # correct without the batch
 
     def moves(*asked: Any) -> None:
         desk.core.reads.append(asked[1:])
@@ -339,7 +339,7 @@ def test_a_group_that_was_given_up_leaves_nothing_behind_in_the_owners_mind() ->
     assert [type(one[1][0]) for one in (conflict, last)] == [WrongExpectedVersion] * 2
 
 
-def test_what_cannot_be_appended_now_leaves_what_was_decided_before() -> None:
+def test_an_append_that_cannot_be_accepted_now_does_not_affect_earlier_ones() -> None:
     desk = Desk()
     _, first = desk.ask(append(("a", events())))
     _, second = desk.ask(append(("b", events())))
@@ -351,7 +351,7 @@ def test_what_cannot_be_appended_now_leaves_what_was_decided_before() -> None:
     assert type(second[0]) is NoMajority
 
 
-def test_a_group_that_fills_up_what_may_be_uncommitted_has_the_next_refused() -> None:
+def test_a_batch_that_reaches_the_uncommitted_limit_gets_the_next_rejected() -> None:
     desk = Desk()
     propose = desk.core.propose
 
@@ -375,16 +375,16 @@ def test_a_group_that_fills_up_what_may_be_uncommitted_has_the_next_refused() ->
 # -- tags and marks
 
 
-def test_tag_numbers_have_no_gap_over_a_mixed_turn() -> None:
+def test_tag_numbers_have_no_gap_when_some_appends_are_rejected() -> None:
     desk = Desk()
     asked = [
         append(("a{t}", events(2)), ("b{t}", events(1))),
-        append(("a{t}", events(1)), expected=NO_STREAM),  # refused, and takes no number
+        append(("a{t}", events(1)), expected=NO_STREAM),  # rejected, and takes no number
         append(("a{t}", events(3)), expected_tag=3),
-        append(("c{t}", events(1)), expected_tag=3),  # refused
+        append(("c{t}", events(1)), expected_tag=3),  # rejected
         append(("c{other}", events(1))),
         append(("b{t}", events(2)), marks=[Mark("m", 1, 0)]),
-        append(("c{t}", events(1)), marks=[Mark("m", 1, 0)]),  # refused
+        append(("c{t}", events(1)), marks=[Mark("m", 1, 0)]),  # rejected
         append(("c{t}", events(1)), expected_tag=8),
     ]
     answers = [desk.ask(request)[1] for request in asked]
@@ -428,7 +428,7 @@ def test_marks_alone_are_appended_answered_and_fenced() -> None:
     assert last[0].duplicate
 
 
-def test_names_of_the_stores_own_are_refused() -> None:
+def test_system_names_are_rejected() -> None:
     desk = Desk()
     _, answers = desk.ask(append(("$all", events())))
     _, mixed = desk.ask(append(("{t}", events()), ("$x{t}", events())))
@@ -437,11 +437,11 @@ def test_names_of_the_stores_own_are_refused() -> None:
     assert desk.core.log == []
 
 
-# -- any turn is what it would be one by one
+# -- batching does not change results
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_any_turns_are_what_their_appends_would_be_one_by_one(seed: int) -> None:
+def test_batched_appends_have_the_same_results_as_sequential_ones(seed: int) -> None:
     random, desk, log = Random(seed), Desk(), PureLog(P)
     asked: list[tuple[Any, Answers]] = []
     sent: list[AppendRequest] = []
@@ -470,7 +470,7 @@ def test_any_turns_are_what_their_appends_would_be_one_by_one(seed: int) -> None
 
 
 def drawn(random: Random) -> AppendRequest:
-    """An append to some streams of two tags and of none, with expectations that may hold, and marks."""
+    """A random append to tagged (two tags) and untagged streams, with marks and plausible expectations."""
     marks = [
         Mark(name, random.randint(0, 9), random.randint(0, 2))
         for name in random.sample("mno", random.choice([0, 0, 0, 1, 2]))

@@ -1,4 +1,4 @@
-"""Lists of a partition's streams, and figures over them: what is committed, a bounded page at a time."""
+"""Listing a partition's streams, with statistics: committed data only, one bounded page at a time."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_streams_come_in_the_order_of_their_names(log: Log) -> None:
     assert names(page(log, 3, prefix="a", after="a")) == ["ab"]
 
 
-def test_it_is_paged(log: Log) -> None:
+def test_a_listing_is_paginated(log: Log) -> None:
     found = page(log, 3, limit=2)
     assert (names(found), found.next_after) == (["a", "ab"], "ab")
     found = page(log, 3, limit=3, after="ab")
@@ -66,7 +66,7 @@ def test_what_is_not_committed_is_not_shown(log: Log) -> None:
     assert stats(log, 1) == StatsPage(0, 1, 2, 2, 1000, 1000, "")
 
 
-def test_figures_are_over_a_page(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_statistics_cover_one_page(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     assert stats(log, 3) == StatsPage(0, 4, 8, 3, 2000, 3000, "")
     monkeypatch.setattr(module, "STREAMS_MAX", 2)
     assert stats(log, 3) == StatsPage(0, 2, 4, 3, 2000, 2000, "ab")

@@ -1,4 +1,6 @@
-"""What an owner knows of its log when it decides: uncommitted appends too, in bounded memory."""
+"""`LogView`: what a leader knows of its log when it decides, including uncommitted appends, in bounded
+memory.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ from tests.node.appends import append, events, marks_alone
 
 
 class Indexes:
-    """Storage's indexes, as dictionaries; counts how often it is asked."""
+    """The storage indexes, as dictionaries. Counts the lookups."""
 
     def __init__(self) -> None:
         self.heads: dict[str, StreamHead] = {}
@@ -43,7 +45,7 @@ class Indexes:
 
 
 class Owner:
-    """An owner of partition 0: decides, and groups what was decided until it is proposed."""
+    """A leader of partition 0. It decides appends, and batches them until they are proposed."""
 
     def __init__(self) -> None:
         self.indexes = Indexes()
@@ -52,7 +54,7 @@ class Owner:
         self.log: list[Entry] = []
 
     def decide(self, request: AppendRequest) -> object:
-        """A turn decides this; what is decided joins the group."""
+        """Decide an append, and add it to the batch if it is accepted."""
         decision = decide(request, check_append(request, Limits()), self.view)
         if type(decision) is NewAppend:
             self.view.decided(decision, Place(len(self.log) + 1, len(self.group)))
@@ -60,7 +62,7 @@ class Owner:
         return decision
 
     def propose(self) -> Entry:
-        """The group becomes an entry."""
+        """Turn the batch into an entry."""
         entry = make_entry(
             partition=0,
             index=len(self.log) + 1,
@@ -75,7 +77,7 @@ class Owner:
         return entry
 
     def write(self) -> None:
-        """The turn's write: storage knows the log now."""
+        """Write to storage, as at the end of a loop iteration."""
         if self.group:
             self.propose()
         for entry in self.log:
@@ -92,7 +94,7 @@ class Owner:
         self.view.written()
 
     def passes(self, how: str) -> None:
-        """Time passes between two appends."""
+        """Let time pass between two appends."""
         if how != "same group":
             self.propose()
         if how == "after the write":
@@ -101,11 +103,11 @@ class Owner:
 
 
 WAYS = pytest.mark.parametrize("how", ["same group", "same turn", "after the write"])
-"""Where the append is on which the next one rests: decided alone, proposed, written."""
+"""The state of the append that the next one depends on: only decided, proposed, or written."""
 
 
 @WAYS
-def test_appends_line_up_behind_uncommitted_ones(how: str) -> None:
+def test_appends_continue_after_uncommitted_ones(how: str) -> None:
     owner = Owner()
     first = owner.decide(append(("a", events(3)), expected=NO_STREAM))
     owner.passes(how)
@@ -116,7 +118,7 @@ def test_appends_line_up_behind_uncommitted_ones(how: str) -> None:
 
 
 @WAYS
-def test_known_ids_are_found_before_the_version_is_looked_at(how: str) -> None:
+def test_known_ids_are_found_before_the_version_is_checked(how: str) -> None:
     owner = Owner()
     owner.decide(append(("other", events())))
     request = append(("a", events()), expected=NO_STREAM)
@@ -126,7 +128,7 @@ def test_known_ids_are_found_before_the_version_is_looked_at(how: str) -> None:
 
 
 @WAYS
-def test_tag_numbers_go_on_over_all_streams_of_the_tag(how: str) -> None:
+def test_tag_numbers_continue_across_all_streams_of_the_tag(how: str) -> None:
     owner = Owner()
     owner.decide(append(("a{t}", events(2)), ("b{t}", events(3)), expected_tag=0))
     owner.passes(how)
@@ -153,7 +155,7 @@ def test_marks_are_fenced_by_what_is_not_committed(how: str) -> None:
     assert isinstance(owner.decide(marks_alone(Mark("m", 1, 3))), NewAppend)
 
 
-def test_a_mark_that_storage_does_not_have_yet_is_not_aged_away() -> None:
+def test_a_mark_that_is_not_yet_in_storage_is_not_evicted() -> None:
     owner = Owner()
     owner.decide(marks_alone(Mark("m", 5, 2)))
     for number in range(3 * HEADS_MAX):
@@ -163,7 +165,7 @@ def test_a_mark_that_storage_does_not_have_yet_is_not_aged_away() -> None:
     assert owner.view.mark("m") == MarkAt(5, 2, 1, 0)
 
 
-def test_what_was_proposed_can_be_told_again_after_forgetting() -> None:
+def test_a_proposed_entry_can_be_applied_again_after_a_reset() -> None:
     owner = Owner()
     request = append(("a{t}", events(2)), marks=[Mark("m", 1, 0)])
     owner.decide(append(("b", events())))
@@ -178,7 +180,7 @@ def test_what_was_proposed_can_be_told_again_after_forgetting() -> None:
     assert owner.decide(request) == Known(Place(1, 1))
 
 
-def test_heads_are_remembered_and_forgotten() -> None:
+def test_heads_are_cached_and_forgotten() -> None:
     owner = Owner()
     owner.indexes.heads["a"] = StreamHead(4, 9, 0, 0)
     assert [owner.view.head("a"), owner.view.head("a")] == [(4, 9), (4, 9)]
@@ -188,7 +190,7 @@ def test_heads_are_remembered_and_forgotten() -> None:
     assert owner.indexes.asked == 2
 
 
-def test_the_memory_of_heads_is_bounded_and_keeps_what_is_used() -> None:
+def test_the_cache_of_heads_is_bounded_and_keeps_what_is_used() -> None:
     owner = Owner()
     for turn in range(4):
         for number in range(HEADS_MAX + 1):
@@ -202,7 +204,7 @@ def test_the_memory_of_heads_is_bounded_and_keeps_what_is_used() -> None:
     assert owner.indexes.asked == asked + 1
 
 
-def test_rotating_the_memory_loses_nothing_that_is_only_in_memory() -> None:
+def test_rotating_the_cache_loses_nothing_that_is_only_in_memory() -> None:
     owner = Owner()
     owner.decide(append(("a", events())))
     for number in range(3 * HEADS_MAX):
@@ -218,7 +220,7 @@ def test_ids_that_storage_has_are_not_kept_in_memory() -> None:
     assert not owner.view._ids
 
 
-def test_the_memory_is_bounded_where_every_append_is_refused() -> None:
+def test_memory_is_bounded_when_every_append_is_rejected() -> None:
     owner = Owner()
     for number in range(3 * HEADS_MAX):
         owner.view.head(str(number))

@@ -1,4 +1,4 @@
-"""Reads that wait for news: who is woken by what, and who is sent away when."""
+"""Long polls: which events wake which reads, and when a waiting read is rejected."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ANSWERED_AT = WAIT_US - SECOND
 
 
 class Caller:
-    """A connection that counts what rests."""
+    """A connection that counts its waiting long polls."""
 
     def __init__(self) -> None:
         self.closing = False
@@ -51,7 +51,7 @@ def partition(first: int = 1) -> ReadPartition:
 
 
 def ask(log: Log, request: Any, source: Caller | None = None, user: str = "") -> list[Any]:
-    """What it is answered, once it is."""
+    """Submit a read, and return the list that receives its response."""
     answers: list[Any] = []
     now = log.core.now
     log.reads.local(
@@ -66,7 +66,7 @@ def commit(log: Log, index: int | None = None) -> None:
 
 
 def numbers(answers: list[Any]) -> list[int]:
-    """The positions of the events of its only answer."""
+    """The positions of the events in a read's only response."""
     (page,) = answers
     return [event.position for event in page.events()]
 
@@ -81,14 +81,14 @@ def log() -> Log:
     return log
 
 
-def test_what_is_there_is_answered_at_once(log: Log) -> None:
+def test_existing_events_are_returned_at_once(log: Log) -> None:
     assert numbers(ask(log, stream())) == [1, 2]
     assert numbers(ask(log, tag("t"))) == [3]
     assert numbers(ask(log, partition(2))) == [2, 3]
     assert log.reads.watchers.count == 0
 
 
-def test_each_is_woken_by_what_it_waits_for_and_by_nothing_else(log: Log) -> None:
+def test_each_read_is_woken_only_by_what_it_waits_for(log: Log) -> None:
     of_a, of_new, of_t, of_u = (
         ask(log, stream("a", 3)),
         ask(log, stream("new")),
@@ -109,8 +109,8 @@ def test_each_is_woken_by_what_it_waits_for_and_by_nothing_else(log: Log) -> Non
     assert log.reads.watchers.count == 0
 
 
-def test_what_a_filter_leaves_out_is_looked_at_once(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And the answer covers it: it leads on from behind all that was looked at."""
+def test_filtered_out_events_are_scanned_once(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The response covers them: the next page starts after everything that was scanned."""
     begun: list[tuple[int, int]] = []
     monkeypatch.setattr(
         log.storage,
@@ -137,7 +137,7 @@ def test_what_a_filter_leaves_out_is_looked_at_once(log: Log, monkeypatch: pytes
     assert [numbers(found) for found in answers] == [[10], [11], [12]]
 
 
-def test_who_waits_for_what_never_comes_hears_how_far_it_was_looked_for(log: Log) -> None:
+def test_a_read_that_finds_nothing_is_told_how_far_the_scan_got(log: Log) -> None:
     answers = ask(log, ReadPartition(0, 4, prefix="never", local=True, waits=True))
     for now in (SECOND, SECOND * 3 // 2):
         log.core.now = now
@@ -170,7 +170,9 @@ def test_entries_without_events_wake_nobody(log: Log) -> None:
     assert numbers(waiting) == [4]
 
 
-def test_behind_many_entries_all_look_for_themselves(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_after_many_entries_every_waiting_read_checks_for_itself(
+    log: Log, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "_ENTRIES_LOOKED_AT", 2)
     waiting, other = ask(log, stream("a", 3)), ask(log, stream("new"))
     for _ in range(3):
@@ -180,7 +182,7 @@ def test_behind_many_entries_all_look_for_themselves(log: Log, monkeypatch: pyte
     assert (other, log.reads.watchers.count) == ([], 1)
 
 
-def test_when_its_time_is_nearly_over_it_is_answered_with_what_there_is(log: Log) -> None:
+def test_a_read_near_its_deadline_returns_what_there_is(log: Log) -> None:
     waiting = [
         ask(log, stream("a", 3)),
         ask(log, stream("new")),
@@ -200,7 +202,7 @@ def test_when_its_time_is_nearly_over_it_is_answered_with_what_there_is(log: Log
 @pytest.mark.parametrize("began", range(0, 250_000, 35_000))
 @pytest.mark.parametrize("wait_us", [300_000, 500_000, 2_000_000])
 def test_a_short_wait_ends_in_time_too(log: Log, began: int, wait_us: int) -> None:
-    """Looks come with the sweep for deadlines, every ten milliseconds."""
+    """Waiting reads are checked with the deadline sweep, every ten milliseconds."""
     answers: list[Any] = []
     log.core.now = began
     context = RequestContext(partition(4), 0, began, began + wait_us, False, answers.append)
@@ -211,7 +213,7 @@ def test_a_short_wait_ends_in_time_too(log: Log, began: int, wait_us: int) -> No
     assert began + wait_us // 2 - module.LOOK_US <= log.core.now < context.deadline_us
 
 
-def test_a_replica_that_is_behind_waits_until_it_has_the_event(log: Log) -> None:
+def test_a_lagging_replica_waits_until_it_has_the_event(log: Log) -> None:
     waiting = ask(log, partition(6))
     log.append(("a", 2))
     commit(log)
@@ -221,7 +223,7 @@ def test_a_replica_that_is_behind_waits_until_it_has_the_event(log: Log) -> None
     assert numbers(waiting) == [6, 7]
 
 
-def test_a_replica_without_news_sends_them_away(log: Log) -> None:
+def test_a_stalled_replica_rejects_waiting_reads(log: Log) -> None:
     waiting = ask(log, stream("a", 3))
     log.core.told = -1
     for moment in (SECOND // 2, SECOND):
@@ -235,8 +237,8 @@ def test_a_replica_without_news_sends_them_away(log: Log) -> None:
     assert "not receiving updates" in error.message
 
 
-def test_a_replica_that_gets_on_but_does_not_keep_up_sends_them_away(log: Log) -> None:
-    """They wait for a quiet stream, whose news others may have had for long."""
+def test_a_replica_that_progresses_but_keeps_lagging_rejects_waiting_reads(log: Log) -> None:
+    """The reads wait on a quiet stream, whose new events other replicas may have had for a long time."""
     waiting = ask(log, stream("a", 3))
     for look in range(1, 7):
         assert waiting == []
@@ -248,7 +250,7 @@ def test_a_replica_that_gets_on_but_does_not_keep_up_sends_them_away(log: Log) -
     assert [type(answer) for answer in waiting] == [Unavailable]
 
 
-def test_a_replica_that_is_a_moment_behind_at_each_look_keeps_them(log: Log) -> None:
+def test_a_replica_that_lags_briefly_at_each_check_keeps_waiting_reads(log: Log) -> None:
     waiting = ask(log, stream("a", 3))
     for _ in range(12):
         log.append(("other", 1))
@@ -259,22 +261,22 @@ def test_a_replica_that_is_a_moment_behind_at_each_look_keeps_them(log: Log) -> 
     assert waiting == []
 
 
-def test_nobody_waits_at_a_replica_that_was_left_until_it_has_caught_up(log: Log) -> None:
+def test_a_stalled_replica_accepts_no_long_polls_until_it_has_caught_up(log: Log) -> None:
     ask(log, stream("a", 3))
     log.core.told = log.index + 1
     for _ in range(7):
         log.core.now += module.LOOK_US
         log.reads.watchers.look()
     assert [type(answer) for answer in ask(log, stream("a", 3))] == [Unavailable]
-    assert numbers(ask(log, stream("a", 2))) == [2]  # what is there is answered all the same
+    assert numbers(ask(log, stream("a", 2))) == [2]  # existing events are still returned
     log.append(("other", 1))
     commit(log)
     log.core.told = log.index
     assert ask(log, stream("a", 3)) == []
 
 
-def test_where_no_leader_is_heard_they_wait_as_long_each_time(log: Log) -> None:
-    """Perhaps there is none: thousands who ask again at once would not help the election."""
+def test_without_a_leader_each_long_poll_waits_the_full_time(log: Log) -> None:
+    """There may be no leader, and thousands of immediate retries would not help the election."""
     log.core.told = -1
     for _ in range(2):
         waiting = ask(log, stream("a", 3))
@@ -285,7 +287,7 @@ def test_where_no_leader_is_heard_they_wait_as_long_each_time(log: Log) -> None:
         assert log.core.now - began > module.CUT_OFF_US
 
 
-def test_a_damaged_partition_sends_them_away(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_corrupt_partition_rejects_waiting_reads(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     waiting = ask(log, stream("a", 3))
     log.reads.damaged(0)
     assert [type(answer) for answer in waiting] == [Unavailable]
@@ -300,7 +302,7 @@ def test_a_damaged_partition_sends_them_away(log: Log, monkeypatch: pytest.Monke
     assert log.core.quarantined == [0]
 
 
-def test_a_connection_that_ends_takes_its_own_with_it(log: Log) -> None:
+def test_closing_a_connection_removes_its_waiting_reads(log: Log) -> None:
     caller, other = Caller(), Caller()
     gone, stays = ask(log, stream("a", 3), caller), ask(log, stream("a", 3), other)
     ask(log, partition(4), caller)
@@ -315,7 +317,7 @@ def test_a_connection_that_ends_takes_its_own_with_it(log: Log) -> None:
     assert other.resting == 0
 
 
-def test_so_many_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_waiting_reads_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "WATCHERS_MAX", 2)
     log = Log()
     waiting = [ask(log, stream("a", 3)) for _ in range(3)]
@@ -323,7 +325,7 @@ def test_so_many_and_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     assert isinstance(waiting[2][0], Overloaded)
 
 
-def test_who_has_most_reads_waiting_makes_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_caller_with_the_most_waiting_reads_is_evicted_first(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "WATCHERS_MAX", 4)
     log = Log()
     greedy = [ask(log, stream(str(n)), user="greedy") for n in range(9)]
@@ -339,9 +341,10 @@ def test_who_has_most_reads_waiting_makes_room_for_others(monkeypatch: pytest.Mo
     assert log.reads.watchers.count == 1
 
 
-def test_who_has_given_way_meanwhile_is_not_woken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An answer lets in what its caller has asked since, and that may take the place of somebody who is to
-    be woken next: the node ended."""
+def test_a_read_that_was_evicted_meanwhile_is_not_woken(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A response admits the caller's next request, which may evict the read that is to be woken next. That
+    must not crash the node.
+    """
     monkeypatch.setattr(module, "WATCHERS_MAX", 4)
     log, caller = Log(), Caller()
     first = ask(log, stream("a"), caller, user="greedy")
@@ -370,8 +373,8 @@ def test_large_requests_that_wait_leave_room_for_others() -> None:
     assert not all(large), "for what cannot be kept nobody else gives way"
 
 
-def test_what_was_committed_before_its_turn_came_is_seen(log: Log) -> None:
-    """The read looks at what was committed when it was asked, and finds nothing."""
+def test_events_committed_while_the_read_was_queued_are_seen(log: Log) -> None:
+    """The read first uses the commit index from when it arrived, and finds nothing."""
     answers: list[Any] = []
     log.append(("a", 1))
     context = RequestContext(stream("a", 3), 0, 0, WAIT_US, False, answers.append)

@@ -1,4 +1,4 @@
-"""The ingest queue: its small promises one by one, then under many threads."""
+"""The ingest queue: each guarantee on its own, then under many threads."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from allsource.storage.model.errors import QueueFull, Unavailable
 
 
 def run_together(*jobs: Callable[[], None]) -> None:
-    """Run jobs in a thread each; the first exception of any of them is raised here."""
+    """Run each job in its own thread, and raise the first exception from any of them."""
     failures: list[BaseException] = []
     barrier = threading.Barrier(len(jobs))
 
@@ -73,7 +73,7 @@ def test_none_and_falsy_items() -> None:
     assert queue.drain() == [0, "", False]
 
 
-def test_who_peeks_takes_nothing() -> None:
+def test_peek_removes_nothing() -> None:
     queue: LockFreeEventQueue[int] = LockFreeEventQueue(2)
     assert queue.peek() is None
     queue.try_push(1)
@@ -93,13 +93,13 @@ def test_drain_takes_the_oldest_up_to_a_number() -> None:
 
 
 @pytest.mark.parametrize("capacity", [0, -1])
-def test_a_queue_without_places_is_refused(capacity: int) -> None:
+def test_a_queue_without_capacity_is_rejected(capacity: int) -> None:
     with pytest.raises(ValueError, match="at least 1"):
         LockFreeEventQueue(capacity)
 
 
 def test_a_drain_that_is_overtaken_keeps_what_it_took() -> None:
-    """Another consumer empties the queue behind the drain's back: the length that it saw is stale."""
+    """Another consumer empties the queue during the drain, so the length that the drain saw is stale."""
 
     class Overtaken(deque[int]):
         def __len__(self) -> int:
@@ -113,8 +113,8 @@ def test_a_drain_that_is_overtaken_keeps_what_it_took() -> None:
     assert len(queue._permits) == 5
 
 
-def test_a_push_under_way_has_its_place_already() -> None:
-    """Between a look at the length and an append, a second push would come in."""
+def test_a_push_in_progress_has_already_reserved_its_slot() -> None:
+    """Otherwise a second push could come between the length check and the append."""
     entered, go = threading.Event(), threading.Event()
 
     class Slow(deque[str]):
@@ -142,7 +142,7 @@ def test_a_push_under_way_has_its_place_already() -> None:
 
 @pytest.mark.usefixtures("eager_switching")
 @pytest.mark.parametrize("batch", [None, 1, 7])
-def test_many_producers_and_consumers_lose_and_double_nothing(batch: int | None) -> None:
+def test_many_producers_and_consumers_lose_and_duplicate_nothing(batch: int | None) -> None:
     producers, consumers, each, capacity = 6, 4, 3000, 64
     queue: LockFreeEventQueue[tuple[int, int]] = LockFreeEventQueue(capacity)
     taken: list[list[tuple[int, int]]] = [[] for _ in range(consumers)]

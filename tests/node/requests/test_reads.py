@@ -1,4 +1,4 @@
-"""Reads against a log that a test wrote itself: what may be shown, and every way to page through it."""
+"""Reads over a log that the test writes: which events are visible, and every form of pagination."""
 
 from __future__ import annotations
 
@@ -77,12 +77,12 @@ def test_backward_pages(log: Log) -> None:
     assert versions(page) == [7]
 
 
-def test_past_the_end_is_empty_and_over(log: Log) -> None:
+def test_a_read_past_the_end_is_empty_and_has_no_next_page(log: Log) -> None:
     page = log.stream(6, stream="a", from_version=8)
     assert (versions(page), page.next_from, page.current_version) == ([], 0, 7)
 
 
-def test_facts_alone(log: Log) -> None:
+def test_a_limit_of_zero_returns_only_metadata(log: Log) -> None:
     page = log.stream(6, stream="b", limit=0)
     assert (page.current_version, page.runs, page.next_from) == (2, (), 0)
     assert (page.created_us, page.updated_us) == (4000, 5000)
@@ -101,7 +101,7 @@ def test_what_is_not_committed_is_not_shown(log: Log) -> None:
         log.stream(0, stream="a")
 
 
-def test_a_long_uncommitted_tail_is_walked_back_over() -> None:
+def test_a_long_uncommitted_tail_is_skipped() -> None:
     log = Log()
     log.append(("a", 1))
     for _ in range(200):
@@ -167,7 +167,7 @@ def test_a_linearizable_read_waits_for_its_barrier(log: Log) -> None:
     assert log.metrics.snapshot().queries == 1
 
 
-def test_a_refused_barrier_sends_the_read_elsewhere(log: Log) -> None:
+def test_a_failed_barrier_sends_the_read_elsewhere(log: Log) -> None:
     answers = log.ask(ReadStream("a"), local=False)
     log.core.barriers[0][0].confirmed(0, ok=False)
     assert answers == []
@@ -198,7 +198,7 @@ def test_a_local_read_waits_for_its_token(log: Log) -> None:
     assert late[0].current_version == 7
 
 
-def test_a_token_beyond_the_proved_log_is_refused_definitely(log: Log) -> None:
+def test_a_token_beyond_the_confirmed_log_is_rejected_definitely(log: Log) -> None:
     answers = log.ask(ReadStream("a", token="0:99"), local=False)
     log.core.barriers[0][0].confirmed(6, ok=True)
     (error,) = answers
@@ -207,7 +207,7 @@ def test_a_token_beyond_the_proved_log_is_refused_definitely(log: Log) -> None:
     assert log.metrics.snapshot().queries == 0
 
 
-def test_reads_that_were_answered_otherwise_are_forgotten(log: Log) -> None:
+def test_expired_reads_are_forgotten(log: Log) -> None:
     answers: list[Any] = []
     context = RequestContext(ReadStream("a", local=True, token="0:99"), 0, 0, 0, False, answers.append, 99)
     log.reads.local(context)
@@ -237,11 +237,11 @@ def test_reads_that_wait_for_their_token_are_bounded(log: Log, monkeypatch: pyte
     assert log.ask(ReadStream("a", local=True, token="0:6"), local=True)[0].current_version == 7
 
 
-# -- turns
+# -- loop iterations
 
 
 class Caller:
-    """A connection that takes answers, or does not."""
+    """A connection that accepts responses, or applies backpressure."""
 
     def __init__(self) -> None:
         self.closing = False
@@ -253,7 +253,7 @@ class Caller:
 
 
 class SlowLog:
-    """Reads of which each takes 6 of the turn's 10 ms, and a loop that a test turns."""
+    """Reads that each take 6 ms of a loop iteration's 10 ms, on a loop that the test steps."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -286,7 +286,7 @@ class SlowLog:
             callback()
 
 
-def test_reads_take_a_share_of_each_turn_and_no_more() -> None:
+def test_reads_take_a_bounded_share_of_each_iteration() -> None:
     slow, caller = SlowLog(), Caller()
     slow.ask(caller, 100)
     assert slow.served == 2
@@ -295,7 +295,7 @@ def test_reads_take_a_share_of_each_turn_and_no_more() -> None:
         assert slow.served == 2 + 2 * turn
 
 
-def test_reads_that_a_barrier_sets_free_together_take_turns_as_well() -> None:
+def test_reads_released_by_one_barrier_are_also_spread_over_iterations() -> None:
     slow, caller = SlowLog(), Caller()
     for _ in range(100):
         context = RequestContext(ReadStream("a"), 0, 0, 0, False, caller.answers.append, 0, caller)
@@ -305,8 +305,8 @@ def test_reads_that_a_barrier_sets_free_together_take_turns_as_well() -> None:
     assert slow.served == 2
 
 
-def test_a_read_whose_copy_is_given_up_before_its_turn_is_served_elsewhere() -> None:
-    """What is left here, or a new copy that has only begun, would look like a stream with fewer events."""
+def test_a_queued_read_whose_replica_is_dropped_is_served_elsewhere() -> None:
+    """The remains of the replica, or a new one that is still catching up, would show too few events."""
     slow, caller = SlowLog(), Caller()
     slow.ask(caller, 3)
     slow.log.core.commit = 0
@@ -322,7 +322,7 @@ def test_a_caller_with_one_read_does_not_wait_for_anothers_thousand() -> None:
     assert len(modest.answers) == 1
 
 
-def test_no_read_is_served_to_a_caller_that_does_not_take_its_answers() -> None:
+def test_no_read_is_served_to_a_caller_that_does_not_accept_responses() -> None:
     slow, deaf, other = SlowLog(), Caller(), Caller()
     deaf.takes = False
     contexts = slow.ask(deaf, 3)
@@ -337,7 +337,7 @@ def test_no_read_is_served_to_a_caller_that_does_not_take_its_answers() -> None:
     assert [type(answer) for answer in deaf.answers] == [NoOwner, StreamPage, StreamPage]
 
 
-def test_the_reads_of_a_connection_that_has_ended_cost_nothing() -> None:
+def test_the_reads_of_a_closed_connection_cost_nothing() -> None:
     slow, gone = SlowLog(), Caller()
     gone.takes = False
     contexts = slow.ask(gone, 50)
@@ -348,7 +348,7 @@ def test_the_reads_of_a_connection_that_has_ended_cost_nothing() -> None:
     assert not slow.log.reads._queues
 
 
-def test_too_many_reads_that_wait_are_seen_before_any_work(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_read_queue_is_detected_before_any_work(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reads_module, "READY_MAX", 5)
     slow, caller = SlowLog(), Caller()
     slow.ask(caller, 6)
@@ -361,7 +361,7 @@ def test_too_many_reads_that_wait_are_seen_before_any_work(monkeypatch: pytest.M
 
 
 class Costs:
-    """How many bytes of entries a page had read, and how many looks into the index it took."""
+    """How many bytes of entries a page read, and how many index lookups it made."""
 
     def __init__(self, log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
         self.bytes = self.looks = 0
@@ -384,7 +384,7 @@ class Costs:
 def test_a_page_reads_hardly_more_bytes_than_it_shows(
     forward: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """64 entries were fetched at a time, of which each may have eight megabytes."""
+    """Guards against fetching 64 entries at a time, each of which may hold eight megabytes."""
     log = Log(Limits(read_bytes_max=100_000))
     for _ in range(100):
         log.append(("a", 1), size=30_000)
@@ -405,10 +405,10 @@ def test_a_stream_with_many_uncommitted_appends_is_read_without_walking_over_the
     assert costs.looks < 15
 
 
-def test_a_page_that_shows_few_of_many_is_not_made_of_all_the_bytes_before_its_limit(
+def test_a_page_with_a_small_limit_does_not_read_its_whole_byte_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A partition's page of ten events read four megabytes of entries."""
+    """Guards against reading four megabytes of entries for a partition page of ten events."""
     log = Log()
     for _ in range(100):
         log.append(("a", 1), size=20_000)
@@ -426,10 +426,10 @@ def test_a_page_that_shows_few_of_many_is_not_made_of_all_the_bytes_before_its_l
 
 
 @pytest.mark.parametrize("forward", [True, False])
-def test_a_page_is_bounded_by_what_its_entries_hold_beside_it(
+def test_a_page_is_bounded_by_the_other_content_of_its_entries(
     forward: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An entry has a thousand appends of others. What is not shown costs too: the page ends early."""
+    """An entry holds a thousand appends to other streams. They count too, so the page ends early."""
     monkeypatch.setattr(runs_module, "WORK_BYTES_MAX", 2_000_000)
     log = Log()
     for number in range(60):
@@ -499,8 +499,8 @@ def test_each_run_says_where_its_chunk_is(monkeypatch: pytest.MonkeyPatch) -> No
     assert versions(page) == list(range(270, 250, -1))
 
 
-def test_bytes_of_a_page_are_those_that_its_reader_will_hold() -> None:
-    """A chunk that was compressed counts as what it becomes."""
+def test_page_bytes_are_counted_as_the_reader_will_hold_them() -> None:
+    """A compressed chunk counts with its uncompressed size."""
     log = Log(Limits(read_bytes_max=100_000))
     for number in range(1, 11):
         news = [NewEvent("T", b"x" * 30_000, encoding=1)]
@@ -567,7 +567,7 @@ def test_a_tag_backward(tagged: Log) -> None:
     assert (numbers(page), page.next_from) == ([5, 4, 3, 2, 1], 0)
 
 
-def test_of_a_tag_nothing_is_shown_that_is_not_committed(tagged: Log) -> None:
+def test_a_tag_read_shows_nothing_uncommitted(tagged: Log) -> None:
     for bound, last in ((4, 8), (3, 7), (2, 3), (1, 3), (0, 0)):
         page = tagged.tag(bound, tag="t")
         assert (page.last_number, numbers(page)) == (last, list(range(1, last + 1)))
@@ -580,7 +580,7 @@ def test_a_tag_without_events_is_empty(tagged: Log) -> None:
         assert tagged.tag(4, tag="nothing", forward=forward) == TagPage("nothing", 0, 0, 0, forward, ())
 
 
-def test_parts_without_a_wanted_type_are_passed_over_without_touching_their_chunks(
+def test_parts_without_a_wanted_type_are_skipped_without_reading_their_chunks(
     tagged: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     touched = []
@@ -600,7 +600,7 @@ def test_parts_without_a_wanted_type_are_passed_over_without_touching_their_chun
 
 
 @pytest.mark.parametrize("forward", [True, False])
-def test_looking_for_a_type_that_is_rare_is_bounded(forward: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_scan_for_a_rare_type_is_bounded(forward: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runs_module, "WORK_BYTES_MAX", 200_000)
     log = Log()
     rare = 40 if forward else 360
@@ -633,7 +633,7 @@ def test_a_mark_is_where_the_newest_committed_append_left_it() -> None:
     assert log.pages.read_mark(ReadMark(0, "other"), 2).index == 0
 
 
-def test_tags_and_marks_are_read_as_everything_else_is() -> None:
+def test_tags_and_marks_use_the_same_read_path() -> None:
     log = Log()
     log.write(log.made(("a{t}", 1), marks=[Mark("m", 5, 1)]))
     log.core.commit = 1

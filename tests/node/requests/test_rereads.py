@@ -1,4 +1,4 @@
-"""A stream that is read again: the same page, for the price of what is new."""
+"""Reading a stream again returns the same page, and costs only as much as the new events."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from allsource.node.requests.read.rereads import Rereads
 from tests.node.requests.written import Log
 
 COUNTS = (1, 1, 3, 1, 300, 1, 2)
-"""Events of each append."""
+"""The number of events in each append."""
 READS = st.tuples(
     st.integers(1, len(COUNTS)),
     st.builds(
@@ -25,7 +25,7 @@ READS = st.tuples(
         types=st.sampled_from(((), ("T1",))),
     ),
 )
-"""Each with the log index up to which it may see."""
+"""Reads, each with the highest log index that it may see."""
 WHOLE = ReadStream("s", limit=1000)
 
 
@@ -45,11 +45,11 @@ def test_a_page_is_the_same_whatever_was_read_before(
     for bound, read in reads:
         afresh = Pages(log.storage, log.entries, limits)
         page = afresh.read_stream(read, 0, bound)
-        assert [log.pages.read_stream(read, 0, bound) for _ in range(2)] == [page] * 2  # and kept
+        assert [log.pages.read_stream(read, 0, bound) for _ in range(2)] == [page] * 2  # and cached
 
 
 def looked_up(log: Log, stream: str) -> list[int]:
-    """The versions from which a read of the stream asks the index."""
+    """The versions from which a read of the stream queries the index."""
     with mock.patch.object(log.storage, "slices", wraps=log.storage.slices) as slices:
         log.stream(log.index, stream=stream)
     return [call.args[2] for call in slices.call_args_list]
@@ -65,7 +65,7 @@ def test_only_what_is_new_is_looked_up() -> None:
         assert looked_up(log, "s") == []
 
 
-def test_what_is_kept_is_bounded() -> None:
+def test_the_cache_is_bounded() -> None:
     log = Log()
     log.pages._rereads = Rereads(64 << 10)
     log.append(("large", 1), size=4 << 10)
@@ -76,7 +76,7 @@ def test_what_is_kept_is_bounded() -> None:
     assert (looked_up(log, "s199"), looked_up(log, "s0")) == ([], [1])
 
 
-def test_the_entries_of_a_stream_that_is_read_once_are_not_kept() -> None:
+def test_the_entries_of_a_stream_that_is_read_once_are_not_cached() -> None:
     log = Log()
     log.append(("s", 1))
     log.stream(log.index, stream="s")

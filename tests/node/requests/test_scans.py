@@ -52,7 +52,7 @@ def is_wanted(event: Event, asked: dict[str, Any]) -> bool:
 
 
 def read_on(log: Log, bound: int, asked: dict[str, Any], start: int = 0) -> list[Event]:
-    """All pages, each of which must lead on."""
+    """Read all pages, and check that each one advances the position."""
     found: list[Event] = []
     forward = asked.get("forward", True)
     while True:
@@ -112,7 +112,7 @@ def test_all_times_from_all_positions(forward: bool) -> None:
 
 @pytest.mark.parametrize("asked", [{"prefix": "rare"}, {"types": ("Rare",)}, {"not_types": ("T",)}])
 @pytest.mark.parametrize("forward", [True, False])
-def test_looking_for_what_is_rare_is_bounded_and_leads_on(
+def test_a_scan_for_rare_events_is_bounded_and_has_a_next_page(
     asked: dict[str, Any], forward: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runs_module, "WORK_BYTES_MAX", 200_000)

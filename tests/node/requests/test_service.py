@@ -1,4 +1,4 @@
-"""Requests through a cluster of real members: served here, forwarded, parked, refused or unknown."""
+"""Requests through a cluster of real members: served locally, forwarded, parked, rejected or unknown."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ async def test_a_conflict_names_the_actual_version() -> None:
         assert cluster.metrics["n1"].counter(names.CONFLICTS) == 1
 
 
-async def test_what_cannot_be_routed_is_refused_and_counted() -> None:
+async def test_an_unroutable_request_is_rejected_and_counted() -> None:
     async with Cluster(1) as cluster:
         assert type(await cluster.ask("n1", ReadPartition(8))) is InvalidRequest
         assert type(await cluster.ask("n1", ReadStream(" a"))) is InvalidRequest
@@ -159,7 +159,7 @@ async def test_bad_requests_get_their_error_from_any_node(request_: Any, error: 
 
 @pytest.mark.parametrize("token", ["9" * 5000, "0:" + "9" * 5000, f"0:{2**63}", "0:-1", "0:\u0663"])
 @pytest.mark.parametrize("local", [False, True])
-async def test_a_token_that_is_none_is_refused_by_every_node(token: str, local: bool) -> None:
+async def test_a_malformed_token_is_rejected_by_every_node(token: str, local: bool) -> None:
     async with Cluster(3) as cluster:
         for node in cluster.members:
             for forwarded in (False, True):
@@ -167,7 +167,7 @@ async def test_a_token_that_is_none_is_refused_by_every_node(token: str, local: 
                 assert type(await cluster.ask(node, asked, forwarded=forwarded)) is InvalidRequest
 
 
-async def test_a_token_from_the_future_is_refused_at_once_and_leaves_nothing_behind() -> None:
+async def test_a_token_from_the_future_is_rejected_at_once_and_leaves_no_state() -> None:
     async with Cluster(3) as cluster:
         stream = streams_in(0, 1)[0]
         result = await cluster.ask("n1", append((stream, events())))
@@ -206,7 +206,7 @@ async def test_any_node_answers_and_forwards_once() -> None:
         assert sorted(forwards) == [0, 2, 2]
 
 
-async def test_what_a_peer_sent_goes_no_further() -> None:
+async def test_a_request_from_a_peer_is_not_forwarded_again() -> None:
     async with Cluster(3) as cluster:
         wrong = not_owner_of(cluster, "a")
         for request in (append(("a", events())), ReadStream("a")):
@@ -300,7 +300,7 @@ async def test_every_node_reads_tags_and_marks_and_moves_them() -> None:
         marks_alone(),
     ],
 )
-async def test_what_is_not_well_formed_is_refused_and_changes_nothing(request_: Any) -> None:
+async def test_a_malformed_request_is_rejected_and_changes_nothing(request_: Any) -> None:
     async with Cluster(1) as cluster:
         assert type(await cluster.ask("n1", request_)) is InvalidRequest
         for partition in range(8):
@@ -308,7 +308,7 @@ async def test_what_is_not_well_formed_is_refused_and_changes_nothing(request_: 
             assert page.last_position == 0
 
 
-async def test_the_owner_dies_and_tags_and_marks_go_on_without_gap_or_step_back() -> None:
+async def test_tags_and_marks_survive_a_leader_crash_without_gap_or_regression() -> None:
     async with Cluster(3) as cluster:
         partition = partition_of_tag("t", 8)
         (victim,) = cluster.leaders(partition)
@@ -332,7 +332,7 @@ async def test_the_owner_dies_and_tags_and_marks_go_on_without_gap_or_step_back(
 # -- failures
 
 
-async def test_the_owner_dies_and_appends_under_way_succeed_once() -> None:
+async def test_appends_in_flight_during_a_leader_crash_succeed_once() -> None:
     async with Cluster(3) as cluster:
         victim = owner_of(cluster, "a")
         survivors = [node for node in cluster.members if node != victim]
@@ -347,8 +347,8 @@ async def test_the_owner_dies_and_appends_under_way_succeed_once() -> None:
         assert sorted(answer.streams[0].first_version for answer in answers) == list(range(1, 51))
 
 
-async def test_what_was_forwarded_to_an_owner_that_fell_silent_goes_to_the_next_one() -> None:
-    """A paused process closes no connection: nobody answers, and nobody ever says so."""
+async def test_a_request_forwarded_to_a_silent_leader_goes_to_the_next_leader() -> None:
+    """A paused process closes no connection, so there is neither a response nor an error."""
     async with Cluster(3) as cluster:
         victim = owner_of(cluster, "a")
         others = [node for node in cluster.members if node != victim]
@@ -375,9 +375,10 @@ async def test_what_was_forwarded_to_an_owner_that_fell_silent_goes_to_the_next_
         )
 
 
-async def test_a_deposed_owner_acknowledges_nothing_that_is_lost() -> None:
-    """KurrentDB #3472: appends that the old owner took while it was cut off must not be confirmed
-    by the next owner's entries at the same indexes."""
+async def test_a_deposed_leader_acknowledges_nothing_that_is_lost() -> None:
+    """KurrentDB #3472: appends that the old leader accepted while it was cut off must not be confirmed by
+    the next leader's entries at the same indexes.
+    """
     async with Cluster(3) as cluster:
         victim = owner_of(cluster, "a")
         others = [node for node in cluster.members if node != victim]
@@ -413,7 +414,7 @@ async def test_an_append_without_an_answer_is_unknown_at_its_deadline() -> None:
         assert cluster.metrics[victim].counter(names.UNKNOWN_OUTCOMES) == 1
 
 
-async def test_without_a_majority_writes_are_refused_at_once_and_local_reads_work() -> None:
+async def test_without_a_quorum_writes_are_rejected_at_once_and_local_reads_work() -> None:
     async with Cluster(3) as cluster:
         result = await cluster.ask("n1", append(("a", events())))
         await cluster.ask("n1", ReadStream("a", local=True, token=result.token))
@@ -431,7 +432,7 @@ async def test_without_a_majority_writes_are_refused_at_once_and_local_reads_wor
         assert result.streams == (("a", 2, 2),)
 
 
-async def test_all_members_killed_keep_what_was_acknowledged() -> None:
+async def test_acknowledged_appends_survive_killing_all_members() -> None:
     async with Cluster(3) as cluster:
         for number in range(20):
             await cluster.ask("n1", append((f"s-{number}", events(2))))
@@ -455,7 +456,7 @@ async def test_an_election_is_waited_for() -> None:
         assert isinstance(answer, AppendResult)
 
 
-async def test_no_owner_until_the_deadline_is_definite() -> None:
+async def test_no_leader_until_the_deadline_is_a_definite_error() -> None:
     async with Cluster(3) as cluster:
         victim = owner_of(cluster, "a")
         others = [node for node in cluster.members if node != victim]
@@ -466,7 +467,7 @@ async def test_no_owner_until_the_deadline_is_definite() -> None:
         assert answer.definite
 
 
-async def test_leadership_returns_to_its_owner_without_a_lost_answer() -> None:
+async def test_leadership_returns_to_the_preferred_leader_without_a_lost_response() -> None:
     async with Cluster(3) as cluster:
         victim = owner_of(cluster, "a")
         cluster.kill(victim)
@@ -486,7 +487,7 @@ async def test_leadership_returns_to_its_owner_without_a_lost_answer() -> None:
         assert owner_of(cluster, "a") == victim
 
 
-async def test_an_append_that_died_with_its_owner_is_in_doubt_ever_after() -> None:
+async def test_an_append_lost_with_its_leader_stays_in_doubt() -> None:
     async with Cluster(3) as cluster:
         victim = owner_of(cluster, "a")
         others = [node for node in cluster.members if node != victim]
@@ -494,14 +495,14 @@ async def test_an_append_that_died_with_its_owner_is_in_doubt_ever_after() -> No
             cluster.cuts.add(frozenset((victim, other)))
         cluster.cuts.discard(frozenset((victim, others[0])))
         asked = asyncio.ensure_future(cluster.ask(others[0], append(("a", events())), timeout_ms=80))
-        await asyncio.sleep(0)  # it is on its way to the owner now
+        await asyncio.sleep(0)  # the append is now in flight to the leader
         cluster.cut(*others)
         cluster.kill(victim)
         answer = await asked
         assert type(answer) is OutcomeUnknown
 
 
-async def test_what_waits_for_an_owner_is_refused_when_the_majority_is_gone() -> None:
+async def test_requests_that_wait_for_a_leader_are_rejected_when_the_quorum_is_lost() -> None:
     async with Cluster(3) as cluster:
         victim = owner_of(cluster, "a")
         others = [node for node in cluster.members if node != victim]
@@ -560,7 +561,7 @@ async def test_a_node_that_cannot_reach_the_leader_is_served_through_one_that_ca
         assert cluster.leader(partition).core.term_of(partition) == term
 
 
-async def test_what_waits_for_a_leader_behind_a_cut_link_is_sent_the_other_way() -> None:
+async def test_a_request_that_waits_for_a_leader_across_a_cut_link_is_rerouted() -> None:
     async with Cluster(3) as cluster:
         partition = next(p for p in range(8) if cluster.leaders(p) == ["n3"])
         stream = streams_in(partition, 1)[0]
@@ -571,7 +572,7 @@ async def test_what_waits_for_a_leader_behind_a_cut_link_is_sent_the_other_way()
         assert (await cluster.ask("n1", ReadStream(stream))).current_version == 20
 
 
-async def test_a_leader_that_lives_and_is_not_reached_is_named_at_once_or_asked_through_a_peer(
+async def test_a_live_but_unreachable_leader_is_named_at_once_or_reached_through_a_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with Cluster(3) as cluster:
@@ -582,10 +583,10 @@ async def test_a_leader_that_lives_and_is_not_reached_is_named_at_once_or_asked_
         await until(lambda: not core.registry.is_reached("n3"))
         assert core.registry.is_healthy("n3")
         answer = None
-        while not isinstance(answer, AppendResult):  # where a beat of n2 is late, it is not known as a way
+        while not isinstance(answer, AppendResult):  # a late heartbeat from n2 rules it out as a relay
             answer = await cluster.ask("n1", append((stream, events())))
             assert isinstance(answer, AppendResult | NotOwner)
-            await asyncio.sleep(0)  # an answer at once gives the beats no turn (in Python 3.12)
+            await asyncio.sleep(0)  # in Python 3.12, immediate responses would starve the heartbeats
         monkeypatch.setattr(core, "link_carries", lambda _peer, _now: False)
         await until(lambda: not core.registry.is_reached("n2"))
         began = asyncio.get_running_loop().time()
@@ -595,8 +596,8 @@ async def test_a_leader_that_lives_and_is_not_reached_is_named_at_once_or_asked_
         assert asyncio.get_running_loop().time() - began < 30
 
 
-async def test_what_a_node_was_asked_to_pass_on_goes_to_the_leader_or_back() -> None:
-    """Whatever the nodes believe of each other: there is no third hop."""
+async def test_a_relayed_request_goes_to_the_leader_or_back() -> None:
+    """There is no third hop, whatever the nodes believe about each other."""
     async with Cluster(3) as cluster:
         partition = next(p for p in range(8) if cluster.leaders(p) == ["n3"])
         stream = streams_in(partition, 1)[0]
@@ -608,8 +609,8 @@ async def test_what_a_node_was_asked_to_pass_on_goes_to_the_leader_or_back() -> 
         assert isinstance(await cluster.ask("n2", asked), InvalidRequest), "that is for nodes to ask"
 
 
-async def test_who_asks_is_told_to_the_node_that_serves_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also behind a node that only passes it on."""
+async def test_the_serving_node_is_told_the_user(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This also holds through a node that only relays the request."""
     async with Cluster(3) as cluster:
         partition = next(p for p in range(8) if cluster.leaders(p) == ["n3"])
         stream = streams_in(partition, 1)[0]
@@ -631,7 +632,7 @@ async def test_who_asks_is_told_to_the_node_that_serves_it(monkeypatch: pytest.M
         assert isinstance(refused, InvalidRequest), "only nodes speak for others"
 
 
-async def test_a_peer_that_could_not_pass_a_request_on_is_not_asked_again_before_its_next_beat(
+async def test_a_peer_that_failed_to_relay_is_not_used_again_before_its_next_heartbeat(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with Cluster(3) as cluster:
@@ -659,10 +660,10 @@ async def test_a_peer_that_could_not_pass_a_request_on_is_not_asked_again_before
         assert 1 <= asked <= beats + 1
 
 
-# -- back-pressure
+# -- backpressure
 
 
-async def test_a_full_queue_refuses() -> None:
+async def test_a_full_queue_rejects_appends() -> None:
     async with Cluster(1, limits=Limits(queue_capacity=4)) as cluster:
         answers = await asyncio.gather(*[cluster.ask("n1", append(("a", events()))) for _ in range(10)])
         assert [type(answer) for answer in answers].count(QueueFull) == 6
@@ -670,7 +671,7 @@ async def test_a_full_queue_refuses() -> None:
         assert cluster.metrics["n1"].counter(names.REJECTIONS, "queue_full") == 6
 
 
-async def test_too_much_that_waits_for_a_majority_is_refused() -> None:
+async def test_appends_beyond_the_uncommitted_limit_are_rejected() -> None:
     limits = Limits(uncommitted_bytes_max=3000)
     async with Cluster(3, limits=limits) as cluster:
         victim = owner_of(cluster, "a")
@@ -678,7 +679,7 @@ async def test_too_much_that_waits_for_a_majority_is_refused() -> None:
             if other != victim:
                 cluster.cut(victim, other)
         asked = []
-        for _ in range(9):  # each in a turn of its own: a group may go beyond it, as one append may
+        for _ in range(9):  # one per loop iteration: a batch, like a single append, may exceed the limit
             request = append(("a", events(1, 900)))
             asked.append(asyncio.ensure_future(cluster.ask(victim, request, timeout_ms=60)))
             await asyncio.sleep(0)
@@ -689,7 +690,7 @@ async def test_too_much_that_waits_for_a_majority_is_refused() -> None:
 
 
 @pytest.mark.parametrize("kind", [DiskFull, Overloaded])
-async def test_a_disk_under_pressure_refuses_before_a_version_is_given(
+async def test_a_disk_under_pressure_rejects_before_a_version_is_assigned(
     kind: type[DiskFull] | type[Overloaded], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(1) as cluster:
@@ -715,7 +716,7 @@ async def test_parking_is_bounded() -> None:
         assert [type(answer) for answer in answers].count(Overloaded) >= 4
 
 
-async def test_room_for_parking_comes_back() -> None:
+async def test_parking_capacity_is_released() -> None:
     async with Cluster(3, limits=Limits(queue_capacity=5)) as cluster:
         victim = owner_of(cluster, "a")
         survivor = next(node for node in cluster.members if node != victim)
@@ -729,7 +730,7 @@ async def test_room_for_parking_comes_back() -> None:
 
 
 async def test_no_more_is_sent_to_a_peer_than_it_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was sent and not answered in time ends as unknown; what is refused here did not happen."""
+    """A request that was sent but not answered in time ends as unknown. One rejected here had no effect."""
     monkeypatch.setattr(forwarding, "FORWARDED_MAX", 10)
     async with Cluster(3) as cluster:
         stream = streams_in(0, 1)[0]
@@ -752,7 +753,7 @@ async def test_no_more_is_sent_to_a_peer_than_it_answers(monkeypatch: pytest.Mon
 # -- leaving
 
 
-async def test_a_leaving_member_hands_over_and_refuses() -> None:
+async def test_a_leaving_member_hands_over_and_rejects_requests() -> None:
     async with Cluster(3) as cluster:
         await cluster.ask("n1", append(("a", events())))
         leaver = cluster.members[owner_of(cluster, "a")]
@@ -783,7 +784,7 @@ async def test_the_others_give_a_leaving_member_nothing_back() -> None:
         assert not any(leaver.replica.is_leader(p) for p in range(8))
 
 
-async def test_a_stopped_member_answers_everything_that_it_had() -> None:
+async def test_a_stopped_member_answers_all_its_pending_requests() -> None:
     async with Cluster(3) as cluster:
         victim = owner_of(cluster, "a")
         for other in cluster.members:
@@ -796,7 +797,7 @@ async def test_a_stopped_member_answers_everything_that_it_had() -> None:
         assert [type(answer) for answer in await asyncio.gather(*asked)] == [OutcomeUnknown] * 3
 
 
-async def test_messages_after_the_end_do_nothing() -> None:
+async def test_messages_after_shutdown_have_no_effect() -> None:
     async with Cluster(1) as cluster:
         member = cluster.members["n1"]
         member.stop()

@@ -1,4 +1,4 @@
-"""The pace of a queue: believed while it is all that a node can do."""
+"""`ServiceRate`: the measured rate of a queue, which is trusted only while the node is saturated."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ def serve(pace: ServiceRate, count: int, left: int, windows: int = 4, now: int =
         pace.served(count if window else 0, left, now + window * WINDOW_US)
 
 
-def test_nothing_is_known_in_the_beginning_and_nothing_waits() -> None:
+def test_the_initial_wait_estimate_is_zero() -> None:
     assert ServiceRate().wait_us(1_000_000) == 0
 
 
-def test_a_queue_that_is_longer_than_a_window_tells_how_long_it_takes() -> None:
+def test_a_queue_longer_than_a_window_gives_a_wait_estimate() -> None:
     pace = ServiceRate()
     serve(pace, 500, 2000)
     assert pace.wait_us(2000) == 4 * WINDOW_US
 
 
-def test_a_short_queue_tells_nothing() -> None:
+def test_a_short_queue_gives_no_estimate() -> None:
     pace = ServiceRate()
     serve(pace, 500, 2000)
     serve(pace, 500, 400, now=10 * WINDOW_US)
     assert pace.wait_us(100_000) == 0
 
 
-def test_an_empty_queue_ends_what_was_known_at_once() -> None:
+def test_an_empty_queue_resets_the_estimate_at_once() -> None:
     pace = ServiceRate()
     serve(pace, 500, 2000)
     pace.served(10, 0, 4 * WINDOW_US)
@@ -35,7 +35,7 @@ def test_an_empty_queue_ends_what_was_known_at_once() -> None:
 
 
 def test_a_pause_in_which_nothing_is_served_makes_the_window_longer() -> None:
-    """A sync that takes a second is in the pace, but a single late look is no standstill."""
+    """A sync that takes a second counts towards the rate, but a single late sample is not a stall."""
     pace = ServiceRate()
     pace.served(0, 2000, 0)
     pace.served(0, 2000, 10 * WINDOW_US)
@@ -46,7 +46,7 @@ def test_a_pause_in_which_nothing_is_served_makes_the_window_longer() -> None:
     assert pace.wait_us(2000) == 40 * WINDOW_US
 
 
-def test_a_crowd_behind_little_work_is_not_judged_by_that() -> None:
+def test_a_burst_after_light_load_is_not_judged_by_the_earlier_rate() -> None:
     pace = ServiceRate()
     pace.served(1, 1, 0)
     for end in range(1, 4):
@@ -57,14 +57,14 @@ def test_a_crowd_behind_little_work_is_not_judged_by_that() -> None:
         pace.served(1298, 1, end * WINDOW_US + 1)
 
 
-def test_the_first_one_behind_a_long_turn_does_not_tell_the_pace() -> None:
+def test_the_first_request_after_a_long_iteration_does_not_set_the_rate() -> None:
     pace = ServiceRate()
     serve(pace, 500, 2000)
     pace.served(1, 2000, 5 * WINDOW_US)
     assert pace.wait_us(2000) == 4 * WINDOW_US
 
 
-def test_the_pace_follows_what_happens() -> None:
+def test_the_rate_adapts_to_changes() -> None:
     pace = ServiceRate()
     serve(pace, 500, 2000)
     serve(pace, 100, 2000, windows=12, now=10 * WINDOW_US)

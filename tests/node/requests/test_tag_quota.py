@@ -1,4 +1,4 @@
-"""How much a user has stored under a tag, in the log that its appends are in."""
+"""Tag quotas: the bytes that a user has stored under a tag are counted in the same log as the appends."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def stored(desk: Desk, user: str, tag: str) -> int:
     return 0 if mark is None else mark.position
 
 
-def test_bytes_are_summed_by_user_and_tag_and_refused_beyond_the_limit() -> None:
-    """Appends of one turn count each other; a refused one counts nothing, also for its other tag."""
+def test_bytes_are_summed_by_user_and_tag_and_rejected_beyond_the_limit() -> None:
+    """Appends of one loop iteration count together. A rejected append counts for none of its tags."""
     desk = Desk(tag_bytes=400)
     size = sum(len(chunk.data) for chunk in append_to("a").parts[0].chunks)
     asked = [
@@ -59,14 +59,14 @@ def test_a_retry_is_not_counted_again() -> None:
     assert stored(desk, "ada", "x") < 200
 
 
-def test_nothing_is_counted_of_who_may_store_all_he_likes() -> None:
+def test_nothing_is_counted_for_a_user_without_a_quota() -> None:
     desk = Desk()
     desk.ask(append_to("a{x}"), user="ada")
     desk.settle()
     assert desk.storage.mark(P, mark_of("ada", "x")) is None
 
 
-def test_any_user_and_tag_have_a_mark_of_their_own() -> None:
+def test_each_pair_of_user_and_tag_has_its_own_mark() -> None:
     names = [(user, tag) for user in ("a", "u" * 64) for tag in ("t", "t/t", "t" * 126, "ü" * 63)]
     marks = {mark_of(*name) for name in names}
     assert len(marks) == len(names)

@@ -1,4 +1,4 @@
-"""A partition's log that a test writes itself, and the reads over it."""
+"""Test harness: a partition's log that the test writes directly, and the read path over it."""
 
 from __future__ import annotations
 
@@ -36,13 +36,13 @@ from tests.storage.logs import new_append
 
 
 class Core:
-    """A core that knows a commit index and answers read barriers when it is told to."""
+    """A fake consensus core that has a commit index, and answers read barriers when the test says so."""
 
     def __init__(self) -> None:
         self.commit = 0
         self.now = 0
         self.told: int | None = None
-        """How far the leader is said to have committed; None: as far as this replica."""
+        """The commit index that the leader has reported. None means the same as this replica's."""
         self.quarantined: list[int] = []
         self.forks: Lineage = ()
         self.barriers: list[tuple[Barrier, int]] = []
@@ -64,7 +64,7 @@ class Core:
 
 
 class Log:
-    """One partition's log being written, the events that are in it, and the reads over it."""
+    """One partition's log, the events in it, and the read path over it."""
 
     def __init__(self, limits: Limits | None = None, turns: Scheduler | None = None) -> None:
         self.storage = MemoryStorage(partition_count=1)
@@ -92,7 +92,9 @@ class Log:
         return 1000 * index
 
     def append(self, *parts: tuple[str, int], size: int = 5, type: str = "T") -> None:
-        """An entry with one append, of so many events to each stream; without parts, one without events."""
+        """Write an entry with one append, of the given number of events per stream. Without parts, the
+        entry has no events.
+        """
         self.write(*([self.made(*parts, size=size, type=type)] if parts else []))
 
     def made(
@@ -102,8 +104,9 @@ class Log:
         type: str | Sequence[str] = "T",
         marks: Sequence[Mark] = (),
     ) -> NewAppend:
-        """An append that goes on behind those that were made before. Of several types, events have each in
-        turn."""
+        """Build an append that follows the previous ones. If several types are given, the events cycle
+        through them.
+        """
         types = [type] if isinstance(type, str) else type
         made = []
         for stream, count in parts:
@@ -118,7 +121,7 @@ class Log:
         return new_append(*made, marks=marks)
 
     def write(self, *appends: NewAppend) -> None:
-        """An entry with these appends."""
+        """Write an entry with these appends."""
         self.index += 1
         entry = make_entry(
             partition=0,
