@@ -1,8 +1,8 @@
-"""The table of who may do what: kinds of users, and for everything that can be asked those who may: of the
-native protocol, over HTTP, and with the command line.
+"""The permission matrix: kinds of users, and which of them may use each native request, HTTP route and
+command.
 
-It is written by hand, and not derived from the code that decides. `test_matrix` holds it against that code,
-and sees that nothing is missing that the real doors know.
+The matrix is written out, not derived from the authorization code. `test_matrix` compares it with that
+code, and checks that it covers everything that the real APIs accept.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ USERS = {
     "operator": [grant("ops")],
     "administrator": [grant("admin")],
 }
-"""Each role, on everything and on some names."""
+"""Each role, granted on all names and on some names."""
 
 NOBODY: frozenset[str] = frozenset()
 EVERYBODY = frozenset(USERS)
@@ -69,7 +69,7 @@ def append(*streams: str, marks: str = "", partition: int = -1) -> AppendRequest
 
 
 class Row(NamedTuple):
-    """Something that can be asked, and who may."""
+    """A native request, and the users who may send it."""
 
     asked: Request
     who: frozenset[str]
@@ -80,7 +80,7 @@ REQUESTS = [
     Row(append("invoice-1"), APPEND_ALL),
     Row(append("order"), APPEND_ALL),
     Row(append("order-{order-7}"), APPEND_ORDERS),
-    Row(append("order-{invoice-7}"), APPEND_ALL),  # it would move the tag's number, which others build on
+    Row(append("order-{invoice-7}"), APPEND_ALL),  # it would advance the tag number, which others rely on
     Row(append("{order-7}-x"), APPEND_ALL),
     Row(append("order-{order-7}", "invoice-{order-7}"), APPEND_ALL),
     Row(append("order-1", marks="group/billing"), frozenset({"worker"})),
@@ -113,7 +113,9 @@ REQUESTS = [
     Row(ReadPartition(1, prefix="$group/billing/"), CONSUME_BILLING | OPS),
     Row(ReadPartition(1, prefix="$group/billing"), CONSUME_ALL | OPS),
     Row(ReadPartition(1, prefix="$"), OPS),
-    Row(ReadPartition(1, from_position=NUMBER_MAX), READ_ORDERS | SOME_CONSUME | OPS),  # how many there are
+    Row(
+        ReadPartition(1, from_position=NUMBER_MAX), READ_ORDERS | SOME_CONSUME | OPS
+    ),  # only the event count
     Row(ReadPartition(1, from_position=NUMBER_MAX, forward=False), READ_ALL),
     Row(ReadTag("order-7"), READ_ORDERS),
     Row(ReadTag("invoice-7"), READ_ALL),
@@ -138,7 +140,7 @@ REQUESTS = [
 
 
 class Route(NamedTuple):
-    """An HTTP request to a route, and who may."""
+    """An HTTP request to a route, and the users who may send it."""
 
     route: str
     url: str
@@ -205,16 +207,16 @@ ROUTES = [
     Route("GET /v1/asyncapi.json", "/v1/asyncapi.json", EVERYBODY),
     Route("GET /metrics", "/metrics", OPS),
 ]
-"""All but the probes."""
+"""All routes except the health probes."""
 
 
 class Command(NamedTuple):
-    """A command line, and for whom it does something. Words in capitals are files: see `test_commands`."""
+    """A command line, and the users it works for. Words in capitals are files: see `test_commands`."""
 
     line: str
     who: frozenset[str]
     before: str = ""
-    """What an administrator runs each time before it."""
+    """A command that an administrator runs before each attempt."""
 
 
 _JOIN = "cluster apply FILE --yes --no-wait"
@@ -243,7 +245,7 @@ COMMANDS = [
     Command("groups reset billing --yes", CONSUME_BILLING),
     Command("groups skip billing 0 1", CONSUME_BILLING),
     Command("groups parked billing", CONSUME_BILLING | OPS),
-    Command("groups replay billing", CONSUME_BILLING | OPS),  # nothing is set aside: it only looks
+    Command("groups replay billing", CONSUME_BILLING | OPS),  # nothing is parked, so it only reads
     Command("groups delete billing --yes", CONSUME_BILLING),
     Command("checkpoint", OPS),
     Command("checkpoint monday", OPS),
@@ -252,16 +254,16 @@ COMMANDS = [
     Command(_LEAVE, ADMIN, before=_JOIN),
     Command(
         "cluster replace joins --config FILE --plan", EVERYBODY, before=_JOIN
-    ),  # who may do it: `ROUTES`
+    ),  # `ROUTES` says who may apply the plan
 ]
 
 WITH_FILES_ALONE = frozenset(
     {
-        *("launch", "node", "drill", "bench"),  # they run nodes, with the keys that are in the file
+        *("launch", "node", "drill", "bench"),  # they run nodes, with the secrets from the config file
         *("config check", "config secret", "config client-secret", "verify", "restore", "unsafe-recover"),
         *("certs init", "certs node", "certs client"),
         *("certs new-authority", "certs drop-authority", "certs check"),
         *("users add", "users rotate", "users remove", "users list", "users check"),
     }
 )
-"""Commands that ask no running cluster in anybody's name."""
+"""Commands that send no request to a running cluster on behalf of a user."""

@@ -1,4 +1,4 @@
-"""A client certificate speaks for the user of its name, at both doors of a node with TLS."""
+"""A client certificate authenticates as the user that it names, on both APIs of a node with TLS."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def node(tmp_path: Path, office: Office) -> AsyncIterator[NodeSettings]:
     await running.stop()
 
 
-async def test_a_certificate_speaks_for_its_user(node: NodeSettings, office: Office) -> None:
+async def test_a_certificate_authenticates_as_its_user(node: NodeSettings, office: Office) -> None:
     papers = office.certify(Certified(CLUSTER, "user", "orders"), by=office.clients)
     tls = tls_context(office.place / "nodes-ca.pem", *papers)
     address = f"127.0.0.1:{node.port}"
@@ -61,7 +61,7 @@ async def test_a_certificate_speaks_for_its_user(node: NodeSettings, office: Off
         with pytest.raises(AccessDenied, match="user orders may not"):
             await orders.append("invoice-1", NewEvent.json("Sent", 1))
     async with Client(address, secret=token_of("billing").text, tls=tls) as billing:
-        assert len((await billing.read_stream("order-1")).events) == 1  # a token comes first
+        assert len((await billing.read_stream("order-1")).events) == 1  # a token has priority
         with pytest.raises(AccessDenied, match="user billing may not"):
             await billing.append("order-1", NewEvent.json("Placed", 1))
     url = f"https://127.0.0.1:{node.http_port}/v1/streams"
@@ -70,7 +70,7 @@ async def test_a_certificate_speaks_for_its_user(node: NodeSettings, office: Off
         assert (await http.get(f"{url}/invoice-1/events")).status == 403
 
 
-async def test_the_command_line_shows_a_certificate(node: NodeSettings, office: Office) -> None:
+async def test_the_command_line_presents_a_certificate(node: NodeSettings, office: Office) -> None:
     cert, key = office.certify(Certified(CLUSTER, "user", "watch"), by=office.clients)
     options = ["--node", f"127.0.0.1:{node.port}", "--cert", str(cert), "--key", str(key)]
     options += ["--ca", str(office.place / "nodes-ca.pem")]
@@ -88,8 +88,8 @@ async def test_the_command_line_shows_a_certificate(node: NodeSettings, office: 
         find_target(None, ("a:1",), None, 1.0, TlsFiles(cert=cert))
 
 
-async def test_a_certificate_of_somebody_unknown_opens_nothing(node: NodeSettings, office: Office) -> None:
-    """Neither does that of a user of whom the file says nothing about certificates."""
+async def test_a_certificate_of_an_unknown_user_gives_no_access(node: NodeSettings, office: Office) -> None:
+    """Nor does the certificate of a user for whom the users file does not enable certificates."""
     for name in ("nobody", "billing"):
         papers = office.certify(Certified(CLUSTER, "user", name), by=office.clients)
         tls = tls_context(office.place / "nodes-ca.pem", *papers)

@@ -1,4 +1,4 @@
-"""Every kind of user runs every command that asks a cluster, with its token, against a real node."""
+"""Every kind of user runs every command that contacts a cluster, with its token, against a real node."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ nodes:
   - {{id: test, host: 127.0.0.1, port: {port}, http_port: {http_port}}}
   - {{id: joins, host: 127.0.0.1, port: 1, http_port: 2}}
 """
-"""As an administrator may have it: what the cluster is, without its keys."""
+"""A config file as an administrator may have it: the cluster's description without its secrets."""
 
 
 def leaves(command: click.Command, name: str = "") -> Iterator[tuple[str, click.Command]]:
-    """All commands that do something, by the words that are typed."""
+    """All leaf commands, named by the words that a user types."""
     if not isinstance(command, click.Group):
         yield name, command
         return
@@ -53,7 +53,7 @@ def test_there_is_a_row_for_every_command() -> None:
 
 
 class Shop:
-    """A node that knows all these users, and the files that commands are given."""
+    """A node that knows all the users of the matrix, and the files that the commands need."""
 
     def __init__(self, node: MemoryNode, folder: Path) -> None:
         self._address = node.address
@@ -73,7 +73,7 @@ class Shop:
         assert self.run("reader", "export ORDERS --prefix order-") == 0
 
     def run(self, user: str, line: str) -> int:
-        """The exit status of a command that is run with the user's token."""
+        """Run a command with the user's token, and return its exit status."""
         self._files["NEW"].unlink(missing_ok=True)
         token = token_of(user).text
         self._files["token"].write_text(token)
@@ -92,7 +92,7 @@ def shop(tmp_path: Path) -> Iterator[Shop]:
         yield Shop(node, tmp_path)
 
 
-def test_whose_token_is_unknown_is_told_so(shop: Shop, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unknown_token_is_reported(shop: Shop, capsys: pytest.CaptureFixture[str]) -> None:
     for line, code in (
         ("status", "connection_refused"),
         ("cluster status --config FILE", "unauthorized"),
@@ -102,7 +102,7 @@ def test_whose_token_is_unknown_is_told_so(shop: Shop, capsys: pytest.CaptureFix
 
 
 @pytest.mark.parametrize("row", COMMANDS, ids=lambda row: row.line)
-def test_a_command(shop: Shop, row: Command, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_command_follows_the_matrix(shop: Shop, row: Command, capsys: pytest.CaptureFixture[str]) -> None:
     served, refused = set(), set()
     for user in USERS:
         if row.before:

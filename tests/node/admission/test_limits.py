@@ -1,5 +1,6 @@
-"""A user's limits: over both doors of a real node, refused with the time to come again, and kept by the
-client library."""
+"""Per-user limits: they span both APIs of a real node, rejections say when to retry, and the client library
+respects them.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +50,7 @@ def events(count: int) -> list[NewEvent]:
 
 
 class Desk:
-    """Accounts of one user, at times of the test's own."""
+    """The `Accounts` of one user, with a clock that the test controls."""
 
     def __init__(self, **limits: int) -> None:
         self.now_us = 0
@@ -58,7 +59,7 @@ class Desk:
         self.accounts = Accounts(lambda name: self.user, lambda: self.now_us, self.refused.append)
 
     def ask(self, request: Any, answer: Result | AllsourceError | None = None) -> int:
-        """0 if it is admitted, else in how many milliseconds to come again."""
+        """Return 0 if the request is admitted, otherwise the retry delay in milliseconds."""
         told: list[Result | AllsourceError] = []
         try:
             reply = self.accounts.admit("orders", request, told.append)
@@ -89,15 +90,15 @@ def test_an_append_is_charged_at_once_and_a_read_when_it_is_answered() -> None:
     assert desk.refused == ["events_per_s"] * 2
 
 
-def test_bytes_are_those_that_travel() -> None:
+def test_bytes_are_counted_as_sent_on_the_wire() -> None:
     size = sum(len(chunk.data) for chunk in append_of(500).parts[0].chunks)
     desk = Desk(bytes_per_s=size + size // 10)  # ids are random, and do not compress alike
     assert [desk.ask(append_of(500)) for _ in range(3)][:2] == [0, 0]
     assert desk.refused == ["bytes_per_s"]
 
 
-def test_what_brings_no_events_is_always_answered() -> None:
-    """Else a client would lose sight of the cluster, and a consumer its partitions."""
+def test_requests_without_events_are_always_admitted() -> None:
+    """Otherwise a client would lose its view of the cluster, and a consumer would lose its partitions."""
     desk = Desk(events_per_s=1)
     assert desk.ask(append_of(50)) == 0
     mark = AppendRequest((), marks=(Mark("billing", 1, 0),), partition=0)
@@ -106,7 +107,7 @@ def test_what_brings_no_events_is_always_answered() -> None:
     assert desk.ask(ReadStream("s")) > 0
 
 
-def test_limits_are_those_of_the_newest_file() -> None:
+def test_limits_come_from_the_newest_users_file() -> None:
     desk = Desk(events_per_s=1)
     assert desk.ask(append_of(10)) == 0
     assert desk.ask(append_of(1)) > 0
@@ -134,7 +135,7 @@ def test_connections_are_counted_once_each() -> None:
 
 
 class Limited:
-    """A node, or several, that know `orders`, with limits that can be changed."""
+    """One or more nodes that know the user `orders`, whose limits the test can change."""
 
     def __init__(self, directory: Path, nodes: int = 1, **limits: int | str) -> None:
         self.file = directory / "users.yaml"
@@ -157,7 +158,7 @@ class Limited:
         )
 
     async def goes_by(self, **limits: int | str) -> None:
-        """Change the limits, and wait until the node knows them."""
+        """Change the limits, and wait until the node has applied them."""
         self.limit(**limits)
         users = self.nodes.running["n1"].parts.users
         assert users is not None
@@ -176,7 +177,7 @@ async def node(tmp_path: Path) -> AsyncIterator[Limited]:
     await limited.nodes.stop()
 
 
-async def test_connections_of_both_doors_are_counted_together(node: Limited) -> None:
+async def test_connections_to_both_apis_are_counted_together(node: Limited) -> None:
     async with AsyncExitStack() as stack:
         for _ in range(2):
             await stack.enter_async_context(node.client())
@@ -195,7 +196,7 @@ async def test_connections_of_both_doors_are_counted_together(node: Limited) -> 
             await client.append("s", events(1))
 
 
-async def test_http_says_when_to_come_again(node: Limited) -> None:
+async def test_http_says_when_to_retry(node: Limited) -> None:
     await node.goes_by(events_per_s=10)
     async with node.http() as http:
         body = {"events": [{"type": "T", "data": 1}] * 40}
@@ -209,8 +210,8 @@ async def test_http_says_when_to_come_again(node: Limited) -> None:
             assert 'allsource_limited_total{limit="events_per_s"} 1.0' in await answer.text()
 
 
-async def test_the_client_library_is_slowed_down_and_fails_nothing(node: Limited) -> None:
-    """On a connection that stood before there was such a limit."""
+async def test_the_client_library_slows_down_without_errors(node: Limited) -> None:
+    """The connection was opened before the limit was set."""
     async with node.client(timeout_s=30) as client:
         await client.append("s", events(1))
         await node.goes_by(events_per_s=200)
@@ -219,7 +220,7 @@ async def test_the_client_library_is_slowed_down_and_fails_nothing(node: Limited
         assert time.monotonic() - begun > 0.9
 
 
-async def test_who_has_no_time_to_wait_hears_why(node: Limited) -> None:
+async def test_a_request_that_cannot_wait_is_told_which_limit_it_hit(node: Limited) -> None:
     await node.goes_by(events_per_s=1)
     async with node.client() as client:
         await client.append("s", events(30))
@@ -228,8 +229,8 @@ async def test_who_has_no_time_to_wait_hears_why(node: Limited) -> None:
         assert caught.value.details["limit"] == "events_per_s"
 
 
-async def test_requests_beyond_those_that_may_be_under_way_wait(node: Limited) -> None:
-    """Over both doors: a subscription, which waits for news, takes no place."""
+async def test_requests_beyond_the_in_flight_limit_wait(node: Limited) -> None:
+    """The limit spans both APIs. A subscription that waits for new events uses no slot."""
     await node.goes_by(inflight=1)
     async with node.client() as client, node.http() as http, client.subscribe(stream="s-0") as news:
         await asyncio.gather(*[client.append(f"s-{n}", events(1)) for n in range(100)])
@@ -244,8 +245,8 @@ async def test_requests_beyond_those_that_may_be_under_way_wait(node: Limited) -
             break
 
 
-async def test_what_is_stored_under_a_tag_is_bounded_whichever_node_is_asked(tmp_path: Path) -> None:
-    """And whichever leads: the sum is in the log."""
+async def test_the_tag_quota_applies_through_any_node(tmp_path: Path) -> None:
+    """The quota also holds under any leader, because the sum is stored in the log."""
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     limited = Limited(tmp_path, 3, tag_bytes="4KiB")
     await limited.nodes.start()

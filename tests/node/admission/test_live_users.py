@@ -1,4 +1,4 @@
-"""Users at a real node: what their grants are good for, and what a changed file takes from them at once."""
+"""Users on a real node: what their grants allow, and how a changed users file revokes access at once."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def client(node: MemoryNode, user: str, number: int = 1, **options: Any) -> Clie
     return Client(node.address, secret=token_of(user, number).text, **options)
 
 
-async def test_a_consumer_group_needs_its_own_name_and_its_streams(node: MemoryNode) -> None:
+async def test_a_consumer_group_needs_grants_for_its_name_and_its_streams(node: MemoryNode) -> None:
     handled: list[int] = []
     async with client(node, "orders") as orders, client(node, "billing") as billing:
 
@@ -88,7 +88,7 @@ async def test_a_web_socket_shows_what_its_user_may_read(node: MemoryNode) -> No
             assert await events_of(socket, 1) == [2]
 
 
-async def test_a_subscription_from_a_time_looks_only_at_what_its_user_may_read(node: MemoryNode) -> None:
+async def test_a_subscription_from_a_time_reads_only_what_its_user_may_read(node: MemoryNode) -> None:
     token = {"Authorization": f"Bearer {token_of('billing').text}"}
     async with (
         Client(node.address, secret=node.secret) as anybody,
@@ -108,7 +108,7 @@ async def test_a_subscription_from_a_time_looks_only_at_what_its_user_may_read(n
 
 
 async def events_of(socket: aiohttp.ClientWebSocketResponse, count: int) -> list[Any]:
-    """The data of the next events."""
+    """Return the data of the next events."""
     found = []
     while len(found) < count:
         message = await asyncio.wait_for(socket.receive_json(), 60)
@@ -117,8 +117,8 @@ async def events_of(socket: aiohttp.ClientWebSocketResponse, count: int) -> list
     return found
 
 
-async def test_who_loses_a_grant_is_cut_off(node: MemoryNode, file: Path) -> None:
-    """Subscriptions end, and the next request is refused. Others notice nothing."""
+async def test_a_user_who_loses_a_grant_is_cut_off(node: MemoryNode, file: Path) -> None:
+    """The user's subscriptions end, and its next request is rejected. Other users are not affected."""
     token = {"Authorization": f"Bearer {token_of('billing').text}"}
     async with (
         client(node, "orders") as orders,
@@ -137,7 +137,7 @@ async def test_who_loses_a_grant_is_cut_off(node: MemoryNode, file: Path) -> Non
         await orders.append("order-1", NewEvent.json("Placed", 2))
 
 
-async def test_a_token_is_changed_without_a_pause(node: MemoryNode, file: Path) -> None:
+async def test_a_token_is_rotated_without_downtime(node: MemoryNode, file: Path) -> None:
     async with client(node, "orders") as old:
         write_users(file, listed("orders", ORDERS, (1, 2)))
         async with accepted(node, 2) as new:
@@ -152,7 +152,7 @@ async def test_a_token_is_changed_without_a_pause(node: MemoryNode, file: Path) 
 
 @asynccontextmanager
 async def accepted(node: MemoryNode, number: int) -> AsyncIterator[Client]:
-    """A client with this token, once the node knows it."""
+    """Return a client with this token, once the node accepts the token."""
     async with AsyncExitStack() as stack:
         found = None
         async with asyncio.timeout(60):
@@ -163,7 +163,7 @@ async def accepted(node: MemoryNode, number: int) -> AsyncIterator[Client]:
 
 
 async def ending_of(call: Callable[[], Awaitable[object]]) -> AllsourceError:
-    """How a call ends that is repeated until it fails and surely had no effect."""
+    """Repeat a call until it fails with a definite error, and return how it ended."""
     async with asyncio.timeout(60):
         while True:
             try:

@@ -1,4 +1,4 @@
-"""Every kind of user asks for everything, at both doors: what is not granted is refused."""
+"""Every kind of user sends every request to both APIs. Whatever is not granted is rejected."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from tests.waiting import until
 KEY, CLIENT_KEY = "the nodes' key", "the clients' key"
 
 
-# -- the table is whole
+# -- the matrix is complete
 
 
 def test_there_is_a_row_for_every_kind_of_request() -> None:
@@ -62,7 +62,7 @@ def test_there_is_a_row_for_every_route(tmp_path: Path) -> None:
 
 
 class Connection:
-    """A client's connection, as far as the door needs one."""
+    """The parts of a client connection that `NativeHandler` needs."""
 
     closing = False
 
@@ -80,7 +80,7 @@ class Connection:
 
 
 class Served:
-    """What stands behind the door: it answers whatever gets there."""
+    """A stub for the service that `NativeHandler` calls. It answers every request that reaches it."""
 
     def __init__(self) -> None:
         self.now = self
@@ -92,7 +92,7 @@ class Served:
 
 
 @pytest.mark.parametrize("row", REQUESTS, ids=lambda row: str(row.asked)[:80])
-def test_a_request(row: Row) -> None:
+def test_a_request_follows_the_matrix(row: Row) -> None:
     users = {name: User(name, grants=tuple(grants)) for name, grants in USERS.items()}
     served = set()
     for name in users:
@@ -107,14 +107,14 @@ def test_a_request(row: Row) -> None:
 
 
 @pytest.mark.parametrize("row", REQUESTS, ids=lambda row: str(row.asked)[:80])
-def test_who_has_the_clients_key_asks_what_it_always_could(row: Row) -> None:
+def test_the_client_secret_allows_every_native_request(row: Row) -> None:
     behind = Served()
     NativeHandler(cast(Participation, behind)).request(Connection(""), 1, 100, row.asked, False)
     assert behind.seen == [row.asked]
 
 
-def test_a_user_who_is_gone_may_do_nothing() -> None:
-    """Its connection ends; what had come on it before is not served any more."""
+def test_a_removed_user_may_do_nothing() -> None:
+    """The user's connection is closed, and requests that had already arrived on it are not served."""
     behind, connection = Served(), Connection("reader")
     NativeHandler(cast(Participation, behind), lambda name: None).request(
         connection, 1, 100, REQUESTS[0].asked, False
@@ -127,7 +127,7 @@ def test_a_user_who_is_gone_may_do_nothing() -> None:
 
 
 def watcher(directory: Path) -> UsersWatcher:
-    """Of all these users."""
+    """A `UsersWatcher` with all the users of the matrix."""
     file = write_users(directory / "users.yaml", *(listed(name, grants) for name, grants in USERS.items()))
     return UsersWatcher(file, Audit(structlog.get_logger()))
 
@@ -138,9 +138,9 @@ def door(
     service: ToyService | None = None,
     admission: Admission | None = None,
 ) -> Any:
-    """The application of a node that knows all these users, or others."""
+    """The HTTP application of a node that knows the users of the matrix, or the given users."""
     audit, service = Audit(structlog.get_logger()), service or ToyService()
-    # Who follows events waits for the next one, and there is none.
+    # A subscriber waits for the next event, and none comes.
     service.meet = lambda asked, _reply: service.SWALLOW if getattr(asked, "waits", False) else service.PASS
     return make_app(
         service,
@@ -162,7 +162,7 @@ async def http(tmp_path: Path) -> AsyncIterator[TestClient[Any, Any]]:
 
 
 async def status(http: TestClient[Any, Any], row: Route, headers: dict[str, str]) -> int:
-    """The status of the answer; a subscription's end is not waited for."""
+    """Return the status of the response, without waiting for a subscription to end."""
     answer = await http.request(row.route.partition(" ")[0], row.url, json=row.body, headers=headers)
     if answer.status in (401, 403):
         body = await answer.json()
@@ -177,15 +177,15 @@ def bearer(token: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
-async def test_a_route(http: TestClient[Any, Any], row: Route) -> None:
+async def test_a_route_follows_the_matrix(http: TestClient[Any, Any], row: Route) -> None:
     answered = {name: await status(http, row, bearer(token_of(name).text)) for name in USERS}
     assert {name for name, found in answered.items() if found != 403} == row.who, answered
     assert not {401, 500} & set(answered.values()), answered
 
 
 @pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
-async def test_a_route_asks_who_is_there(http: TestClient[Any, Any], row: Route) -> None:
-    """Before anything else, the body too."""
+async def test_a_route_requires_authentication(http: TestClient[Any, Any], row: Route) -> None:
+    """Authentication comes before any other check, including that of the body."""
     wrong = [
         {},
         bearer(""),
@@ -202,14 +202,18 @@ async def test_a_route_asks_who_is_there(http: TestClient[Any, Any], row: Route)
 
 
 @pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
-async def test_the_clients_key_opens_what_applications_need(http: TestClient[Any, Any], row: Route) -> None:
+async def test_the_client_secret_allows_the_routes_that_applications_need(
+    http: TestClient[Any, Any], row: Route
+) -> None:
     may = ROLE_OF[row.route] is None
     assert (await status(http, row, bearer(CLIENT_KEY)) != 403) == may
 
 
 @pytest.mark.parametrize("row", ROUTES, ids=lambda row: f"{row.route} {row.url}")
-async def test_the_seal_of_the_nodes_key_opens_everything(http: TestClient[Any, Any], row: Route) -> None:
-    """With its body, which the handler finds as it came."""
+async def test_a_signature_with_the_cluster_secret_allows_everything(
+    http: TestClient[Any, Any], row: Route
+) -> None:
+    """The signature covers the body, which reaches the handler unchanged."""
     method, url = row.route.partition(" ")[0], http.make_url(row.url)
     body = json.dumps(row.body).encode() if row.body is not None else b""
     answer = await http.request(
@@ -229,10 +233,10 @@ async def test_the_seal_of_the_nodes_key_opens_everything(http: TestClient[Any, 
         ("administrator", "/v1/cluster/remove", b'{"map_version": 1, "node": "n1"}'),
     ],
 )
-async def test_a_token_that_is_taken_out_does_nothing_more(
+async def test_a_revoked_token_has_no_further_effect(
     tmp_path: Path, user: str, path: str, body: bytes
 ) -> None:
-    """Not even with a request that had begun before."""
+    """This includes a request that began before the token was revoked."""
     users, is_known = watcher(tmp_path), asyncio.Event()
 
     class Watched(Users):
@@ -253,8 +257,8 @@ async def test_a_token_that_is_taken_out_does_nothing_more(
         assert answer.status == 401
 
 
-async def test_a_token_that_is_taken_out_is_shown_no_answer_that_it_waits_for(tmp_path: Path) -> None:
-    """An append that has happened is told as what it is."""
+async def test_a_revoked_token_gets_no_result_of_a_read_in_flight(tmp_path: Path) -> None:
+    """An append that has already happened is still reported as successful."""
     users, service = watcher(tmp_path), ToyService()
     known = users.now
 
@@ -272,14 +276,14 @@ async def test_a_token_that_is_taken_out_is_shown_no_answer_that_it_waits_for(tm
         assert answer.status == 401
 
 
-async def test_a_token_that_is_taken_out_before_its_turn_does_nothing(tmp_path: Path) -> None:
-    """And the next one has its place."""
+async def test_a_token_revoked_while_its_request_is_queued_has_no_effect(tmp_path: Path) -> None:
+    """The next request gets its slot."""
     users, service = watcher(tmp_path), ToyService()
     shares = FairShares(lambda: 0, lambda: 0, lambda name: 1)
     admission = Admission(shares, Accounts(users.named, lambda: 0, lambda limit: None), lambda: 0)
     share = shares.of("writer")
     async with TestClient(TestServer(door(tmp_path, users, service, admission))) as http:
-        share.ended(-1)  # a request is under way
+        share.ended(-1)  # a request is in flight
         url, body = "/v1/streams/order-1/events", {"events": [{"type": "T", "data": 1}]}
         asking = asyncio.create_task(http.post(url, json=body, headers=bearer(token_of("writer").text)))
         await until(lambda: share.waits)
@@ -290,8 +294,8 @@ async def test_a_token_that_is_taken_out_before_its_turn_does_nothing(tmp_path: 
     assert share.in_flight == 0
 
 
-async def test_a_seal_is_for_one_request_and_a_few_minutes(http: TestClient[Any, Any]) -> None:
-    """Who has read it on its way has a key to nothing else."""
+async def test_a_signature_is_valid_for_one_request_and_a_few_minutes(http: TestClient[Any, Any]) -> None:
+    """An eavesdropper cannot use the signature for anything else."""
     path, now = "/v1/partitions/1/events?limit=1", int(time.time())
     for target, at_s, status in (
         (path, now, 200),
@@ -310,12 +314,12 @@ async def test_a_seal_is_for_one_request_and_a_few_minutes(http: TestClient[Any,
 
 
 @pytest.mark.parametrize("probe", sorted(PROBES))
-async def test_the_probes_ask_nobody(http: TestClient[Any, Any], probe: str) -> None:
+async def test_the_probes_need_no_authentication(http: TestClient[Any, Any], probe: str) -> None:
     for headers in ({}, bearer("x")):
         assert (await http.get(probe.partition(" ")[2], headers=headers)).status == 200
 
 
-async def test_who_tries_what_only_operators_may_is_written_down(http: TestClient[Any, Any]) -> None:
+async def test_a_denied_attempt_at_an_operator_action_is_audited(http: TestClient[Any, Any]) -> None:
     with structlog.testing.capture_logs() as logs:
         answer = await http.post("/v1/cluster/remove", headers=bearer(token_of("writer").text), json={})
     assert answer.status == 403
@@ -324,7 +328,7 @@ async def test_who_tries_what_only_operators_may_is_written_down(http: TestClien
     ]
 
 
-async def test_where_nothing_is_that_is_told_to_users_alone(http: TestClient[Any, Any]) -> None:
+async def test_only_authenticated_users_get_404_and_405(http: TestClient[Any, Any]) -> None:
     assert (await http.get("/nowhere")).status == 401
     assert (await http.put("/v1")).status == 401
     known = bearer(token_of("stranger").text)
@@ -332,8 +336,10 @@ async def test_where_nothing_is_that_is_told_to_users_alone(http: TestClient[Any
     assert (await http.put("/v1", headers=known)).status == 405
 
 
-async def test_nobody_makes_a_node_read_a_large_body(http: TestClient[Any, Any]) -> None:
-    """A seal is over the body, so that has to be read first: a small one."""
+async def test_an_unauthenticated_caller_cannot_make_a_node_read_a_large_body(
+    http: TestClient[Any, Any],
+) -> None:
+    """A signature covers the body, so the node must read the body first. It reads only a small one."""
     path, body = "/v1/streams/order-1/events", b"x" * (1 << 20)
     answer = await http.post(path, data=body, headers=signed_headers("x", "POST", path, body))
     assert answer.status == 413

@@ -1,4 +1,4 @@
-"""What a user is not shown: what the store keeps for itself, and how much of everything there is."""
+"""Redaction: what responses hide from a user, namely system streams and the sizes of the data."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ANYBODY = User("(the clients' key)", has_key=True)
 
 
 def shown(user: User, asked: Request, answer: Result) -> Result:
-    """What the user gets of the answer."""
+    """Return the part of the response that the user receives."""
     told: list[Result | AllsourceError] = []
     redacting(user, asked, told.append)(answer)
     [one] = told
@@ -46,8 +46,8 @@ PAGE = PartitionPage(
 )
 
 
-def test_a_partition_is_read_without_what_the_store_keeps_there() -> None:
-    """Every position is there, for who follows counts them."""
+def test_a_partition_read_hides_system_streams() -> None:
+    """Every position is still present, because subscribers count positions."""
     page = shown(READER, ReadPartition(3, 1, 10), PAGE)
     assert isinstance(page, PartitionPage)
     events = page.events()
@@ -59,15 +59,15 @@ def test_a_partition_is_read_without_what_the_store_keeps_there() -> None:
 
 
 @pytest.mark.parametrize("user", [OPERATOR, ANYBODY])
-def test_who_may_see_it_is_shown_everything(user: User) -> None:
+def test_nothing_is_hidden_from_an_authorized_user(user: User) -> None:
     assert shown(user, ReadPartition(3, 1, 10), PAGE) is PAGE
 
 
-def test_who_has_asked_for_the_stores_own_gets_them() -> None:
+def test_an_explicit_read_of_system_streams_is_not_redacted() -> None:
     assert shown(READER, ReadPartition(3, 1, 10, prefix="$group/billing"), PAGE) is PAGE
 
 
-def test_the_stores_own_streams_are_not_listed() -> None:
+def test_system_streams_are_not_listed() -> None:
     infos = tuple(StreamInfo(name, 3, 1, 1, 1) for name in ("$audit", "$group/billing"))
     page = shown(READER, ListStreams(3), StreamsPage(3, infos, "$group/billing"))
     assert isinstance(page, StreamsPage)
@@ -87,7 +87,7 @@ VIEW = ClusterView(
 )
 
 
-def test_a_user_sees_who_leads_and_not_how_much_there_is() -> None:
+def test_a_user_sees_leaders_but_not_sizes() -> None:
     view = shown(READER, DescribeCluster(), VIEW)
     assert isinstance(view, ClusterView)
     assert view.value["partitions"][0]["owner"] == "n1"
@@ -95,5 +95,5 @@ def test_a_user_sees_who_leads_and_not_how_much_there_is() -> None:
 
 
 @pytest.mark.parametrize("user", [OPERATOR, ADMINISTRATOR, ANYBODY])
-def test_operators_see_how_far_moves_are(user: User) -> None:
+def test_operators_see_the_progress_of_moves(user: User) -> None:
     assert shown(user, DescribeCluster(), VIEW) is VIEW

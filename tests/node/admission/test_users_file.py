@@ -1,4 +1,4 @@
-"""The file of users: what it says, and everything that is wrong with it at once."""
+"""The users file: how it is parsed, and that all of its errors are reported together."""
 
 from __future__ import annotations
 
@@ -60,13 +60,13 @@ def test_a_file_says_who_may_do_what(tmp_path: Path) -> None:
     assert ONE not in repr(orders)
 
 
-def test_limits_may_be_left_out_each() -> None:
+def test_each_limit_is_optional() -> None:
     text = "{name: a, limits: {inflight: 1024, bytes_per_s: 20MiB}}"
     assert read(f"- {text}") == [User("a", limits=Limits(inflight=1024, bytes_per_s=20 << 20))]
 
 
 @pytest.mark.parametrize("text", ["", "# nobody yet\n", "[]"])
-def test_a_file_may_name_nobody(text: str) -> None:
+def test_a_file_may_have_no_users(text: str) -> None:
     assert read(text) == []
 
 
@@ -124,14 +124,14 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("text", FAULTS, ids=lambda text: text[:60])
-def test_a_fault_says_where_and_what_is_allowed(text: str) -> None:
+def test_an_error_names_its_location_and_the_allowed_values(text: str) -> None:
     found = faults_of(text)
     assert len(found) == len(FAULTS[text]), found
     for told, words in zip(found, FAULTS[text], strict=True):
         assert words in told
 
 
-def test_all_faults_are_told_at_once(tmp_path: Path) -> None:
+def test_all_errors_are_reported_together(tmp_path: Path) -> None:
     path = tmp_path / "users.yaml"
     path.write_text("- {name: a b, tokens: [x]}\n- {grants: [{roles: [y]}]}\n")
     with pytest.raises(ConfigFault, match="4 errors") as caught:
@@ -158,15 +158,15 @@ def test_all_faults_are_told_at_once(tmp_path: Path) -> None:
         "TOKEN",
     ],
 )
-def test_a_token_in_the_file_is_not_repeated(text: str) -> None:
-    """Faults end in logs."""
+def test_errors_do_not_quote_a_token_from_the_file(text: str) -> None:
+    """The errors end up in logs."""
     token = token_of("orders").text
     told = faults_of(text.replace("TOKEN", token).replace("TOKE", token[:-1]))
     assert told
     assert token[-43:-1] not in "".join(told)
 
 
-def test_a_file_is_read_up_to_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_size_of_the_file_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(users_file, "BYTES_MAX", 10)
     assert "allowed: 10" in faults_of("- name: orders")[0]
 
@@ -196,12 +196,12 @@ CHANGED = {
 
 
 @pytest.mark.parametrize("changed", CHANGED)
-def test_who_has_lost_something(changed: str) -> None:
+def test_a_loss_of_access_is_detected(changed: str) -> None:
     after, keeps = CHANGED[changed]
     assert Users([after]).keeps(BEFORE, ONE) is keeps
 
 
-def test_a_change_is_told_in_words() -> None:
+def test_a_change_is_described_in_words() -> None:
     one, two, three = User("one"), User("two"), User("three")
     assert changes(Users([one, two]), Users([User("one", certificate=True), three])) == (
         "added three; removed two; changed one"

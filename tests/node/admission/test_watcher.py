@@ -1,4 +1,4 @@
-"""The users that a node goes by while their file changes."""
+"""`UsersWatcher`: which users a node accepts while the users file changes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def heard() -> LogCapture:
 async def watcher(
     file: Path, heard: LogCapture, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[UsersWatcher]:
-    """One that looks when it is told to."""
+    """A watcher that checks the file only on request."""
     monkeypatch.setattr(module, "LOOK_S", 3600.0)
     found = UsersWatcher(file, Audit(structlog.wrap_logger(None, processors=[heard])))
     found.start()
@@ -45,7 +45,7 @@ def names(watcher: UsersWatcher) -> list[str]:
     return [user.name for user in watcher.now]
 
 
-async def test_a_changed_file_is_taken_up(watcher: UsersWatcher, file: Path, heard: LogCapture) -> None:
+async def test_a_changed_file_is_reloaded(watcher: UsersWatcher, file: Path, heard: LogCapture) -> None:
     told: list[tuple[int, int]] = []
     watcher.on_change.append(lambda before, after: told.append((len(before), len(after))))
     write_users(file, {"name": "orders"}, {"name": "billing"})
@@ -57,7 +57,7 @@ async def test_a_changed_file_is_taken_up(watcher: UsersWatcher, file: Path, hea
     assert (line["what"], line["result"], line["users"]) == ("reload users", "done", "added billing")
 
 
-async def test_a_faulty_file_changes_nothing_and_is_told_once(
+async def test_an_invalid_file_changes_nothing_and_is_logged_once(
     watcher: UsersWatcher, file: Path, heard: LogCapture
 ) -> None:
     write_users(file, {"name": "a b"})
@@ -77,10 +77,10 @@ async def test_a_faulty_file_changes_nothing_and_is_told_once(
     await until(lambda: names(watcher) == ["billing"])
 
 
-async def test_a_file_that_could_not_be_read_is_taken_up_once_it_can_be(
+async def test_an_unreadable_file_is_reloaded_once_it_is_readable(
     watcher: UsersWatcher, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Root puts it there, and then gives it to the user that the node runs as: only its owner changes."""
+    """Root installs the file and then gives it to the node's system user, so only its owner changes."""
 
     def refused(path: Path) -> Users:
         raise ConfigFault(path, [Fault(0, "", "cannot be read: Permission denied")])
@@ -95,10 +95,10 @@ async def test_a_file_that_could_not_be_read_is_taken_up_once_it_can_be(
     assert [user.name for user in watcher._read_if_changed() or ()] == ["billing"]
 
 
-async def test_who_asks_for_a_look_hears_what_came_of_it(
+async def test_a_requested_reload_logs_its_result(
     watcher: UsersWatcher, file: Path, heard: LogCapture
 ) -> None:
-    """With SIGHUP, also if nothing has changed, or is as faulty as before."""
+    """SIGHUP logs a result even if the file is unchanged, or still has the same errors."""
     watcher.hurry()
     await until(lambda: len(heard.entries) == 1)
     assert (heard.entries[0]["result"], heard.entries[0]["users"]) == ("done", "as before")
@@ -109,10 +109,10 @@ async def test_who_asks_for_a_look_hears_what_came_of_it(
         assert "found 'a b'" in heard.entries[-1]["fault"]
 
 
-async def test_a_look_without_a_thread_is_not_the_last(
+async def test_the_watcher_survives_a_failure_to_start_a_thread(
     watcher: UsersWatcher, file: Path, heard: LogCapture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a token that is taken out afterwards would open the node until its next start."""
+    """Otherwise a token that is revoked later would stay valid until the node restarts."""
 
     async def no_thread(*_: object) -> None:
         raise RuntimeError("can't start new thread")
@@ -126,7 +126,7 @@ async def test_a_look_without_a_thread_is_not_the_last(
     await until(lambda: names(watcher) == ["billing"])
 
 
-async def test_a_file_that_is_being_written_is_left_for_later(
+async def test_a_file_that_is_being_written_is_reloaded_later(
     watcher: UsersWatcher, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_users(file, {"name": "half"})
