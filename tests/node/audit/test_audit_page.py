@@ -1,4 +1,4 @@
-"""`docs/operating/audit.md` shows what its command prints, and tells the true bounds."""
+"""`docs/operating/audit.md` shows the real output of its command, and states the real limits."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.examples import fenced, page
 PAGE = page("operating/audit")
 
 
-def test_its_command_prints_such_lines(
+def test_the_command_prints_lines_like_the_documented_ones(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
@@ -37,7 +37,7 @@ def test_its_command_prints_such_lines(
 
 
 def _act(node: MemoryNode) -> None:
-    """Have an operator try something, and wait for the record."""
+    """Attempt an action as an operator, and wait for its audit record."""
     request = urllib.request.Request(f"{node.http}/v1/checkpoints/daily", method="DELETE")
     with pytest.raises(urllib.error.HTTPError) as refused:
         urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request)
@@ -47,16 +47,16 @@ def _act(node: MemoryNode) -> None:
 
 
 def _shape(line: str) -> tuple[int, list[str]]:
-    """How many columns, and the keys of the data."""
+    """Return the number of columns, and the keys of the data."""
     columns = line.split("\t")
     return len(columns), list(json.loads(columns[-1]))
 
 
-def test_its_table_has_every_type() -> None:
+def test_the_table_lists_every_record_type() -> None:
     assert re.findall(r"^\| `(\w+)`", PAGE, re.MULTILINE) == list(KINDS)
 
 
-def test_its_figures_are_those_of_the_code() -> None:
+def test_the_documented_limits_match_the_code() -> None:
     assert f"keeps {WAITING_MAX} records in memory" in " ".join(PAGE.split())
     assert (AT_ONCE, 60 / EVERY_S) == (100, 2)
     assert f"stores {AT_ONCE} records at once, and then two a minute" in PAGE

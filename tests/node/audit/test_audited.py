@@ -1,4 +1,4 @@
-"""`$audit` of whole nodes: what is done to one stands at all of them, for those who may read it."""
+"""`$audit` on real nodes: authorized users can read an action on one node from every node."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def said(page: dict[str, Any]) -> list[tuple[str, ...]]:
     ]
 
 
-async def test_an_act_at_one_node_stands_at_all_and_stays_when_it_is_gone(three: Nodes) -> None:
+async def test_an_action_is_readable_on_all_nodes_and_outlives_its_node(three: Nodes) -> None:
     assert (await three.http("n2", "/v1/checkpoints", {"name": "daily"}))[0] == 201
     assert (await three.http("n2", "/v1/checkpoints", {"name": "daily"}))[0] == 409
     await three.running["n2"].parts.trail.flush(PATIENCE_S)
@@ -60,7 +60,7 @@ async def test_an_act_at_one_node_stands_at_all_and_stays_when_it_is_gone(three:
     assert said((await three.http("n3", AUDIT))[1]) == expected
 
 
-async def test_a_stop_in_order_stores_what_was_done_last(tmp_path: Path) -> None:
+async def test_a_graceful_shutdown_stores_the_last_records(tmp_path: Path) -> None:
     nodes = Nodes(settings_in(tmp_path, 1))
     await nodes.start()
     await nodes.ready()
@@ -74,7 +74,7 @@ async def test_a_stop_in_order_stores_what_was_done_last(tmp_path: Path) -> None
     await nodes.stop()
 
 
-async def test_who_was_turned_away_is_for_operators_to_read(tmp_path: Path) -> None:
+async def test_operators_can_read_failed_authentications(tmp_path: Path) -> None:
     users = write_users(
         tmp_path / "users.yaml",
         listed("operator", [grant("ops")]),

@@ -1,4 +1,4 @@
-"""What an event of `$audit` says, and how long it can get."""
+"""The content and the maximum size of an `$audit` event."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ def test_an_event_says_who_did_what_where_and_when() -> None:
     assert json.loads(event.data) == {"at": "2027-01-15T08:00:00.000001Z", "node": "n1", **FACTS}
 
 
-def test_it_says_how_many_are_missing_before_it() -> None:
+def test_an_event_counts_the_records_dropped_before_it() -> None:
     assert json.loads(Record("ActDone", "n1", 0, {}, missing=7).event().data)["missing"] == 7
 
 
-def test_texts_of_strangers_are_cut_and_do_nothing_on_a_terminal() -> None:
+def test_untrusted_text_is_truncated_and_safe_for_a_terminal() -> None:
     long = {
         key: character * 10_000 for key, character in zip("abcdef", '"\\é\x1b\u202e\ud800', strict=True)
     }

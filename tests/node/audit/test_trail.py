@@ -1,4 +1,4 @@
-"""The way of records into `$audit`: nobody waits for it, and nothing is missing in silence."""
+"""`AuditTrail` appends records to `$audit`: no caller waits for it, and no record is dropped silently."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from tests.node.members import Cluster, until
 
 
 class Store:
-    """A service that answers as it is told, and a clock."""
+    """A service with scripted responses, and a clock."""
 
     def __init__(self) -> None:
         self.now_us = 0
         self.answers: list[AllsourceError] = []
-        """What the next appends get; then they are stored."""
+        """The responses to the next appends. Appends after those are stored."""
         self.asked: list[AppendRequest] = []
         self.stored: list[Mapping[str, Any]] = []
         self.takes_part = True
@@ -69,7 +69,7 @@ def _hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trail_module, "PAUSE_S", 0.001)
 
 
-async def test_whoever_acts_waits_for_nothing_and_all_is_stored_in_order() -> None:
+async def test_callers_do_not_wait_and_records_are_stored_in_order() -> None:
     store = Store()
     for number in range(5):
         store.trail.take(DONE, {"what": number})
@@ -80,7 +80,7 @@ async def test_whoever_acts_waits_for_nothing_and_all_is_stored_in_order() -> No
     assert store.told() == []
 
 
-async def test_it_is_asked_again_with_the_same_events() -> None:
+async def test_a_retry_sends_the_same_events() -> None:
     store = Store()
     store.answers = [OutcomeUnknown("?"), OutcomeUnknown("?")]
     store.trail.take(DONE, {"what": "x"})
@@ -91,7 +91,7 @@ async def test_it_is_asked_again_with_the_same_events() -> None:
     assert len(store.stored) == 1
 
 
-async def test_a_node_that_takes_no_part_yet_keeps_them() -> None:
+async def test_a_node_that_has_not_joined_yet_keeps_its_records() -> None:
     store = Store()
     store.takes_part = False
     store.trail.take(DONE, {"what": "x"})
@@ -103,7 +103,7 @@ async def test_a_node_that_takes_no_part_yet_keeps_them() -> None:
     assert len(store.stored) == 1
 
 
-async def test_the_log_tells_of_records_that_wait_for_long() -> None:
+async def test_records_that_wait_too_long_are_logged() -> None:
     store = Store()
     store.answers = [OutcomeUnknown("?")] * 1000
     store.trail.take(DONE, {})
@@ -117,7 +117,7 @@ async def test_the_log_tells_of_records_that_wait_for_long() -> None:
         await trail.flush(60)
 
 
-async def test_too_many_of_a_kind_are_counted_and_leave_room_for_the_others() -> None:
+async def test_excess_records_of_one_kind_are_counted_and_do_not_displace_others() -> None:
     store = Store()
     for number in range(AT_ONCE + 7):
         store.trail.take(TURNED_AWAY, {"what": number})
@@ -144,7 +144,7 @@ async def test_memory_is_bounded() -> None:
     assert store.stored[-1]["missing"] == 2 * WAITING_MAX
 
 
-async def test_what_is_refused_for_good_is_counted() -> None:
+async def test_permanently_rejected_records_are_counted() -> None:
     store = Store()
     store.answers = [InvalidRequest("too large")] * 2
     store.trail.take(DONE, {})
@@ -162,7 +162,7 @@ async def test_what_is_refused_for_good_is_counted() -> None:
     ]
 
 
-async def test_a_stop_says_what_it_leaves_out() -> None:
+async def test_a_shutdown_logs_how_many_records_were_not_stored() -> None:
     store = Store()
     store.answers = [OutcomeUnknown("?")] * 10_000
     async with running(store) as trail:
