@@ -22,14 +22,14 @@ UNLIMITED = -1
 
 @pytest.mark.parametrize("nodes", [1, 3, 5, NODES_MAX])
 @pytest.mark.parametrize("descriptors", [512, 1024, 4096, 65_536, 1 << 20, 1 << 30])
-def test_all_shares_together_are_never_more_than_there_is(descriptors: int, nodes: int) -> None:
+def test_the_shares_never_exceed_the_limit(descriptors: int, nodes: int) -> None:
     caps = caps_for(descriptors, nodes)
     sockets = caps.http + caps.clients + caps.strangers + PER_PEER * nodes
     assert sockets + database_files(descriptors) + RESERVED <= descriptors
     assert min(caps) >= 16
 
 
-def test_many_descriptors_are_many_connections() -> None:
+def test_a_high_descriptor_limit_allows_many_connections() -> None:
     caps = caps_for(1024, 3)
     assert caps.http >= 200
     assert caps.clients >= 200
@@ -37,7 +37,7 @@ def test_many_descriptors_are_many_connections() -> None:
 
 
 @pytest.mark.parametrize("descriptors", [0, 64, 256])
-def test_too_few_are_refused_with_what_to_do(descriptors: int) -> None:
+def test_too_few_descriptors_are_rejected_with_advice(descriptors: int) -> None:
     with pytest.raises(TooFewDescriptors, match=r"ulimit -n"):
         caps_for(descriptors, 3)
 
@@ -52,5 +52,5 @@ def test_too_few_are_refused_with_what_to_do(descriptors: int) -> None:
         (UNLIMITED, UNLIMITED, UNLIMITED),
     ],
 )
-def test_as_many_are_asked_for_as_the_system_allows(soft: int, hard: int, expected: int) -> None:
+def test_the_limit_is_raised_to_the_system_maximum(soft: int, hard: int, expected: int) -> None:
     assert wanted(soft, hard, UNLIMITED) == expected

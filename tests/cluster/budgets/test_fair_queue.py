@@ -9,7 +9,7 @@ def taken(queue: FairQueue[str], most: int = 100) -> list[str]:
     return [queue.take()[0] for _ in range(min(len(queue), most))]
 
 
-def test_users_take_turns_and_the_work_of_each_keeps_its_order() -> None:
+def test_users_are_served_round_robin_and_each_in_order() -> None:
     queue: FairQueue[str] = FairQueue()
     for worker in ("a1", "a2", "a3", "b1", "b2", "c1"):
         queue.add(worker, worker[0])
@@ -19,7 +19,7 @@ def test_users_take_turns_and_the_work_of_each_keeps_its_order() -> None:
     assert not queue
 
 
-def test_who_had_no_work_goes_before_those_who_had() -> None:
+def test_idle_users_go_before_busy_ones() -> None:
     queue: FairQueue[str] = FairQueue()
     for number in range(10):
         queue.add(f"flood{number}", "greedy")
@@ -28,7 +28,7 @@ def test_who_had_no_work_goes_before_those_who_had() -> None:
     assert taken(queue, 2) == ["little", "flood3"]
 
 
-def test_nobody_goes_first_twice_while_others_wait() -> None:
+def test_no_user_goes_first_twice_while_others_wait() -> None:
     """Otherwise many light users could starve a heavy one."""
     queue: FairQueue[str] = FairQueue()
     queue.add("patient", "greedy")
@@ -41,7 +41,7 @@ def test_nobody_goes_first_twice_while_others_wait() -> None:
     assert done == ["little", "patient", "little"]
 
 
-def test_what_is_kept_of_a_user_without_work_goes_with_its_place() -> None:
+def test_the_state_of_idle_users_is_dropped() -> None:
     queue: FairQueue[str] = FairQueue()
     for number in range(100):
         queue.add("once", f"user {number}")

@@ -76,7 +76,7 @@ class Asker(Connection):
         self.node.begun.append(self)
 
 
-def test_a_user_alone_is_not_held_up() -> None:
+def test_a_single_user_is_not_throttled() -> None:
     node = Node()
     greedy = Asker(node, requests=1000)
     assert greedy.share.in_flight == 1000
@@ -90,7 +90,7 @@ def test_a_modest_user_is_served_at_once_beside_a_flood() -> None:
     assert len(modest.handed_over) == 2
 
 
-def test_who_only_asks_who_is_there_competes_with_nobody() -> None:
+def test_describe_requests_do_not_count_as_competition() -> None:
     """Idle clients and monitoring send such requests."""
     node = Node()
     watcher = Asker(node)
@@ -99,7 +99,7 @@ def test_who_only_asks_who_is_there_competes_with_nobody() -> None:
     assert len(Asker(node, requests=1000).handed_over) == 1000
 
 
-def test_a_user_does_not_compete_with_what_other_nodes_forward_for_it() -> None:
+def test_a_user_does_not_compete_with_its_own_forwarded_requests() -> None:
     node = Node()
     here, forwarded = Asker(node, "orders"), Asker(node)
     forwarded.intake.share = node.shares.of_forwarded("orders")
@@ -114,7 +114,7 @@ def test_a_user_does_not_compete_with_what_other_nodes_forward_for_it() -> None:
     assert len(forwarded.handed_over) < 4000, "both stand back for another user"
 
 
-def test_so_much_is_under_way_as_can_be_done_soon() -> None:
+def test_the_window_admits_only_what_can_finish_soon() -> None:
     """The window admits few large requests, or many small ones."""
     for cost_us, expected in ((WORK_US, LEAST), (WORK_US // 100, 100)):
         node = Node()
@@ -124,7 +124,7 @@ def test_so_much_is_under_way_as_can_be_done_soon() -> None:
         assert expected * 0.9 <= max(turns) <= max(LEAST, expected * 1.1)
 
 
-def test_who_asks_for_few_large_things_at_a_time_is_held_up_too() -> None:
+def test_small_bursts_of_large_requests_are_throttled_too() -> None:
     """32 appends of 500 events fit in the initial window. Their cost must still be measured, or each such
     burst delays everyone else."""
     node = Node()
@@ -138,7 +138,7 @@ def test_who_asks_for_few_large_things_at_a_time_is_held_up_too() -> None:
     assert greedy.share.in_flight == LEAST
 
 
-def test_on_a_node_that_is_nearly_idle_nobody_waits() -> None:
+def test_no_request_waits_on_a_nearly_idle_node() -> None:
     """The loop's background work must not count as the cost of a few requests, which would serialize
     bursts."""
     node = Node()
@@ -148,7 +148,7 @@ def test_on_a_node_that_is_nearly_idle_nobody_waits() -> None:
     assert len(Asker(node, requests=FIRST // 2).handed_over) == FIRST // 2
 
 
-def test_more_is_under_way_where_it_waits_for_the_disk() -> None:
+def test_the_window_grows_when_requests_wait_for_the_disk() -> None:
     most = []
     for idle_us in (0, 20_000):
         node = Node()
@@ -158,7 +158,7 @@ def test_more_is_under_way_where_it_waits_for_the_disk() -> None:
     assert most[1] > 1.5 * most[0]
 
 
-def test_nobody_is_held_up_when_nobody_else_has_asked_for_long() -> None:
+def test_a_user_is_not_throttled_once_the_others_have_been_idle_for_long() -> None:
     node = Node()
     Asker(node, requests=1)
     greedy = Asker(node, requests=5000)
@@ -169,7 +169,7 @@ def test_nobody_is_held_up_when_nobody_else_has_asked_for_long() -> None:
     assert len(greedy.handed_over) == 5000
 
 
-def test_who_had_to_wait_goes_on_beside_those_who_came_when_nobody_competed_any_more() -> None:
+def test_a_throttled_connection_resumes_beside_ones_admitted_after_competition_ended() -> None:
     node = Node()
     Asker(node, requests=1)
     held_up = Asker(node, "greedy", requests=1000)
@@ -193,7 +193,7 @@ def test_many_connections_of_one_user_have_one_share() -> None:
     assert [len(one.handed_over) for one in crowd] == [10] * 100
 
 
-def test_a_users_own_limit_holds_alone_too_and_follows_the_file() -> None:
+def test_a_per_user_limit_applies_without_competition_and_follows_the_file() -> None:
     node = Node(limit=3)
     user = Asker(node, "orders", requests=20)
     assert user.share.in_flight == 3
@@ -203,7 +203,7 @@ def test_a_users_own_limit_holds_alone_too_and_follows_the_file() -> None:
     assert len(user.handed_over) == 20
 
 
-def test_a_connection_that_ends_gives_its_places_back() -> None:
+def test_a_closed_connection_releases_its_slots() -> None:
     node = Node(limit=3)
     first, second = Asker(node, "orders", requests=5), Asker(node, "orders", requests=5)
     assert len(first.handed_over) == 3
@@ -221,7 +221,7 @@ def test_a_connection_that_ends_gives_its_places_back() -> None:
         max_size=60,
     )
 )
-def test_whatever_happens_nobody_is_forgotten(acts: list[tuple[int, str, int]]) -> None:
+def test_no_connection_starves_in_random_schedules(acts: list[tuple[int, str, int]]) -> None:
     """Connections of three users send requests, pause and resume reading, and close. The remaining ones are
     served."""
     node = Node(limit=5)

@@ -18,7 +18,7 @@ class Caller:
         self.dropped = True
 
 
-def test_the_sum_is_bounded_and_the_worst_pay() -> None:
+def test_the_total_is_bounded_and_the_largest_buffers_are_dropped() -> None:
     holdings = MemoryAccount(100)
     callers = [Caller(holdings, size) for size in (10, 60, 20, 5)]
     assert [caller.dropped for caller in callers] == [False] * 4
@@ -28,7 +28,7 @@ def test_the_sum_is_bounded_and_the_worst_pay() -> None:
     assert holdings.total == 85
 
 
-def test_before_anybody_pays_all_are_asked() -> None:
+def test_sizes_are_refreshed_before_a_connection_is_dropped() -> None:
     """A recorded size may include bytes that the transport has since sent."""
     holdings = MemoryAccount(100)
     first = Caller(holdings, 90)
@@ -39,7 +39,7 @@ def test_before_anybody_pays_all_are_asked() -> None:
     assert (holdings.total, holdings.holders()) == (90, (second,))
 
 
-def test_who_has_left_or_taken_what_was_held_is_not_counted() -> None:
+def test_closed_and_drained_connections_are_not_counted() -> None:
     holdings = MemoryAccount(100)
     one, other = Caller(holdings, 40), Caller(holdings, 40)
     holdings.note(one, 0)

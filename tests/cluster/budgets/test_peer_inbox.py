@@ -67,13 +67,13 @@ def begin() -> tuple[Loop, Connection, PeerInbox]:
     return loop, connection, PeerInbox(connection, loop)
 
 
-def test_what_fits_into_a_turn_is_taken_at_once() -> None:
+def test_input_that_fits_a_time_slice_is_processed_immediately() -> None:
     _, connection, deliveries = begin()
     deliveries.take(b"\1\2\3")
     assert (bytes(connection.heard), connection.reads) == (b"\1\2\3", True)
 
 
-def test_a_burst_is_taken_in_over_several_turns_and_in_order() -> None:
+def test_a_burst_is_processed_in_order_over_several_iterations() -> None:
     loop, connection, deliveries = begin()
     burst = bytes(range(1, 41))
     for start in range(0, 40, 8):  # one loop iteration may read a socket many times
@@ -94,7 +94,7 @@ def test_a_burst_is_taken_in_over_several_turns_and_in_order() -> None:
     assert connection.heard[-1] == 7
 
 
-def test_a_short_read_goes_by_itself_only_when_nothing_waits_before_it() -> None:
+def test_a_short_read_bypasses_the_inbox_only_when_it_is_empty() -> None:
     loop, connection, deliveries = begin()
     assert not deliveries.is_needed_for(bytes(SHORT_BYTES))
     assert deliveries.is_needed_for(bytes(SHORT_BYTES + 1))
@@ -106,7 +106,7 @@ def test_a_short_read_goes_by_itself_only_when_nothing_waits_before_it() -> None
     assert not deliveries.is_needed_for(b"\1")
 
 
-def test_nonsense_ends_the_connection_and_what_is_behind_it_is_not_heard() -> None:
+def test_a_protocol_violation_closes_the_connection_and_discards_later_input() -> None:
     loop, connection, deliveries = begin()
     deliveries.take(b"\1\2\3\4\5\0\6")
     loop.turn()
@@ -116,7 +116,7 @@ def test_nonsense_ends_the_connection_and_what_is_behind_it_is_not_heard() -> No
     assert not loop.soon
 
 
-def test_a_connection_that_ended_is_worked_on_no_more() -> None:
+def test_a_closed_connection_is_not_processed_further() -> None:
     loop, connection, deliveries = begin()
     deliveries.take(bytes(range(1, 20)))
     deliveries.forget()
@@ -124,7 +124,7 @@ def test_a_connection_that_ended_is_worked_on_no_more() -> None:
     assert bytes(connection.heard) == b"\1\2\3\4"
 
 
-def test_nothing_is_heard_of_a_connection_after_its_successor_has_come() -> None:
+def test_input_of_a_replaced_connection_is_discarded() -> None:
     """Messages still in flight from the peer's previous process are discarded."""
     loop, connection, deliveries = begin()
     deliveries.take(bytes(range(1, 20)))

@@ -10,7 +10,7 @@ from allsource.cluster.budgets.rate import COST_US_MAX, SAVED_US, WAIT_US_MAX, T
 SECOND = 1_000_000
 
 
-def test_a_second_is_saved_up_and_no_more() -> None:
+def test_the_burst_is_limited_to_one_second() -> None:
     rate = TokenBucket(100, 0)
     rate.charge(100, 0)
     assert rate.debt_us(0) == 0
@@ -21,7 +21,7 @@ def test_a_second_is_saved_up_and_no_more() -> None:
     assert rate.debt_us(3600 * SECOND) == SECOND
 
 
-def test_those_who_are_refused_come_again_one_after_the_other() -> None:
+def test_rejected_callers_get_staggered_retry_times() -> None:
     rate = TokenBucket(10, 0)
     rate.charge(20, 0)
     told = [rate.come_again_us(1, 0) for _ in range(5)]
@@ -30,13 +30,13 @@ def test_those_who_are_refused_come_again_one_after_the_other() -> None:
     assert rate.debt_us(SECOND) == 0, "who does not come again leaves no debt"
 
 
-def test_no_one_request_shuts_a_user_out_for_long() -> None:
+def test_one_request_cannot_block_a_user_for_long() -> None:
     rate = TokenBucket(1, SAVED_US)
     rate.charge(1 << 62, SAVED_US)
     assert rate.debt_us(SAVED_US) == COST_US_MAX - SAVED_US
 
 
-def test_what_was_asked_for_at_once_is_paid_for_one_by_one() -> None:
+def test_concurrent_requests_are_each_charged() -> None:
     rate = TokenBucket(10, SAVED_US)
     for _ in range(100):
         rate.charge(100, SAVED_US)
@@ -47,7 +47,7 @@ def test_what_was_asked_for_at_once_is_paid_for_one_by_one() -> None:
     per_s=st.integers(1, 10_000),
     asked=st.lists(st.tuples(st.integers(0, 300_000), st.integers(1, 500)), max_size=200),
 )
-def test_no_more_is_given_than_the_rate_allows(per_s: int, asked: list[tuple[int, int]]) -> None:
+def test_grants_never_exceed_the_rate(per_s: int, asked: list[tuple[int, int]]) -> None:
     """The bound for any period is the burst, plus the rate, plus the one request that caused the debt."""
     rate, now, used, largest = TokenBucket(per_s, 0), 0, 0, 0
     for pause_us, amount in asked:

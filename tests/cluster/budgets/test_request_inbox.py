@@ -59,7 +59,7 @@ def frame(requests: int) -> bytes:
     return b"." * requests
 
 
-def test_no_more_are_handed_over_than_may_be_under_way() -> None:
+def test_dispatch_stops_at_the_in_flight_limit() -> None:
     connection, loop = Connection(), Loop()
     intake = RequestInbox(connection, loop.turns, in_flight_max=2)
     intake.take_frames([frame(5)])
@@ -73,7 +73,7 @@ def test_no_more_are_handed_over_than_may_be_under_way() -> None:
     assert connection.reads
 
 
-def test_frames_that_wait_are_gone_on_with_when_the_limit_fell_on_the_end_of_one() -> None:
+def test_queued_frames_resume_when_the_limit_falls_on_a_frame_boundary() -> None:
     connection, loop = Connection(), Loop()
     intake = RequestInbox(connection, loop.turns, in_flight_max=2)
     intake.take_frames([frame(2), frame(2), frame(1)])
@@ -87,7 +87,7 @@ def test_frames_that_wait_are_gone_on_with_when_the_limit_fell_on_the_end_of_one
     assert intake.held_bytes == 0
 
 
-def test_a_connection_that_takes_no_answers_is_given_no_work_until_it_does() -> None:
+def test_dispatch_pauses_while_a_connection_does_not_read_its_responses() -> None:
     connection, loop = Connection(), Loop()
     connection.takes_answers = False
     intake = RequestInbox(connection, loop.turns, in_flight_max=2)
@@ -100,7 +100,7 @@ def test_a_connection_that_takes_no_answers_is_given_no_work_until_it_does() -> 
     assert connection.handed_over == [1]
 
 
-def test_a_peer_has_no_limit_here() -> None:
+def test_a_peer_has_no_in_flight_limit() -> None:
     connection, loop = Connection(), Loop()
     connection.takes_answers = False
     intake = RequestInbox(connection, loop.turns, in_flight_max=None)

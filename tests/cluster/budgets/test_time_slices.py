@@ -43,7 +43,7 @@ class Work:
         return self.steps > 0
 
 
-def test_work_that_finds_time_is_done_at_once() -> None:
+def test_work_within_the_budget_runs_immediately() -> None:
     loop = Loop()
     loop.turns.add(Work(loop, "a", 3, 10))
     loop.turns.add(Work(loop, "b", 1, 10))
@@ -52,7 +52,7 @@ def test_work_that_finds_time_is_done_at_once() -> None:
     assert not loop.soon, "an idle loop is left alone"
 
 
-def test_a_turn_ends_with_its_budget_and_the_rest_follows() -> None:
+def test_work_beyond_the_budget_runs_in_later_iterations() -> None:
     loop = Loop()
     loop.turns.add(Work(loop, "a", 25, 10))
     assert len(loop.done) == 10
@@ -61,7 +61,7 @@ def test_a_turn_ends_with_its_budget_and_the_rest_follows() -> None:
     assert loop.goes_round() == []
 
 
-def test_who_comes_later_in_a_turn_that_is_used_up_waits_for_the_next() -> None:
+def test_work_added_to_an_exhausted_slice_waits_for_the_next() -> None:
     loop = Loop()
     loop.turns.add(Work(loop, "a", 1, BUDGET_US))
     loop.turns.add(Work(loop, "b", 1, 1))
@@ -69,7 +69,7 @@ def test_who_comes_later_in_a_turn_that_is_used_up_waits_for_the_next() -> None:
     assert loop.goes_round() == ["b"]
 
 
-def test_many_steps_of_one_and_few_of_another_are_dealt_in_turn() -> None:
+def test_long_and_short_jobs_are_interleaved() -> None:
     loop = Loop()
     loop.turns.add(Work(loop, "much", 1000, 25))
     little = Work(loop, "little", 2, 25)
@@ -79,13 +79,13 @@ def test_many_steps_of_one_and_few_of_another_are_dealt_in_turn() -> None:
     assert loop.goes_round() == ["much"] * 4
 
 
-def test_one_large_step_is_one_turn() -> None:
+def test_one_large_step_uses_a_whole_slice() -> None:
     loop = Loop()
     loop.turns.add(Work(loop, "a", 3, 50 * BUDGET_US))
     assert [len(loop.goes_round()) for _ in range(3)] == [1, 1, 0]
 
 
-def test_work_that_is_caused_for_later_counts() -> None:
+def test_deferred_work_is_charged_to_the_budget() -> None:
     loop = Loop()
     work = Work(loop, "a", 10, 10)
     loop.turns.add(work)
@@ -113,7 +113,7 @@ def test_work_that_causes_work_does_not_nest() -> None:
     assert loop.goes_round() == ["child"]
 
 
-def test_turns_are_shorter_while_several_users_ask() -> None:
+def test_slices_are_shorter_while_users_compete() -> None:
     now, are_shared, soon = [0], [False], []
     turns = TimeSlices(soon.append, lambda: now[0], 10 * SHARED_US, lambda: are_shared[0])
 
@@ -136,7 +136,7 @@ def test_turns_are_shorter_while_several_users_ask() -> None:
     assert next_turn_us() == SHARED_US
 
 
-def test_a_read_that_is_confirmed_between_two_turns_is_served_in_the_next() -> None:
+def test_a_read_confirmed_between_two_slices_is_served_in_the_next() -> None:
     """Otherwise it waits for one time slice of a flood before the core is asked, and for another
     afterwards."""
     loop = Loop()
@@ -150,7 +150,7 @@ def test_a_read_that_is_confirmed_between_two_turns_is_served_in_the_next() -> N
     assert done == ["request", "flood", "answer", "flood"]
 
 
-def test_who_always_has_work_waits_for_the_next_turn_while_several_users_ask() -> None:
+def test_a_busy_user_waits_for_the_next_slice_while_users_compete() -> None:
     """Otherwise reads that are confirmed together are served in order, a flood's page before another user's
     only read."""
     loop = Loop()
@@ -166,7 +166,7 @@ def test_who_always_has_work_waits_for_the_next_turn_while_several_users_ask() -
 
 
 @pytest.mark.parametrize(("user", "pause_us"), [("greedy", MEMORY_US + BUDGET_US + 1), ("", 0)])
-def test_a_pause_ends_that_and_work_for_several_users_never_waits_so(user: str, pause_us: int) -> None:
+def test_work_after_a_pause_or_for_several_users_is_not_deferred(user: str, pause_us: int) -> None:
     loop = Loop()
     loop.turns = TimeSlices(loop.soon.append, lambda: loop.now, BUDGET_US, lambda: True)
     for _ in range(2):

@@ -9,13 +9,13 @@ import pytest
 from allsource.cluster.budgets.unauthenticated import UnauthenticatedConnections, origin_of
 
 
-def test_the_oldest_goes_when_there_is_one_address() -> None:
+def test_the_oldest_connection_of_a_single_address_is_evicted() -> None:
     strangers: UnauthenticatedConnections[int] = UnauthenticatedConnections(3)
     assert [strangers.add(number, "a") for number in range(6)] == [None, None, None, 0, 1, 2]
     assert len(strangers) == 3
 
 
-def test_the_address_that_has_most_loses_one() -> None:
+def test_the_address_with_most_connections_loses_one() -> None:
     strangers: UnauthenticatedConnections[str] = UnauthenticatedConnections(4)
     for name in ("b1", "a1", "a2", "a3"):
         assert strangers.add(name, name[0]) is None
@@ -23,7 +23,7 @@ def test_the_address_that_has_most_loses_one() -> None:
     assert strangers.add("c2", "c") == "a2"
 
 
-def test_a_flood_puts_out_its_own_only() -> None:
+def test_a_flood_evicts_only_its_own_connections() -> None:
     strangers: UnauthenticatedConnections[str] = UnauthenticatedConnections(8)
     for name in ("x1", "y1", "y2"):
         strangers.add(name, name[0])
@@ -31,7 +31,7 @@ def test_a_flood_puts_out_its_own_only() -> None:
     assert all(name is None or name.startswith("a") for name in gone)
 
 
-def test_who_left_is_not_put_out() -> None:
+def test_a_connection_that_left_is_not_evicted() -> None:
     strangers: UnauthenticatedConnections[int] = UnauthenticatedConnections(2)
     strangers.add(1, "a")
     strangers.add(2, "a")
@@ -42,7 +42,7 @@ def test_who_left_is_not_put_out() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_there_are_never_more_than_allowed_and_none_is_forgotten(seed: int) -> None:
+def test_the_limit_holds_and_every_connection_is_tracked(seed: int) -> None:
     chance = random.Random(seed)
     strangers: UnauthenticatedConnections[int] = UnauthenticatedConnections(10)
     inside: set[int] = set()
@@ -74,5 +74,5 @@ def test_there_are_never_more_than_allowed_and_none_is_forgotten(seed: int) -> N
         (None, "", True),
     ],
 )
-def test_where_somebody_comes_from(one: object, other: object, same: bool) -> None:
+def test_which_addresses_share_an_origin(one: object, other: object, same: bool) -> None:
     assert (origin_of(one) == origin_of(other)) is same
