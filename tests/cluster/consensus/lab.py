@@ -79,7 +79,7 @@ class FakeNode:
 
 
 class Disk:
-    """What was written, as a LogReader."""
+    """A `LogReader` over the written entries."""
 
     def __init__(self) -> None:
         self.log: list[Entry] = []
@@ -106,7 +106,7 @@ class Disk:
 
 
 def entry(index: int, term: int, position: int | None = None, stream: str = "s") -> Entry:
-    """An entry with one event; by default the log is one configuration and then such entries."""
+    """An entry with one event. The default log is one configuration entry followed by such entries."""
     at = index - 1 if position is None else position
     return make_entry(
         partition=0,
@@ -172,7 +172,7 @@ class Bench:
         self.group.step(sender, message, self.now)
 
     def write(self) -> PartitionWrite | None:
-        """Let the disk take what the group wants stored (not synced yet)."""
+        """Store the group's pending writes, without syncing them."""
         write = self.group.take_write(with_commit=True)
         if write is not None:
             self.disk.write(write)
@@ -191,7 +191,7 @@ class Bench:
                 self.group.durable_out.append((peer, message))
 
     def sent(self) -> list[tuple[str, Message]]:
-        """All messages since the last call, those that wait for a sync included."""
+        """All messages since the last call, including those that wait for a sync."""
         messages = self.group.take_messages(self.now) + self.group.durable_out
         self.group.durable_out = []
         return messages
@@ -243,7 +243,7 @@ def core_of(
     incarnation: int = 1,
     partition_count: int = 1,
 ) -> MultiRaft:
-    """The whole core of the first member, which keeps partition 0 as all others do."""
+    """The complete core of the first member. Every member hosts partition 0."""
     return MultiRaft(
         members[0],
         tuple(members),

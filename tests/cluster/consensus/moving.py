@@ -31,7 +31,7 @@ def founding_map(members: Sequence[str], rows: Sequence[Sequence[str]]) -> Clust
 
 
 class Node:
-    """A core and its disks, one for each partition that it keeps."""
+    """A core and its disks, one for each partition that it hosts."""
 
     def __init__(self, name: str, present: ClusterMap, now: int, *, joins: bool) -> None:
         self.name = name
@@ -82,7 +82,7 @@ class Node:
 
 
 def _arrived(message: Message) -> Message:
-    """Entries that were sent as they were read from the disk arrive as entries."""
+    """Decode entries that were sent as raw records from disk."""
     if not isinstance(message, Append) or not message.records:
         return message
     entries = [decode_entry(record) for record in message.records]
@@ -126,7 +126,7 @@ class Town:
         return found
 
     def run(self, seconds: float) -> None:
-        """Let time pass, and everybody do what is due."""
+        """Advance the time, and run all work that is due."""
         end = self.now + int(seconds * 1_000_000)
         while self.now < end:
             self.now += STEP_US
@@ -195,11 +195,11 @@ class Town:
         return leader
 
     def voters(self, partition: int = 0) -> tuple[str, ...]:
-        """Who votes, as the leader's log says."""
+        """The voters, according to the leader's log."""
         return self.nodes[self.leader(partition)].core.groups[partition].log.configuration.members()
 
     def append(self, partition: int = 0) -> int:
-        """Have the leader append an event; its index."""
+        """Append an event at the leader, and return its index."""
         core = self.nodes[self.leader(partition)].core
         position = core.groups[partition].log.next_position
         entry = core.propose(partition, [part("s", position)], self.now)

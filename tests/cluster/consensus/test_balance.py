@@ -19,7 +19,7 @@ MEMBERS = ("b", "a", "c")
 
 
 class Node:
-    """Node a: its group of partition 0, its registry, and what it was told."""
+    """Node a: its group of partition 0, its registry, and the heartbeats that it received."""
 
     def __init__(self, *, leads: bool) -> None:
         self.bench = Bench()
@@ -45,7 +45,7 @@ class Node:
         return self.balance.wants(self.bench.group, now)
 
 
-def test_leadership_goes_to_the_owner_only_with_its_consent() -> None:
+def test_leadership_moves_to_the_preferred_leader_only_with_its_consent() -> None:
     node = Node(leads=True)
     assert node.successor(SECOND) is None
     node.beat("b", wants=True)
@@ -54,13 +54,13 @@ def test_leadership_goes_to_the_owner_only_with_its_consent() -> None:
     assert node.successor(SECOND) is None
 
 
-def test_who_wants_it_and_is_not_the_owner_does_not_get_it() -> None:
+def test_a_request_from_a_node_other_than_the_preferred_leader_is_ignored() -> None:
     node = Node(leads=True)
     node.beat("c", wants=True)
     assert node.successor(SECOND) is None
 
 
-def test_who_is_back_gets_nothing_before_its_data_connection_is_proved_to_work() -> None:
+def test_a_returning_node_gets_no_leadership_until_its_data_connection_works() -> None:
     """After a network partition, heartbeats may arrive long before entries and votes. A transfer would
     block all writes."""
     node = Node(leads=True)
@@ -71,7 +71,7 @@ def test_who_is_back_gets_nothing_before_its_data_connection_is_proved_to_work()
     assert node.successor(SECOND) == "b"
 
 
-def test_what_a_peer_wanted_before_it_went_down_is_forgotten() -> None:
+def test_a_peers_request_for_leadership_is_forgotten_when_it_goes_down() -> None:
     node = Node(leads=True)
     node.beat("b", wants=True)
     node.balance.peer_down("b")
@@ -79,7 +79,7 @@ def test_what_a_peer_wanted_before_it_went_down_is_forgotten() -> None:
     assert node.successor(2 * SECOND) is None
 
 
-def test_a_leadership_that_comes_back_soon_stays_twice_as_long_up_to_a_limit() -> None:
+def test_the_hold_time_doubles_up_to_a_limit_when_a_leadership_returns_soon() -> None:
     node = Node(leads=True)
     node.beat("b", wants=True)
     now, stay, limit = SECOND, node.shortest, STAY_SUSPICIONS_MAX * node.suspicion
@@ -98,7 +98,7 @@ def test_a_leadership_that_comes_back_soon_stays_twice_as_long_up_to_a_limit() -
     assert node.successor(now + node.shortest) == "b", "it came back for another reason"
 
 
-def test_a_transfer_that_was_not_taken_is_not_tried_again_at_once() -> None:
+def test_a_failed_transfer_is_not_retried_immediately() -> None:
     node = Node(leads=True)
     node.beat("b", wants=True)
     node.balance.given(0, SECOND)
@@ -108,13 +108,13 @@ def test_a_transfer_that_was_not_taken_is_not_tried_again_at_once() -> None:
 
 
 @pytest.mark.parametrize("readiness", [Readiness.WILLING, Readiness.YIELDS])
-def test_who_stays_gives_nothing_to_who_does_not_want_it(readiness: Readiness) -> None:
+def test_a_node_that_stays_does_not_transfer_to_an_unwilling_peer(readiness: Readiness) -> None:
     node = Node(leads=True)
     node.registry.set_node_readiness("a", readiness)
     assert node.successor(SECOND) is None
 
 
-def test_who_leaves_gives_its_leadership_to_whoever_has_most_of_the_log() -> None:
+def test_a_leaving_node_transfers_to_the_follower_with_the_longest_log() -> None:
     """The transfer is immediate and needs no consent. Between equal logs, a node that wants the leadership
     wins."""
     node = Node(leads=True)
@@ -132,7 +132,7 @@ def test_who_leaves_gives_its_leadership_to_whoever_has_most_of_the_log() -> Non
 @pytest.mark.parametrize(
     ("hears", "wants"), [((("a",), ()), True), (((), ("a",)), True), (((), ()), False)]
 )
-def test_only_who_is_heard_by_a_majority_wants_to_lead(
+def test_a_node_wants_to_lead_only_if_a_majority_hears_it(
     hears: tuple[tuple[str, ...], tuple[str, ...]], wants: bool
 ) -> None:
     node = Node(leads=False)
@@ -142,7 +142,7 @@ def test_only_who_is_heard_by_a_majority_wants_to_lead(
     assert node.wants() is wants
 
 
-def test_who_does_not_reach_a_majority_does_not_want_to_lead() -> None:
+def test_a_node_that_cannot_reach_a_majority_does_not_want_to_lead() -> None:
     """Heartbeats arrive in both directions, but its data messages do not."""
     node = Node(leads=False)
     node.registry.set_node_health("b", False)
@@ -152,7 +152,7 @@ def test_who_does_not_reach_a_majority_does_not_want_to_lead() -> None:
     assert not node.wants()
 
 
-def test_who_could_not_replicate_does_not_want_to_lead() -> None:
+def test_a_node_that_could_not_replicate_does_not_want_to_lead() -> None:
     node = Node(leads=False)
     node.registry.set_node_health("b", False)
     node.beat("c")
@@ -163,7 +163,7 @@ def test_who_could_not_replicate_does_not_want_to_lead() -> None:
         assert node.wants(suspicions * node.suspicion)
 
 
-def test_who_owns_nothing_or_leads_already_wants_nothing() -> None:
+def test_a_node_wants_nothing_if_it_is_not_preferred_or_already_leads() -> None:
     idle, leader = Node(leads=False), Node(leads=True)
     for node in (idle, leader):
         node.beat("b")

@@ -14,10 +14,10 @@ SECOND = 1_000_000
 PARTITIONS = 8
 ENTRIES = 1_000
 DATA = bytes(400)
-"""Of each event."""
+"""The payload of each event."""
 
 
-def test_a_turns_budget_is_for_everything_and_a_smaller_one_for_the_disk() -> None:
+def test_an_iteration_has_a_total_budget_and_a_smaller_one_for_disk_reads() -> None:
     budget = SendBudget(1 << 30, 0)
     budget.sent(SLICE_DISK_BYTES_MAX, from_disk=True)
     assert budget.opens_at(0, from_disk=True) == SLICE_US
@@ -27,7 +27,7 @@ def test_a_turns_budget_is_for_everything_and_a_smaller_one_for_the_disk() -> No
     assert budget.opens_at(SLICE_US, from_disk=True) == SLICE_US
 
 
-def test_a_seconds_budget_of_the_disk_drips() -> None:
+def test_the_disk_budget_per_second_refills_gradually() -> None:
     budget = SendBudget(1000, 0)
     budget.sent(600, from_disk=True)
     opens_at = budget.opens_at(0, from_disk=True)
@@ -37,7 +37,7 @@ def test_a_seconds_budget_of_the_disk_drips() -> None:
     assert budget.opens_at(opens_at, from_disk=False) == opens_at
 
 
-def test_a_catch_up_after_a_long_quiet_begins_at_its_rate() -> None:
+def test_a_catch_up_after_a_long_idle_period_starts_at_the_rate_limit() -> None:
     budget, now = SendBudget(1000, 0), 60 * SECOND
     assert budget.opens_at(now, from_disk=True) == now
     budget.sent(200, from_disk=True)
@@ -48,7 +48,7 @@ class Node:
     """Node a, which leads many large partitions whose entries are only on disk."""
 
     def __init__(self, partitions: int = PARTITIONS, entries: int = ENTRIES, data: bytes = DATA) -> None:
-        """`entries`: of one event each, with this `data`."""
+        """`entries` is the number of entries. Each has one event with this `data`."""
         self.disk = SimDisk(range(partitions))
         for partition in range(partitions):
             log = [_first(partition), *(_entry(partition, i, data) for i in range(2, entries + 2))]
@@ -74,7 +74,7 @@ class Node:
             self.elect()
 
     def hear_that_c_has_nothing(self, *, but_for: int | None = None) -> None:
-        """Of any group, but for its first entry, or of any other one."""
+        """Make c report that it has only the first entry, in every group except `but_for`."""
         for partition, group in self.core.groups.items():
             if partition == but_for:
                 continue
@@ -133,7 +133,7 @@ def _entry(partition: int, index: int, data: bytes) -> Entry:
     )
 
 
-def test_a_follower_that_is_far_behind_in_all_groups_is_served_over_many_turns() -> None:
+def test_a_follower_that_lags_in_all_groups_is_served_over_many_iterations() -> None:
     """Collecting everything in one iteration would block the loop for longer than the suspicion timeout."""
     node = Node()
     config = node.core.config

@@ -29,14 +29,14 @@ def carries(lanes: LinkHealth, now: int, inflight_bytes: int = 0) -> bool:
     return lanes.carries("b", inflight_bytes, now)
 
 
-def test_a_lane_that_moves_is_not_asked(lanes: LinkHealth) -> None:
+def test_an_active_link_gets_no_echo(lanes: LinkHealth) -> None:
     for now in range(0, 10 * SUSPICION, QUARTER):
         lanes.moved("b", now)
         assert lanes.echo_due("b", now + QUARTER) is None
         assert carries(lanes, now + QUARTER)
 
 
-def test_an_idle_lane_is_asked_twice_in_a_suspicion_time(lanes: LinkHealth) -> None:
+def test_an_idle_link_gets_two_echoes_per_suspicion_timeout(lanes: LinkHealth) -> None:
     asked = 0
     for now in range(0, 100 * SUSPICION, 10_000):
         number = lanes.echo_due("b", now)
@@ -47,7 +47,7 @@ def test_an_idle_lane_is_asked_twice_in_a_suspicion_time(lanes: LinkHealth) -> N
     assert asked == 199
 
 
-def test_a_silent_lane_is_asked_again_and_then_called_dead(lanes: LinkHealth) -> None:
+def test_a_silent_link_gets_another_echo_and_is_then_declared_dead(lanes: LinkHealth) -> None:
     numbers = [lanes.echo_due("b", now) for now in range(0, SUSPICION + HALF, 10_000)]
     assert [n for n in numbers if n is not None] == [(1 << 32) + i for i in range(1, 5)]
     assert carries(lanes, SUSPICION + HALF - 1)
@@ -57,7 +57,7 @@ def test_a_silent_lane_is_asked_again_and_then_called_dead(lanes: LinkHealth) ->
     assert carries(lanes, SUSPICION + HALF), "whatever arrives there shows that it carries"
 
 
-def test_any_echo_that_waits_may_be_answered_and_an_older_one_says_nothing(lanes: LinkHealth) -> None:
+def test_a_reply_to_any_pending_echo_counts_and_a_stale_one_does_not(lanes: LinkHealth) -> None:
     old = lanes.echo_due("b", HALF)
     assert old is not None
     assert lanes.echoed("b", old, HALF)
@@ -73,7 +73,7 @@ def test_any_echo_that_waits_may_be_answered_and_an_older_one_says_nothing(lanes
     assert carries(lanes, late)
 
 
-def test_a_lane_has_the_time_that_a_slow_link_needs(lanes: LinkHealth) -> None:
+def test_the_echo_timeout_allows_for_a_slow_link(lanes: LinkHealth) -> None:
     lanes.echo_due("b", HALF)
     dead = HALF + SUSPICION
     assert not carries(lanes, dead)
@@ -90,7 +90,7 @@ def test_a_lane_has_the_time_that_a_slow_link_needs(lanes: LinkHealth) -> None:
     assert not carries(lanes, dead + 4_000_000)
 
 
-def test_answers_to_requests_show_that_their_connection_carries(lanes: LinkHealth) -> None:
+def test_responses_prove_that_their_connection_works(lanes: LinkHealth) -> None:
     lanes.echo_due("b", HALF)
     lanes.traffic("b", Traffic(1, 0), HALF + SUSPICION)
     assert carries(lanes, HALF + SUSPICION)
@@ -100,21 +100,21 @@ def test_answers_to_requests_show_that_their_connection_carries(lanes: LinkHealt
     assert not carries(lanes, 3 * SUSPICION), "none came since"
 
 
-def test_a_process_that_slept_blames_no_lane(lanes: LinkHealth) -> None:
+def test_a_local_pause_does_not_count_against_a_link(lanes: LinkHealth) -> None:
     lanes.echo_due("b", HALF)
     lanes.discount_pause(10 * SUSPICION, 11 * SUSPICION)
     assert carries(lanes, 11 * SUSPICION)
     assert not carries(lanes, 12 * SUSPICION)
 
 
-def test_a_new_connection_owes_no_old_echo(lanes: LinkHealth) -> None:
+def test_a_new_connection_has_no_pending_echo(lanes: LinkHealth) -> None:
     lanes.echo_due("b", HALF)
     lanes.connected("b", 2 * SUSPICION)
     assert carries(lanes, 2 * SUSPICION)
     assert lanes.echo_due("b", 2 * SUSPICION + HALF - 1) is None
 
 
-def test_a_lane_is_renewed_at_once_and_then_ever_more_seldom(lanes: LinkHealth) -> None:
+def test_a_link_is_renewed_immediately_and_then_with_backoff(lanes: LinkHealth) -> None:
     times = [n for n in range(100 * 4) if lanes.renewal_due("b", n * QUARTER)]
     assert times[0] == 0
     assert [later - one for one, later in pairwise(times)] == [4, 8, 16, 32, *[64] * 5]
@@ -138,7 +138,7 @@ class Node:
         self.turn()
 
     def turn(self) -> list[tuple[str, Message]]:
-        """Everything that goes out."""
+        """Return all outgoing messages."""
         sent: list[tuple[str, Message]] = []
         while (ready := self.core.ready()) is not None:
             sent += [(peer, message) for peer, messages in ready.send.items() for message in messages]
@@ -161,7 +161,7 @@ def echoes(sent: list[tuple[str, Message]]) -> list[tuple[str, int]]:
     return [(peer, message.number) for peer, message in sent if isinstance(message, Echo)]
 
 
-def test_a_node_asks_silent_peers_and_has_their_connections_renewed() -> None:
+def test_a_node_probes_silent_peers_and_renews_their_connections() -> None:
     node = Node()
     asked = echoes(node.live(400_000))
     assert asked == [("b", (3 << 32) + 1), ("c", (3 << 32) + 2)]
@@ -176,7 +176,7 @@ def test_a_node_asks_silent_peers_and_has_their_connections_renewed() -> None:
     assert node.core.registry.is_reached("c")
 
 
-def test_a_flood_of_echoes_gets_one_answer_in_a_turn() -> None:
+def test_a_flood_of_echoes_gets_one_reply_per_iteration() -> None:
     node = Node()
     node.core.receive("b", [Echo(number) for number in range(5000, 0, -1)], 0)
     node.core.receive("c", [Echo(7)], 0)
@@ -185,7 +185,7 @@ def test_a_flood_of_echoes_gets_one_answer_in_a_turn() -> None:
     assert not node.turn()
 
 
-def test_an_answer_to_an_echo_that_was_never_sent_is_nonsense() -> None:
+def test_a_reply_to_an_unsent_echo_is_a_protocol_violation() -> None:
     node = Node()
     node.live(300_000)
     newest = node.core._links.newest
@@ -194,7 +194,7 @@ def test_an_answer_to_an_echo_that_was_never_sent_is_nonsense() -> None:
         node.core.receive("b", [EchoReply(newest + 1)], node.now)
 
 
-def test_what_a_peer_sends_meanwhile_counts_only_while_it_owes_an_echo() -> None:
+def test_received_bytes_count_only_while_an_echo_is_pending() -> None:
     node = Node()
     bulk: list[Message] = [Append(7, 1, 1, 1, 0, [entry(2, 1)])]
     node.core.receive("b", bulk, 0)

@@ -15,14 +15,14 @@ from tests.cluster.consensus.lab import Disk, entry
 
 
 def read(log: RaftLog, first: int, last: int, bytes_max: int) -> list[Entry]:
-    """As a leader reads it for a follower: from memory, or the records from the disk."""
+    """Read as a leader does for a follower: entries from memory, or records from disk."""
     if first > log.last_index or log.in_memory(first):
         return log.slice(first, last, bytes_max)
     return [decode_entry(record) for record in log.records(first, last, bytes_max)]
 
 
 class LogMachine(RuleBasedStateMachine):
-    """`model` is what the log should be; `disk` holds what was taken for storage."""
+    """`model` is the expected log; `disk` holds the entries that were handed to storage."""
 
     @initialize()
     def start(self) -> None:
@@ -101,7 +101,7 @@ class LogMachine(RuleBasedStateMachine):
 
 @pytest.fixture(autouse=True)
 def _small_tail(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Little memory, so that most reads cross from the disk's part to the tail."""
+    """Shrink the in-memory tail, so that most reads span both the disk and the tail."""
     monkeypatch.setattr(log_module, "TAIL_BYTES_MAX", 250)
     monkeypatch.setattr(log_module, "SPARE_BYTES_MAX", 100)
 
@@ -114,7 +114,7 @@ class TestLog(LogMachine.TestCase):  # type: ignore[misc,name-defined]
     ("keep_from", "record_bytes", "kept"),
     [(1, 400, 10), (4, 400, 7), (11, 400, 5), (1, 4000, 10), (10, 4000, 1), (11, 4000, 0), (1, 400_000, 2)],
 )
-def test_little_is_kept_in_memory_but_what_is_needed(
+def test_only_needed_entries_stay_in_memory(
     keep_from: int, record_bytes: int, kept: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_module, "TAIL_BYTES_MAX", 1 << 20)

@@ -22,7 +22,7 @@ def leader(**knobs: int) -> Bench:
     return bench
 
 
-def test_an_entry_holds_the_appends_in_their_order_each_with_its_own_place() -> None:
+def test_an_entry_holds_its_appends_in_order_each_with_its_own_position() -> None:
     bench = leader()
     marks = NewAppend(StoredAppend((), (Mark("m", 3, 1),)), ())
     entry = bench.group.propose([part("s", 1, 2), marks, part("t", 1)], 7)
@@ -61,7 +61,7 @@ def test_marks_alone_take_no_position() -> None:
     assert bench.group.propose([part("s", 1)], 7).first_position == before
 
 
-def test_times_never_go_back_in_a_log_though_the_leaders_clock_does() -> None:
+def test_timestamps_never_decrease_when_the_leaders_clock_goes_back() -> None:
     """Reads by time use binary search."""
     bench = leader()
     times = [
@@ -80,10 +80,10 @@ def test_the_next_index_is_that_of_the_next_entry() -> None:
 
 
 def alone() -> MultiRaft:
-    """The leader of its one partition, which nobody else keeps."""
+    """The leader and only replica of one partition."""
     disk = SimDisk([0])
     core = core_of(disk, ["a"])
-    core.tick(0)  # no time passes: there is nobody to wait for
+    core.tick(0)  # no time passes: there is no other voter to wait for
     while (ready := core.ready()) is not None:
         disk.write(ready.writes)
         core.persisted(ready.number, 0)
@@ -94,7 +94,7 @@ def test_the_only_voter_leads_at_once() -> None:
     assert alone().can_propose(0)
 
 
-def test_an_entry_is_never_cut_and_one_that_is_too_large_travels_alone() -> None:
+def test_an_entry_is_never_split_and_an_oversized_one_is_sent_alone() -> None:
     bench = leader(append_bytes_max=1000)
     small = bench.group.propose([part("s", 1)], 0)
     large = bench.group.propose([part(f"s{n}", 1, data=bytes(100)) for n in range(20)], 0)

@@ -1,4 +1,4 @@
-"""Majorities: by examples, and by the property that makes them work, that any two share a voter."""
+"""Quorums: examples, and the property that any two majorities share a voter."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NODES = ("a", "b", "c", "d", "e")
 voter_sets = st.sets(st.sampled_from(NODES), min_size=1).map(lambda s: tuple(sorted(s)))
 
 
-def test_the_middle_of_the_ranked_matches_counts() -> None:
+def test_the_median_match_index_is_stored_by_a_majority() -> None:
     three = Configuration(("a", "b", "c"))
     assert stored_by_majority(three, {"a": 9, "b": 5, "c": 1}) == 5
     assert stored_by_majority(three, {"a": 9}) == 0
@@ -58,7 +58,7 @@ def test_stored_by_majority_agrees_with_counting(
 
 
 @given(voter_sets, st.sets(st.sampled_from(NODES)))
-def test_cannot_win_is_when_all_others_together_are_no_majority(
+def test_cannot_win_means_that_the_remaining_voters_are_no_majority(
     voters: tuple[str, ...], refused: set[str]
 ) -> None:
     configuration = Configuration(voters)

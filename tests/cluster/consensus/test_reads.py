@@ -1,4 +1,4 @@
-"""Linearizable reads: who confirms, what a confirmed read sees, and when it must not be served."""
+"""Linearizable reads: how they are confirmed, what they see, and when they must not be served."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def leader(commit: bool = True) -> tuple[Bench, ReadRounds]:
 
 
 START = 1 << 32
-"""Where the rounds of a first process begin."""
+"""The base of the round numbers in a node's first process."""
 
 
 def answer(number: int, term: int = 1) -> ReadRoundReply:
@@ -38,7 +38,7 @@ def propose(bench: Bench) -> int:
     return bench.group.log.last_index
 
 
-def test_a_majority_confirms_and_the_read_sees_the_commit_of_when_its_round_began() -> None:
+def test_a_confirmed_read_sees_the_commit_index_from_the_start_of_its_round() -> None:
     _, reads = leader()
     reads.ask(0, "r", 0)
     questions = list(reads.begin(0))
@@ -48,7 +48,7 @@ def test_a_majority_confirms_and_the_read_sees_the_commit_of_when_its_round_bega
     assert reads.take_results() == [ReadResult("r", 0, 2, True)]
 
 
-def test_a_read_that_comes_after_the_question_needs_the_next_one() -> None:
+def test_a_read_that_arrives_during_a_round_needs_the_next_one() -> None:
     _, reads = leader()
     reads.ask(0, "early", 0)
     list(reads.begin(0))
@@ -57,7 +57,7 @@ def test_a_read_that_comes_after_the_question_needs_the_next_one() -> None:
     assert [r.context for r in reads.take_results()] == ["early"]
 
 
-def test_no_read_before_an_entry_of_the_own_term_is_committed() -> None:
+def test_no_read_before_an_entry_of_the_current_term_is_committed() -> None:
     bench, reads = leader(commit=False)
     reads.ask(0, "r", 0)
     assert list(reads.begin(0)) == []
@@ -65,7 +65,7 @@ def test_no_read_before_an_entry_of_the_own_term_is_committed() -> None:
     assert len(list(reads.begin(0))) == 2
 
 
-def test_an_answer_to_an_older_round_confirms_nothing() -> None:
+def test_a_reply_to_an_older_round_confirms_nothing() -> None:
     _, reads = leader()
     reads.ask(0, "r", 0)
     list(reads.begin(0))
@@ -77,7 +77,7 @@ def test_an_answer_to_an_older_round_confirms_nothing() -> None:
     assert [r.ok for r in reads.take_results()] == [True]
 
 
-def test_an_answer_to_an_earlier_process_of_this_node_confirms_nothing() -> None:
+def test_a_reply_to_an_earlier_process_of_this_node_confirms_nothing() -> None:
     """The reply to the earlier process's third round arrives when the new process has also sent three."""
     bench, _ = leader()
     reads = ReadRounds({0: bench.group}, retry_us=100_000, incarnation=2)
@@ -91,7 +91,7 @@ def test_an_answer_to_an_earlier_process_of_this_node_confirms_nothing() -> None
     assert reads.take_results() == []
 
 
-def test_an_answer_in_another_term_than_the_question_confirms_nothing() -> None:
+def test_a_reply_in_another_term_confirms_nothing() -> None:
     _, reads = leader()
     reads.ask(0, "r", 0)
     list(reads.begin(0))
@@ -102,7 +102,7 @@ def test_an_answer_in_another_term_than_the_question_confirms_nothing() -> None:
     assert [r.ok for r in reads.take_results()] == [True]
 
 
-def test_lost_leadership_refuses_waiting_asked_and_early_reads() -> None:
+def test_lost_leadership_rejects_waiting_in_flight_and_early_reads() -> None:
     bench, reads = leader()
     reads.ask(0, "early", propose(bench))
     list(reads.begin(0))
@@ -131,7 +131,7 @@ def test_a_read_waits_for_the_index_that_it_must_see() -> None:
     assert reads.take_results() == [ReadResult("r", 0, index, True)]
 
 
-def test_a_read_of_what_the_log_does_not_hold_ends_with_the_proof_that_it_does_not() -> None:
+def test_a_read_beyond_the_log_ends_once_leadership_is_confirmed() -> None:
     """Otherwise the read would wait forever, and be checked again at every commit."""
     bench, reads = leader()
     index = propose(bench)
@@ -198,7 +198,7 @@ def test_rule_35_a_leader_whose_read_rounds_are_not_answered_steps_down() -> Non
     assert (bench.group.role, bench.group.term) == (Role.FOLLOWER, stood), "the others stand first"
 
 
-def test_rule_35_reads_that_are_answered_now_and_then_depose_nobody() -> None:
+def test_rule_35_occasionally_answered_reads_do_not_depose_the_leader() -> None:
     bench, reads = leader()
     for number in range(1, 11):
         reads.ask(0, number, 0)
@@ -209,7 +209,7 @@ def test_rule_35_reads_that_are_answered_now_and_then_depose_nobody() -> None:
     assert bench.group.leadership is not None
 
 
-def test_rule_35_a_read_that_waited_while_this_process_slept_is_not_held_against_anybody() -> None:
+def test_rule_35_a_read_delayed_by_a_local_pause_does_not_depose_the_leader() -> None:
     bench, reads = leader()
     reads.ask(0, "r", 0)
     followed_for(bench, reads, 1)
@@ -219,7 +219,7 @@ def test_rule_35_a_read_that_waited_while_this_process_slept_is_not_held_against
     assert bench.group.leadership is not None
 
 
-def test_answers_that_take_longer_than_a_first_attempt_waits_are_not_in_vain() -> None:
+def test_replies_that_arrive_after_the_first_timeout_still_count() -> None:
     """With a fixed timeout, every attempt would expire before its replies arrived."""
     bench, reads = leader()
     for number in range(10):
@@ -229,7 +229,7 @@ def test_answers_that_take_longer_than_a_first_attempt_waits_are_not_in_vain() -
     assert bench.group.leadership is not None
 
 
-def test_an_answer_confirms_the_rounds_before_its_own_too() -> None:
+def test_a_reply_also_confirms_earlier_rounds() -> None:
     bench, reads = leader()
     for context in ("lost", "answered"):
         reads.ask(0, context, 0)
@@ -242,7 +242,7 @@ def test_an_answer_confirms_the_rounds_before_its_own_too() -> None:
     assert leadership.asked(7) == 7
 
 
-def test_a_round_whose_answers_are_late_holds_no_others_up() -> None:
+def test_a_round_with_late_replies_does_not_block_others() -> None:
     _, reads = leader()
     for moment in (0, 110_000, 210_000):
         reads.retry(moment)

@@ -18,7 +18,7 @@ from tests.cluster.consensus.moving import Town
 ABC = ("a", "b", "c")
 
 
-def test_a_partition_moves_to_a_new_member_and_the_old_copy_is_released() -> None:
+def test_a_partition_moves_to_a_new_member_and_the_old_replica_is_released() -> None:
     town = Town(ABC, [ABC, ABC])
     town.append()
     town.change([("a", "b", "d"), ABC], "abcd")
@@ -30,7 +30,7 @@ def test_a_partition_moves_to_a_new_member_and_the_old_copy_is_released() -> Non
     assert all(node.core.is_settled() for node in town.nodes.values())
 
 
-def test_a_leader_that_keeps_the_partition_no_more_hands_it_over_and_hears_the_end() -> None:
+def test_a_removed_leader_transfers_leadership_and_learns_that_the_move_ended() -> None:
     town = Town(ABC, [ABC, ABC])
     assert town.leader() == "a"
     town.change([("d", "e", "f"), ABC], "abcdef")
@@ -56,8 +56,8 @@ def test_a_cluster_of_one_grows_and_shrinks() -> None:
     town.append()
 
 
-def test_who_is_no_voter_is_not_counted_and_does_not_stand() -> None:
-    """All members follow the map's partition; two of five vote about it with the leader."""
+def test_a_non_voter_is_not_counted_and_does_not_campaign() -> None:
+    """All five members replicate the control partition, but only the leader and two others vote."""
     town = Town("abcde", [ABC, ABC])
     town.change([ABC, ABC], "abcde")
     town.run(1)
@@ -68,9 +68,9 @@ def test_who_is_no_voter_is_not_counted_and_does_not_stand() -> None:
     assert not any(node.core.is_leader(1) for node in town.nodes.values() if node.name not in town.down)
 
 
-def test_a_new_voter_that_was_never_told_so_elects_the_next_leader() -> None:
-    """Rule 39, the case that refusing would deadlock: of a, b and d the leader dies as soon as the others
-    could know."""
+def test_a_voter_unaware_of_its_promotion_helps_elect_the_next_leader() -> None:
+    """Rule 39: refusing the vote would deadlock here. The voters are a, b and d, and the leader dies at the
+    first moment at which the others could know that."""
     town = Town(ABC, [ABC, ABC])
     town.change([("a", "b", "d"), ABC], "abcd")
     town.run_until(lambda: "d@1" in town.voters())
@@ -80,7 +80,7 @@ def test_a_new_voter_that_was_never_told_so_elects_the_next_leader() -> None:
     town.append()
 
 
-def test_a_lost_copy_begins_anew_while_the_others_go_on() -> None:
+def test_a_lost_replica_is_rebuilt_while_the_others_continue() -> None:
     town = Town(ABC, [ABC, ABC])
     town.append()
     town.lose("b")
@@ -90,9 +90,9 @@ def test_a_lost_copy_begins_anew_while_the_others_go_on() -> None:
     assert town.nodes["b"].disks[0].log == town.nodes["a"].disks[0].log
 
 
-def test_no_step_rests_on_a_copy_that_may_be_gone() -> None:
-    """b gives its copies up just before c leaves, and is not heard in that moment: a group of a and b would
-    have one vote of two for ever (simulation, seed 804325 of the theme `members`)."""
+def test_no_step_depends_on_a_replica_that_may_be_gone() -> None:
+    """b drops its replicas just before c leaves, and is not heard at that moment. A group of a and b would
+    have one vote of two forever (seed 804325, theme `members`)."""
     town = Town(ABC, [ABC, ABC])
     assert town.leader() == "a"
     town.down = {"b"}
@@ -105,8 +105,8 @@ def test_no_step_rests_on_a_copy_that_may_be_gone() -> None:
     assert town.voters() == ("a", "b@1")
 
 
-def test_a_partition_that_is_given_back_keeps_its_copy() -> None:
-    """Nothing is fetched that is there: the map gave it away and back before anything had happened."""
+def test_a_partition_that_is_assigned_back_keeps_its_replica() -> None:
+    """The map moves the partition away and back before the move starts, so nothing is fetched again."""
     town = Town(ABC, [ABC, ABC])
     town.down = {"d"}
     town.change([("a", "b", "d"), ABC], "abcd")
@@ -119,7 +119,7 @@ def test_a_partition_that_is_given_back_keeps_its_copy() -> None:
     assert town.nodes["a"].core.moves() == []
 
 
-def test_moves_tell_what_is_missing() -> None:
+def test_moves_report_what_is_missing() -> None:
     town = Town(ABC, [ABC, ABC])
     town.change([("a", "b", "d"), ABC], "abcd")
     town.down = {"d"}
@@ -143,7 +143,7 @@ def test_few_partitions_catch_up_at_a_time(monkeypatch: pytest.MonkeyPatch) -> N
     assert max(after - before for before, after in pairwise(arrived)) <= 2, "it has two leaders"
 
 
-def test_nobody_waits_for_who_still_fetches_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_partition_waits_for_a_node_that_is_still_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """A new node votes and leads only once it has caught up on all its partitions."""
     monkeypatch.setattr(log, "TAIL_BYTES_MAX", 0)
     monkeypatch.setattr(moves, "MOVES_MAX", 1)
@@ -165,7 +165,7 @@ def test_nobody_waits_for_who_still_fetches_partitions(monkeypatch: pytest.Monke
     assert all(votes == 4 for _, votes, leads in seen if leads)
 
 
-def test_who_was_sent_everything_has_it_only_when_it_is_stored() -> None:
+def test_a_replica_is_caught_up_only_when_it_has_stored_its_entries() -> None:
     """A whole partition may be in flight. If two of three voters were added in that state, writes would
     wait until one of them had stored it."""
     bench = Bench([1] * 20, config=ConsensusConfig(append_bytes_max=1))
@@ -188,7 +188,7 @@ def test_who_was_sent_everything_has_it_only_when_it_is_stored() -> None:
     assert leadership.keeps_up(guest), "the rest was in memory"
 
 
-def test_a_leader_that_is_behind_begins_nothing() -> None:
+def test_a_leader_with_a_stale_map_starts_no_change() -> None:
     """It would undo an assignment of the newer map."""
     town = Town(ABC, [ABC, ABC])
     leader = town.nodes[town.leader()]
@@ -211,7 +211,7 @@ def test_an_older_map_changes_nothing() -> None:
     assert town.voters() == ("a", "b")
 
 
-def test_who_is_no_member_is_not_listened_to() -> None:
+def test_messages_from_non_members_are_ignored() -> None:
     """Nothing is sent to it either, whether a newer map may add it or this map has removed it."""
     town = Town(ABC, [ABC, ABC])
     core = town.nodes["a"].core
@@ -224,7 +224,7 @@ def test_who_is_no_member_is_not_listened_to() -> None:
     assert not core.reaches("z")
 
 
-def test_a_member_with_another_directory_begins_anew() -> None:
+def test_a_member_with_a_new_data_directory_starts_with_fresh_state() -> None:
     """Its incarnations and heartbeat numbers restart from one, and must not be taken for stale."""
     town = Town(ABC, [ABC, ABC])
     core = town.nodes["a"].core
@@ -235,7 +235,7 @@ def test_a_member_with_another_directory_begins_anew() -> None:
     assert core._beats_heard["b"] == 1
 
 
-def test_a_guest_that_takes_nothing_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stalled_non_voter_blocks_no_other_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its node sends heartbeats but stores nothing, for example because its disk is full."""
     monkeypatch.setattr(moves, "MOVES_MAX", 1)
     town = Town(ABC, [ABC] * 3)
@@ -250,10 +250,10 @@ def test_a_guest_that_takes_nothing_holds_nobody_up(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.pure
-def test_a_guest_that_lacks_next_to_nothing_gets_it_when_its_turn_comes(
+def test_a_nearly_caught_up_non_voter_gets_its_entries_when_admitted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Not with the next append, which may never come."""
+    """It must not wait for the next append, which may never come."""
     town = Town("abcde", [ABC, ABC])
     town.change([ABC, ABC], "abcde")
     town.run(1)
@@ -282,10 +282,10 @@ def test_a_guest_that_lacks_next_to_nothing_gets_it_when_its_turn_comes(
     ],
     ids=["settled", "not yet", "in an older term", "by an older map", "by a newer map"],
 )
-def test_a_copy_is_over_when_its_leader_says_so_by_the_same_map(
+def test_a_replica_is_released_only_if_its_leader_confirms_with_the_same_map(
     said: dict[str, int], is_over: bool
 ) -> None:
-    """By a newer map it may have been let in again, with an entry that has not come here yet."""
+    """A newer map may have added it again, in an entry that has not arrived yet."""
     bench = Bench([2], voters=("b", "c", "d"))
     bench.append("b", 2, (2, 2), [], commit=2)
     known = Moves("a", 1)
@@ -295,8 +295,8 @@ def test_a_copy_is_over_when_its_leader_says_so_by_the_same_map(
     assert known.is_over(bench.group) is is_over
 
 
-def test_who_does_not_know_that_it_is_wanted_is_not_let_in() -> None:
-    """By its own map it may be about to drop its copy."""
+def test_a_node_unaware_of_its_assignment_is_not_made_a_voter() -> None:
+    """Its own map may be about to make it drop the replica."""
     town = Town(ABC, [ABC, ABC])
     town.change([ABC, ABC], "abcd")
     town.uninformed = {"d"}

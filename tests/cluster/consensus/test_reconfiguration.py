@@ -16,7 +16,7 @@ REPLICAS = ("a", "b", "c", "d", "b@7", "c@9")
 
 
 def sets(most: int = 4) -> Iterator[tuple[str, ...]]:
-    """Sets of replicas, no two of one node."""
+    """Sets of replicas, with at most one replica per node."""
     for size in range(1, most + 1):
         for some in combinations(REPLICAS, size):
             if len({node_of(replica) for replica in some}) == size:
@@ -24,7 +24,7 @@ def sets(most: int = 4) -> Iterator[tuple[str, ...]]:
 
 
 def step(present: Configuration, target: Sequence[str], ready: Collection[str]) -> Configuration | None:
-    """The next one, led by the first voter that is ready."""
+    """The next configuration, with the first ready voter as the leader."""
     leader = next(replica for replica in (*present.members(), *ready) if replica in ready)
     return next_configuration(present, target, leader, [one for one in ready if one != leader])
 
@@ -39,7 +39,7 @@ def way(present: Configuration, target: Sequence[str], ready: Collection[str]) -
 
 
 def majorities(configuration: Configuration) -> Iterator[frozenset[str]]:
-    """All sets of replicas that may decide."""
+    """All sets of replicas that form a quorum."""
     members = configuration.members()
     for size in range(1, len(members) + 1):
         for some in combinations(members, size):
@@ -48,12 +48,12 @@ def majorities(configuration: Configuration) -> Iterator[frozenset[str]]:
 
 
 def shares_a_voter(one: Configuration, other: Configuration) -> bool:
-    """Whether every majority of the one has a replica of every majority of the other."""
+    """Whether every majority of one configuration intersects every majority of the other."""
     return all(here & there for here in majorities(one) for there in majorities(other))
 
 
 @pytest.mark.parametrize("voters", list(sets()), ids="-".join)
-def test_every_way_ends_at_the_target_and_majorities_always_meet(voters: tuple[str, ...]) -> None:
+def test_every_sequence_reaches_the_target_and_majorities_always_intersect(voters: tuple[str, ...]) -> None:
     for target in sets():
         steps = way(Configuration(voters), target, REPLICAS)
         assert steps[-1] == Configuration(target), (voters, target)
@@ -61,7 +61,7 @@ def test_every_way_ends_at_the_target_and_majorities_always_meet(voters: tuple[s
             assert shares_a_voter(one, other), (one, other)
 
 
-def test_another_target_may_come_after_every_step() -> None:
+def test_the_target_may_change_after_any_step() -> None:
     """The map changes during a membership change, and no state of the old target remains."""
     for before in sets(3):
         for target in sets(3):
@@ -73,7 +73,7 @@ def test_another_target_may_come_after_every_step() -> None:
 
 
 @pytest.mark.parametrize("voters", [one for one in sets() if len(one) >= 3], ids="-".join)
-def test_a_newcomer_may_be_lost_the_moment_it_comes_in(voters: tuple[str, ...]) -> None:
+def test_a_new_voter_may_be_lost_as_soon_as_it_is_added(voters: tuple[str, ...]) -> None:
     """The entry that adds it cannot be revoked, so the earlier voters must form a quorum without it."""
     for target in sets():
         for present in way(Configuration(voters), target, REPLICAS):
@@ -82,7 +82,7 @@ def test_a_newcomer_may_be_lost_the_moment_it_comes_in(voters: tuple[str, ...]) 
                 assert has_majority(present, {*present.members()} - newcomers), (voters, target, present)
 
 
-def test_no_step_needs_who_is_not_there() -> None:
+def test_no_step_needs_an_unavailable_replica() -> None:
     for voters in sets():
         for target in sets():
             for lost in REPLICAS:
@@ -93,7 +93,7 @@ def test_no_step_needs_who_is_not_there() -> None:
                     assert has_majority(present, ready), (voters, target, lost, present)
 
 
-def test_nobody_votes_before_it_has_caught_up() -> None:
+def test_a_replica_votes_only_after_it_has_caught_up() -> None:
     three, target = Configuration(("a", "b", "c")), ("a", "b", "d")
     assert next_configuration(three, target, "a", ("b", "c")) is None
     assert next_configuration(three, target, "a", ("b", "c", "d")) == Configuration(
@@ -101,25 +101,25 @@ def test_nobody_votes_before_it_has_caught_up() -> None:
     )
 
 
-def test_who_only_leaves_is_not_waited_for() -> None:
+def test_a_removal_does_not_wait_for_the_leaving_voter() -> None:
     three = Configuration(("a", "b", "c"))
     assert next_configuration(three, ("a", "b"), "a", ("b",)) == Configuration(("a", "b"), (), three.voters)
 
 
-def test_voters_are_not_let_go_while_those_who_stay_are_no_majority() -> None:
-    """c leaves, and b is down just now: with c the group has a majority, without it it would have none."""
+def test_no_voter_is_removed_while_the_remaining_ones_lack_a_majority() -> None:
+    """c is leaving and b is down. The group has a majority only with c."""
     three = Configuration(("a", "b", "c"))
     assert next_configuration(three, ("a", "b"), "a", ("c",)) is None
 
 
-def test_a_lost_copy_leaves_when_its_successor_has_caught_up() -> None:
+def test_a_lost_replica_is_removed_when_its_successor_has_caught_up() -> None:
     three, target = Configuration(("a", "b", "c")), ("a", "b@7", "d")
     assert next_configuration(three, target, "a", ("c",)) is None
     exchanged = next_configuration(three, target, "a", ("b@7", "c"))
     assert exchanged == Configuration(("a", "b@7", "c"), (), three.voters)
 
 
-def test_who_leads_goes_last() -> None:
+def test_the_leader_is_removed_last() -> None:
     steps = way(Configuration(("a", "b", "c")), ("d", "e", "f"), ("a", "b", "c", "d", "e", "f"))
     assert [one.voters for one in steps if not one.outgoing] == [
         ("a", "b", "c"),
@@ -135,6 +135,6 @@ def test_a_group_of_one_grows_in_one_step() -> None:
     assert [one.voters for one in steps if not one.outgoing] == [("a",), ("a", "b", "c")]
 
 
-def test_a_joint_configuration_is_left_whatever_the_map_says_by_now() -> None:
+def test_a_joint_configuration_is_completed_even_if_the_map_has_changed() -> None:
     joint = Configuration(("a", "d"), (), ("a", "b", "c"))
     assert next_configuration(joint, ("a", "b", "c"), "a", ()) == Configuration(("a", "d"))

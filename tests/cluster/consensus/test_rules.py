@@ -26,10 +26,10 @@ def one_append(n: int = 1) -> list[NewAppend]:
     return [part("s", n)]
 
 
-# -- rule 1: durability before speech
+# rule 1: sync before sending
 
 
-def test_rule_1_a_vote_is_spoken_only_from_the_durable_side() -> None:
+def test_rule_1_a_vote_is_sent_only_after_it_is_durable() -> None:
     bench = Bench()
     bench.ask_vote("b", 1, (1, 0))
     assert bench.group.now_out == []
@@ -39,7 +39,7 @@ def test_rule_1_a_vote_is_spoken_only_from_the_durable_side() -> None:
     assert write.hard == HardState(1, "b", 1)
 
 
-def test_rule_1_an_accepted_append_and_a_refused_one_wait_for_the_sync() -> None:
+def test_rule_1_accepted_and_rejected_appends_wait_for_the_sync() -> None:
     bench = Bench()
     bench.append("b", 1, (1, 0), [noop(2, 1)])
     bench.append("b", 1, (7, 1), [])
@@ -62,7 +62,7 @@ def test_rule_1_the_leader_counts_itself_only_when_its_own_disk_has_the_entry() 
 # -- rule 2: a sync acknowledges (term, index)
 
 
-def test_rule_2_a_sync_of_an_overwritten_entry_says_nothing() -> None:
+def test_rule_2_a_sync_of_an_overwritten_entry_is_ignored() -> None:
     bench = Bench()
     bench.append("b", 1, (1, 0), [noop(2, 1), entry(3, 1, 1)])
     bench.write()
@@ -74,10 +74,10 @@ def test_rule_2_a_sync_of_an_overwritten_entry_says_nothing() -> None:
     assert bench.group.durable_index == 3
 
 
-# -- rule 3: only entries of the own term commit by counting
+# rule 3: only entries of the current term commit by counting
 
 
-def test_rule_3_an_older_terms_entry_commits_only_with_one_of_the_own_term() -> None:
+def test_rule_3_an_older_terms_entry_commits_only_with_one_of_the_current_term() -> None:
     """Raft, figure 8."""
     bench = Bench([1, 2])
     bench.elect()
@@ -120,8 +120,8 @@ def test_rule_5_commit_follows_only_what_was_verified_against_this_leader() -> N
     assert bench.group.commit == 2, "never back"
 
 
-def test_rule_5_what_the_leader_committed_is_known_before_it_can_be_followed() -> None:
-    """How far a replica lags, for its operator: by an append, a notice, a beat."""
+def test_rule_5_the_leaders_commit_index_is_known_before_it_can_be_adopted() -> None:
+    """Operators see a replica's lag, which it learns from an append, a notice or a heartbeat."""
     bench = Bench()
     bench.append("b", 1, (1, 0), [noop(2, 1)], commit=5)
     assert (bench.group.commit, bench.group.leader_commit) == (2, 5)
@@ -133,7 +133,7 @@ def test_rule_5_what_the_leader_committed_is_known_before_it_can_be_followed() -
     assert (bench.group.commit, bench.group.leader_commit) == (3, 9)
 
 
-def test_a_leader_tells_how_far_its_followers_are_behind() -> None:
+def test_a_leader_reports_the_lag_of_its_followers() -> None:
     bench = Bench()
     bench.elect()
 
@@ -202,7 +202,7 @@ def test_rule_11_a_leader_without_an_answering_majority_steps_down() -> None:
     assert bench.group.leadership is None
 
 
-def test_rule_11_beats_of_the_same_term_are_answers() -> None:
+def test_rule_11_heartbeats_of_the_same_term_count_as_replies() -> None:
     bench = Bench()
     bench.elect()
     bench.accept("b")
@@ -221,7 +221,7 @@ def test_rule_12_a_voter_with_a_live_leader_refuses_and_keeps_its_term() -> None
     assert [m.granted for _, m in bench.sent() if isinstance(m, VoteReply)] == [False]
 
 
-def test_rule_12_forgetting_the_leader_on_the_own_registrys_word_frees_the_vote() -> None:
+def test_rule_12_the_local_registry_declaring_the_leader_down_frees_the_vote() -> None:
     bench = Bench()
     bench.append("b", 1, (1, 0), [])
     bench.group.leader_down("c", bench.now)
@@ -232,14 +232,14 @@ def test_rule_12_forgetting_the_leader_on_the_own_registrys_word_frees_the_vote(
     assert (bench.group.term, bench.group.vote) == (2, "c")
 
 
-def test_rule_12_a_transfer_may_pass() -> None:
+def test_rule_12_a_transfer_bypasses_leader_stickiness() -> None:
     bench = Bench()
     bench.append("b", 1, (1, 0), [])
     bench.ask_vote("c", 2, (9, 1), transfer=True)
     assert (bench.group.term, bench.group.vote) == (2, "c")
 
 
-def test_rule_12_silence_longer_than_the_suspicion_time_frees_the_vote() -> None:
+def test_rule_12_silence_beyond_the_suspicion_timeout_frees_the_vote() -> None:
     bench = Bench()
     bench.append("b", 1, (1, 0), [])
     bench.now += bench.node.config.suspicion_us
@@ -258,10 +258,10 @@ def test_a_vote_is_given_once_in_a_term_and_only_to_a_log_that_is_new_enough() -
     assert granted == [("b", False), ("b", True), ("c", False)]
 
 
-# -- rule 13: who stands when
+# rule 13: which voter campaigns when
 
 
-def test_rule_13_the_first_successor_stands_at_once_the_next_a_stagger_later() -> None:
+def test_rule_13_the_first_successor_campaigns_at_once_and_the_next_after_a_stagger() -> None:
     for rank in (0, 2):
         bench = Bench()
         bench.node.place = rank
@@ -270,7 +270,7 @@ def test_rule_13_the_first_successor_stands_at_once_the_next_a_stagger_later() -
         assert bench.group.deadline == bench.now + rank * bench.node.config.stagger_us
 
 
-def test_rule_13_a_voter_whose_log_is_newer_than_the_candidates_stands_itself() -> None:
+def test_rule_13_a_voter_with_a_newer_log_than_the_candidate_campaigns_itself() -> None:
     bench = Bench([1, 1])
     bench.ask_vote("b", 2, (1, 0), pre=True)
     bench.pass_time(2_000)
@@ -279,7 +279,7 @@ def test_rule_13_a_voter_whose_log_is_newer_than_the_candidates_stands_itself() 
     assert all(m.pre for m in asked)
 
 
-def test_rule_13_who_asks_for_pre_votes_gives_way_to_a_candidate_of_its_term() -> None:
+def test_rule_13_a_pre_candidate_yields_to_a_candidate_of_its_term() -> None:
     """Otherwise a node that has the term from the candidate's heartbeat rejects its late request, and both
     campaign in the next term (seed 2312522)."""
     bench = Bench(hard=HardState(6, "", 1))
@@ -291,7 +291,7 @@ def test_rule_13_who_asks_for_pre_votes_gives_way_to_a_candidate_of_its_term() -
     assert (bench.group.role, bench.group.term, bench.group.vote) == (Role.FOLLOWER, 6, "b")
 
 
-def test_rule_13_a_candidate_does_not_give_itself_up_before_the_disks_could_let_it_win() -> None:
+def test_rule_13_a_candidates_timeout_allows_for_sync_latency() -> None:
     """Three syncs take 100 ms each, and the retry interval is 60 ms. The chosen successor must not time
     out."""
     bench = Bench()
@@ -305,7 +305,7 @@ def test_rule_13_a_candidate_does_not_give_itself_up_before_the_disks_could_let_
     assert bench.group.leadership is not None
 
 
-def test_rule_13_a_voter_gives_its_candidate_the_time_of_the_syncs() -> None:
+def test_rule_13_a_voters_timeout_allows_for_its_candidates_syncs() -> None:
     bench = Bench()
     bench.node.sync = 100_000
     bench.ask_vote("b", 1, (1, 0))
@@ -316,7 +316,7 @@ def test_rule_13_a_voter_gives_its_candidate_the_time_of_the_syncs() -> None:
     assert bench.group.role == Role.PRECANDIDATE
 
 
-def test_rule_13_however_slow_the_disk_a_node_stands_again_within_suspicion_times() -> None:
+def test_rule_13_the_election_retry_delay_is_bounded_however_slow_the_disk() -> None:
     bench = Bench()
     bench.node.sync = 60 * SECOND
     bench.ask_vote("b", 1, (1, 0))
@@ -324,7 +324,7 @@ def test_rule_13_however_slow_the_disk_a_node_stands_again_within_suspicion_time
     assert bench.group.role == Role.PRECANDIDATE
 
 
-def test_rule_26_a_node_that_distrusts_itself_does_not_stand() -> None:
+def test_rule_26_a_node_that_distrusts_itself_does_not_campaign() -> None:
     bench = Bench()
     bench.node.trusted = False
     bench.pass_time(10 * SECOND)
@@ -364,7 +364,7 @@ def _handing_over(behind: int) -> tuple[Bench, int]:
     return bench, bench.node.config.suspicion_us
 
 
-def test_rule_20_a_transfer_goes_on_while_what_was_proposed_before_commits() -> None:
+def test_rule_20_a_transfer_continues_while_earlier_proposals_commit() -> None:
     """With five entries always in flight and two or three commits per suspicion timeout, a fixed deadline
     aborts every transfer, and the preferred leader never gets its partition (seed 706632). While the queue
     drains, a request waits no longer for the transfer than it would wait in the queue."""
@@ -377,18 +377,18 @@ def test_rule_20_a_transfer_goes_on_while_what_was_proposed_before_commits() -> 
     assert ("b", TimeoutNow(0, 1)) in bench.sent()
 
 
-def test_rule_20_a_transfer_is_given_up_when_commits_have_stopped() -> None:
+def test_rule_20_a_transfer_is_aborted_when_commits_have_stopped() -> None:
     bench, suspicion_us = _handing_over(behind=2)
     bench.pass_time(suspicion_us // 2)
     bench.accept("b", bench.group.log.last_index - 1)
     bench.pass_time(suspicion_us - 1)
     assert not bench.group.can_propose()
-    bench.accept("c", 1)  # heard, and reached: nobody deposes the leader
+    bench.accept("c", 1)  # c is heard and reachable, so the leader is not deposed
     bench.pass_time(suspicion_us // 4)
     assert bench.group.can_propose()
 
 
-def test_rule_20_a_transfer_does_not_wait_for_a_successor_that_alone_is_slow() -> None:
+def test_rule_20_a_transfer_does_not_wait_for_a_slow_successor() -> None:
     """Everything commits immediately with c, so appends must not wait for b's progress."""
     bench, suspicion_us = _handing_over(behind=5)
     bench.accept("c")
@@ -399,7 +399,7 @@ def test_rule_20_a_transfer_does_not_wait_for_a_successor_that_alone_is_slow() -
     assert bench.group.can_propose()
 
 
-def test_rule_20_who_was_told_to_stand_has_the_time_that_an_election_needs() -> None:
+def test_rule_20_the_successor_gets_enough_time_for_its_election() -> None:
     """If the leader proposes again just after a late TimeoutNow, its log is the longer one. It then refuses
     its vote (rule 13) and is elected itself (seed 706632)."""
     bench, suspicion_us = _handing_over(behind=1)
@@ -414,7 +414,7 @@ def test_rule_20_who_was_told_to_stand_has_the_time_that_an_election_needs() -> 
     assert bench.group.can_propose()
 
 
-def test_rule_26_the_time_that_a_leader_slept_is_no_time_of_its_successor() -> None:
+def test_rule_26_a_leaders_pause_does_not_count_against_its_successor() -> None:
     bench, suspicion_us = _handing_over(behind=1)
     bench.now += 2 * suspicion_us
     bench.group.discount_pause(2 * suspicion_us, bench.now)
@@ -423,7 +423,7 @@ def test_rule_26_the_time_that_a_leader_slept_is_no_time_of_its_successor() -> N
     assert ("b", TimeoutNow(0, 1)) in bench.sent()
 
 
-def test_rule_20_the_successor_stands_without_a_pre_vote() -> None:
+def test_rule_20_the_successor_campaigns_without_a_pre_vote() -> None:
     bench = Bench()
     bench.append("b", 1, (1, 0), [])
     bench.step("b", TimeoutNow(0, 1))
@@ -463,7 +463,7 @@ def test_rule_21_uncommitted_bytes_are_bounded() -> None:
     assert bench.group.can_propose()
 
 
-def test_rule_22_a_refusal_skips_a_whole_term() -> None:
+def test_rule_22_a_rejection_skips_a_whole_term() -> None:
     follower = Bench([1, 1, 1, 1, 1])
     follower.append("b", 4, (6, 3), [])
     _, reply = follower.last_sent()
@@ -476,7 +476,7 @@ def test_rule_22_a_refusal_skips_a_whole_term() -> None:
     assert (probe.prev_index, probe.prev_term) == (2, 1)
 
 
-def test_rule_34_late_refusals_change_nothing() -> None:
+def test_rule_34_late_rejections_change_nothing() -> None:
     """Otherwise each causes another probe, and each probe a window of appends: a message storm (seed
     608733)."""
     bench = Bench([1] * 50)
@@ -488,7 +488,7 @@ def test_rule_34_late_refusals_change_nothing() -> None:
         assert bench.sent() == []
     bench.accept("b", 40)
     bench.sent()
-    for prev_index in (20, 40):  # what it has by now
+    for prev_index in (20, 40):  # entries that it already has
         bench.step("b", AppendReply(0, bench.group.term, False, 20, 1, prev_index))
         bench.group.propose(one_append(), 0)
         (append,) = [m for to, m in bench.sent() if to == "b" and isinstance(m, Append)]
@@ -498,7 +498,7 @@ def test_rule_34_late_refusals_change_nothing() -> None:
     assert [m.prev_index for to, m in bench.sent() if to == "b" and isinstance(m, Append)] == [40]
 
 
-def test_rule_34_the_refusal_of_an_old_term_names_no_append() -> None:
+def test_rule_34_the_rejection_of_an_old_term_names_no_append() -> None:
     """An append of n1's term 2, after entry 28, arrives when n1 leads term 5 with 27 entries. To n1, a
     rejection in term 5 that named 28 would be a protocol violation (seed 730260, theme two_leaders)."""
     follower = Bench([1, 1, 1])
@@ -535,7 +535,7 @@ def test_a_follower_that_lost_messages_is_probed_again() -> None:
     assert [e.index for e in again[0].entries] == [3]
 
 
-def test_after_a_probe_the_window_opens_with_the_answers() -> None:
+def test_after_a_probe_the_window_grows_with_the_replies() -> None:
     """A reordering network gets most of a full window rejected. Each rejection would cause a probe, and
     each probe another full window: a message storm (seed 901934, theme members)."""
     bench = Bench([1] * 50, config=ConsensusConfig(append_bytes_max=1, inflight_messages_max=12))
@@ -558,7 +558,7 @@ def test_after_a_probe_the_window_opens_with_the_answers() -> None:
     assert sent() == [11, 12, 13, 14]
 
 
-def test_a_follower_that_takes_long_for_its_window_is_sent_nothing_twice() -> None:
+def test_a_slow_follower_is_sent_nothing_twice() -> None:
     """A new replica takes 200 ms per message. Treating the oldest as lost after 250 ms would resend the
     whole window again and again."""
     bench = Bench(config=ConsensusConfig(append_bytes_max=1))
@@ -590,7 +590,7 @@ def test_rule_23_entries_from_disk_wait_for_the_budget() -> None:
     assert decode_entry(append.records[0]).index == 6
 
 
-def test_rule_25_a_beat_vouches_for_the_leader_only_in_the_same_term() -> None:
+def test_rule_25_a_heartbeat_confirms_the_leader_only_in_the_same_term() -> None:
     bench = Bench()
     bench.append("b", 2, (1, 0), [])
     bench.now += bench.node.config.suspicion_us - 1
@@ -622,8 +622,8 @@ def test_rule_1_what_was_truncated_before_it_was_written_is_not_acknowledged() -
     assert replies == [("c", 2, 2)]
 
 
-def test_rule_25_a_leader_whose_beat_says_that_it_leads_no_more_is_forgotten_at_once() -> None:
-    """It stepped down, or is another process in the same term: nobody waits out its timeout."""
+def test_rule_25_a_leader_is_forgotten_once_its_heartbeat_says_it_does_not_lead() -> None:
+    """It stepped down, or restarted in the same term. Followers do not wait for its timeout."""
     bench = Bench()
     bench.append("b", 1, (1, 0), [])
     bench.group.beat("b", GroupBeat(0, 1, "", 0), bench.now)
@@ -632,7 +632,7 @@ def test_rule_25_a_leader_whose_beat_says_that_it_leads_no_more_is_forgotten_at_
     assert [m.granted for _, m in bench.sent() if isinstance(m, VoteReply)] == [True]
 
 
-def test_rule_26_a_leader_heard_after_our_sleep_is_not_heard_in_the_future() -> None:
+def test_rule_26_a_leaders_contact_time_is_not_in_the_future_after_a_local_pause() -> None:
     bench = Bench()
     bench.append("b", 1, (1, 0), [])
     bench.now += SECOND
@@ -643,7 +643,7 @@ def test_rule_26_a_leader_heard_after_our_sleep_is_not_heard_in_the_future() -> 
     assert bench.group.vote == "c", "silent for the whole suspicion time, it binds nobody"
 
 
-def test_rule_26_followers_heard_after_our_sleep_are_not_heard_in_the_future() -> None:
+def test_rule_26_followers_contact_times_are_not_in_the_future_after_a_local_pause() -> None:
     bench = Bench()
     bench.elect()
     bench.accept("b")
@@ -673,7 +673,7 @@ def beats_of_a_follower(bench: Bench, count: int, last: int) -> None:
         bench.pass_time(100_000)
 
 
-def test_rule_35_a_leader_whose_entries_do_not_arrive_steps_down_and_lets_others_stand() -> None:
+def test_rule_35_a_leader_whose_entries_do_not_arrive_steps_down_and_lets_others_campaign() -> None:
     bench = Bench()
     bench.elect()
     bench.accept("b")
@@ -689,15 +689,16 @@ def test_rule_35_a_leader_whose_entries_do_not_arrive_steps_down_and_lets_others
     assert (bench.group.role, bench.group.term) == (Role.PRECANDIDATE, stood)
 
 
-def test_rule_35_a_follower_that_is_asked_further_and_further_back_is_progress() -> None:
-    """Its log differs in many terms, and each costs an exchange: together more than the suspicion time."""
+def test_rule_35_probing_further_back_counts_as_progress() -> None:
+    """The follower's log differs in many terms, and each costs a round trip. Together they take longer than
+    the suspicion timeout."""
     bench = Bench(terms=range(1, 9))
     bench.elect()
     for index in range(8, 2, -1):
         bench.refuse("b", index, index - 1)
         beats_of_a_follower(bench, 4, 2)
         assert bench.group.leadership is not None, index
-    for _ in range(2):  # the same again: it leads nowhere
+    for _ in range(2):  # a repeated rejection is not progress
         bench.refuse("b", 2, 2)
         beats_of_a_follower(bench, 4, 2)
     assert bench.group.leadership is None
@@ -714,7 +715,7 @@ def test_rule_35_entries_that_wait_for_a_followers_disk_have_arrived() -> None:
     assert bench.group.leadership is None, "but not for ever"
 
 
-def test_rule_35_a_large_entry_has_the_time_that_a_slow_link_needs() -> None:
+def test_rule_35_the_timeout_for_a_large_entry_allows_for_a_slow_link() -> None:
     lanes = LinkHealth("bc", 500_000, 0)
     lanes.moved("b", 0)
     assert not lanes.moves("b", 0, 500_000)
@@ -736,7 +737,7 @@ def silent(bench: Bench, *peers: str) -> None:
     ("silent_ones", "down", "leads"),
     [("b", "", True), ("bc", "", False), ("b", "c", False), ("", "bc", True), ("bc", "bc", True)],
 )
-def test_rule_35_an_idle_leader_steps_down_if_those_who_live_are_not_reached(
+def test_rule_35_an_idle_leader_steps_down_if_live_peers_are_unreachable(
     silent_ones: str, down: str, leads: bool
 ) -> None:
     """No entry or read is outstanding. If no majority is alive, CheckQuorum decides instead."""
@@ -751,7 +752,7 @@ def test_rule_35_an_idle_leader_steps_down_if_those_who_live_are_not_reached(
     assert bench.group.lets_others_lead(bench.now) is not leads
 
 
-def test_rule_35_a_vote_shows_that_the_voters_lane_carries() -> None:
+def test_rule_35_a_vote_proves_that_the_voters_link_works() -> None:
     bench = Bench()
     silent(bench, "b", "c")
     assert not bench.node.link_carries("b", bench.now)
@@ -762,15 +763,15 @@ def test_rule_35_a_vote_shows_that_the_voters_lane_carries() -> None:
 # -- rule 39: replicas vote, and the candidate's log says which
 
 
-def test_rule_39_whose_vote_counts_is_said_by_the_candidates_log() -> None:
-    """It may have made us a voter in an entry that has not come here yet."""
+def test_rule_39_the_candidates_log_decides_whose_vote_counts() -> None:
+    """An entry that has not arrived yet may have made this replica a voter."""
     bench = Bench(voters=("b", "c", "d"))
     bench.ask_vote("b", 1, (1, 0), pre=True)
     bench.ask_vote("b", 1, (1, 0))
     assert [m.granted for _, m in bench.sent() if isinstance(m, VoteReply)] == [True, True]
 
 
-def test_rule_39_a_vote_is_given_to_one_copy() -> None:
+def test_rule_39_a_vote_is_given_to_one_replica() -> None:
     """A new replica has lost the old one's state, so it must ask for its own votes."""
     bench = Bench()
     bench.ask_vote("b", 1, (1, 0))
@@ -779,7 +780,7 @@ def test_rule_39_a_vote_is_given_to_one_copy() -> None:
     assert bench.group.vote == "b"
 
 
-def test_rule_39_the_vote_of_another_copy_counts_for_nothing() -> None:
+def test_rule_39_the_vote_of_another_replica_does_not_count() -> None:
     bench = Bench()
     bench.pass_time(SECOND)
     bench.step("b", VoteReply(0, 1, True, True, copy=7))
@@ -790,7 +791,7 @@ def test_rule_39_the_vote_of_another_copy_counts_for_nothing() -> None:
     assert bench.group.leadership is None
 
 
-def test_rule_39_the_acknowledgement_of_another_copy_counts_for_nothing() -> None:
+def test_rule_39_the_acknowledgement_of_another_replica_does_not_count() -> None:
     bench = Bench()
     bench.elect("b")
     bench.step("b", AppendReply(0, bench.group.term, True, 2, 0, copy=7))
@@ -799,7 +800,7 @@ def test_rule_39_the_acknowledgement_of_another_copy_counts_for_nothing() -> Non
     assert bench.group.commit == 2
 
 
-def test_rule_39_one_that_is_no_voter_in_its_own_log_does_not_stand() -> None:
+def test_rule_39_a_non_voter_in_its_own_log_does_not_campaign() -> None:
     bench = Bench(voters=("b", "c", "d"))
     for _ in range(10):
         bench.pass_time(SECOND)

@@ -33,7 +33,7 @@ class Line:
     def __init__(self, node: Node) -> None:
         self.node = node
         self.last = dict.fromkeys(range(GROUPS), 1)
-        """What c has of each group."""
+        """c's last index in each group."""
         self.waiting: deque[tuple[Message, int]] = deque()
         self.size = self.most = self.carried = self._credit = self._beats = 0
 
@@ -79,7 +79,7 @@ class Line:
 
 
 def _taken(message: Message) -> Message | None:
-    """The answer of a follower that has what comes before."""
+    """The reply of a follower that has all preceding entries."""
     if isinstance(message, Echo):
         return EchoReply(message.number)
     if not isinstance(message, Append):
@@ -88,7 +88,7 @@ def _taken(message: Message) -> Message | None:
     return AppendReply(message.partition, message.term, True, last, 0)
 
 
-def test_nothing_is_sent_twice_and_little_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_is_sent_twice_and_the_queue_stays_short(monkeypatch: pytest.MonkeyPatch) -> None:
     """Entries that are queued after other groups' must not count as lost. Resending them would grow the
     queue until the connection is dropped."""
     node = Node(GROUPS, ENTRIES, os.urandom(SIZE))
@@ -103,7 +103,7 @@ def test_nothing_is_sent_twice_and_little_waits(monkeypatch: pytest.MonkeyPatch)
     assert line.most < 32 << 20
 
 
-def test_entries_that_are_large_take_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_entries_are_sent_in_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """If many partitions queued an append of megabytes at once, the connection would be dropped, redialled
     and overfilled again, forever."""
     node = Node(GROUPS, 1, b"")
@@ -126,7 +126,7 @@ def test_entries_that_are_large_take_turns(monkeypatch: pytest.MonkeyPatch) -> N
         assert line.most < 32 << 20
 
 
-def test_a_large_entry_waits_for_nobody_who_catches_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_entry_is_not_starved_by_groups_that_catch_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """A group that refills its window with each reply must not starve the others."""
     node = Node(GROUPS, 100, os.urandom(SIZE))
     line = Line(node)

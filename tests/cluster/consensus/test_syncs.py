@@ -12,7 +12,7 @@ from tests.storage.logs import part
 
 
 class Alone:
-    """The only voter of its one partition; a sync takes as long as a test says."""
+    """The only voter of one partition. The test sets the duration of each sync."""
 
     def __init__(self, config: ConsensusConfig | None = None) -> None:
         self.now = 0
@@ -38,7 +38,7 @@ class Alone:
         self.turn(sync_us)
 
 
-def test_a_slow_sync_counts_at_once_and_is_forgotten_by_degrees() -> None:
+def test_a_slow_sync_raises_the_estimate_at_once_and_then_decays() -> None:
     node = Alone()
     assert node.core.sync_us() == 0
     node.append(1_000)
@@ -51,7 +51,7 @@ def test_a_slow_sync_counts_at_once_and_is_forgotten_by_degrees() -> None:
     assert node.core.sync_us() < 2_000
 
 
-def test_a_write_that_waits_for_another_ones_sync_waits_for_both() -> None:
+def test_the_latency_of_a_queued_write_includes_both_syncs() -> None:
     node = Alone()
     core = node.core
     core.propose(0, [part("s", 1)], node.now)
@@ -69,7 +69,7 @@ def test_a_write_that_waits_for_another_ones_sync_waits_for_both() -> None:
 
 
 @pytest.mark.parametrize("shown_at_sync", [False, True])
-def test_the_commit_index_alone_is_synced_only_where_people_wait_for_it(shown_at_sync: bool) -> None:
+def test_a_commit_only_write_is_synced_only_if_the_backend_needs_it(shown_at_sync: bool) -> None:
     """Such a sync would delay an append's sync ten times a second. PostgreSQL needs it to expose the newest
     events."""
     node = Alone(ConsensusConfig(syncs_commits=shown_at_sync))
@@ -82,7 +82,7 @@ def test_the_commit_index_alone_is_synced_only_where_people_wait_for_it(shown_at
     assert (ready.number > 0) == shown_at_sync
 
 
-def test_an_answer_does_not_wait_for_a_write_that_is_not_synced() -> None:
+def test_a_reply_does_not_wait_for_a_write_that_needs_no_sync() -> None:
     disk = SimDisk([0])
     follower = core_of(disk)
     follower.peer_connected("b", 0)

@@ -1,4 +1,4 @@
-"""Replays the golden transcripts (see `transcript`): the core does what they say, word for word."""
+"""Replays the golden transcripts (see `transcript`). The core's output must match them exactly."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_there_are_transcripts() -> None:
     assert len(TRANSCRIPTS) >= 8
 
 
-def test_what_is_shown_is_what_was_parsed() -> None:
+def test_parsing_and_formatting_round_trip() -> None:
     for path in TRANSCRIPTS:
         text = path.read_text(encoding="utf-8")
         assert show(parse(text)) == text

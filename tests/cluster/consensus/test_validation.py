@@ -38,7 +38,7 @@ LAST = 2**63 - 1
 
 
 def follower() -> Bench:
-    """It follows b in term 2; entries 2 and 3 are of term 1, 2 is committed."""
+    """A follower of b in term 2. Entries 2 and 3 are of term 1, and entry 2 is committed."""
     bench = Bench([1, 1], hard=HardState(2, "", 2))
     bench.append("b", 2, (3, 1), [])
     bench.sync()
@@ -86,7 +86,7 @@ OF_A_FOLLOWER: dict[str, tuple[str, Message]] = {
 
 
 @pytest.mark.parametrize("said", OF_A_FOLLOWER)
-def test_a_follower_refuses(said: str) -> None:
+def test_a_follower_rejects_invalid_messages(said: str) -> None:
     bench = follower()
     before = (bench.group.term, bench.group.vote, bench.group.commit, bench.group.leader)
     length = bench.group.log.last_index
@@ -111,7 +111,7 @@ OF_A_LEADER: dict[str, tuple[str, Message]] = {
 
 
 @pytest.mark.parametrize("said", OF_A_LEADER)
-def test_a_leader_refuses(said: str) -> None:
+def test_a_leader_rejects_invalid_messages(said: str) -> None:
     bench = leader()
     with pytest.raises(ProtocolViolation):
         bench.step(*OF_A_LEADER[said])
@@ -129,20 +129,20 @@ def test_a_leader_refuses(said: str) -> None:
         GroupBeat(0, 2, "", LAST),
     ],
 )
-def test_a_beats_line_is_input_too(line: GroupBeat) -> None:
+def test_group_heartbeats_are_validated_too(line: GroupBeat) -> None:
     bench = follower()
     with pytest.raises(ProtocolViolation):
         bench.group.beat("c", line, bench.now)
     assert (bench.group.term, bench.group.leader, bench.group.leader_commit) == (2, "b", 2)
 
 
-def test_terms_end_long_before_the_numbers_do() -> None:
+def test_terms_are_bounded_well_below_integer_overflow() -> None:
     bench = Bench(hard=HardState(TERM_MAX, "", 1))
     with pytest.raises(ProtocolViolation):
         bench.append("b", TERM_MAX + 1, (1, 0), [])
 
 
-def test_the_largest_jump_that_is_believed() -> None:
+def test_the_largest_accepted_term_jump() -> None:
     bench = Bench()
     bench.append("b", TERM_JUMP_MAX, (1, 0), [])
     assert (bench.group.term, bench.group.leader) == (TERM_JUMP_MAX, "b")
@@ -158,7 +158,7 @@ def test_a_leader_that_was_forgotten_is_still_the_only_one_of_its_term() -> None
 
 
 @pytest.mark.parametrize("sender", ["c", "z"])
-def test_only_who_leads_gives_the_lead_away(sender: str) -> None:
+def test_only_the_leader_can_transfer_leadership(sender: str) -> None:
     bench = follower()
     bench.step(sender, TimeoutNow(0, 2))
     assert (bench.group.role, bench.group.leader, bench.group.term) == (Role.FOLLOWER, "b", 2)
@@ -170,15 +170,15 @@ def core() -> MultiRaft:
 
 
 @pytest.mark.parametrize("line", [GroupBeat(2, 1, "b", 0), GroupBeat(1, LAST, "b", 0)])
-def test_beats_about_partitions_that_are_not_hosted_are_bounded(line: GroupBeat) -> None:
+def test_heartbeat_state_for_unhosted_partitions_is_bounded(line: GroupBeat) -> None:
     node = core()
     with pytest.raises(ProtocolViolation):
         node.receive_beat("b", Beat(1, [line]), 0)
     assert node.registry.leader_of(1) is None
 
 
-def test_a_beat_that_was_overtaken_says_nothing() -> None:
-    """Written before the election, it would have its leader forgotten."""
+def test_a_reordered_heartbeat_is_ignored() -> None:
+    """It was sent before the election, and would make the follower forget its leader."""
     node = core()
     node.receive_beat("b", Beat(8, [GroupBeat(0, 1, "b", 0)]), 0)
     node.receive_beat("b", Beat(7, [GroupBeat(0, 1, "", 0)]), 0)
@@ -187,7 +187,7 @@ def test_a_beat_that_was_overtaken_says_nothing() -> None:
     assert node.leader_of(0) is None
 
 
-def test_beats_are_numbered_for_each_start_of_a_node() -> None:
+def test_heartbeats_are_numbered_per_incarnation() -> None:
     node = core()
     node.peer_connected("b", 0)
     ready = node.ready()
@@ -195,7 +195,7 @@ def test_beats_are_numbered_for_each_start_of_a_node() -> None:
     assert ready.beats["b"].sequence == (1 << 32) + 1
 
 
-def test_what_came_before_the_nonsense_counts() -> None:
+def test_messages_before_a_protocol_violation_are_applied() -> None:
     node = core()
     with pytest.raises(ProtocolViolation):
         node.receive("b", [append((1, 0), [], term=1), append((1, 0), [], term=LAST)], 0)
@@ -236,7 +236,7 @@ UNSTORABLE: dict[str, Callable[[], Entry]] = {
 
 
 @pytest.mark.parametrize("what", UNSTORABLE)
-def test_a_record_that_cannot_be_stored_is_refused_on_arrival(what: str) -> None:
+def test_a_record_that_cannot_be_stored_is_rejected_on_arrival(what: str) -> None:
     message = append((1, 0), [UNSTORABLE[what]()], term=1)
     with pytest.raises(ProtocolError):
         decode_messages([16, [_unpacked(encode_message(message))]])

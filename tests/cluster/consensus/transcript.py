@@ -61,7 +61,7 @@ STEPS_MAX = 5_000
 
 @dataclass
 class Block:
-    """A command with its answer; `before` is what stands above it (comments, empty lines)."""
+    """A command with its output. `before` holds the comments and empty lines above it."""
 
     before: list[str]
     command: str
@@ -115,11 +115,11 @@ class _Node:
         self.held = False
         self.starts = 0
         self.number = 0
-        """The newest write that waits for a sync; 0 if none does."""
+        """The number of the newest write that waits for a sync, or 0 if there is none."""
 
 
 class Interpreter:
-    """Carries out commands on one cluster and says what happened."""
+    """Runs commands on one cluster, and reports what happened."""
 
     def __init__(self) -> None:
         self._said: list[str] = []
@@ -133,7 +133,7 @@ class Interpreter:
         self._events = 0
 
     def do(self, command: str) -> list[str]:
-        """Carry out one command; what happened, line by line."""
+        """Run one command, and return its output lines."""
         word, *arguments = command.split()
         commands: dict[str, Callable[..., None]] = {
             "cluster": self._cluster,
@@ -305,7 +305,7 @@ class Interpreter:
     # -- what happens
 
     def _settle(self) -> None:
-        """Carry out all orders and deliver all messages until nothing moves; no time passes."""
+        """Carry out every Ready and deliver all messages until the cluster is idle. No time passes."""
         for _ in range(STEPS_MAX):
             for node in self._living():
                 while (ready := self._core(node).ready()) is not None:
@@ -372,7 +372,7 @@ class Interpreter:
 
 
 def _entry(entry: Entry) -> str:
-    """`index/term` and what it holds."""
+    """Format an entry as `index/term` and its contents."""
     if entry.kind == NOOP:
         what = "noop"
     elif entry.kind == CONFIG:
@@ -425,7 +425,7 @@ def _message(message: Message) -> str:
 
 
 def _round(number: int) -> str:
-    """`1.3`: the third of the first process."""
+    """Format a read round: `1.3` is the third round of the first process."""
     return f"{number >> 32}.{number & 0xFFFF_FFFF}"
 
 
