@@ -1,4 +1,4 @@
-"""Where a node looks for the members, and which address changes are refused."""
+"""Where a node looks for the members, and which address changes are rejected."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ THREE = founded_by("n1", "n2", "n3")
 
 
 def moved(now, *nodes, **fields):
-    """The members, of which these have other fields; by default another port."""
+    """The members, with changed fields for the named ones: by default another port."""
     return [
         replace(one, **(fields or {"port": one.port + 100})) if one.id in nodes else one
         for one in now.members
@@ -29,7 +29,7 @@ def addresses(members):
 
 
 def cut_off(now, members, listening=None, voters=None):
-    """The nodes that the refusal names; None if the change is accepted."""
+    """The nodes that the rejection names, or None if the change is accepted."""
     after = changes.apply(now, members, now.replication_factor)
     try:
         check_reachable(now, after, listening or addresses(now.members), voters or {})
@@ -73,7 +73,7 @@ def test_a_node_that_is_down_may_move_but_does_not_count_towards_the_majority():
     assert cut_off(THREE, moved(THREE, "n2"), listening) == ["n2"]
 
 
-def test_two_changes_cannot_do_what_one_may_not():
+def test_two_changes_cannot_bypass_the_check_on_one():
     once = changes.apply(THREE, moved(THREE, "n3"), 3)
     assert cut_off(once, moved(once, "n2"), addresses(THREE.members)) == ["n2"]
 
@@ -82,7 +82,7 @@ def test_the_real_voters_count():
     assert cut_off(THREE, moved(THREE, "n3"), voters={4: ["n3"]}) == ["n3"]
 
 
-def test_http_ports_cut_nobody_off_and_show_in_the_plan():
+def test_http_port_changes_disconnect_no_node_and_appear_in_the_plan():
     members = [replace(one, http_port=one.http_port + 100) for one in THREE.members]
     assert cut_off(THREE, members) is None
     plan = difference(THREE, changes.apply(THREE, members, 3))
@@ -102,7 +102,7 @@ def test_a_single_node_on_all_interfaces_gets_a_host_when_the_cluster_grows():
     assert cut_off(now, [*moved(alone, "n1"), newcomer]) == ["n1"]
 
 
-def test_the_book_gives_clients_the_addresses_at_which_members_listen():
+def test_clients_get_the_addresses_at_which_members_listen():
     n1, n2, n3 = THREE.members
     listed = [replace(one, port=one.port + 100, http_port=one.http_port + 100) for one in THREE.members]
     reached = {}

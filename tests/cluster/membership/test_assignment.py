@@ -1,4 +1,4 @@
-"""What `assign` promises, tried on clusters that grow, shrink and lose members in any order."""
+"""The guarantees of `assign`, on clusters that grow, shrink and lose members in any order."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def members(n: int, zones: str = "") -> dict[str, str]:
 
 
 def kept(rows: Rows, among: Mapping[str, str]) -> list[int]:
-    """How many partitions each member keeps."""
+    """How many partitions each member hosts."""
     counts = Counter(node for row in rows[:-1] for node in row)
     return [counts[node] for node in among]
 
@@ -38,7 +38,8 @@ def copied(before: Rows, after: Rows) -> int:
 
 
 def copies_at_least(rows: Rows, among: Mapping[str, str], factor: int) -> int:
-    """What no assignment can do with less that is even: what the members lack who have too little."""
+    """The fewest replicas that any balanced assignment must copy: the total that underloaded members
+    lack."""
     lowest, more = divmod((len(rows) - 1) * min(factor, len(among)), len(among))
     have = sorted(kept(rows, among), reverse=True)
     return sum(max(0, lowest + (i < more) - had) for i, had in enumerate(have))
@@ -49,7 +50,7 @@ def is_even(counts: list[int]) -> bool:
 
 
 @pytest.mark.parametrize(("nodes", "each"), [(1, 32), (2, 16), (4, 8), (8, 4)])
-def test_a_new_cluster_is_dealt_round_robin(nodes: int, each: int) -> None:
+def test_a_new_cluster_is_assigned_round_robin(nodes: int, each: int) -> None:
     rows = found(members(nodes), 32, 3)
     assert rows[:-1] == replica_sets(tuple(members(nodes)), 32, 3)
     assert owned(rows, members(nodes)) == [each] * nodes
@@ -65,7 +66,9 @@ def test_a_new_cluster_is_dealt_round_robin(nodes: int, each: int) -> None:
         ((8, 3), (60,)),
     ],
 )
-def test_a_change_copies_the_least_that_is_even(sizes: tuple[int, ...], copies: tuple[int, ...]) -> None:
+def test_a_change_copies_the_minimum_needed_for_balance(
+    sizes: tuple[int, ...], copies: tuple[int, ...]
+) -> None:
     rows = found(members(sizes[0]), 32, 3)
     for size, expected in zip(sizes[1:], copies, strict=True):
         after = assign(rows, members(size), 3)
@@ -85,7 +88,7 @@ def histories(draw: st.DrawFn, zones: tuple[str, ...] = ("",)) -> tuple[int, int
 
 
 @given(histories())
-def test_whatever_happens_all_keep_and_own_equally_much(
+def test_replicas_and_leaderships_stay_balanced_through_any_changes(
     history: tuple[int, int, list[dict[str, str]]],
 ) -> None:
     partitions, factor, steps = history
@@ -101,7 +104,7 @@ def test_whatever_happens_all_keep_and_own_equally_much(
 
 
 @given(st.integers(1, 14), st.integers(1, 40), st.sampled_from((1, 2, 3, 5)), st.data())
-def test_who_joins_costs_no_copy_too_many(
+def test_a_join_copies_no_unnecessary_replica(
     size: int, partitions: int, factor: int, data: st.DataObject
 ) -> None:
     rows = found(members(size), partitions, factor)
@@ -110,8 +113,8 @@ def test_who_joins_costs_no_copy_too_many(
 
 
 @pytest.mark.parametrize(("before", "after"), [(1, 3), (3, 4), (3, 5), (4, 8), (7, 8)])
-def test_who_leads_goes_on_until_its_successor_has_come(before: int, after: int) -> None:
-    """A partition whose owner had to leave at once would change hands twice."""
+def test_a_leader_stays_until_its_successor_has_arrived(before: int, after: int) -> None:
+    """If the preferred leader had to leave immediately, the leadership would move twice."""
     old = found(members(before), 32, 3)
     new = assign(old, members(after), 3)
     there = tuple(members(before))
@@ -131,8 +134,8 @@ def test_who_leads_goes_on_until_its_successor_has_come(before: int, after: int)
         ((("n2", "n3"), ("n2", "n1"), ("n4", "n2"), ("n1", "n5"), ("n5", "n2"), ()), ("n2", "n3", "n4")),
     ],
 )
-def test_what_the_lost_had_goes_where_it_can_stay(rows: Rows, left: tuple[str, ...]) -> None:
-    """To fill each hole with whoever keeps least then, and to even out later, would copy one more."""
+def test_lost_replicas_are_placed_where_they_can_stay(rows: Rows, left: tuple[str, ...]) -> None:
+    """Filling each gap with the least loaded member and rebalancing later would copy one more replica."""
     among = dict.fromkeys(left, "")
     assert copied(rows, assign(rows, among, 2)) == copies_at_least(rows, among, 2)
 
@@ -147,7 +150,7 @@ def least_crowding(among: Mapping[str, str], size: int) -> list[int]:
 
 
 @given(histories(ZONES))
-def test_replicas_are_spread_over_zones_as_far_as_there_are_any(
+def test_replicas_are_spread_over_the_available_zones(
     history: tuple[int, int, list[dict[str, str]]],
 ) -> None:
     partitions, factor, steps = history
@@ -161,7 +164,7 @@ def test_replicas_are_spread_over_zones_as_far_as_there_are_any(
 
 
 @pytest.mark.parametrize("zones", ["aabbcc", "aaabbbccc", "abcabc", "aaaabbbb"])
-def test_zones_of_one_size_cost_no_evenness(zones: str) -> None:
+def test_zones_of_equal_size_keep_the_balance(zones: str) -> None:
     among = members(len(zones), zones)
     rows = found(among, 32, 3)
     assert is_even(kept(rows, among))
@@ -169,13 +172,13 @@ def test_zones_of_one_size_cost_no_evenness(zones: str) -> None:
 
 
 def test_two_lost_nodes_have_few_partitions_in_common() -> None:
-    """Who joins together does not get the same partitions: any two of five members share 3 in 10."""
+    """Nodes that join together get different partitions: any two of five members share 3 in 10."""
     rows = assign(found(members(3), 32, 3), members(5), 3)
     shared = Counter(pair for row in rows[:-1] for pair in itertools.combinations(sorted(row), 2))
     assert max(shared.values()) <= 12, shared
 
 
-def test_the_map_itself_stays_where_it_is_as_long_as_it_can() -> None:
+def test_the_control_partition_moves_as_rarely_as_possible() -> None:
     rows = found(members(3), 32, 3)
     assert rows[-1] == ("n1", "n2", "n3")
     assert assign(rows, members(4), 3)[-1] == ("n1", "n2", "n3"), "a fourth voter would help nobody"

@@ -91,7 +91,7 @@ def test_a_fourth_node_joins_by_itself() -> None:
     assert states(settle(after))["n4"] is MEMBER
 
 
-def test_nodes_that_a_file_names_are_dealt_their_partitions_together() -> None:
+def test_nodes_named_in_one_file_get_their_partitions_together() -> None:
     before = founded(1, 2, 3)
     planned = apply(before, [node(i) for i in range(1, 6)], 3)
     assert planned.version == 1
@@ -116,7 +116,7 @@ def test_one_node_grows_to_three_with_their_factor() -> None:
     assert grown.replication_factor == 3
 
 
-def test_a_member_is_drained_and_then_out_for_ever() -> None:
+def test_a_member_is_drained_and_then_removed_permanently() -> None:
     leaving = leave(founded(1, 2, 3, 4), "n4")
     assert states(leaving)["n4"] is LEAVING
     assert all("n4" not in leaving.nodes_of(p) for p in range(33))
@@ -141,7 +141,7 @@ def test_the_last_member_stays() -> None:
     assert "at least one member" in refusal(lambda: apply(founded(1), [], 1))
 
 
-def test_a_dead_member_is_taken_out_at_once() -> None:
+def test_a_dead_member_is_removed_immediately() -> None:
     cluster = founded(1, 2, 3, 4)
     assert refusal(lambda: take_out(cluster, "n4", {"n1", "n2", "n3", "n4"})) == (
         "n4 is up: drain it instead: allsource cluster remove n4"
@@ -157,7 +157,7 @@ def test_a_dead_member_is_taken_out_at_once() -> None:
     )
 
 
-def test_a_new_disk_takes_the_place_of_the_old_one() -> None:
+def test_a_new_disk_replaces_the_old_one() -> None:
     cluster = founded(1, 2, 3)
     assert "allsource cluster replace n2" in refusal(lambda: join(cluster, here(2, "new")))
     awaiting = replace(cluster, "n2", {"n1", "n3"})
@@ -175,7 +175,7 @@ def test_a_new_disk_takes_the_place_of_the_old_one() -> None:
     assert "with another data directory" in refusal(lambda: join(back, here(2, "third")))
 
 
-def test_who_would_take_the_last_majority_away_is_told_what_to_start() -> None:
+def test_a_change_that_would_lose_the_quorum_names_the_nodes_to_start() -> None:
     cluster = founded(1, 2, 3)
     assert refusal(lambda: replace(cluster, "n2", {"n1"})) == (
         "without n2, partition 0 has no majority of live replicas: start n3 first"
@@ -184,13 +184,13 @@ def test_who_would_take_the_last_majority_away_is_told_what_to_start() -> None:
     assert "n2 is up" in refusal(lambda: replace(cluster, "n2", {"n1", "n2", "n3"}))
 
 
-def test_a_node_that_never_came_is_forgotten() -> None:
+def test_a_node_that_never_joined_is_forgotten() -> None:
     planned = apply(founded(1, 2, 3), [node(i) for i in range(1, 5)], 3)
     assert leave(planned, "n4").member("n4") is None
     assert take_out(planned, "n4", {"n1", "n2", "n3"}).removed == {}
 
 
-def test_a_damaged_copy_is_begun_anew() -> None:
+def test_a_corrupt_replica_is_replaced_by_a_new_one() -> None:
     cluster = founded(1, 2, 3)
     repaired = renew(cluster, 7, "n2", 0)
     assert [p for p in range(33) if repaired.copy_at(p, "n2") == 1] == [7]
@@ -200,7 +200,7 @@ def test_a_damaged_copy_is_begun_anew() -> None:
     assert "out of range: 0 to 32" in refusal(lambda: renew(cluster, 33, "n2", 0))
 
 
-def test_nobody_takes_an_address_that_is_taken() -> None:
+def test_an_address_in_use_is_rejected() -> None:
     squatter = changed(here(4), port=7001)
     assert "n4 and n1 cannot both be at 10.0.0.1:7001" in refusal(lambda: join(founded(1, 2, 3), squatter))
 

@@ -25,31 +25,31 @@ def test_a_clock_that_differs_from_the_majoritys_is_not_used(ahead: int) -> None
     assert clock(0, 0, 5, 9).time(WALL + ahead, NOW) - WALL in range(10)
 
 
-def test_clocks_that_agree_about_are_each_their_owners() -> None:
+def test_each_node_uses_its_own_clock_when_clocks_roughly_agree() -> None:
     assert clock(300_000, -200_000).time(WALL, NOW) == WALL
     assert clock(DIFFERENCE_MAX_US, DIFFERENCE_MAX_US).time(WALL, NOW) == WALL
 
 
-def test_one_liar_moves_nobody() -> None:
+def test_one_wrong_clock_affects_no_other_node() -> None:
     assert clock(YEAR, 0).time(WALL, NOW) == WALL
     assert clock(-YEAR, 0).time(WALL, NOW) == WALL
 
 
-def test_between_two_the_earlier_counts() -> None:
+def test_the_earlier_of_two_clocks_is_used() -> None:
     assert clock(-YEAR).time(WALL, NOW) == WALL - YEAR
     assert clock(YEAR).time(WALL, NOW) == WALL
 
 
-def test_alone_there_is_nobody_to_ask() -> None:
+def test_a_single_node_uses_its_own_clock() -> None:
     assert clock().time(WALL + YEAR, NOW) == WALL + YEAR
 
 
-def test_a_jump_is_seen_before_the_next_beat_and_time_goes_on() -> None:
+def test_a_jump_is_detected_before_the_next_heartbeat_and_time_advances() -> None:
     watched = clock(0, 0)
     later = NOW + 3 * SECOND
     assert watched.time(WALL + 3 * SECOND + YEAR, later) == WALL + 3 * SECOND
 
 
-def test_a_word_that_is_old_counts_no_more() -> None:
+def test_a_stale_clock_reading_is_ignored() -> None:
     later = NOW + FRESH_US + 1
     assert clock(0, 0).time(WALL + YEAR, later) == WALL + YEAR

@@ -19,7 +19,7 @@ def detector(*peers: str, now: int = 0) -> FailureDetector:
 def run_until(
     d: FailureDetector, start: int, end: int, beating: tuple[str, ...] = ()
 ) -> list[tuple[int, str, str]]:
-    """Tick as the contract asks, with beats each heartbeat interval; the changes with their times (ms)."""
+    """Tick as required, with a heartbeat each interval. Returns the changes with their times in ms."""
     seen, now, beat_at = [], start, start
     while now < end:
         now = max(now, min(d.next_deadline(), beat_at + HEARTBEAT, end))
@@ -31,7 +31,7 @@ def run_until(
     return seen
 
 
-def test_nobody_is_up_before_contact_and_silence_from_the_start_is_death() -> None:
+def test_a_peer_is_not_up_before_contact_and_goes_down_if_it_stays_silent() -> None:
     d = detector()
     assert d.state("a") == SUSPECT
     assert not d.is_up("a")
@@ -39,20 +39,20 @@ def test_nobody_is_up_before_contact_and_silence_from_the_start_is_death() -> No
     assert run_until(d, 499 * MS, 600 * MS) == [(500, "a", DOWN)]
 
 
-def test_a_handshake_makes_a_peer_up_and_beats_keep_it_up() -> None:
+def test_a_handshake_marks_a_peer_up_and_heartbeats_keep_it_up() -> None:
     d = detector("a", "b")
     d.heard("a", 10 * MS)
     assert d.is_up("a")
     assert run_until(d, 10 * MS, 3000 * MS, beating=("a",)) == [(10, "a", UP), (500, "b", DOWN)]
 
 
-def test_silence_is_first_a_suspicion_then_death() -> None:
+def test_a_silent_peer_is_first_suspected_and_then_down() -> None:
     d = detector()
     d.heard("a", 0)
     assert run_until(d, 0, 1000 * MS) == [(0, "a", UP), (250, "a", SUSPECT), (500, "a", DOWN)]
 
 
-def test_suspicion_needs_two_missed_heartbeats_when_beats_are_slow() -> None:
+def test_suspicion_needs_two_missed_heartbeats_when_the_interval_is_long() -> None:
     d = FailureDetector("me", ["a"], heartbeat_us=200 * MS, suspicion_us=500 * MS, now=0)
     d.heard("a", 0)
     d.tick(100 * MS)
@@ -61,7 +61,7 @@ def test_suspicion_needs_two_missed_heartbeats_when_beats_are_slow() -> None:
     assert d.tick(400 * MS) == [("a", SUSPECT)]
 
 
-def test_eof_is_a_hint_and_a_refused_reconnect_is_death() -> None:
+def test_eof_raises_suspicion_and_a_refused_reconnect_marks_the_peer_down() -> None:
     d = detector()
     d.heard("a", 0)
     d.tick(0)
@@ -82,7 +82,7 @@ def test_a_reconnect_after_eof_clears_the_suspicion() -> None:
     assert d.is_up("a")
 
 
-def test_eof_without_refusal_becomes_death_by_silence_only() -> None:
+def test_after_eof_without_refusal_only_silence_marks_the_peer_down() -> None:
     d = detector()
     d.heard("a", 100 * MS)
     d.lost("a", 110 * MS)
@@ -100,12 +100,12 @@ def test_a_peer_that_was_never_connected_is_down_when_refused() -> None:
     assert d.tick(650 * MS) == [("a", UP)]
 
 
-def test_the_first_tick_tells_of_nobody_who_did_not_change() -> None:
+def test_the_first_tick_reports_only_changes() -> None:
     d = detector("a", "b")
     assert d.tick(0) == []
 
 
-def test_our_own_sleep_kills_nobody() -> None:
+def test_a_local_pause_marks_no_peer_down() -> None:
     d = detector("a", "b")
     d.heard("a", 0)
     d.heard("b", 0)
@@ -123,7 +123,7 @@ def test_our_own_sleep_kills_nobody() -> None:
     assert not d.distrusts_itself(woke + 1000 * MS)
 
 
-def test_who_was_silent_before_our_sleep_is_not_declared_dead_right_after_it() -> None:
+def test_a_peer_silent_before_a_local_pause_is_not_declared_dead_right_after_it() -> None:
     d = detector()
     d.heard("a", 0)
     run_until(d, 0, 490 * MS)
@@ -134,14 +134,14 @@ def test_who_was_silent_before_our_sleep_is_not_declared_dead_right_after_it() -
     assert run_until(d, woke + 249 * MS, woke + 1000 * MS) == [(2250, "a", DOWN)]
 
 
-def test_a_gap_of_half_the_suspicion_time_is_no_stall() -> None:
+def test_a_gap_of_half_the_suspicion_timeout_is_no_stall() -> None:
     d = detector()
     d.tick(250 * MS)
     assert not d.distrusts_itself(250 * MS)
     assert d.tick(500 * MS) == [("a", DOWN)]
 
 
-def test_what_was_heard_just_after_a_sleep_does_not_count_from_the_future() -> None:
+def test_a_contact_time_is_not_in_the_future_after_a_local_pause() -> None:
     d = detector()
     d.heard("a", 0)
     d.tick(0)
@@ -152,7 +152,7 @@ def test_what_was_heard_just_after_a_sleep_does_not_count_from_the_future() -> N
     assert seen == [(10_250, "a", SUSPECT), (10_500, "a", DOWN)]
 
 
-def test_eof_and_refusal_are_facts_also_right_after_our_own_sleep() -> None:
+def test_eof_and_refusal_count_even_right_after_a_local_pause() -> None:
     d = detector()
     d.heard("a", 0)
     d.tick(0)
@@ -162,7 +162,7 @@ def test_eof_and_refusal_are_facts_also_right_after_our_own_sleep() -> None:
     assert d.tick(5002 * MS) == [("a", DOWN)]
 
 
-def test_self_is_up_and_never_judged() -> None:
+def test_the_local_node_is_always_up() -> None:
     d = FailureDetector("me", ["me", "a"], heartbeat_us=HEARTBEAT, suspicion_us=SUSPICION, now=0)
     assert d.is_up("me")
     assert [peer for _, peer, _ in run_until(d, 0, 2000 * MS)] == ["a"]
@@ -177,14 +177,14 @@ def test_peers_join_and_leave() -> None:
     assert d.state("a") == DOWN, "who is not watched is as good as dead"
 
 
-def test_times_that_make_no_sense() -> None:
+def test_invalid_timings_are_rejected() -> None:
     with pytest.raises(ValueError, match="heartbeat"):
         FailureDetector("me", ["a"], heartbeat_us=500, suspicion_us=500, now=0)
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_a_beating_peer_is_never_declared_dead_and_a_silent_one_in_time(seed: int) -> None:
-    """Random lateness of our own loop and of the beats. Replay: the seed is the parameter."""
+def test_a_live_peer_is_never_declared_dead_and_a_silent_one_is_in_time(seed: int) -> None:
+    """The local loop and the heartbeats are randomly late. The parameter is the seed."""
     draw = random.Random(seed)
     d = detector("beats", "dies")
     now, stalled, died_at, told_at = 0, False, 3000 * MS, None
@@ -208,7 +208,7 @@ def test_a_beating_peer_is_never_declared_dead_and_a_silent_one_in_time(seed: in
         assert told_at - died_at <= SUSPICION + SUSPICION // 2, f"seed {seed}: {told_at - died_at} us"
 
 
-def test_how_long_a_peer_has_been_silent_is_told() -> None:
+def test_the_duration_of_a_peers_silence_is_reported() -> None:
     d = detector()
     d.heard("a", 100 * MS)
     run_until(d, 100 * MS, 3100 * MS)

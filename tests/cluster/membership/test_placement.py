@@ -1,4 +1,4 @@
-"""Placement is pure, so its promises are stated as properties and tried on many clusters."""
+"""Placement is pure, so its guarantees are tested as properties on many clusters."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_followers_of_one_leader_spread_over_all_others() -> None:
     assert followers == {"n2": 2, "n3": 2, "n4": 2, "n5": 2}
 
 
-def test_replica_sets_of_five_nodes_are_these() -> None:
+def test_replica_sets_of_five_nodes_are_stable() -> None:
     """A change here moves stored data between the nodes of every existing cluster."""
     assert replica_sets(names(5), 7, 3) == (
         ("n1", "n2", "n3"),
@@ -68,7 +68,9 @@ def test_bad_arguments() -> None:
 
 
 @given(members_lists, st.integers(1, 5), st.data())
-def test_owners_move_only_when_their_node_is_lost(members: list[str], rf: int, data: st.DataObject) -> None:
+def test_preferred_leaders_change_only_when_their_node_is_lost(
+    members: list[str], rf: int, data: st.DataObject
+) -> None:
     sets = replica_sets(members, 32, rf)
     before = owners(sets, members)
     lost = data.draw(st.sets(st.sampled_from(members)))
@@ -81,7 +83,7 @@ def test_owners_move_only_when_their_node_is_lost(members: list[str], rf: int, d
 
 
 @given(members_lists, st.integers(1, 5), st.data())
-def test_the_form_and_order_of_the_healthy_do_not_matter(
+def test_the_type_and_order_of_the_healthy_nodes_do_not_matter(
     members: list[str], rf: int, data: st.DataObject
 ) -> None:
     sets = replica_sets(members, 32, rf)
@@ -95,8 +97,10 @@ def even(counts: Counter[str | None], healthy: list[str]) -> list[int]:
 
 
 @given(st.integers(2, 4), st.integers(2, 3), st.integers(2, 8), st.data())
-def test_no_other_deal_is_more_even(nodes: int, rf: int, partitions: int, data: st.DataObject) -> None:
-    """Compared with every possible deal of the lost nodes' partitions, by brute force."""
+def test_no_other_distribution_is_more_even(
+    nodes: int, rf: int, partitions: int, data: st.DataObject
+) -> None:
+    """Compares by brute force with every distribution of the lost nodes' partitions."""
     members = names(nodes)
     sets = data.draw(
         st.lists(
@@ -133,7 +137,7 @@ def test_three_nodes_share_the_partitions_of_the_lost_one() -> None:
 
 
 @given(members_lists, st.integers(1, 5), st.data())
-def test_who_yields_leads_only_where_nobody_else_could(
+def test_a_yielding_node_leads_only_where_no_other_can(
     members: list[str], rf: int, data: st.DataObject
 ) -> None:
     sets = replica_sets(members, 32, rf)
@@ -154,7 +158,7 @@ def test_who_yields_leads_only_where_nobody_else_could(
         assert [member in yielding for member in order] == sorted(member in yielding for member in order)
 
 
-def test_succession_is_owner_first_then_replica_order() -> None:
+def test_succession_is_the_preferred_leader_and_then_replica_order() -> None:
     group = ("a", "b", "c")
     assert succession(group, "a", {"a", "b", "c"}) == ("a", "b", "c")
     assert succession(group, "c", {"b", "c"}) == ("c", "b")

@@ -57,7 +57,7 @@ def test_no_name_repeats_however_often_a_cluster_is_restored() -> None:
         used |= new
 
 
-def test_a_recovery_overtakes_the_versions_and_names_that_it_missed() -> None:
+def test_a_recovery_skips_past_the_versions_and_names_that_it_missed() -> None:
     stale, *missed = life(founding())
     newest = recovery.recovered(stale, ["n1", "n2"], entropy=0)
     assert newest.version > missed[-1].version

@@ -1,4 +1,4 @@
-"""The registry: the user's methods, agreement between registries, and what the cluster adds to them."""
+"""`NodeRegistry`: its public methods, agreement between registries, and its use of the cluster map."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_the_users_cluster_sizes(nodes: int, each: int) -> None:
         assert all(registry.node_for_partition(p) == node.id for p in node.assigned_partitions)
 
 
-def test_losing_a_node_moves_only_its_partitions_and_they_come_home() -> None:
+def test_losing_a_node_moves_only_its_partitions_and_they_return_with_it() -> None:
     registry = registry_of("a", "b", "c", "d", "e")
     before = [registry.owner_of(p) for p in range(32)]
     registry.set_node_health("a", False)
@@ -148,7 +148,7 @@ def test_the_replication_factor() -> None:
     assert hosted == dict.fromkeys(range(32), 3)
 
 
-def test_a_node_that_yields_is_passed_over_and_still_counts() -> None:
+def test_a_yielding_node_is_skipped_as_leader_but_still_counts() -> None:
     registry = registry_of("a", "b", "c")
     before, version = everything(registry), registry.version
     registry.set_node_readiness("ghost", Readiness.YIELDS)
@@ -195,7 +195,7 @@ def test_the_newest_term_names_the_leader() -> None:
     assert registry.leader_of(5) is None
 
 
-def test_a_new_incarnation_is_remembered_and_an_older_one_is_not_believed() -> None:
+def test_a_new_incarnation_is_recorded_and_an_older_one_is_ignored() -> None:
     registry = registry_of("a", "b", "c")
     assert registry.record_incarnation("a", 4)
     assert registry.record_incarnation("a", 4)
@@ -204,7 +204,7 @@ def test_a_new_incarnation_is_remembered_and_an_older_one_is_not_believed() -> N
     assert registry.get_node("a").incarnation == 5  # type: ignore[union-attr]
 
 
-def test_a_late_handshake_with_a_restarted_node_forgets_nothing_that_it_leads_by_now() -> None:
+def test_a_late_handshake_with_a_restarted_node_keeps_its_new_leaderships() -> None:
     """Our link to a restarted node may come up after its election. Forgetting its leaderships then would
     make requests wait until their deadlines."""
     registry = registry_of("a", "b", "c")
@@ -214,14 +214,14 @@ def test_a_late_handshake_with_a_restarted_node_forgets_nothing_that_it_leads_by
     assert registry.leader_of(1) == "a"
 
 
-def test_who_leaves_leads_nothing() -> None:
+def test_an_unregistered_node_loses_its_leaderships() -> None:
     registry = registry_of("a", "b")
     registry.record_leader(1, "b", 2)
     registry.unregister_node("b")
     assert registry.leader_of(1) is None
 
 
-def test_the_version_tells_every_change() -> None:
+def test_the_version_changes_with_every_update() -> None:
     registry = registry_of("a", "b", "c")
     changes = [
         lambda: registry.set_node_health("a", False),
@@ -237,7 +237,7 @@ def test_the_version_tells_every_change() -> None:
 
 
 @pytest.mark.parametrize("partition", [-1, 32])
-def test_a_partition_out_of_range_is_refused(partition: int) -> None:
+def test_a_partition_out_of_range_is_rejected(partition: int) -> None:
     registry = registry_of("a")
     for method in (
         registry.node_for_partition,
@@ -258,7 +258,7 @@ def test_a_partition_out_of_range_is_refused(partition: int) -> None:
 
 
 ROWS = [("a", "b", "c"), ("b", "c", "a"), ("c", "a", "b"), ("b", "a")]
-"""Three partitions, and the map's own."""
+"""Three data partitions and the control partition."""
 
 
 def mapped() -> NodeRegistry:
@@ -267,7 +267,7 @@ def mapped() -> NodeRegistry:
     return registry
 
 
-def test_a_map_says_who_keeps_what() -> None:
+def test_the_map_determines_the_replica_sets() -> None:
     registry = mapped()
     assert [registry.replicas_of(partition) for partition in range(4)] == ROWS
     assert [registry.owner_of(partition) for partition in range(4)] == ["a", "b", "c", "b"]
@@ -276,7 +276,7 @@ def test_a_map_says_who_keeps_what() -> None:
     assert not registry.has(4)
 
 
-def test_the_maps_own_partition_counts_for_nothing_when_others_are_dealt() -> None:
+def test_the_control_partition_is_ignored_when_balancing_the_others() -> None:
     registry = mapped()
     registry.set_node_health("b", False)
     assert registry.owner_of(3) == "a"
@@ -294,7 +294,7 @@ def test_members_come_and_go_with_the_map() -> None:
     assert registry.succession(0) == ("a", "d")
 
 
-def test_those_who_vote_lead_while_a_partition_changes_hands() -> None:
+def test_current_voters_lead_while_a_partition_is_reassigned() -> None:
     registry = mapped()
     registry.adopt(("a", "b", "c", "d", "e"), [("d", "a", "e"), *ROWS[1:]])
     assert registry.owner_of(0) == "d"

@@ -1,4 +1,4 @@
-"""Routing: every decision of the service, and the user's methods."""
+"""`RequestRouter`: every routing decision, and its public methods."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def test_the_leader_serves_and_everybody_else_forwards(registry: NodeRegistry) -
     assert RequestRouter(registry, "b").route(P) == Forward("c"), "the leader, not the owner by placement"
 
 
-def test_no_leader_known_is_an_election(registry: NodeRegistry) -> None:
+def test_an_unknown_leader_is_reported_as_an_election(registry: NodeRegistry) -> None:
     error = refusal(RequestRouter(registry, "a").route(P))
     assert isinstance(error, NoOwner)
     assert "none is known" in error.message
@@ -61,7 +61,7 @@ def heard(registry: NodeRegistry, peer: str, leader: str, term: int = 3) -> None
     registry.leader_hints.heard(peer, P, leader, term)
 
 
-def test_a_leader_that_is_out_of_reach_is_asked_through_a_peer_that_follows_it(
+def test_an_unreachable_leader_is_reached_through_a_peer_that_follows_it(
     registry: NodeRegistry,
 ) -> None:
     router = RequestRouter(registry, "a")
@@ -78,7 +78,7 @@ def test_a_leader_that_is_out_of_reach_is_asked_through_a_peer_that_follows_it(
     assert isinstance(router.route(P), Unroutable)
 
 
-def test_a_bridge_is_a_healthy_peer_with_the_newest_word_and_never_leads_back(
+def test_a_relay_is_a_healthy_peer_with_the_newest_hint_and_never_routes_back(
     registry: NodeRegistry,
 ) -> None:
     router = RequestRouter(registry, "a")
@@ -100,7 +100,7 @@ def test_a_bridge_is_a_healthy_peer_with_the_newest_word_and_never_leads_back(
     assert isinstance(refusal(router.route(P)), NoMajority)
 
 
-def test_a_leader_that_lives_and_is_not_reached_is_asked_through_a_peer_or_named(
+def test_a_live_but_unreachable_leader_is_reached_through_a_peer_or_named(
     registry: NodeRegistry,
 ) -> None:
     router = RequestRouter(registry, "a")
@@ -119,7 +119,7 @@ def test_a_leader_that_lives_and_is_not_reached_is_asked_through_a_peer_or_named
     assert router.route(P) == Forward("b")
 
 
-def test_a_leader_that_is_down_here_and_followed_by_peers_out_of_reach_is_named(
+def test_a_leader_that_is_down_here_but_followed_by_unreachable_peers_is_named(
     registry: NodeRegistry,
 ) -> None:
     """A leader exists but is unreachable from here, so waiting for an election is pointless."""
@@ -136,7 +136,7 @@ def test_a_leader_that_is_down_here_and_followed_by_peers_out_of_reach_is_named(
     assert isinstance(refusal(router.route(P)), NoOwner)
 
 
-def test_local_reads_go_to_replicas_within_reach() -> None:
+def test_local_reads_go_to_reachable_replicas() -> None:
     registry = NodeRegistry(1, 2, members=("a", "b", "c"))
     first, second = registry.replicas_of(0)
     onlooker = RequestRouter(registry, ({"a", "b", "c"} - {first, second}).pop())
@@ -164,7 +164,7 @@ def test_a_leader_that_left_is_not_tried(registry: NodeRegistry) -> None:
     assert isinstance(refusal(RequestRouter(registry, "a").route(P)), NoOwner)
 
 
-def test_no_majority_names_who_is_down(registry: NodeRegistry) -> None:
+def test_a_lost_quorum_names_the_nodes_that_are_down(registry: NodeRegistry) -> None:
     registry.record_leader(P, "b", 3)
     down(registry, "b", "c")
     error = refusal(RequestRouter(registry, "a").route(P))
@@ -211,7 +211,7 @@ STORY = {
         APPEND: Forward("c", passes_on=True),
         LOCAL: HERE,
         FROM_PEER: SEND_BACK,
-        TO_PASS_ON: SEND_BACK,  # two hops, and never three
+        TO_PASS_ON: SEND_BACK,  # at most two hops
     },
     "knows nobody": {APPEND: Unroutable, LOCAL: HERE, FROM_PEER: SEND_BACK, TO_PASS_ON: SEND_BACK},
 }
@@ -231,7 +231,7 @@ def test_every_request_has_one_decision(registry: NodeRegistry, case: str) -> No
         assert expected in (decision, type(decision)), (case, asked, decision)
 
 
-def test_a_local_read_without_a_copy_goes_to_a_replica_unless_it_came_from_a_peer(
+def test_a_local_read_without_a_replica_is_forwarded_unless_it_came_from_a_peer(
     registry: NodeRegistry,
 ) -> None:
     registry.record_leader(P, "b", 3)
@@ -240,7 +240,7 @@ def test_a_local_read_without_a_copy_goes_to_a_replica_unless_it_came_from_a_pee
     assert router.decide(LOCAL_FROM_PEER) is SEND_BACK
 
 
-def test_what_found_nobody_is_not_tried_here_while_the_leadership_is_handed_over(
+def test_a_rerouted_request_waits_during_a_leadership_transfer(
     registry: NodeRegistry,
 ) -> None:
     registry.record_leader(P, "a", 3)
@@ -256,8 +256,8 @@ def test_what_found_nobody_is_not_tried_here_while_the_leadership_is_handed_over
     assert router.route_again(P) == Forward("b")
 
 
-def test_a_healthy_leader_elsewhere_judges_its_majority_itself(registry: NodeRegistry) -> None:
-    """Views are directed: it may well see nodes that we do not."""
+def test_a_healthy_remote_leader_checks_its_own_quorum(registry: NodeRegistry) -> None:
+    """Reachability is asymmetric: the leader may see nodes that this node does not."""
     registry.record_leader(P, "c", 3)
     down(registry, "a", "b")
     assert RequestRouter(registry, "x").route(P) == Forward("c")
@@ -289,7 +289,7 @@ def test_local_reads_from_elsewhere_spread_over_the_healthy_replicas() -> None:
     assert isinstance(refusal(router.route_local(P)), NoMajority)
 
 
-def test_local_reads_do_not_go_to_copies_that_are_still_to_be_made() -> None:
+def test_local_reads_avoid_replicas_that_do_not_exist_yet() -> None:
     """While a cluster moves to new machines, a subscriber would otherwise be sent from one empty replica to
     the next."""
     registry = NodeRegistry(1, members=("a", "b", "c"))
@@ -303,7 +303,7 @@ def test_local_reads_do_not_go_to_copies_that_are_still_to_be_made() -> None:
     assert {router.route_local(0) for _ in range(6)} == {Forward("e"), Forward("f")}
 
 
-def test_route_for_entity_is_the_leader_else_the_owner(registry: NodeRegistry) -> None:
+def test_route_for_entity_prefers_the_leader_to_the_preferred_leader(registry: NodeRegistry) -> None:
     registry.register_node(Node("b", "b:1"))
     router = RequestRouter(registry)
     entity = next(f"user-{i}" for i in range(1000) if partition_of(f"user-{i}") == P)
@@ -333,7 +333,7 @@ def test_no_healthy_node_is_an_error_that_names_the_partition(registry: NodeRegi
         empty.route_for_entity("e")
 
 
-def test_bad_input_is_refused(registry: NodeRegistry) -> None:
+def test_bad_input_is_rejected(registry: NodeRegistry) -> None:
     router = RequestRouter(registry, "a")
     for call in (router.route, router.route_local, router.route_for_partition):
         with pytest.raises(InvalidRequest, match="out of range"):
@@ -345,7 +345,7 @@ def test_bad_input_is_refused(registry: NodeRegistry) -> None:
         router.can_node_handle_entity("a", "")
 
 
-def test_the_distribution_is_the_registrys(registry: NodeRegistry) -> None:
+def test_the_distribution_comes_from_the_registry(registry: NodeRegistry) -> None:
     assert RequestRouter(registry).partition_distribution() == registry.partition_distribution()
 
 
