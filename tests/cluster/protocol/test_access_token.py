@@ -34,7 +34,7 @@ ADA = AccessToken("ada", b"c" * 32)
 
 
 class Known:
-    """Whom a node knows: `orders` while its token is changed, `ada`, and `billing` by certificate."""
+    """A node's users: `orders` during a token rotation, `ada`, and `billing` by certificate."""
 
     def __init__(self) -> None:
         self.digests = {"orders": [OLD.digest, NEW.digest], "ada": [ADA.digest], "billing": []}
@@ -51,7 +51,7 @@ def knowing(**changes: Any) -> AcceptorConfig:
 
 
 def meet(secret: str, accept: AcceptorConfig, certified: str = "") -> Hello:
-    """Who a client with this secret is to the node; raises what either side raises."""
+    """The identity that the node gives a client with this secret. Raises either side's error."""
     one, other = (
         DiallerHandshake(DiallerConfig.client(secret), NONCE_1),
         AcceptorHandshake(accept, NONCE_2),
@@ -69,7 +69,7 @@ def meet(secret: str, accept: AcceptorConfig, certified: str = "") -> Hello:
 
 
 @given(NAMES, st.binary(min_size=32, max_size=32))
-def test_a_token_is_found_again_in_its_text(user: str, secret: bytes) -> None:
+def test_a_token_round_trips_through_its_text(user: str, secret: bytes) -> None:
     token = AccessToken(user, secret)
     assert read_access_token(token.text) == token
     assert quote(token.text, safe="") == token.text, "it stands in URLs as it is"
@@ -87,31 +87,31 @@ def test_a_token_is_found_again_in_its_text(user: str, secret: bytes) -> None:
         OLD.text.replace("allsource", "ALLSOURCE"),
         OLD.text.replace("orders", "-orders"),
         OLD.text.replace("orders", "örders"),
-        OLD.text[:-1] + "F",  # the same bytes, and bits behind them
+        OLD.text[:-1] + "F",  # the same bytes, with trailing bits
         "allsource--" + 43 * "A",
     ],
 )
-def test_any_other_text_is_none(text: str) -> None:
+def test_other_text_is_not_a_token(text: str) -> None:
     assert read_access_token(text) is None
 
 
-def test_the_digest_is_what_a_shell_would_say() -> None:
+def test_the_digest_matches_sha256sum() -> None:
     """`printf %s TOKEN | sha256sum`"""
     assert OLD.text == "allsource-orders-YWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWFhYWE"
     assert OLD.digest == "3de58269bbb509098d1439220186ce3795d1c8d2a1697a8fb7b17941fb3503e0"
 
 
-# -- who is let in
+# authentication
 
 
 @pytest.mark.parametrize("token", [OLD, NEW, ADA])
-def test_a_token_speaks_for_its_user(token: AccessToken) -> None:
+def test_a_token_authenticates_its_user(token: AccessToken) -> None:
     hello = meet(token.text, knowing())
     assert (hello.role, hello.user, hello.credential) == ("client", token.user, token.digest)
     assert token.digest not in repr(hello)
 
 
-def test_the_clients_key_speaks_for_no_user() -> None:
+def test_the_client_secret_authenticates_no_user() -> None:
     hello = meet(CLIENT_SECRET, knowing())
     assert (hello.user, hello.credential) == ("", "")
 
@@ -126,7 +126,7 @@ STRANGERS = {
 
 
 @pytest.mark.parametrize("secret", STRANGERS.values(), ids=STRANGERS)
-def test_whoever_comes_with_something_else_is_told_the_same(secret: str) -> None:
+def test_all_wrong_credentials_get_the_same_error(secret: str) -> None:
     with pytest.raises(ProtocolError) as caught:
         meet(secret, knowing())
     with pytest.raises(ProtocolError) as usual:
@@ -134,7 +134,7 @@ def test_whoever_comes_with_something_else_is_told_the_same(secret: str) -> None
     assert (caught.value.code, caught.value.message) == ("wrong_secret", usual.value.message)
 
 
-def test_a_stranger_costs_as_many_seals_as_a_user(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unknown_user_costs_as_many_macs_as_a_known_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """Timing must not reveal which users exist."""
     mac, made = Transcript._mac, []
 
@@ -152,7 +152,7 @@ def test_a_stranger_costs_as_many_seals_as_a_user(monkeypatch: pytest.MonkeyPatc
     assert costs["ada"] <= 2 + TOKENS_MAX + 2, "the dialler's two, the tokens', the nodes' keys"
 
 
-def test_who_has_read_the_file_of_users_is_not_let_in() -> None:
+def test_the_users_file_is_not_enough_to_authenticate() -> None:
     """A stored digest yields valid MACs, but does not authenticate."""
     digest = OLD.digest
     for secret in (b"x" * 32, bytes.fromhex(digest)):
@@ -166,7 +166,7 @@ def test_who_has_read_the_file_of_users_is_not_let_in() -> None:
         assert refused(partial(other.receive, proof)) == "wrong_secret"
 
 
-def test_the_nodes_key_opens_no_user() -> None:
+def test_the_cluster_secret_authenticates_no_user() -> None:
     """The cluster secret fills in for a user's missing tokens, to equalize the work."""
     one, other = (
         DiallerHandshake(DiallerConfig.client(SECRET), NONCE_1),
@@ -179,7 +179,7 @@ def test_the_nodes_key_opens_no_user() -> None:
         assert refused(partial(other.receive, proof)) == "wrong_secret"
 
 
-def test_the_token_does_not_travel() -> None:
+def test_the_token_is_never_sent() -> None:
     said = frames(DiallerConfig.client(OLD.text), knowing())
     again = _said_with(DiallerConfig.client(OLD.text), b"n" * NONCE_BYTES)
     for part in (OLD.secret, OLD.text.encode(), OLD.digest.encode(), bytes.fromhex(OLD.digest)):
@@ -195,7 +195,7 @@ def _said_with(dial: DiallerConfig, nonce: bytes) -> list[bytes]:
     return [one.start(), challenge, proof]
 
 
-def test_a_node_that_does_not_know_the_user_is_no_node() -> None:
+def test_a_server_that_does_not_know_the_user_is_rejected() -> None:
     """An impostor at a node's address cannot pose as the node to a user."""
     one = DiallerHandshake(DiallerConfig.client(OLD.text), NONCE_1)
     one.receive(AcceptorHandshake(knowing(), NONCE_2).receive(one.start())[0])
@@ -205,30 +205,30 @@ def test_a_node_that_does_not_know_the_user_is_no_node() -> None:
     )
 
 
-def test_a_node_without_users_refuses_tokens_as_any_wrong_key() -> None:
+def test_a_node_without_users_rejects_tokens_like_any_wrong_secret() -> None:
     assert refused(partial(meet, OLD.text, acceptor())) == "wrong_secret"
 
 
 # -- certificates
 
 
-def test_a_certificate_speaks_for_its_user_without_a_token() -> None:
+def test_a_certificate_authenticates_its_user_without_a_token() -> None:
     hello = meet("", knowing(), certified="billing")
     assert (hello.user, hello.credential) == ("billing", CERTIFICATE)
 
 
 @pytest.mark.parametrize("certified", ["", "orders", "nobody"])
-def test_nobody_is_let_in_without_anything(certified: str) -> None:
-    """`orders` has tokens, and no certificate speaks for it."""
+def test_a_client_without_credentials_is_rejected(certified: str) -> None:
+    """`orders` has tokens, and no certificate authenticates it."""
     assert refused(partial(meet, "", knowing(), certified)) == "wrong_secret"
 
 
-def test_a_certificate_is_not_asked_for_what_a_key_shows() -> None:
+def test_a_secret_or_token_takes_precedence_over_a_certificate() -> None:
     assert meet(CLIENT_SECRET, knowing(), certified="billing").user == ""
     assert meet(ADA.text, knowing(), certified="billing").user == "ada"
 
 
-def test_a_client_without_a_token_says_what_it_always_said() -> None:
+def test_the_handshake_of_a_client_without_a_token_is_unchanged() -> None:
     """Nodes of the previous version must understand it."""
     _, _, proof, *_ = frames(DiallerConfig.client(CLIENT_SECRET, name="me"), knowing())
     assert unpack(unpack(proof)[2]) == [3, "me"]

@@ -10,7 +10,7 @@ from allsource.cluster.protocol.certificate_names import Certified, Shown, read_
 @pytest.mark.parametrize(
     "one", [Certified("shop", "node", "n1"), Certified("my.shop", "user", "order-desk_2")]
 )
-def test_a_name_is_read_as_it_was_written(one: Certified) -> None:
+def test_a_name_round_trips(one: Certified) -> None:
     assert read_certified(one.uri) == one
 
 
@@ -27,11 +27,11 @@ def test_a_name_is_read_as_it_was_written(one: Certified) -> None:
         "allsource:///node/n1",
     ],
 )
-def test_another_uri_names_nobody(uri: str) -> None:
+def test_another_uri_is_not_a_name(uri: str) -> None:
     assert read_certified(uri) is None
 
 
-def test_a_name_counts_in_its_cluster_and_for_what_the_authority_may_vouch() -> None:
+def test_a_name_is_valid_only_in_its_cluster_and_within_the_role_of_its_ca() -> None:
     uris = [
         "https://example.org",
         "allsource://shop/node/n1",

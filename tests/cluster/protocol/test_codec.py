@@ -80,17 +80,17 @@ def refusal(decode: object, payload: bytes) -> ProtocolError:
     return caught.value
 
 
-# -- there and back
+# round trips
 
 
 @pytest.mark.parametrize("request_", REQUESTS)
-def test_requests_come_back(request_: Request) -> None:
+def test_requests_round_trip(request_: Request) -> None:
     payload = batched(Kind.REQUESTS, [encode_request(9, 5000, request_)] * 2)
     assert decode_requests(unpack(payload)) == [(9, 5000, request_)] * 2
 
 
 @pytest.mark.parametrize("result", RESULTS)
-def test_results_come_back(result: Result | AllsourceError) -> None:
+def test_results_round_trip(result: Result | AllsourceError) -> None:
     payload = batched(Kind.RESULTS, [encode_result(2**63 - 1, result)])
     ((request_id, found),) = decode_results(unpack(payload))
     assert request_id == 2**63 - 1
@@ -103,15 +103,15 @@ def test_results_come_back(result: Result | AllsourceError) -> None:
 
 
 @pytest.mark.parametrize("message", MESSAGES)
-def test_messages_come_back(message: Message) -> None:
+def test_messages_round_trip(message: Message) -> None:
     assert decode_messages(unpack(batched(Kind.MESSAGES, [encode_message(message)]))) == [message]
 
 
-def test_a_beat_comes_back() -> None:
+def test_a_heartbeat_round_trips() -> None:
     assert decode_beat(unpack(encode_beat(BEAT))) == BEAT
     flags = [name for name in Beat.__struct_fields__ if type(getattr(BEAT, name)) is bool]
     assert flags
-    for flag in flags:  # each by itself: one that does not travel says nothing to anybody
+    for flag in flags:  # one at a time, to detect a flag that is not encoded
         beat = replace(BEAT, **{flag: True})
         assert decode_beat(unpack(encode_beat(beat))) == beat
 
@@ -128,20 +128,20 @@ def test_an_error_of_a_later_version_is_an_unknown_outcome() -> None:
     assert type(found) is OutcomeUnknown
 
 
-def test_what_msgpack_cannot_say_fails_its_own_caller() -> None:
+def test_a_value_that_msgpack_cannot_encode_fails_only_its_caller() -> None:
     with pytest.raises(InvalidRequest, match="cannot be sent"):
         encode_request(1, 1, ReadStream("\ud800"))
     with pytest.raises(InvalidRequest, match="cannot be sent"):
         encode_request(1, 1, AppendRequest((AppendPart("s", 2**64, CHUNKS),)))
 
 
-# -- shapes that are refused
+# rejected shapes
 
 
 @pytest.mark.parametrize(
     "item", [7, [], [1, 2], [-1, 1, 4], [2**63, 1, 4], [True, 1, 4], ["1", 1, 4], [None, 1, 4], [[], 1, 4]]
 )
-def test_a_request_without_an_id_is_refused_with_its_frame(item: object) -> None:
+def test_a_request_without_an_id_is_rejected_with_its_frame(item: object) -> None:
     assert refusal(decode_requests, packed(Kind.REQUESTS, item)).code == "malformed"
 
 
@@ -242,7 +242,7 @@ def test_a_request_without_an_id_is_refused_with_its_frame(item: object) -> None
         [7, 1, 5, 3, 0, 1, 1, True],
     ],
 )
-def test_a_request_of_another_shape_fails_alone(item: list[object]) -> None:
+def test_a_malformed_request_fails_alone(item: list[object]) -> None:
     good = [8, 1, Op.DESCRIBE_CLUSTER]
     bad, other = decode_requests(unpack(packed(Kind.REQUESTS, item, good)))
     assert (bad[0], type(bad[2])) == (7, InvalidRequest)
@@ -250,9 +250,9 @@ def test_a_request_of_another_shape_fails_alone(item: list[object]) -> None:
     assert other == (8, 1, DescribeCluster())
 
 
-def test_a_request_that_is_passed_on_thousands_of_times_is_refused_at_one_look() -> None:
+def test_a_deeply_nested_forwarded_request_is_rejected_without_recursion() -> None:
     item = [1, 5000, *[int(Op.PASS_ON)] * 100_000, int(Op.DESCRIBE_CLUSTER)]
-    ((_, _, found),) = decode_requests([Kind.REQUESTS, [item]])  # once each op was a call in the last one
+    ((_, _, found),) = decode_requests([Kind.REQUESTS, [item]])  # decoding must not recurse for each op
     assert isinstance(found, InvalidRequest)
     assert "only once" in found.message
 
@@ -311,7 +311,7 @@ def test_a_request_that_is_passed_on_thousands_of_times_is_refused_at_one_look()
         [1, 8, 1],
     ],
 )
-def test_a_result_of_another_shape_is_refused(item: object) -> None:
+def test_a_malformed_result_is_rejected(item: object) -> None:
     assert refusal(decode_results, packed(Kind.RESULTS, item)).code == "malformed"
 
 
@@ -341,12 +341,12 @@ def test_a_result_of_another_shape_is_refused(item: object) -> None:
         [8, 1, 5],
     ],
 )
-def test_a_message_of_another_shape_is_refused(item: object) -> None:
+def test_a_malformed_message_is_rejected(item: object) -> None:
     assert refusal(decode_messages, packed(Kind.MESSAGES, item)).code == "malformed"
 
 
-def test_what_nodes_say_may_be_longer_in_a_later_version() -> None:
-    """So a cluster is upgraded node by node."""
+def test_peer_messages_may_have_more_fields_in_a_later_version() -> None:
+    """This allows rolling upgrades."""
     echo, reply = Echo(7), AppendReply(1, 2, True, 3, 0)
     frame = unpack(packed(Kind.MESSAGES, [9, 7, "new"], [4, 1, 2, True, 3, 0, 0, 0, {"new": 1}, 5]))
     assert decode_messages(frame) == [echo, reply]
@@ -356,7 +356,7 @@ def test_what_nodes_say_may_be_longer_in_a_later_version() -> None:
     assert decode_beat([*listed, "new"]) == beat
 
 
-def test_what_an_earlier_version_does_not_say_yet_is_filled_in() -> None:
+def test_fields_missing_from_an_earlier_version_get_defaults() -> None:
     elements = {"one": UINT, "two": UINT, "three": STR}
     shape = Shape("a thing", tuple, elements, later={"two": 2, "three": "?"})
     assert [shape.read(item) for item in ([1], [1, 5], [1, 5, "x"], [1, 5, "x", 9])] == [
@@ -388,12 +388,12 @@ def test_what_an_earlier_version_does_not_say_yet_is_filled_in() -> None:
         [Kind.BEAT, 1, [], False, False, [], [], True],
     ],
 )
-def test_a_beat_of_another_shape_is_refused(frame: list[object]) -> None:
+def test_a_malformed_heartbeat_is_rejected(frame: list[object]) -> None:
     assert refusal(decode_beat, msgpack.packb(frame)).code == "malformed"
 
 
 @pytest.mark.parametrize("frame", [[32], [32, [], []], [32, {}], [32, 5]])
-def test_a_batch_of_another_shape_is_refused(frame: list[object]) -> None:
+def test_a_malformed_batch_is_rejected(frame: list[object]) -> None:
     for decode in (decode_requests, decode_results, decode_messages):
         assert refusal(decode, msgpack.packb(frame)).code == "malformed"
 
@@ -416,7 +416,7 @@ def test_a_batch_of_another_shape_is_refused(frame: list[object]) -> None:
         b"\x91" * 5000 + b"\x01",
     ],
 )
-def test_what_is_not_one_array_with_a_kind_is_refused(payload: bytes) -> None:
+def test_a_payload_must_be_one_array_with_a_kind(payload: bytes) -> None:
     with pytest.raises(ProtocolError) as caught:
         unpack(payload)
     assert caught.value.code == "malformed"
@@ -429,23 +429,23 @@ def with_record(record: bytes, index: int = 9) -> bytes:
     return packed(Kind.MESSAGES, [3, 5, 3, index, 2, 8, [record]])
 
 
-def test_a_record_that_fails_its_crc_is_refused() -> None:
+def test_a_record_that_fails_its_crc_is_rejected() -> None:
     record = bytearray(entry(5, 10).record)
     record[-1] ^= 1
     assert refusal(decode_messages, with_record(bytes(record))).code == "corrupt_entry"
 
 
-def test_a_record_that_is_too_short_is_refused() -> None:
+def test_a_record_that_is_too_short_is_rejected() -> None:
     assert refusal(decode_messages, with_record(b"short")).code == "corrupt_entry"
 
 
-def test_a_record_out_of_place_is_refused() -> None:
+def test_a_misplaced_record_is_rejected() -> None:
     assert "instead of 5/11" in refusal(decode_messages, with_record(entry(5, 10).record, 10)).message
     assert "instead of 5/10" in refusal(decode_messages, with_record(entry(6, 10).record)).message
 
 
 def test_every_chunk_of_a_record_is_verified() -> None:
-    """The first entry's chunks: two of its first append. Each has a checksum of its own."""
+    """The first entry's first append has two chunks, each with its own checksum."""
     record = entry(5, 10).record
     for data in (CHUNK.data, SQUEEZED.data):
         damaged = bytearray(record)
@@ -458,7 +458,7 @@ PART = Part("s", 1, 2, b"i" * 16, 0, ("T",), (HEAD,))
 
 
 def made(part: Part | None, *marks: Mark) -> bytes:
-    """The record of an append as a peer might make it up."""
+    """The record of an append, as a peer might forge it."""
     append = Stored((part,) if part else (), marks)
     return make_entry(
         partition=5,
@@ -471,7 +471,7 @@ def made(part: Part | None, *marks: Mark) -> bytes:
     ).record
 
 
-def test_what_is_made_up_right_is_taken() -> None:
+def test_a_valid_forged_record_is_accepted() -> None:
     for right in (
         made(PART, Mark("m", 2**63 - 1, 0)),
         made(None, Mark("n" * 128, 0, 2**63 - 1)),
@@ -519,7 +519,7 @@ def one_event(raw_size: int) -> Part:
         one_event(EVENT_RAW_MAX + 1),
     ],
 )
-def test_a_record_with_a_part_of_another_shape_is_refused(part: Part) -> None:
+def test_a_record_with_a_malformed_part_is_rejected(part: Part) -> None:
     assert refusal(decode_messages, with_record(made(part))).code == "corrupt_entry"
 
 
@@ -530,7 +530,7 @@ def test_a_record_with_a_part_of_another_shape_is_refused(part: Part) -> None:
         made(structs.replace(PART, stream="{t}", first_tag_number=(1 << 48) + 1)),
     ],
 )
-def test_a_record_with_a_number_that_no_log_reaches_is_refused(record: bytes) -> None:
+def test_a_record_with_a_number_out_of_range_is_rejected(record: bytes) -> None:
     assert refusal(decode_messages, with_record(record)).code == "malformed"
 
 
@@ -549,11 +549,11 @@ def test_a_record_with_a_number_that_no_log_reaches_is_refused(record: bytes) ->
         Mark("a\0b", 1, 1),
     ],
 )
-def test_a_record_with_a_mark_of_another_shape_is_refused(mark: Mark) -> None:
+def test_a_record_with_a_malformed_mark_is_rejected(mark: Mark) -> None:
     assert refusal(decode_messages, with_record(made(None, mark))).code == "corrupt_entry"
 
 
-def test_a_record_of_format_1_is_refused_with_what_it_is() -> None:
+def test_a_format_1_record_is_rejected_and_named_as_such() -> None:
     record = bytearray(entry(5, 10).record)
     record[4] = 1
     end = HEADER_BYTES + int.from_bytes(record[HEADER_BYTES - 4 : HEADER_BYTES], "big")
@@ -562,13 +562,13 @@ def test_a_record_of_format_1_is_refused_with_what_it_is() -> None:
 
 
 def heads_of(heads: bytes) -> bytes:
-    """A record with these heads and no chunks, its checksum right."""
+    """A record with these headers, no chunks, and a valid checksum."""
     whole = made(None, Mark("m", 1, 1))
     body = whole[4 : HEADER_BYTES - 4] + len(heads).to_bytes(4, "big") + heads
     return zlib.crc32(body).to_bytes(4, "big") + body
 
 
-def test_heads_that_claim_more_than_they_hold_cost_little() -> None:
+def test_headers_that_overstate_their_size_cost_little() -> None:
     bombs = [
         b"\xdd\x7f\xff\xff\xff",
         b"\x91\x92\xdd\x7f\xff\xff\xff",
@@ -582,7 +582,7 @@ def test_heads_that_claim_more_than_they_hold_cost_little() -> None:
             assert refusal(decode_messages, payload).code == "corrupt_entry"
 
 
-def test_the_largest_event_is_what_a_configuration_may_allow() -> None:
+def test_the_event_size_limit_is_the_configurable_maximum() -> None:
     limit = next(one for one in fields(Limits) if one.name == "event_bytes_max")
     (size,) = get_args(get_type_hints(Limits, include_extras=True)[limit.name])[1:]
     assert size.most < EVENT_RAW_MAX < size.most + 1024
@@ -605,13 +605,13 @@ BOMBS = {
 
 
 @pytest.mark.parametrize("name", BOMBS)
-def test_a_memory_bomb_is_refused_small(name: str) -> None:
+def test_a_memory_bomb_is_rejected_with_little_allocation(name: str) -> None:
     with at_most(40 << 20), pytest.raises(ProtocolError) as caught:
         unpack(BOMBS[name])
     assert caught.value.code == "malformed"
 
 
-def test_the_walk_lets_large_frames_of_events_pass() -> None:
+def test_the_size_check_accepts_large_frames_of_events() -> None:
     chunks = tuple(Chunk(1, 64_000, PLAIN, b"x" * 64_000) for _ in range(6))
     items = [encode_request(i, 1, AppendRequest((AppendPart("s", -1, chunks),) * 3)) for i in range(2)]
     found = decode_requests(unpack(batched(Kind.REQUESTS, items)))
@@ -631,7 +631,7 @@ def test_a_large_frame_has_no_more_items_than_a_small_one() -> None:
     assert refusal(decode_requests, payload).code == "malformed"
 
 
-def test_a_large_answer_may_hold_many_values() -> None:
+def test_a_large_response_may_hold_many_values() -> None:
     runs = [["s", 1, 1, 0, 1, 0, 1, [1, 40, 0, b"b" * 40]]] * 30_000
     payload = packed(Kind.RESULTS, [1, Op.READ_PARTITION, 1, 1, 1, True, runs])
     ((_, page),) = decode_results(unpack(payload, answers=True))
@@ -640,7 +640,7 @@ def test_a_large_answer_may_hold_many_values() -> None:
         unpack(payload)
 
 
-# -- whatever the bytes
+# arbitrary input
 
 
 _VALUES = st.recursive(

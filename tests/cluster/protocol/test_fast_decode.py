@@ -50,16 +50,16 @@ def results_of(*results: Any) -> bytes:
 
 
 def typed(value: Any) -> Any:
-    """A value with the types of all that is in it: `True == 1`, and a `Chunk` equals its tuple."""
+    """A value with the types of all its contents, because `True == 1` and a `Chunk` equals its tuple."""
     if isinstance(value, list | tuple):
         return type(value), [typed(one) for one in value]
     return type(value), value
 
 
-# -- what it takes
+# the fast path
 
 
-def test_appends_are_read_as_the_codec_reads_them() -> None:
+def test_appends_decode_as_in_the_codec() -> None:
     payload = requests_of(*APPENDS, *APPENDS)
     found = quick_requests(payload)
     assert typed(found) == typed(decode_requests(unpack(payload)))
@@ -69,14 +69,14 @@ def test_appends_are_read_as_the_codec_reads_them() -> None:
 
 
 @pytest.mark.parametrize("result", [result for result in RESULTS if isinstance(result, QUICK)])
-def test_answers_are_read_as_the_codec_reads_them(result: Any) -> None:
+def test_results_decode_as_in_the_codec(result: Any) -> None:
     payload = results_of(result, result)
     found = quick_results(payload)
     assert found is not None
     assert typed(found) == typed(decode_results(unpack(payload)))
 
 
-def test_it_is_what_sessions_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sessions_use_the_fast_decoder(monkeypatch: pytest.MonkeyPatch) -> None:
     one, other = pair()
 
     def fail(*_: object, **__: object) -> Any:
@@ -95,30 +95,30 @@ def test_it_is_what_sessions_do(monkeypatch: pytest.MonkeyPatch) -> None:
             assert answer.items == [(1, result)]  # type: ignore[union-attr]
 
 
-# -- what it leaves
+# fallback to the codec
 
 
 @pytest.mark.parametrize("request_", [r for r in REQUESTS if not isinstance(r, AppendRequest)])
-def test_other_requests_are_the_codecs(request_: Request) -> None:
+def test_other_requests_fall_back_to_the_codec(request_: Request) -> None:
     for payload in (requests_of(request_), requests_of(APPENDS[0], request_)):
         assert quick_requests(payload) is None
 
 
 @pytest.mark.parametrize("result", [result for result in RESULTS if not isinstance(result, QUICK)])
-def test_other_answers_are_the_codecs(result: Any) -> None:
+def test_other_results_fall_back_to_the_codec(result: Any) -> None:
     for payload in (results_of(result), results_of(RESULTS[0], result)):
         assert quick_results(payload) is None
 
 
-def test_large_frames_of_requests_are_the_codecs() -> None:
-    """There it counts the values before it makes any."""
+def test_large_request_frames_fall_back_to_the_codec() -> None:
+    """The codec counts the values before it allocates any."""
     small = AppendRequest((AppendPart("s", -1, (Chunk(1, 1, PLAIN, b"x" * (SMALL_BYTES - 100)),)),))
     large = AppendRequest((AppendPart("s", -1, (Chunk(1, 1, PLAIN, b"x" * SMALL_BYTES),)),))
     assert quick_requests(requests_of(small)) is not None
     assert quick_requests(requests_of(large)) is None
 
 
-def test_who_may_not_ask_is_not_read_quickly() -> None:
+def test_the_fast_path_rejects_frames_from_the_wrong_sender_or_channel() -> None:
     one, other = pair(dialler(channel="beat"))
     payload = requests_of(APPENDS[0])
     with pytest.raises(ProtocolError):
@@ -143,7 +143,7 @@ BOMBS = [
 
 
 @pytest.mark.parametrize("bomb", BOMBS)
-def test_a_claim_costs_nothing(bomb: bytes) -> None:
+def test_an_overstated_length_allocates_little(bomb: bytes) -> None:
     with at_most(4 << 20):
         assert quick_requests(bomb) is None
         assert quick_results(bomb) is None
@@ -159,11 +159,11 @@ def test_arrays_have_the_codecs_bounds() -> None:
         assert (quick_results(payload) is None) == (count > SMALL_ARRAY_MAX)
 
 
-# -- whatever the bytes
+# arbitrary input
 
 
 def same(payload: bytes) -> None:
-    """Nothing that the codec would refuse, and nothing otherwise than it."""
+    """Assert that the fast decoder accepts nothing that the codec rejects or decodes differently."""
     for quick, slow in ((quick_requests, decode_requests), (quick_results, decode_results)):
         found = quick(payload)
         if found is not None:
@@ -188,7 +188,7 @@ EDGES = [-3, -2, -1, 65_535, 65_536, 3_600_000, 3_600_001, 2**63 - 1, 2**63, Tru
 
 
 def places(values: list[Any]) -> Iterator[tuple[list[Any], int]]:
-    """Every place in a nest of lists."""
+    """Every position in nested lists."""
     for at, value in enumerate(values):
         yield values, at
         if isinstance(value, list):
@@ -199,7 +199,7 @@ def places(values: list[Any]) -> Iterator[tuple[list[Any], int]]:
     "payload",
     [requests_of(one) for one in APPENDS] + [results_of(r) for r in RESULTS if isinstance(r, QUICK)],
 )
-def test_every_edge_in_every_place(payload: bytes) -> None:
+def test_every_boundary_value_in_every_position(payload: bytes) -> None:
     kind, [item] = msgpack.unpackb(payload)
     for inside, at in places(item):
         right = inside[at]
@@ -210,8 +210,8 @@ def test_every_edge_in_every_place(payload: bytes) -> None:
 
 
 @given(st.data())
-def test_any_value_in_any_place(data: st.DataObject) -> None:
-    """A right frame in which one value, somewhere, is another one, or one is missing, or one more."""
+def test_any_value_in_any_position(data: st.DataObject) -> None:
+    """A valid frame in which one value is replaced, removed or added."""
     payload = data.draw(
         st.sampled_from(
             [requests_of(one) for one in APPENDS] + [results_of(r) for r in RESULTS if isinstance(r, QUICK)]
@@ -252,7 +252,7 @@ def test_any_bytes(data: bytes) -> None:
     same(b"\x92\x21\xdc\x00\x01" + data)
 
 
-def test_the_samples_have_what_is_read_quickly() -> None:
+def test_the_samples_cover_the_fast_path() -> None:
     assert len(APPENDS) > 2
     assert {type(result) for result in RESULTS} > set(QUICK)
     assert DescribeCluster() in REQUESTS

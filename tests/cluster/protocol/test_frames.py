@@ -1,4 +1,4 @@
-"""Frames are found again, however the bytes are cut."""
+"""Frames are reassembled however the byte stream is split."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_one_byte_at_a_time() -> None:
 
 
 @given(st.lists(st.binary(max_size=300)), st.lists(st.integers(0, 1200)))
-def test_any_cut_gives_the_same_payloads(payloads: list[bytes], cuts: list[int]) -> None:
+def test_any_split_gives_the_same_payloads(payloads: list[bytes], cuts: list[int]) -> None:
     stream = b"".join(map(encode_frame, payloads))
     edges = [0, *sorted(cut for cut in cuts if cut < len(stream)), len(stream)]
     parser, found = FrameParser(), []
@@ -42,7 +42,7 @@ def test_any_cut_gives_the_same_payloads(payloads: list[bytes], cuts: list[int])
     assert found == payloads
 
 
-def test_earlier_payloads_stay_what_they_were() -> None:
+def test_earlier_payloads_stay_unchanged() -> None:
     parser = FrameParser()
     parser.feed(encode_frame(b"x" * 100)[:50])
     (first,) = parser.feed(encode_frame(b"x" * 100)[50:] + b"\x00\x00")
@@ -51,7 +51,7 @@ def test_earlier_payloads_stay_what_they_were() -> None:
 
 
 @pytest.mark.parametrize("pieces", [[], [1, 1, 1], [2]])
-def test_too_large_is_known_from_the_length_alone(pieces: list[int]) -> None:
+def test_an_oversized_frame_is_detected_from_its_length_alone(pieces: list[int]) -> None:
     stream, parser, at = LENGTH.pack(101) + b"x", FrameParser(100), 0
     for size in pieces:
         assert parser.feed(stream[at : at + size]) == []
@@ -67,7 +67,7 @@ def test_exactly_the_limit_is_allowed() -> None:
     assert len(FrameParser(100).feed(encode_frame(b"x" * 100))) == 1
 
 
-def test_the_limit_holds_behind_a_collected_frame() -> None:
+def test_the_limit_applies_after_a_reassembled_frame() -> None:
     parser = FrameParser(10)
     parser.feed(encode_frame(b"abc")[:5])
     with pytest.raises(ProtocolError):

@@ -1,7 +1,7 @@
-"""A real server against bytes that nobody should send: it never dies, hangs, grows, or hurts the others.
+"""Invalid input must not make a real server crash, hang, grow or harm other connections.
 
-Every case closes at most its own connection; an honest client stays connected throughout and is
-answered after each. The seed is fixed and printed; `ALLSOURCE_FUZZ_SEED` replays another.
+Every case closes at most its own connection. A well-behaved client stays connected throughout, and gets a
+response after each case. The seed is fixed and printed; `ALLSOURCE_FUZZ_SEED` selects another.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def _say_the_seed() -> None:
 
 
 class Target:
-    """A server, and an honest client of it."""
+    """A server, and a well-behaved client of it."""
 
     def __init__(self, server: Server, honest: Caller) -> None:
         self.server = server
@@ -46,13 +46,13 @@ class Target:
         self._asked = 0
 
     async def serves(self) -> None:
-        """The honest client is answered."""
+        """Check that the well-behaved client gets a response."""
         self._asked += 1
         answer = await self.honest.ask(self._asked, DescribeCluster())
         assert answer == ClusterView({"up": True})
 
     async def shrugs_off(self, config: DiallerConfig | None, pieces: list[bytes]) -> None:
-        """Send these pieces, before (`config` None) or after a handshake, then hang up."""
+        """Send these pieces before (`config` is None) or after a handshake, and then disconnect."""
         if config is None:
             reader, writer = await asyncio.open_connection("127.0.0.1", self.server.port)
         else:
@@ -84,7 +84,7 @@ WHO = {"stranger": None, "client": client(), "peer": dialler(), "peer's beats": 
 
 
 def frames_of(config: DiallerConfig | None, chance: random.Random) -> bytes:
-    """Valid frames that such a caller may send: what mutations start from."""
+    """Valid frames for this kind of caller, as the starting point for mutations."""
     from tests.cluster.protocol.wire_samples import pair
 
     session, _ = pair(config or client())
@@ -100,7 +100,7 @@ def frames_of(config: DiallerConfig | None, chance: random.Random) -> bytes:
 
 
 def in_pieces(data: bytes, chance: random.Random) -> list[bytes]:
-    """Whole, byte by byte (a part of it), or cut anywhere."""
+    """The data in one piece, partly byte by byte, or split at random."""
     how = chance.randrange(3)
     if how == 0:
         return [data]
@@ -115,14 +115,14 @@ async def test_arbitrary_bytes(target: Target, who: str) -> None:
     chance = random.Random(f"bytes {SEED} {who}")
     for _ in range(40):
         data = chance.randbytes(chance.choice((1, 4, 5, 50, 3000)))
-        if chance.random() < 0.5:  # a plausible length, so that the payload is looked at
+        if chance.random() < 0.5:  # a plausible length, so that the payload is parsed
             data = encode_frame(data)
         await target.shrugs_off(WHO[who], in_pieces(data, chance))
         await target.serves()
 
 
 @pytest.mark.parametrize("who", WHO)
-async def test_valid_frames_made_wrong(target: Target, who: str) -> None:
+async def test_mutated_valid_frames(target: Target, who: str) -> None:
     chance = random.Random(f"mutants {SEED} {who}")
     for _ in range(60):
         data = bytearray(frames_of(WHO[who], chance))
@@ -143,7 +143,7 @@ async def test_valid_frames_made_wrong(target: Target, who: str) -> None:
 
 
 @pytest.mark.parametrize("who", WHO)
-async def test_frames_that_end_early(target: Target, who: str) -> None:
+async def test_truncated_frames(target: Target, who: str) -> None:
     chance = random.Random(f"cut {SEED} {who}")
     data = frames_of(WHO[who], chance)
     for end in chance.sample(range(len(data)), min(len(data), 30)):
@@ -159,7 +159,7 @@ async def refusal_of(target: Target, config: DiallerConfig, data: bytes) -> str:
     return code
 
 
-async def test_a_claim_of_a_huge_frame_is_refused_from_its_length_alone(target: Target) -> None:
+async def test_a_huge_frame_is_rejected_from_its_length_alone(target: Target) -> None:
     for claim in (FRAME_BYTES_MAX + 1, 2**31, 2**32 - 1):
         assert await refusal_of(target, client(), struct.pack(">I", claim)) == "frame_too_large"
     await target.serves()
@@ -199,7 +199,7 @@ async def test_memory_bombs(target: Target, who: str) -> None:
     assert resident_bytes() - before < GROWTH_BYTES_MAX
 
 
-async def test_a_strangers_bombs_are_not_even_read(target: Target) -> None:
+async def test_unauthenticated_memory_bombs_are_not_read(target: Target) -> None:
     """Before the handshake a frame has at most a few kilobytes."""
     before = resident_bytes()
     for size in (5_000, 100_000, FRAME_BYTES_MAX):
@@ -208,8 +208,8 @@ async def test_a_strangers_bombs_are_not_even_read(target: Target) -> None:
     await target.serves()
 
 
-async def test_what_the_wrong_side_may_not_send_is_refused(target: Target) -> None:
-    """A client that sends a peer's frames gets a reason; so does a second handshake."""
+async def test_frames_from_the_wrong_role_are_rejected(target: Target) -> None:
+    """A client that sends a peer's frames, or a second handshake, gets an error with the reason."""
     chance = random.Random(SEED)
     for data in (frames_of(WHO["peer"], chance), frames_of(WHO["peer's beats"], chance)):
         code = await refusal_of(target, client(), data)

@@ -19,7 +19,7 @@ GOLDEN = Path(__file__).with_name("golden.txt")
 
 
 def lines() -> Iterator[str]:
-    """One line for each sample: what it is, and its bytes."""
+    """One line for each sample: its name and its bytes."""
     for number, request in enumerate(REQUESTS):
         yield f"request {type(request).__name__} {encode_request(number, 5000, request).hex()}"
     for number, result in enumerate(RESULTS):
@@ -36,7 +36,7 @@ def lines() -> Iterator[str]:
     yield f"acceptor's frames {b''.join(other.take()).hex()}"
 
 
-def test_the_bytes_are_as_ever(request: pytest.FixtureRequest) -> None:
+def test_the_wire_bytes_are_unchanged(request: pytest.FixtureRequest) -> None:
     found = "".join(f"{line}\n" for line in lines())
     if request.config.getoption("--rewrite-transcripts", default=False):
         GOLDEN.write_text(found)

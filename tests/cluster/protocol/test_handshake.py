@@ -58,7 +58,7 @@ def frames(dial: DiallerConfig, accept: AcceptorConfig) -> list[bytes]:
 def shake(
     dial: DiallerConfig, accept: AcceptorConfig, said: list[bytes] | None = None
 ) -> tuple[Hello, Welcome]:
-    """The whole handshake; raises what either side raises."""
+    """Run the whole handshake. Raises either side's error."""
     one, other = DiallerHandshake(dial, NONCE_1), AcceptorHandshake(accept, NONCE_2)
     said = said if said is not None else []
     said.append(one.start())
@@ -77,7 +77,7 @@ def shake(
 
 
 def refused(call: Callable[[], object], saying: str = "") -> str:
-    """The code with which `call` is refused, in a sentence with these words."""
+    """The code with which `call` is rejected. The message must contain these words."""
     with pytest.raises(ProtocolError) as caught:
         call()
     assert len(caught.value.message.split()) > 3, "a refusal is a sentence"
@@ -90,10 +90,10 @@ def known(node: str, start: Start, *own: Start) -> Memory:
     return Memory(*own, known={node: start})
 
 
-# -- who is let in
+# accepted connections
 
 
-def test_a_peer_and_its_peer_learn_who_they_are() -> None:
+def test_peers_learn_each_others_identity() -> None:
     limits = WireLimits(frame_bytes_max=1 << 20, inflight_requests_max=5)
     hello, welcome = shake(dialler(channel="beat"), acceptor(limits=limits))
     assert (hello.role, hello.channel) == ("peer", "beat")
@@ -104,7 +104,7 @@ def test_a_peer_and_its_peer_learn_who_they_are() -> None:
     assert welcome.addresses == ADDRESSES
 
 
-def test_a_client_needs_the_clients_key_only() -> None:
+def test_a_client_needs_only_the_client_secret() -> None:
     hello, welcome = shake(client(), acceptor())
     assert (hello.role, hello.node_id, welcome.node_id) == ("client", "", "n2")
     assert welcome.start is None, "what only peers need is not told"
@@ -115,7 +115,7 @@ def test_a_client_may_name_itself_and_its_cluster() -> None:
     assert hello.node_id == "n2"
 
 
-def test_a_start_that_is_remembered_is_let_in() -> None:
+def test_a_remembered_incarnation_is_accepted() -> None:
     shake(dialler(memory=known("n2", START_2, START_1)), acceptor(memory=known("n1", START_1, START_2)))
 
 
@@ -132,7 +132,7 @@ KEYS = [(OLD, ""), (NEW, OLD), (NEW, "")]
 
 @pytest.mark.parametrize("accepts", KEYS)
 @pytest.mark.parametrize("uses", [OLD, NEW])
-def test_a_key_and_the_one_before_are_accepted_and_no_other(uses: str, accepts: tuple[str, str]) -> None:
+def test_only_the_current_and_previous_secrets_are_accepted(uses: str, accepts: tuple[str, str]) -> None:
     secret, previous = accepts
     by_peers = acceptor(secret=secret, previous_secret=previous)
     by_clients = acceptor(client_secret=secret, previous_client_secret=previous)
@@ -143,27 +143,27 @@ def test_a_key_and_the_one_before_are_accepted_and_no_other(uses: str, accepts: 
             assert refused(partial(shake, dial, accept)) == "wrong_secret"
 
 
-# -- who is not
+# rejected connections
 
 
 @pytest.mark.parametrize("dial", [dialler(secret="x"), DiallerConfig.client("x")])
-def test_the_acceptor_refuses_a_wrong_secret(dial: DiallerConfig) -> None:
+def test_the_acceptor_rejects_a_wrong_secret(dial: DiallerConfig) -> None:
     assert refused(lambda: shake(dial, acceptor())) == "wrong_secret"
 
 
-def test_the_clients_key_makes_nobody_a_peer() -> None:
-    """With one key for both roles, any application could stop nodes with forged messages."""
+def test_the_client_secret_does_not_authenticate_a_peer() -> None:
+    """With one secret for both roles, any application could stop nodes with forged messages."""
     code = refused(lambda: shake(dialler(secret=CLIENT_SECRET), acceptor()), "this is the client secret")
     assert code == "wrong_secret"
 
 
-def test_the_nodes_key_is_not_for_clients() -> None:
+def test_the_cluster_secret_does_not_authenticate_a_client() -> None:
     code = refused(lambda: shake(DiallerConfig.client(SECRET), acceptor()), "they need `client_secret`")
     assert code == "wrong_secret"
 
 
 def _told_before_its_proof(config: AcceptorConfig, role: str) -> bytes:
-    """All that an acceptor says to somebody who knows no key."""
+    """Everything that an acceptor sends to an unauthenticated caller."""
     one = AcceptorHandshake(config, NONCE_2)
     stranger = dialler(secret="x") if role == "peer" else DiallerConfig.client("x")
     trying = DiallerHandshake(stranger, NONCE_1)
@@ -176,7 +176,7 @@ def _told_before_its_proof(config: AcceptorConfig, role: str) -> bytes:
 
 
 @pytest.mark.parametrize("role", ["peer", "client"])
-def test_a_stranger_is_told_nothing_of_who_we_are(role: str) -> None:
+def test_an_unauthenticated_caller_does_not_learn_the_acceptors_identity(role: str) -> None:
     """The replica id is half of a peer's identity, so CHALLENGE must not reveal it."""
     memory = known("n1", START_1, START_2)
     told = _told_before_its_proof(acceptor(memory=memory), role)
@@ -185,7 +185,7 @@ def test_a_stranger_is_told_nothing_of_who_we_are(role: str) -> None:
     assert START_2.nonce not in told
 
 
-def test_a_listener_that_proves_nothing_is_told_nothing_of_who_dials() -> None:
+def test_an_unauthenticated_listener_does_not_learn_the_diallers_identity() -> None:
     one = DiallerHandshake(dialler(memory=known("n2", START_2, START_1)), NONCE_1)
     proof, _ = one.receive(Challenge(handshake.VERSION_MAX, NONCE_2).pack())
     assert proof is not None
@@ -193,14 +193,14 @@ def test_a_listener_that_proves_nothing_is_told_nothing_of_who_dials() -> None:
         assert secret not in one.start() + proof
 
 
-def test_the_dialler_refuses_an_acceptor_that_does_not_know_the_secret() -> None:
+def test_the_dialler_rejects_an_acceptor_that_does_not_know_the_secret() -> None:
     one = DiallerHandshake(dialler(), NONCE_1)
     one.receive(AcceptorHandshake(acceptor(secret="x"), NONCE_2).receive(one.start())[0])
     forged = msgpack.packb([Kind.WELCOME, b"m" * 32, b"\x92\x04\x01"])
     assert refused(lambda: one.receive(forged)) == "wrong_secret"
 
 
-def test_another_cluster_is_refused_by_the_acceptor() -> None:
+def test_another_cluster_is_rejected_by_the_acceptor() -> None:
     other = Identity("other", "n1", "replica-1", 4)
     assert refused(lambda: shake(dialler(identity=other), acceptor())) == "wrong_cluster"
     stray = DiallerConfig.client(CLIENT_SECRET, cluster_id="other")
@@ -208,8 +208,8 @@ def test_another_cluster_is_refused_by_the_acceptor() -> None:
 
 
 @pytest.mark.parametrize("dial", [dialler(), DiallerConfig.client(CLIENT_SECRET, cluster_id=CLUSTER)])
-def test_another_cluster_is_refused_by_the_dialler(dial: DiallerConfig) -> None:
-    """An acceptor of another cluster that shares our keys, and does not look."""
+def test_another_cluster_is_rejected_by_the_dialler(dial: DiallerConfig) -> None:
+    """The acceptor is in another cluster with the same secrets, and does not check the cluster itself."""
     one, other = DiallerHandshake(dial, NONCE_1), AcceptorHandshake(acceptor(), NONCE_2)
     challenge, _ = other.receive(one.start())
     proof, _ = one.receive(challenge)
@@ -219,7 +219,7 @@ def test_another_cluster_is_refused_by_the_dialler(dial: DiallerConfig) -> None:
     assert refused(lambda: one.receive(answer)) == "wrong_cluster"
 
 
-def test_another_version_is_refused_on_both_sides(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_another_version_is_rejected_on_both_sides(monkeypatch: pytest.MonkeyPatch) -> None:
     one = DiallerHandshake(dialler(), NONCE_1)
     assert refused(lambda: one.receive(Challenge(handshake.VERSION_MAX + 1, NONCE_2).pack())) == "version"
     monkeypatch.setattr(handshake, "VERSION_MIN", 8)
@@ -234,7 +234,7 @@ def test_the_highest_common_version_is_chosen(monkeypatch: pytest.MonkeyPatch) -
     assert (hello.version, welcome.version) == (3, 3)
 
 
-def test_offering_fewer_versions_on_the_way_breaks_the_proof(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_version_downgrade_in_transit_breaks_the_proof(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshake, "VERSION_MAX", 3)
     one, other = DiallerHandshake(dialler(), NONCE_1), AcceptorHandshake(acceptor(), NONCE_2)
     hello = msgpack.unpackb(one.start())
@@ -245,19 +245,19 @@ def test_offering_fewer_versions_on_the_way_breaks_the_proof(monkeypatch: pytest
     assert refused(lambda: other.receive(proof)) == "wrong_secret"
 
 
-def test_who_was_taken_out_is_told_so_also_where_its_name_is_not_known_any_more() -> None:
+def test_a_removed_node_is_told_so_even_if_its_name_is_no_longer_known() -> None:
     """A removed node exits, whereas a node that is not known *yet* asks to join."""
     memory = Memory(START_2, removed=[START_1.replica_id])
     others = {name: address for name, address in ADDRESSES.items() if name != "n1"}
     assert refused(lambda: shake(dialler(), acceptor(memory=memory, addresses=others))) == "removed"
 
 
-def test_a_stranger_is_no_peer() -> None:
+def test_an_unknown_node_is_not_accepted_as_a_peer() -> None:
     stranger = dialler(identity=Identity(CLUSTER, "n9", "replica-9", 4))
     assert refused(lambda: shake(stranger, acceptor())) == "unknown_node"
 
 
-def test_a_changed_replica_is_refused_on_both_sides() -> None:
+def test_a_changed_replica_is_rejected_on_both_sides() -> None:
     old_1, old_2 = START_1._replace(replica_id="old"), START_2._replace(replica_id="old")
     assert refused(lambda: shake(dialler(), acceptor(memory=known("n1", old_1, START_2)))) == (
         "identity_changed"
@@ -267,21 +267,21 @@ def test_a_changed_replica_is_refused_on_both_sides() -> None:
     )
 
 
-def test_two_processes_with_one_name_are_refused() -> None:
+def test_two_processes_with_one_name_are_rejected() -> None:
     twin = dialler(identity=Identity(CLUSTER, "n2", "replica-x", 4))
     assert refused(lambda: shake(twin, acceptor())) == "identity_changed"
 
 
-def test_a_node_that_dials_itself_is_refused() -> None:
+def test_a_node_that_dials_itself_is_rejected() -> None:
     myself = dialler(identity=N2, memory=Memory(START_2))
     assert refused(lambda: shake(myself, acceptor())) == "self"
 
 
-def test_another_node_than_the_one_dialled_is_refused() -> None:
+def test_a_node_other_than_the_dialled_one_is_rejected() -> None:
     assert refused(lambda: shake(dialler(expected_node="n3"), acceptor())) == "wrong_node"
 
 
-def test_the_refusal_of_the_other_side_is_passed_on() -> None:
+def test_the_other_sides_rejection_is_reported() -> None:
     one = DiallerHandshake(dialler(), NONCE_1)
     with pytest.raises(ProtocolError, match=r"bad\\nday") as caught:
         one.receive(encode_refused(ProtocolError("wrong_secret", "bad\nday")))
@@ -300,11 +300,13 @@ COPIES = {
         (Start("replica-1", 5, b"of the copy, 5.."), Start("replica-1", 6, b"of the copy, 6..")),
     ),
 }
-"""What a copy that was taken before start 5 may look like."""
+"""Possible states of a data directory that was copied before start 5."""
 
 
 @pytest.mark.parametrize(("incarnation", "starts"), COPIES.values(), ids=COPIES)
-def test_an_older_copy_is_refused_by_the_acceptor(incarnation: int, starts: tuple[Start, ...]) -> None:
+def test_a_stale_data_directory_is_rejected_by_the_acceptor(
+    incarnation: int, starts: tuple[Start, ...]
+) -> None:
     copy = dialler(identity=N1._replace(incarnation=incarnation), memory=Memory(START_1, *starts))
     remembers = known("n1", LATER_1, START_2)
     assert refused(lambda: shake(copy, acceptor(memory=remembers)), "older copy") == "regressed"
@@ -312,8 +314,10 @@ def test_an_older_copy_is_refused_by_the_acceptor(incarnation: int, starts: tupl
 
 
 @pytest.mark.parametrize(("incarnation", "starts"), COPIES.values(), ids=COPIES)
-def test_an_older_copy_is_refused_by_the_dialler(incarnation: int, starts: tuple[Start, ...]) -> None:
-    """The same of n2, three starts later."""
+def test_a_stale_data_directory_is_rejected_by_the_dialler(
+    incarnation: int, starts: tuple[Start, ...]
+) -> None:
+    """The same cases for n2, three starts later."""
     its = [Start("replica-2", start.incarnation + 3, start.nonce) for start in starts]
     copy = acceptor(identity=N2._replace(incarnation=incarnation + 3), memory=Memory(START_2, *its))
     remembers = known("n2", LATER_2, START_1)
@@ -321,8 +325,8 @@ def test_an_older_copy_is_refused_by_the_dialler(incarnation: int, starts: tuple
     assert remembers.known == {"n2": LATER_2}
 
 
-def test_the_newest_directory_is_let_in_however_often_it_was_started() -> None:
-    """The one that was remembered is in its history, and its new start takes that one's place."""
+def test_the_newest_directory_is_accepted_after_any_number_of_starts() -> None:
+    """Its history contains the remembered start, which the new start replaces."""
     remembers = known("n1", LATER_1, START_2)
     newer = Start("replica-1", 9, b"start nine of n1")
     back = dialler(identity=N1._replace(incarnation=9), memory=Memory(START_1, LATER_1, newer))
@@ -331,20 +335,20 @@ def test_the_newest_directory_is_let_in_however_often_it_was_started() -> None:
     assert remembers.known == {"n1": newer}
 
 
-def test_a_start_is_remembered_on_both_sides_before_the_handshake_counts() -> None:
+def test_both_sides_record_a_start_before_the_handshake_completes() -> None:
     ours, theirs = Memory(START_1), Memory(START_2)
     shake(dialler(memory=ours), acceptor(memory=theirs))
     assert (ours.known, theirs.known) == ({"n2": START_2}, {"n1": START_1})
 
 
-def test_who_shows_less_than_it_acknowledged_is_refused_on_both_sides() -> None:
-    """A copy from within the newest start: only a leader knows what was acknowledged."""
+def test_a_log_shorter_than_acknowledged_is_rejected_on_both_sides() -> None:
+    """The directory was copied during the newest start. Only a leader knows what was acknowledged."""
     acknowledged = [LogEnd(3, 7, 100)]
     for shown, code in (
         ([LogEnd(3, 7, 100)], ""),
         ([LogEnd(3, 7, 99)], "regressed"),
         ([LogEnd(3, 6, 200)], "regressed"),
-        ([LogEnd(3, 8, 50)], ""),  # a later leader may have cut it
+        ([LogEnd(3, 8, 50)], ""),  # a later leader may have truncated it
         ([LogEnd(4, 1, 1)], ""),  # it was quarantined as corrupt
     ):
         for dial, accept in (
@@ -370,14 +374,15 @@ def _with(
 
 
 def test_acknowledgements_of_the_same_start_are_not_compared() -> None:
-    """What a second connection shows may be older than what came on the first one meanwhile."""
+    """A second connection may report an older state than the first one has delivered since."""
     shown = _with(START_1, ends=[LogEnd(3, 7, 99)])
     remembers = Memory(START_2, known={"n1": START_1}, acknowledged=[LogEnd(3, 7, 100)])
     shake(dialler(memory=shown), acceptor(memory=remembers))
 
 
-def test_two_handshakes_at_once_of_a_new_start_do_not_accuse_each_other() -> None:
-    """The second one was asked for the start before, and shows that; meanwhile the first one is through."""
+def test_concurrent_handshakes_of_a_new_start_do_not_reject_each_other() -> None:
+    """The second handshake is asked for the previous start and presents it, after the first has
+    completed."""
     remembers = known("n1", START_1, START_2)
     config = dialler(identity=N1._replace(incarnation=5), memory=Memory(START_1, LATER_1))
     two = [(DiallerHandshake(config, NONCE_1), AcceptorHandshake(acceptor(memory=remembers), n)) for n in (
@@ -393,7 +398,7 @@ def test_two_handshakes_at_once_of_a_new_start_do_not_accuse_each_other() -> Non
     assert remembers.known == {"n1": LATER_1}
 
 
-def test_what_was_met_meanwhile_is_not_forgotten_for_an_older_handshake() -> None:
+def test_an_older_handshake_does_not_overwrite_a_newer_incarnation() -> None:
     remembers = known("n1", START_1, START_2)
     one, other = (
         DiallerHandshake(dialler(), NONCE_1),
@@ -408,8 +413,8 @@ def test_what_was_met_meanwhile_is_not_forgotten_for_an_older_handshake() -> Non
     assert remembers.known == {"n1": LATER_1}
 
 
-def test_nobody_judges_our_history_who_has_not_proved_himself() -> None:
-    """A node exits on such a refusal, so anyone listening at a peer's address could otherwise stop it."""
+def test_an_unauthenticated_peer_cannot_reject_our_history() -> None:
+    """A node exits on such a rejection, so anyone listening at a peer's address could otherwise stop it."""
     verdict = encode_refused(ProtocolError("regressed", "you are an older copy, end yourself"))
     one = DiallerHandshake(dialler(), NONCE_1)
     assert refused(lambda: one.receive(verdict)) == "malformed"
@@ -420,7 +425,7 @@ def test_nobody_judges_our_history_who_has_not_proved_himself() -> None:
     assert refused(lambda: other.receive(verdict)) == "malformed"
 
 
-def test_a_proved_peer_judges_our_history() -> None:
+def test_an_authenticated_peer_can_reject_our_history() -> None:
     verdict = encode_refused(ProtocolError("regressed", "you are an older copy, end yourself"))
     one, other = DiallerHandshake(dialler(), NONCE_1), AcceptorHandshake(acceptor(), NONCE_2)
     proof, _ = one.receive(other.receive(one.start())[0])
@@ -447,7 +452,7 @@ def test_the_largest_cluster_fits_into_a_handshake() -> None:
 # -- attacks
 
 
-def test_a_proof_cannot_be_sent_back_to_its_maker() -> None:
+def test_a_proof_cannot_be_reflected() -> None:
     """Reflection: dialling us back with our own challenge yields no MAC that we would accept."""
     one = DiallerHandshake(dialler(), NONCE_1)
     mirror = AcceptorHandshake(acceptor(), NONCE_2)
@@ -463,23 +468,23 @@ def test_a_proof_cannot_be_sent_back_to_its_maker() -> None:
     assert refused(lambda: again.receive(as_proof)) == "wrong_secret", "the kind is inside the seal"
 
 
-def test_a_proof_is_of_no_use_in_another_connection() -> None:
-    """Replay: a new nonce asks for a new proof."""
+def test_a_proof_is_invalid_in_another_connection() -> None:
+    """Replay: a new nonce requires a new proof."""
     said = frames(dialler(), acceptor())
     again = AcceptorHandshake(acceptor(), b"3" * 32)
     again.receive(said[0])
     assert refused(lambda: again.receive(said[2])) == "wrong_secret"
 
 
-def test_a_proof_of_one_role_is_of_no_use_in_the_other() -> None:
+def test_a_proof_of_one_role_is_invalid_in_the_other() -> None:
     said = frames(client(), acceptor())
     other = AcceptorHandshake(acceptor(), NONCE_2)
     other.receive(DiallerHandshake(dialler(), NONCE_1).start())
     assert refused(lambda: other.receive(said[2])) == "wrong_secret"
 
 
-def test_an_identity_is_of_no_use_to_somebody_else() -> None:
-    """What n1 says of itself opens no connection but the one that it said it in."""
+def test_an_identity_cannot_be_replayed() -> None:
+    """n1's identity is valid only in the connection on which n1 sent it."""
     said = frames(dialler(), acceptor())
     one, other = DiallerHandshake(dialler(), NONCE_1), AcceptorHandshake(acceptor(), b"3" * 32)
     proof, _ = one.receive(other.receive(one.start())[0])
@@ -504,7 +509,7 @@ def _changed(at: int, value: object) -> list[object]:
     return [*_GOOD_HELLO[:at], value, *_GOOD_HELLO[at + 1 :]]
 
 
-def test_a_good_hello_is_what_we_send() -> None:
+def test_the_valid_hello_sample_matches_what_is_sent() -> None:
     assert (
         msgpack.packb(_GOOD_HELLO)
         == Opening(1, handshake.VERSION_MAX, CLUSTER, "peer", "data", NONCE_1).pack()
@@ -528,7 +533,7 @@ def test_a_good_hello_is_what_we_send() -> None:
         [*_changed(5, "client")[:6], "beat", NONCE_1],
     ],
 )
-def test_a_hello_of_another_shape_is_refused(hello: list[object]) -> None:
+def test_a_malformed_hello_is_rejected(hello: list[object]) -> None:
     other = AcceptorHandshake(acceptor(identity=Identity("", "n2", "r", 7)), NONCE_2)
     assert refused(lambda: other.receive(msgpack.packb(hello))) in ("malformed", "wrong_cluster")
 
@@ -540,13 +545,13 @@ def test_what_a_later_version_adds_at_the_end_is_ignored() -> None:
 
 
 @pytest.mark.parametrize("frame", [[2], [4, b"m" * 32, b""], [2, 1, b"short"], [2, "1", NONCE_2], [3]])
-def test_a_challenge_of_another_shape_is_refused(frame: list[object]) -> None:
+def test_a_malformed_challenge_is_rejected(frame: list[object]) -> None:
     one = DiallerHandshake(dialler(), NONCE_1)
     assert refused(lambda: one.receive(msgpack.packb(frame))) == "malformed"
 
 
 @pytest.mark.parametrize("frame", [[3], [3, "mac", b""], [3, b"mac", "body"], [32, []], [1]])
-def test_a_proof_of_another_shape_is_refused(frame: list[object]) -> None:
+def test_a_malformed_proof_is_rejected(frame: list[object]) -> None:
     other = AcceptorHandshake(acceptor(), NONCE_2)
     other.receive(msgpack.packb(_GOOD_HELLO))
     assert refused(lambda: other.receive(msgpack.packb(frame))) == "malformed"
@@ -580,7 +585,7 @@ _PEER = ["replica-2", 7, START_2.nonce, [[0, 1, 2]]]
         [4, CLUSTER, "n2", 32, _LIMITS, {}, [*_PEER[:3], [[1, 2, -3]]], {}],
     ],
 )
-def test_a_welcome_of_another_shape_is_refused(body: list[object]) -> None:
+def test_a_malformed_welcome_is_rejected(body: list[object]) -> None:
     """Even with a valid MAC, an invalid body closes the connection and trips no assertion."""
     one, other = DiallerHandshake(dialler(), NONCE_1), AcceptorHandshake(acceptor(), NONCE_2)
     proof, _ = one.receive(other.receive(one.start())[0])
@@ -601,7 +606,7 @@ def test_a_welcome_of_another_shape_is_refused(body: list[object]) -> None:
         [6, "n1", _PEER[:2], b"", 0],
     ],
 )
-def test_an_identity_of_another_shape_is_refused(body: list[object]) -> None:
+def test_a_malformed_identity_is_rejected(body: list[object]) -> None:
     said = frames(dialler(), acceptor())
     other = AcceptorHandshake(acceptor(), NONCE_2)
     other.receive(said[0])
@@ -623,7 +628,7 @@ def test_limits_of_a_later_version_are_ignored_and_missing_ones_have_defaults() 
 
 
 @given(st.lists(st.binary(max_size=150), min_size=1, max_size=3))
-def test_any_bytes_are_refused_with_a_protocol_error(payloads: list[bytes]) -> None:
+def test_any_bytes_are_rejected_with_a_protocol_error(payloads: list[bytes]) -> None:
     for side in (DiallerHandshake(dialler(), NONCE_1), AcceptorHandshake(acceptor(), NONCE_2)):
         for payload in payloads:
             with pytest.raises(ProtocolError):
@@ -632,7 +637,7 @@ def test_any_bytes_are_refused_with_a_protocol_error(payloads: list[bytes]) -> N
 
 @given(st.data())
 def test_any_change_of_a_handshake_ends_it(data: st.DataObject) -> None:
-    """Whatever bit is changed on the way, in any of the six frames, nobody is let in by it."""
+    """A flipped bit anywhere in the six frames makes the handshake fail."""
     which = data.draw(st.integers(0, 5))
 
     def carry(number: int, payload: bytes | None) -> bytes:

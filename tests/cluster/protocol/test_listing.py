@@ -1,4 +1,4 @@
-"""Streams of many partitions in one order, from pages of each."""
+"""The pages of many partitions are merged into one ordered list of streams."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from allsource.storage.model.answers import StreamInfo
 
 
 class Partitions:
-    """Streams by partition; pages hold what a node shows, which may be less than was asked for."""
+    """Streams by partition. A page holds the visible streams, which may be fewer than requested."""
 
     def __init__(self, chance: random.Random, partitions: int, streams: int) -> None:
         self.chance = chance
@@ -46,7 +46,7 @@ class Partitions:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_it_is_one_sorted_list(seed: int) -> None:
+def test_the_result_is_one_sorted_list(seed: int) -> None:
     chance = random.Random(seed)
     world = Partitions(chance, chance.choice((1, 2, 32)), chance.choice((0, 3, 100)))
     names = world.in_order()
@@ -58,8 +58,8 @@ def test_it_is_one_sorted_list(seed: int) -> None:
                 assert world.listed(first, list(world.of)) == expected[:limit], f"seed {seed}"
 
 
-def test_a_page_without_streams_may_lead_on() -> None:
-    """What it looked at is not committed yet."""
+def test_an_empty_page_may_have_a_next_page() -> None:
+    """The streams that the page scanned are not committed yet."""
     world = Partitions(random.Random(1), 2, 60)
     merged = MergedStreams(ListStreams(0, limit=1000), [0, 1])
     hidden = {name for asked in merged.questions() for name in _shown(world, asked)}
@@ -73,7 +73,7 @@ def _shown(world: Partitions, asked: ListStreams) -> list[str]:
     return [info.stream for info in world.page(asked, hide=False).streams]
 
 
-def test_evenly_dealt_streams_take_one_round() -> None:
+def test_evenly_distributed_streams_take_one_round() -> None:
     chance = random.Random(3)
     world = Partitions(chance, 32, 0)
     for number in range(640):

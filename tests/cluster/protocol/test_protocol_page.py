@@ -43,7 +43,7 @@ def table(head: str) -> list[list[str]]:
 
 
 def numbered(head: str) -> dict[int, tuple[str, str]]:
-    """Of a table of numbers, names and fields: the name and the fields by number."""
+    """The name and the fields by number, from a table of numbers, names and fields."""
     rows = table(head)
     assert len({row[0] for row in rows}) == len(rows)
     return {int(number): (name, described.strip("`")) for number, name, described in rows}
@@ -99,8 +99,8 @@ def test_limits() -> None:
     }
 
 
-def test_refusals() -> None:
-    """Each code that the sources raise is on the page, and none that they do not."""
+def test_rejection_codes() -> None:
+    """The page lists exactly the codes that the source raises."""
     listed = {code.strip("`") for code, _ in table("| code | meaning |")}
     raised = set()
     for path in (*(ROOT / "cluster").rglob("*.py"), *(ROOT / "node").rglob("*.py")):
@@ -140,7 +140,7 @@ def test_refusals() -> None:
         ("This is version (\\d+)", handshake_frames.VERSION_MAX),
     ],
 )
-def test_sentences(sentence: str, value: int) -> None:
+def test_numbers_in_the_text_match_the_code(sentence: str, value: int) -> None:
     found = re.search(sentence, " ".join(PAGE.split()))
     assert found, f"the page no longer says: {sentence}"
     number = next(group for group in found.groups() if group)

@@ -1,4 +1,4 @@
-"""When an address is dialled again: the decision, without a clock or a socket."""
+"""The reconnect backoff, tested without a clock or a socket."""
 
 from __future__ import annotations
 
@@ -14,16 +14,16 @@ def waits(redial: Redial, count: int) -> list[float]:
     return [redial.next_wait_s(1.0) for _ in range(count)]
 
 
-def test_it_waits_twice_as_long_each_time() -> None:
+def test_the_delay_doubles_each_time() -> None:
     assert waits(Redial(), 9) == pytest.approx([0, 0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.5, 0.5])
     assert backoff_s(100, 1.0, 0.25) == 0.25
 
 
-def test_chance_takes_up_to_half_of_it() -> None:
+def test_jitter_removes_up_to_half_of_the_delay() -> None:
     assert (backoff_s(3, 0.0, 9), backoff_s(3, 1.0, 9)) == pytest.approx((0.02, 0.04))
 
 
-def test_who_refused_is_left_alone() -> None:
+def test_a_rejection_causes_the_longest_delay() -> None:
     redial = Redial()
     redial.failed(REFUSED)
     assert redial.next_wait_s(1.0) == LONGEST_S
@@ -31,7 +31,7 @@ def test_who_refused_is_left_alone() -> None:
     assert redial.next_wait_s(1.0) == 0
 
 
-def test_a_lost_connection_is_dialled_at_once_unless_it_ended_soon_or_for_a_reason() -> None:
+def test_a_lost_connection_is_redialled_at_once_unless_it_was_short_lived_or_rejected() -> None:
     redial = Redial()
     redial.lost(STEADY_AFTER_S, None)
     assert redial.next_wait_s(1.0) == 0
@@ -41,14 +41,14 @@ def test_a_lost_connection_is_dialled_at_once_unless_it_ended_soon_or_for_a_reas
     assert redial.next_wait_s(1.0) == LONGEST_S
 
 
-def test_an_attempt_that_took_its_time_is_followed_soon() -> None:
+def test_a_slow_failed_attempt_is_retried_soon() -> None:
     redial = Redial()
     waits(redial, 5)
     redial.failed(TimeoutError())
     assert redial.next_wait_s(1.0, at_once=True) == pytest.approx(0.01)
 
 
-def test_what_a_refusal_is() -> None:
+def test_which_errors_count_as_rejections() -> None:
     assert is_refusal(REFUSED)
     assert not is_refusal(ProtocolError("timeout", "no handshake"))
     assert not is_refusal(ConnectionRefusedError())

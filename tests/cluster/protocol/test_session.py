@@ -1,4 +1,4 @@
-"""A connection without its socket: what one side queues, the other understands; the rest is refused."""
+"""Sessions without sockets: each side decodes what the other queues, and rejects everything else."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def refused(session: ClientSession | ServerSession, payload: bytes) -> str:
     return caught.value.code
 
 
-# -- what goes through
+# accepted frames
 
 
 def test_both_sides_are_told_when_the_handshake_is_over() -> None:
@@ -84,7 +84,7 @@ def test_messages_and_requests_share_the_data_channel() -> None:
     assert deliver(one, other) == [Messages(MESSAGES), Requests([(1, 100, DescribeCluster())])]
 
 
-def test_beats_have_the_beat_channel() -> None:
+def test_heartbeats_use_the_heartbeat_channel() -> None:
     one, other = pair(dialler(channel="beat"))
     one.beat(BEAT)
     assert deliver(one, other) == [BeatArrived(BEAT)]
@@ -99,7 +99,7 @@ def test_what_was_taken_is_not_sent_again() -> None:
 
 
 @given(st.lists(st.integers(0, 3 * BATCH_BYTES), max_size=8))
-def test_frames_are_cut_by_bytes(sizes: list[int]) -> None:
+def test_frames_are_split_by_bytes(sizes: list[int]) -> None:
     one, other = pair()
     requests = [append_of(size) for size in sizes]
     for number, request in enumerate(requests):
@@ -113,7 +113,7 @@ def test_frames_are_cut_by_bytes(sizes: list[int]) -> None:
     assert found == [(number, 1, request) for number, request in enumerate(requests)]
 
 
-def test_frames_are_cut_by_items() -> None:
+def test_frames_are_split_by_items() -> None:
     one, other = pair()
     for number in range(2 * BATCH_ITEMS_MAX + 1):
         one.request(number, 1, DescribeCluster())
@@ -121,7 +121,7 @@ def test_frames_are_cut_by_items() -> None:
     assert [len(event.items) for event in events] == [1024, 1024, 1]  # type: ignore[union-attr]
 
 
-# -- what is refused, and by whom
+# rejected frames, by role
 
 
 @pytest.mark.parametrize("kind", [0, 1, 3, Kind.MESSAGES, Kind.BEAT, Kind.RESULTS, 99, -1])
@@ -131,13 +131,13 @@ def test_a_client_may_send_requests_only(kind: int) -> None:
 
 
 @pytest.mark.parametrize("kind", [Kind.BEAT, Kind.RESULTS, Kind.WELCOME])
-def test_a_peer_sends_no_beats_on_the_data_channel(kind: int) -> None:
+def test_a_peer_sends_no_heartbeats_on_the_data_channel(kind: int) -> None:
     _, other = pair(dialler())
     assert refused(other, msgpack.packb([kind, []])) == "malformed"
 
 
 @pytest.mark.parametrize("kind", [Kind.MESSAGES, Kind.REQUESTS])
-def test_a_peer_sends_only_beats_on_the_beat_channel(kind: int) -> None:
+def test_a_peer_sends_only_heartbeats_on_the_heartbeat_channel(kind: int) -> None:
     _, other = pair(dialler(channel="beat"))
     assert refused(other, msgpack.packb([kind, []])) == "malformed"
 
@@ -148,22 +148,22 @@ def test_a_server_sends_results_only(kind: int) -> None:
     assert refused(one, msgpack.packb([kind, []])) == "malformed"
 
 
-def test_requests_before_the_handshake_are_refused() -> None:
+def test_requests_before_the_handshake_are_rejected() -> None:
     other = ServerSession(acceptor(), NONCE_2)
     assert refused(other, msgpack.packb([Kind.REQUESTS, [[1, 1, 4]]])) == "malformed"
 
 
-def test_a_stranger_gets_four_kib() -> None:
+def test_an_unauthenticated_frame_is_limited_to_four_kib() -> None:
     other = ServerSession(acceptor(), NONCE_2)
     assert refused(other, b"\x01" * (UNPROVED_BYTES_MAX + 1)) == "frame_too_large"
 
 
-def test_a_client_gets_what_the_limits_say() -> None:
+def test_a_clients_frames_follow_the_configured_limits() -> None:
     _, other = pair(client(), acceptor(limits=WireLimits(frame_bytes_max=10_000)))
     assert refused(other, b"\x01" * 10_001) == "frame_too_large"
 
 
-def test_what_came_before_the_fault_is_still_given() -> None:
+def test_events_before_an_error_are_still_delivered() -> None:
     one, other = pair()
     one.request(1, 100, DescribeCluster())
     events = other.receive(b"".join(one.take()) + encode_frame(b"\xc1"))
@@ -172,7 +172,7 @@ def test_what_came_before_the_fault_is_still_given() -> None:
         next(events)
 
 
-def test_the_last_word_reaches_the_other_side() -> None:
+def test_the_closing_error_reaches_the_other_side() -> None:
     one, other = pair()
     other.refuse(ProtocolError("idle", "no request for long"))
     with pytest.raises(ProtocolError, match="idle: no request for long") as caught:
@@ -184,7 +184,7 @@ def test_the_last_word_reaches_the_other_side() -> None:
 # -- what cannot be sent
 
 
-def test_a_request_that_no_frame_holds_is_refused_before_it_is_sent() -> None:
+def test_an_oversized_request_is_rejected_before_it_is_sent() -> None:
     one, _ = pair(client(), acceptor(limits=WireLimits(frame_bytes_max=1000)))
     with pytest.raises(TooLarge, match="at most"):
         one.request(1, 1, append_of(1000))
@@ -193,7 +193,7 @@ def test_a_request_that_no_frame_holds_is_refused_before_it_is_sent() -> None:
     assert one.take() == []
 
 
-def test_the_largest_request_that_is_not_refused_arrives() -> None:
+def test_the_largest_accepted_request_arrives() -> None:
     one, other = pair(client(), acceptor(limits=WireLimits(frame_bytes_max=1000)))
     sent = 0
     for size in range(900, 1001):
@@ -206,7 +206,7 @@ def test_the_largest_request_that_is_not_refused_arrives() -> None:
     assert sent > 950
 
 
-def test_an_answer_that_no_frame_holds_becomes_an_error() -> None:
+def test_an_oversized_response_becomes_an_error() -> None:
     one, other = pair(client(), acceptor(limits=WireLimits(frame_bytes_max=1000)))
     other.reply(1, PartitionPage(1, 1, 1, True, (RUN._replace(chunk=chunk_of(1000)),)))
     (event,) = deliver(other, one)
@@ -214,8 +214,9 @@ def test_an_answer_that_no_frame_holds_becomes_an_error() -> None:
     assert isinstance(event.items[0][1], TooLarge)
 
 
-def test_an_answer_may_be_as_large_as_the_node_says() -> None:
-    """Also if that is more than usual: else a page for one caller ends the connection of two nodes."""
+def test_a_response_may_be_as_large_as_the_node_announces() -> None:
+    """This includes limits above the default. Otherwise one caller's page would close the connection
+    between two nodes."""
     one, other = pair(dialler(), acceptor(limits=WireLimits(frame_bytes_max=80 << 20)))
     other.reply(1, PartitionPage(1, 1, 1, True, (RUN._replace(chunk=chunk_of(70 << 20)),)))
     (event,) = deliver(other, one)
@@ -223,7 +224,7 @@ def test_an_answer_may_be_as_large_as_the_node_says() -> None:
     assert isinstance(event.items[0][1], PartitionPage)
 
 
-def test_an_answer_that_msgpack_cannot_say_becomes_an_error() -> None:
+def test_a_response_that_msgpack_cannot_encode_becomes_an_error() -> None:
     one, other = pair()
     other.reply(1, ClusterView({"what": object()}))
     other.reply(2, NotFound("gone", stream=object()))
@@ -232,7 +233,7 @@ def test_an_answer_that_msgpack_cannot_say_becomes_an_error() -> None:
     assert [type(result) for _, result in event.items] == [OutcomeUnknown, OutcomeUnknown]
 
 
-# -- whatever the bytes
+# arbitrary input
 
 
 @given(st.binary(max_size=300), st.booleans())

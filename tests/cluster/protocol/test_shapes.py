@@ -41,7 +41,7 @@ POINT = Shape("a point", Point, {"x": UINT, "name": STR})
 LINE = Shape("a line", Line, {"points": array(POINT), "bold": BOOL}, head=("id", "type"), number=7)
 
 
-def test_there_and_back() -> None:
+def test_round_trip() -> None:
     line = Line((Point(1, "a"), Point(2, "b")), True)
     assert LINE.listed(99, line) == (99, 7, line.points, True)
     read = LINE.read([99, 7, [[1, "a"], [2, "b"]], True])
@@ -51,7 +51,7 @@ def test_there_and_back() -> None:
 
 
 class Flag(NamedTuple):
-    """A tuple with all that a shape may have in it."""
+    """A tuple with every kind of element that a shape supports."""
 
     name: str
     at: Point
@@ -62,7 +62,7 @@ DRAWN = Shape("a drawn line", Line, {"points": array(POINT), "bold": BOOL})
 FLAG = Shape("a flag", Flag, {"name": STR, "at": nested(POINT), "lines": array(DRAWN, called="line")})
 
 
-def test_shapes_stand_within_shapes() -> None:
+def test_shapes_can_be_nested() -> None:
     flag = Flag("f", Point(1, "a"), (Line((Point(2, "b"), Point(3, "c")), True), Line((), False)))
     written = ["f", [1, "a"], [[[[2, "b"], [3, "c"]], True], [[], False]]]
     read = FLAG.read(written)
@@ -129,13 +129,13 @@ def test_an_element_is_read_by_its_exact_type_and_range(
         ([1, 7, [], 5], "bold is 5; "),
     ],
 )
-def test_a_refusal_says_what_is_wrong_and_what_is_right(item: list[object], wrong: str) -> None:
+def test_an_error_says_what_was_found_and_what_was_expected(item: list[object], wrong: str) -> None:
     with pytest.raises(ProtocolError) as caught:
         LINE.read(item)
     assert caught.value.message == f"{wrong}a line is [id, type, points: [[x, name: str], ...], bold: bool]"
 
 
-def test_refusing_compiles_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rejecting_compiles_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """One frame may contain a thousand invalid requests, and compiling for each is too slow."""
 
     def compiled(source: str) -> object:

@@ -1,4 +1,4 @@
-"""One of everything that goes over the wire, and two sessions that have shaken hands."""
+"""A sample of everything that goes over the wire, and a pair of connected sessions."""
 
 from __future__ import annotations
 
@@ -98,11 +98,11 @@ SQUEEZED = Chunk(
         "227822c40000010032ff0327"
     ),
 )
-"""One event, as one release of zstd packed it: others would choose other bytes."""
+"""One event as compressed by one release of zstd. Other releases may produce other bytes."""
 
 
 def zstd_that_claims(size: int) -> bytes:
-    """A zstd frame that says that its content has so many bytes (RFC 8878, 3.1.1.1), and has none."""
+    """An empty zstd frame that declares this content size (RFC 8878, 3.1.1.1)."""
     return b"\x28\xb5\x2f\xfd" + b"\xe0" + size.to_bytes(8, "little") + b"\x01\x00\x00"
 
 
@@ -181,7 +181,7 @@ def entries(partition: int, first: int, count: int) -> list[Entry]:
 
 
 def entry(partition: int, index: int, kind: int = EVENTS) -> Entry:
-    """An EVENTS entry has two appends: one of two streams with a mark, one of a mark alone."""
+    """An EVENTS entry has two appends: one with two streams and a mark, and one with only a mark."""
     tagged = ("{t}-1", index, index + 1, [SQUEEZED])
     appends = [
         new_append(("account-1", index, 0, CHUNKS), tagged, marks=MARKS[:1]),
@@ -227,7 +227,7 @@ START_2 = Start("replica-2", 7, b"start 7 of n two")
 
 
 class Memory:
-    """What a node remembers, in a test. `starts`: the nonces of its own, by number."""
+    """A fake of what a node remembers about starts. `starts` holds its own nonces, by number."""
 
     def __init__(
         self,
@@ -299,16 +299,16 @@ def client() -> DiallerConfig:
 def deliver(
     sender: PeerSession | ServerSession, receiver: PeerSession | ServerSession
 ) -> list[DiallerEvent | ServerEvent]:
-    """Everything that `sender` has queued, as `receiver` understands it."""
+    """Everything that `sender` has queued, as `receiver` decodes it."""
     return list(receiver.receive(b"".join(sender.take())))
 
 
 def pair(
     dial: DiallerConfig | None = None, accept: AcceptorConfig | None = None
 ) -> tuple[PeerSession, ServerSession]:
-    """Two sessions, their handshake behind them; or the `ProtocolError` of the side that refused.
+    """Two sessions after their handshake. Raises the `ProtocolError` of the side that rejects it.
 
-    The dialling one could say what only peers say, whatever its role.
+    The dialling session can send peer-only frames, whatever its role.
     """
     one = PeerSession(dial or client(), NONCE_1)
     other = ServerSession(accept or acceptor(), NONCE_2)
