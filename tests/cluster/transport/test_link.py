@@ -48,7 +48,7 @@ class Cut:
 
 @asynccontextmanager
 async def linked(handler: Recorder, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cut]:
-    """While the route is cut, an address gives no answer at all: the first packet is lost as well."""
+    """While the route is cut, connection attempts get no response, because the first packet is lost too."""
     server = await serve(handler)
     route = await Route(server.port).open()
     told = Recorder()
@@ -78,7 +78,7 @@ async def linked(handler: Recorder, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
         await server.close()
 
 
-async def test_a_silent_link_is_dialled_afresh_until_a_new_connection_stands(
+async def test_a_silent_link_is_redialled_until_a_new_connection_is_established(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """After a cut of some seconds the old connection would have stayed silent for seconds more."""
@@ -89,7 +89,7 @@ async def test_a_silent_link_is_dialled_afresh_until_a_new_connection_stands(
         cut.links.renew("n2")
         await until(lambda: cut.dialled >= dialled + 6, "an attempt after the other")
         assert cut.connections == old, "and the silent ones are still there: they may be good"
-        cut.links.renew("n2")  # as often as it is said, there is one attempt at a time for each connection
+        cut.links.renew("n2")  # however often this is called, each connection has one attempt at a time
         assert cut.told.news == [("connected", "n2", "replica-2")]
         cut.route.heal()
         await until(lambda: not set(cut.connections) & set(old), "new connections in the place of both")
@@ -102,7 +102,7 @@ async def test_a_silent_link_is_dialled_afresh_until_a_new_connection_stands(
         assert len(cut.server._peers) == 2
 
 
-async def test_nothing_more_is_dialled_when_a_new_connection_stands(
+async def test_dialling_stops_when_a_new_connection_is_established(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with linked(Recorder(), monkeypatch) as cut:
@@ -130,7 +130,9 @@ async def test_requests_on_a_silent_connection_are_answered_when_it_is_replaced(
         assert isinstance(answers[0], OutcomeUnknown)
 
 
-async def test_requests_that_would_end_the_connection_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_requests_that_would_overflow_the_connection_are_rejected(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Otherwise a dozen concurrent appends of megabytes would overflow the connection, on every retry."""
     async with linked(Recorder(), monkeypatch) as cut:
         before = cut.connections
@@ -156,11 +158,11 @@ async def test_a_peer_that_died_during_the_cut_is_lost_and_refused(monkeypatch: 
         await cut.route.open()  # to be closed once more
 
 
-async def test_who_connects_anew_in_place_of_an_old_connection_is_dialled_anew(
+async def test_a_peer_that_replaces_an_old_connection_is_redialled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The cut was between both, and the other one noticed it first. A connection that is new is left alone:
-    otherwise two nodes would answer each other's renewals for ever."""
+    """The cut affected both directions, and the peer noticed it first. A recent connection is kept, or two
+    nodes would trigger each other's renewals forever."""
     async with linked(Recorder(), monkeypatch) as cut:
         young = cut.connections
         both = (cut.links._data["n2"], cut.links._beat["n2"])
@@ -178,10 +180,10 @@ async def test_who_connects_anew_in_place_of_an_old_connection_is_dialled_anew(
         await until(lambda: not set(cut.connections) & set(young))
 
 
-async def test_a_name_that_cannot_be_looked_up_any_more_holds_nothing_up(
+async def test_a_failed_name_lookup_does_not_delay_a_renewal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The name server may be behind the same cut: what it said last is good enough."""
+    """The same cut may make the name server unreachable, so its last result is used."""
     async with linked(Recorder(), monkeypatch) as cut:
         old, asked = cut.connections, asyncio.Event()
 

@@ -43,7 +43,7 @@ async def linked(in_map, others, **config):
         await links.close()
 
 
-async def test_a_peer_is_found_at_an_alternative_and_its_end_there_is_reported(unused):
+async def test_a_peer_is_found_at_an_alternative_address_and_its_loss_is_reported(unused):
     server = await serve(Recorder())
     async with linked(unused, [server.port]) as (links, told):
         await until(lambda: links.reached_at("n2") == at(server.port))
@@ -53,7 +53,7 @@ async def test_a_peer_is_found_at_an_alternative_and_its_end_there_is_reported(u
         assert links.reached_at("n2") is None
 
 
-async def test_another_member_at_the_old_address_is_passed_over():
+async def test_another_member_at_the_old_address_is_skipped():
     other = await serve(Recorder(), accept=acceptor(identity=Identity(CLUSTER, "n3", "replica-3", 1)))
     server = await serve(Recorder())
     async with linked(other.port, [server.port]) as (links, _):
@@ -84,7 +84,7 @@ async def test_an_announced_address_is_dialled(unused):
     await server.close()
 
 
-async def test_a_wrong_key_at_an_alternative_is_reported(unused):
+async def test_a_wrong_secret_at_an_alternative_address_is_reported(unused):
     server = await serve(Recorder())
     async with linked(unused, [server.port], secret="another secret of some length") as (_, told):
         await until(lambda: "wrong_secret" in repr(told.news))

@@ -41,7 +41,7 @@ pytestmark = pytest.mark.usefixtures("hang_up")
 
 @asynccontextmanager
 async def linked(port: int, *, pauses: list[float] | None = None, **config: Any) -> Any:
-    """Links of n1 to n2 at `port`, and what they tell. `pauses` grows with each pause between attempts."""
+    """n1's links to n2 at `port`, and their events. `pauses` records each pause between attempts."""
     told = Recorder()
 
     def jitter() -> float:
@@ -79,7 +79,7 @@ async def test_a_peer_is_connected_when_both_its_channels_are() -> None:
     await server.close()
 
 
-async def test_a_peer_that_ends_is_lost_and_then_refuses_and_comes_back() -> None:
+async def test_a_stopped_peer_is_reported_lost_then_refused_then_connected() -> None:
     server = await serve(Recorder())
     async with linked(server.port) as (links, told):
         await until(lambda: told.told("connected"))
@@ -94,12 +94,12 @@ async def test_a_peer_that_ends_is_lost_and_then_refuses_and_comes_back() -> Non
 
 
 def wait_for_ever_between_attempts(patch: pytest.MonkeyPatch) -> None:
-    """From now on whoever waits out the pause between two attempts does not come back within a test."""
+    """Make all further pauses between attempts longer than any test."""
     patch.setattr(redial, "FIRST_S", 10_000.0)
     patch.setattr(redial, "LONGEST_S", 10_000.0)
 
 
-async def test_who_dials_us_is_dialled_back_without_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_peer_that_connects_is_dialled_back_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     server = await serve(Recorder())
     port = server.port
     await server.close()
@@ -118,7 +118,7 @@ async def test_who_dials_us_is_dialled_back_without_waiting(monkeypatch: pytest.
     await server.close()
 
 
-async def test_a_request_without_a_connection_surely_did_not_happen() -> None:
+async def test_a_request_without_a_connection_fails_with_a_definite_error() -> None:
     async with linked(1) as (links, _):
         answers: list[Result | AllsourceError] = []
         ask(links, answers)
@@ -126,7 +126,7 @@ async def test_a_request_without_a_connection_surely_did_not_happen() -> None:
         assert answers[0].definite
 
 
-async def test_a_request_that_dies_with_its_connection_is_unknown() -> None:
+async def test_a_request_lost_with_its_connection_has_an_unknown_outcome() -> None:
     handler = Recorder()
     handler.answer = lambda _: None
     server = await serve(handler)
@@ -153,7 +153,7 @@ async def test_closing_answers_what_is_pending() -> None:
     await server.close()
 
 
-async def test_closing_ends_whatever_an_attempt_has_come_to() -> None:
+async def test_closing_completes_at_any_stage_of_an_attempt() -> None:
     """uvloop omits `connection_lost` when dialling is cancelled just after the connection was made, and
     `close` must not wait for it. The test closes after each possible number of loop iterations."""
     server = await serve(Recorder())
@@ -177,7 +177,7 @@ async def test_closing_ends_whatever_an_attempt_has_come_to() -> None:
         (acceptor(), {"memory": Memory(START_1, known={"n2": OLD_2})}, "regressed"),
     ],
 )
-async def test_who_does_not_belong_is_refused(
+async def test_a_node_that_does_not_belong_is_rejected(
     accept: AcceptorConfig, config: dict[str, Any], code: str
 ) -> None:
     server = await serve(Recorder(), accept=accept)
@@ -188,8 +188,8 @@ async def test_who_does_not_belong_is_refused(
     await server.close()
 
 
-async def test_a_peer_that_does_not_read_is_given_up() -> None:
-    """Bounded memory: what it does not take is not kept for ever, consensus repeats itself."""
+async def test_a_peer_that_does_not_read_is_disconnected() -> None:
+    """Memory is bounded: unread messages are discarded, and consensus sends them again."""
     server = await serve(Recorder())
     told = Recorder()
     links = PeerLinks(
@@ -214,7 +214,7 @@ async def test_a_peer_that_does_not_read_is_given_up() -> None:
     await server.close()
 
 
-# -- how fast, and what is said of requests
+# detection speed, and the outcomes of requests
 
 _CHILD = """
 import asyncio
@@ -230,8 +230,8 @@ asyncio.run(main())
 
 
 async def test_a_killed_process_is_lost_and_refused_at_once() -> None:
-    """A failover waits for this news (measured here: 5 to 6 ms). It comes within the first few attempts: a
-    dying process may still take one into its backlog, but none of the long pauses is waited out."""
+    """A failover waits for this report (measured: 5 to 6 ms). It comes within the first few attempts: a
+    dying process may still accept one into its backlog, but no long pause is involved."""
     child = await asyncio.create_subprocess_exec(
         sys.executable, "-c", _CHILD, stdout=asyncio.subprocess.PIPE, cwd=Path(__file__).parents[3]
     )
@@ -242,7 +242,7 @@ async def test_a_killed_process_is_lost_and_refused_at_once() -> None:
         async with linked(port, pauses=pauses) as (links, told):
             await until(lambda: told.told("connected"))
             loop = asyncio.get_running_loop()
-            # A link that has just come up is redialled with a little patience; this one is old.
+            # A link that has just come up is redialled after a short delay; this one is old.
             for one in (links._data["n2"], links._beat["n2"]):
                 one._up_since -= redial.STEADY_AFTER_S
             pauses.clear()
@@ -259,7 +259,7 @@ async def test_a_killed_process_is_lost_and_refused_at_once() -> None:
             await child.wait()
 
 
-async def test_a_request_that_was_queued_and_never_written_surely_did_not_happen() -> None:
+async def test_a_queued_but_unwritten_request_fails_with_a_definite_error() -> None:
     handler = Recorder()
     handler.answer = lambda _: None
     server = await serve(handler)
@@ -268,7 +268,7 @@ async def test_a_request_that_was_queued_and_never_written_surely_did_not_happen
         answers: list[Result | AllsourceError] = []
         ask(links, answers)
         connection = links._data["n2"].connection
-        connection.drop()  # in the very turn in which the request was queued
+        connection.drop()  # in the loop iteration that queued the request
         ask(links, answers)
         await until(lambda: len(answers) == 2)
         assert [type(answer) for answer in answers] == [Unavailable, Unavailable]
@@ -276,7 +276,7 @@ async def test_a_request_that_was_queued_and_never_written_surely_did_not_happen
     await server.close()
 
 
-async def test_an_answer_that_never_comes_is_given_up_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unanswered_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link, "ANSWER_GRACE_S", 0.0)
     monkeypatch.setattr(link, "SWEEP_S", 0.01)
     handler = Recorder()
@@ -298,7 +298,7 @@ async def test_an_answer_that_never_comes_is_given_up_on(monkeypatch: pytest.Mon
     await server.close()
 
 
-async def test_a_host_name_with_two_addresses_refuses_as_one_with_one() -> None:
+async def test_a_refusal_is_detected_for_a_host_name_with_two_addresses() -> None:
     """asyncio hides the refusal behind "Multiple exceptions" when both addresses refuse."""
     told = Recorder()
     dial = DiallerConfig(secret=SECRET, identity=N1, memory=Memory(START_1))
@@ -310,7 +310,7 @@ async def test_a_host_name_with_two_addresses_refuses_as_one_with_one() -> None:
 
 
 @pytest.mark.parametrize(("knows", "before"), [("old", ""), ("new", "old"), ("new", "")])
-async def test_a_link_finds_the_key_that_its_peer_knows(knows: str, before: str) -> None:
+async def test_a_link_finds_the_secret_that_its_peer_knows(knows: str, before: str) -> None:
     """A rotation of the cluster secret disconnects no node and reports no error."""
     server = await serve(Recorder(), accept=acceptor(secret=knows, previous_secret=before))
     async with linked(server.port, secret="new", previous_secret="old") as (_, told):
@@ -319,7 +319,7 @@ async def test_a_link_finds_the_key_that_its_peer_knows(knows: str, before: str)
     await server.close()
 
 
-async def test_a_link_whose_keys_are_both_wrong_says_so() -> None:
+async def test_a_link_reports_when_both_its_secrets_are_wrong() -> None:
     server = await serve(Recorder(), accept=acceptor(secret="another"))
     async with linked(server.port, secret="new", previous_secret="old") as (_, told):
         await until(lambda: told.news)

@@ -53,7 +53,7 @@ def handler() -> Recorder:
     return Recorder()
 
 
-async def test_a_client_asks_and_is_answered(handler: Recorder) -> None:
+async def test_a_client_request_gets_a_response(handler: Recorder) -> None:
     server = await serve(handler)
     caller = await Caller(client()).connect(server.port)
     assert await caller.ask(1, DescribeCluster()) == ClusterView({"up": True})
@@ -82,7 +82,7 @@ async def test_many_requests_are_answered_in_any_order(handler: Recorder) -> Non
     await server.close()
 
 
-async def test_what_a_peer_asks_is_forwarded_and_what_it_says_is_handed_on(handler: Recorder) -> None:
+async def test_a_peers_requests_and_messages_reach_the_handler(handler: Recorder) -> None:
     server = await serve(handler)
     data = await Caller(dialler()).connect(server.port)
     beats = await Caller(dialler(channel="beat")).connect(server.port)
@@ -99,7 +99,7 @@ async def test_what_a_peer_asks_is_forwarded_and_what_it_says_is_handed_on(handl
     await server.close()
 
 
-async def test_what_has_come_of_a_peers_frame_is_known(handler: Recorder) -> None:
+async def test_the_received_bytes_of_a_peers_partial_frame_are_reported(handler: Recorder) -> None:
     server = await serve(handler)
     assert server.arriving_bytes("n1") == 0
     peer = await Caller(dialler()).connect(server.port)
@@ -109,7 +109,7 @@ async def test_what_has_come_of_a_peers_frame_is_known(handler: Recorder) -> Non
     await server.close()
 
 
-async def test_users_behind_a_peer_do_not_take_each_others_turn(handler: Recorder) -> None:
+async def test_forwarded_users_are_queued_separately(handler: Recorder) -> None:
     """A forwarded flood delays neither other forwarded users nor local ones. A relayed request never waits
     for a slot, or two nodes could deadlock."""
     handler.answer = lambda _: None
@@ -147,10 +147,11 @@ async def test_users_behind_a_peer_do_not_take_each_others_turn(handler: Recorde
     await server.close()
 
 
-async def test_what_waits_for_a_user_behind_a_peer_is_bounded(
+async def test_the_queue_of_a_forwarded_user_is_bounded(
     handler: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By number, and by the bytes of the events: the other node forgets what it has given up."""
+    """The bound covers the count and the event bytes, because the other node forgets requests that it has
+    abandoned."""
     handler.answer = lambda _: None
     server = await serve(handler)
     peer = await Caller(dialler()).connect(server.port)
@@ -174,8 +175,8 @@ async def test_what_waits_for_a_user_behind_a_peer_is_bounded(
     await server.close()
 
 
-async def test_a_client_gets_no_places_for_others(handler: Recorder) -> None:
-    """Only nodes speak for users; also if the requests come together with the end of the handshake."""
+async def test_a_client_gets_no_slots_on_behalf_of_other_users(handler: Recorder) -> None:
+    """Only nodes may act for users, even if the requests arrive with the last handshake frame."""
     handler.answer = lambda _: None
     server = await serve(handler)
     caller = Caller(client())
@@ -194,7 +195,7 @@ async def test_a_client_gets_no_places_for_others(handler: Recorder) -> None:
     await server.close()
 
 
-async def test_a_client_that_leaves_is_no_news(handler: Recorder) -> None:
+async def test_a_client_disconnect_is_not_reported(handler: Recorder) -> None:
     server = await serve(handler)
     caller = await Caller(client()).connect(server.port)
     caller.close()
@@ -203,7 +204,7 @@ async def test_a_client_that_leaves_is_no_news(handler: Recorder) -> None:
     await server.close()
 
 
-async def test_a_peers_nonsense_costs_its_connection_and_is_told(handler: Recorder) -> None:
+async def test_a_peers_protocol_violation_closes_its_connection_and_is_reported(handler: Recorder) -> None:
     """A protocol violation, or a frame that is not a message, closes the connection that sent it."""
     told: list[tuple[str, str]] = []
 
@@ -229,7 +230,7 @@ async def test_a_peers_nonsense_costs_its_connection_and_is_told(handler: Record
     await server.close()
 
 
-async def test_a_peer_that_connects_again_takes_its_own_place(handler: Recorder) -> None:
+async def test_a_reconnecting_peer_replaces_its_old_connection(handler: Recorder) -> None:
     heard: list[tuple[str, bool]] = []
     server = await serve(handler, on_peer=lambda hello, again: heard.append((hello.node_id, again)))
     old = await Caller(dialler()).connect(server.port)
@@ -252,7 +253,7 @@ async def test_a_peer_that_connects_again_takes_its_own_place(handler: Recorder)
         (dialler(expected_node="n3"), "wrong_node"),
     ],
 )
-async def test_a_refusal_reaches_the_caller(handler: Recorder, config: DiallerConfig, code: str) -> None:
+async def test_a_rejection_reaches_the_caller(handler: Recorder, config: DiallerConfig, code: str) -> None:
     server = await serve(handler)
     with pytest.raises(ProtocolError) as caught:
         await Caller(config).connect(server.port)
@@ -260,7 +261,7 @@ async def test_a_refusal_reaches_the_caller(handler: Recorder, config: DiallerCo
     await server.close()
 
 
-async def test_a_bad_frame_costs_its_own_connection_only(handler: Recorder) -> None:
+async def test_a_bad_frame_closes_only_its_own_connection(handler: Recorder) -> None:
     server = await serve(handler)
     good, bad = await Caller(client()).connect(server.port), await Caller(client()).connect(server.port)
     bad.writer.write(encode_frame(b"\xc1"))
@@ -271,8 +272,8 @@ async def test_a_bad_frame_costs_its_own_connection_only(handler: Recorder) -> N
     await server.close()
 
 
-async def test_the_reason_arrives_though_the_caller_is_still_talking(handler: Recorder) -> None:
-    """Closing with unread input resets the connection, and a reset overtakes the last word."""
+async def test_the_error_arrives_while_the_caller_is_still_sending(handler: Recorder) -> None:
+    """Closing with unread input resets the connection, and the reset can discard the error frame."""
     server = await serve(handler, accept=acceptor(limits=WireLimits(frame_bytes_max=100_000)))
     caller = await Caller(client()).connect(server.port)
     caller.writer.write(encode_frame(b"x" * 3_000_000))
@@ -281,8 +282,8 @@ async def test_the_reason_arrives_though_the_caller_is_still_talking(handler: Re
     await server.close()
 
 
-async def test_a_refused_caller_may_finish_its_sentence(handler: Recorder) -> None:
-    """The server closes its own end only, so that what is still on its way causes no reset."""
+async def test_a_rejected_caller_may_finish_sending(handler: Recorder) -> None:
+    """The server only half-closes, so that data in flight causes no reset."""
     server = await serve(handler)
     loop = asyncio.get_running_loop()
     with socket.create_connection(("127.0.0.1", server.port)) as caller:
@@ -292,13 +293,13 @@ async def test_a_refused_caller_may_finish_its_sentence(handler: Recorder) -> No
         while piece := await loop.sock_recv(caller, 1000):
             said += piece
         assert b"malformed" in said, "and then the server's end is closed"
-        for _ in range(5):  # to a socket that is wholly closed, the second of these would fail
+        for _ in range(5):  # on a fully closed socket, the second write would fail
             await loop.sock_sendall(caller, b"more")
             await asyncio.sleep(0)
     await server.close()
 
 
-async def test_who_does_not_shake_hands_is_put_out(
+async def test_a_connection_without_a_handshake_is_closed(
     handler: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(connection_module, "HANDSHAKE_TIMEOUT_S", 0.05)
@@ -309,7 +310,7 @@ async def test_who_does_not_shake_hands_is_put_out(
     await server.close()
 
 
-async def test_an_idle_client_is_put_out_and_a_busy_one_is_not(handler: Recorder) -> None:
+async def test_an_idle_client_is_disconnected_and_a_busy_one_is_not(handler: Recorder) -> None:
     handler.answer = lambda _: None
     server = await serve(handler, client_idle_s=0.05)
     waits, idles = await Caller(client()).connect(server.port), await Caller(client()).connect(server.port)
@@ -324,7 +325,7 @@ async def test_an_idle_client_is_put_out_and_a_busy_one_is_not(handler: Recorder
     await server.close()
 
 
-async def test_clients_are_limited_and_peers_get_in_all_the_same(handler: Recorder) -> None:
+async def test_the_client_limit_does_not_apply_to_peers(handler: Recorder) -> None:
     server = await serve(handler, connections_max=2)
     callers = [await Caller(client()).connect(server.port) for _ in range(2)]
     third = Caller(client())
@@ -338,7 +339,7 @@ async def test_clients_are_limited_and_peers_get_in_all_the_same(handler: Record
     await server.close()
 
 
-async def test_a_request_that_is_none_is_answered_and_the_others_on_its_connection_as_well(
+async def test_an_invalid_request_gets_an_error_and_the_others_still_get_responses(
     handler: Recorder,
 ) -> None:
     server = await serve(handler)
@@ -379,10 +380,10 @@ async def test_a_handler_that_raises_fails_one_request_and_no_connection(handler
     await server.close()
 
 
-# -- back-pressure
+# backpressure
 
 
-async def test_a_client_has_so_many_requests_answered_at_a_time(handler: Recorder) -> None:
+async def test_a_clients_requests_in_flight_are_limited(handler: Recorder) -> None:
     handler.answer = lambda _: None
     limits = WireLimits(inflight_requests_max=10)
     server = await serve(handler, accept=acceptor(limits=limits))
@@ -392,7 +393,7 @@ async def test_a_client_has_so_many_requests_answered_at_a_time(handler: Recorde
         caller.session.request(number, 5000, DescribeCluster())
     caller.flush()
     await until(lambda: len(handler.waiting) == 10)
-    for number in range(100):  # more than enough turns for an eleventh to slip through
+    for number in range(100):  # enough loop iterations for an eleventh to slip through
         other.session.request(number, 5000, DescribeCluster())
     other.flush()
     await until(lambda: len(handler.waiting) == 20)
@@ -411,7 +412,7 @@ async def test_a_client_has_so_many_requests_answered_at_a_time(handler: Recorde
 
 
 async def test_a_client_that_does_not_read_is_not_read_either(handler: Recorder) -> None:
-    """Its pages are refused when too much waits for it; what it asked is answered when it reads."""
+    """Its pages are rejected while its output buffer is too large. It gets its responses once it reads."""
     page = PartitionPage(0, 1, 2, True, (RUN._replace(chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),))
     handler.answer = lambda _: page
     server = await serve(handler, outgoing_bytes_max=8 << 20)
@@ -439,10 +440,10 @@ async def test_a_client_that_does_not_read_is_not_read_either(handler: Recorder)
 @pytest.mark.parametrize(
     "page", [PartitionPage(0, 1, 2, True, ()), TagPage("t", 0, 1, 0, True, ())], ids=repr
 )
-async def test_pages_that_come_for_who_is_far_behind_are_refused(
+async def test_pages_for_a_client_with_a_large_backlog_are_rejected(
     handler: Recorder, page: PartitionPage | TagPage
 ) -> None:
-    """They come from other nodes, whenever those have them: it is no reason to hang up."""
+    """Other nodes deliver these pages at any time, so they are no reason to disconnect the client."""
     page = page._replace(runs=(RUN._replace(chunk=Chunk(1, 1_000_000, PLAIN, b"x" * 1_000_000)),))
     handler.answer = lambda _: None
     server = await serve(handler, outgoing_bytes_max=8 << 20)
@@ -460,7 +461,7 @@ async def test_pages_that_come_for_who_is_far_behind_are_refused(
     await server.close()
 
 
-async def test_the_last_answer_that_is_owed_is_written_at_once(handler: Recorder) -> None:
+async def test_the_last_pending_response_is_written_immediately(handler: Recorder) -> None:
     """Otherwise a light user would wait for all other work in the same loop iteration."""
     handler.answer = lambda _: None
     server = await serve(handler)
@@ -480,7 +481,7 @@ async def test_the_last_answer_that_is_owed_is_written_at_once(handler: Recorder
     await server.close()
 
 
-async def test_who_never_reads_is_dropped(handler: Recorder) -> None:
+async def test_a_client_that_never_reads_is_dropped(handler: Recorder) -> None:
     view = ClusterView({"much": "x" * 1_000_000})
     handler.answer = lambda _: view
     server = await serve(handler, outgoing_bytes_max=4 << 20)
@@ -498,11 +499,11 @@ async def test_who_never_reads_is_dropped(handler: Recorder) -> None:
     await server.close()
 
 
-async def test_a_frame_of_a_thousand_requests_is_taken_in_steps_between_which_the_loop_goes_round(
+async def test_a_frame_of_a_thousand_requests_is_processed_over_many_loop_iterations(
     handler: Recorder,
 ) -> None:
-    """Every request takes a millisecond, so ten to sixteen of them are a turn; a caller with one request
-    is answered in between, and so is a peer."""
+    """Each request takes a millisecond, so a time slice holds ten to sixteen. A caller with one request is
+    served in between, and so is a peer."""
     clock = [0]
 
     def answer(_: object) -> ClusterView:
@@ -543,7 +544,7 @@ async def test_a_frame_of_a_thousand_requests_is_taken_in_steps_between_which_th
     await server.close()
 
 
-async def test_the_time_that_a_request_waits_for_its_turn_is_its_own(handler: Recorder) -> None:
+async def test_queueing_time_counts_against_a_requests_timeout(handler: Recorder) -> None:
     clock = [0]
 
     def answer(_: object) -> ClusterView:
@@ -593,7 +594,7 @@ async def test_what_clients_do_not_read_is_bounded_in_sum(handler: Recorder) -> 
 
 
 @pytest.mark.pure
-async def test_who_has_read_all_goes_on_where_much_is_held_for_others(
+async def test_a_client_that_drained_its_buffer_resumes_under_memory_pressure(
     handler: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A transport does not report that its buffer is empty. A client that waited for that would not be read
@@ -615,7 +616,7 @@ async def test_who_has_read_all_goes_on_where_much_is_held_for_others(
     await server.close()
 
 
-async def test_frames_that_are_never_completed_are_bounded_in_sum(handler: Recorder) -> None:
+async def test_the_total_size_of_incomplete_frames_is_bounded(handler: Recorder) -> None:
     server = await serve(handler, held_bytes_max=4 << 20)
     honest = await Caller(client()).connect(server.port)
     greedy = []
@@ -631,7 +632,7 @@ async def test_frames_that_are_never_completed_are_bounded_in_sum(handler: Recor
     await server.close()
 
 
-async def test_who_neither_reads_nor_goes_on_is_let_go(
+async def test_stalled_readers_and_writers_are_disconnected(
     handler: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(server_connection, "STALLED_S", 0.3)
@@ -650,8 +651,9 @@ async def test_who_neither_reads_nor_goes_on_is_let_go(
     await server.close()
 
 
-async def test_who_waits_for_an_answer_of_ours_is_not_taken_for_stalled(handler: Recorder) -> None:
-    """A partition may have no majority for a minute. Who asked all that it may is not read meanwhile."""
+async def test_a_client_that_waits_for_a_response_is_not_considered_stalled(handler: Recorder) -> None:
+    """A partition may have no quorum for a minute. A client at its in-flight limit is not read
+    meanwhile."""
     handler.answer = lambda _: None
     server = await serve(handler, accept=acceptor(limits=WireLimits(inflight_requests_max=1)))
     caller = await Caller(client()).connect(server.port)
@@ -669,7 +671,7 @@ async def test_who_waits_for_an_answer_of_ours_is_not_taken_for_stalled(handler:
     await server.close()
 
 
-async def test_an_answer_after_the_end_is_of_no_effect(handler: Recorder) -> None:
+async def test_a_response_after_the_connection_closed_has_no_effect(handler: Recorder) -> None:
     handler.answer = lambda _: None
     server = await serve(handler)
     caller = await Caller(client()).connect(server.port)
@@ -686,7 +688,7 @@ async def test_an_answer_after_the_end_is_of_no_effect(handler: Recorder) -> Non
 # -- listening
 
 
-async def test_a_port_in_use_is_said_clearly(handler: Recorder) -> None:
+async def test_a_port_in_use_gives_a_clear_error(handler: Recorder) -> None:
     server = await serve(handler)
     with pytest.raises(CannotListen, match="the port is in use: is the node running already"):
         await Server(handler, acceptor(), "127.0.0.1", server.port).start()
@@ -697,9 +699,7 @@ async def test_a_port_in_use_is_said_clearly(handler: Recorder) -> None:
     ("host", "advice"),
     [("192.0.2.1", "does not have that address"), ("no-such-host.invalid", "host name has no address")],
 )
-async def test_an_address_that_is_not_ours_is_said_clearly(
-    handler: Recorder, host: str, advice: str
-) -> None:
+async def test_a_non_local_address_gives_a_clear_error(handler: Recorder, host: str, advice: str) -> None:
     with pytest.raises(CannotListen, match=advice):
         await Server(handler, acceptor(), host, 0).start()
 
@@ -709,7 +709,7 @@ async def test_an_address_that_is_not_ours_is_said_clearly(
     [(client(), server_connection.STALLED_S), (dialler(), connection_module.DEAD_AFTER_MS / 1000)],
     ids=["client", "peer"],
 )
-async def test_small_packets_do_not_wait_and_silence_ends(
+async def test_sockets_use_nodelay_and_detect_dead_connections(
     handler: Recorder, config: DiallerConfig, patience_s: float
 ) -> None:
     """The kernel treats a peer that reads nothing like a dead one. A busy client must get thirty seconds,
@@ -727,7 +727,7 @@ async def test_small_packets_do_not_wait_and_silence_ends(
     await server.close()
 
 
-async def test_closing_writes_what_was_answered(handler: Recorder) -> None:
+async def test_closing_flushes_pending_responses(handler: Recorder) -> None:
     handler.answer = lambda _: None
     server = await serve(handler)
     caller = await Caller(client()).connect(server.port)
@@ -741,17 +741,17 @@ async def test_closing_writes_what_was_answered(handler: Recorder) -> None:
     caller.close()
 
 
-# -- strangers
+# unauthenticated connections
 
 
 async def knock(port: int, host: str = "127.0.0.1") -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """A connection that says nothing, from an address of this machine."""
+    """Open a connection that sends nothing, from a local address."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port, local_addr=(host, 0))
     _OPENED.append(writer)
     return reader, writer
 
 
-async def test_mute_sockets_crowd_nobody_out(handler: Recorder) -> None:
+async def test_silent_sockets_do_not_lock_out_other_callers(handler: Recorder) -> None:
     """Silent sockets must not take all slots and lock out peers and clients."""
     server = await serve(handler, unauthenticated_max=4)
     for _ in range(50):
@@ -763,7 +763,7 @@ async def test_mute_sockets_crowd_nobody_out(handler: Recorder) -> None:
     await server.close()
 
 
-async def test_the_oldest_of_the_largest_crowd_is_put_out(handler: Recorder) -> None:
+async def test_the_oldest_connection_of_the_busiest_address_is_evicted(handler: Recorder) -> None:
     """A flood does not evict a slow handshake from another address."""
     server = await serve(handler, unauthenticated_max=4)
     slow, _ = await knock(server.port, "127.0.0.2")
@@ -779,7 +779,7 @@ async def test_the_oldest_of_the_largest_crowd_is_put_out(handler: Recorder) -> 
     await server.close()
 
 
-async def test_who_has_proved_a_key_makes_room_for_strangers(handler: Recorder) -> None:
+async def test_an_authenticated_connection_frees_its_handshake_slot(handler: Recorder) -> None:
     server = await serve(handler, unauthenticated_max=2)
     callers = [await Caller(client()).connect(server.port) for _ in range(5)]
     for _ in range(10):
@@ -789,7 +789,7 @@ async def test_who_has_proved_a_key_makes_room_for_strangers(handler: Recorder) 
     await server.close()
 
 
-async def test_strangers_take_no_places_of_clients(handler: Recorder) -> None:
+async def test_unauthenticated_connections_use_no_client_slots(handler: Recorder) -> None:
     server = await serve(handler, connections_max=2, unauthenticated_max=3)
     for _ in range(3):
         await knock(server.port)
@@ -803,7 +803,7 @@ CHALLENGE_BYTES = len(Challenge(1, bytes(32)).pack())
 
 
 @pytest.mark.parametrize("frames", [1, 2])
-async def test_a_handshake_that_stalls_half_way_is_put_out(
+async def test_a_handshake_that_stalls_half_way_is_closed(
     handler: Recorder, monkeypatch: pytest.MonkeyPatch, frames: int
 ) -> None:
     """After HELLO, and after proving the cluster secret: the secret alone does not hold a slot forever."""
@@ -820,8 +820,8 @@ async def test_a_handshake_that_stalls_half_way_is_put_out(
     await server.close()
 
 
-async def test_who_has_not_said_which_node_it_is_says_nothing_else(handler: Recorder) -> None:
-    """With the nodes' key, but no IDENTITY: it may be an older copy."""
+async def test_a_peer_must_send_its_identity_before_anything_else(handler: Recorder) -> None:
+    """A peer with the cluster secret but no IDENTITY may be running on a stale data directory."""
     server = await serve(handler)
     session = PeerSession(dialler(), b"n" * 32)
     reader, writer = await knock(server.port)

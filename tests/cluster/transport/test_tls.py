@@ -40,12 +40,12 @@ def office(tmp_path: Path) -> Office:
 def certificates(
     files: CertificateFiles, clock: Callable[[], float] = lambda: 0.0, node: str = ""
 ) -> NodeCertificates:
-    """Of the node whose certificate it is, unless said otherwise."""
+    """The TLS certificates of the node that the certificate names, unless another node is given."""
     return NodeCertificates(files, Certified(CLUSTER, "node", node or files.cert.stem), clock=clock)
 
 
 def forged(monkeypatch: pytest.MonkeyPatch, files: CertificateFiles) -> NodeCertificates:
-    """A node that shows whatever it has, where ours would not have started with it."""
+    """A node that presents any certificate, even one with which a real node would not start."""
     with monkeypatch.context() as patch:
         patch.setattr(NodeCertificates, "_read", lambda self: read_contexts(self._files))
         return certificates(files)
@@ -55,7 +55,7 @@ def forged(monkeypatch: pytest.MonkeyPatch, files: CertificateFiles) -> NodeCert
 async def meeting(
     server: NodeCertificates | None, dials: NodeCertificates | None
 ) -> AsyncIterator[tuple[Recorder, Recorder]]:
-    """n1 dials n2 until the test is over: what n2's handler hears, and what n1's listener is told."""
+    """n1 dials n2 until the test ends. Records the events of n2's handler and of n1's listener."""
     handler, told = Recorder(), Recorder()
     running = await serve(handler, certificates=server)
     links = PeerLinks({"n2": ("127.0.0.1", running.port)}, dialler(), told, lambda: 0.5, certificates=dials)
@@ -67,7 +67,7 @@ async def meeting(
         await running.close()
 
 
-async def test_nodes_with_certificates_meet(office: Office) -> None:
+async def test_nodes_with_certificates_connect(office: Office) -> None:
     n1, n2 = certificates(office.files("n1")), certificates(office.files("n2"))
     async with meeting(n2, n1) as (handler, told):
         await until(lambda: told.told("connected"))
@@ -89,26 +89,24 @@ async def refusal(server: NodeCertificates | None, dials: NodeCertificates | Non
         return told_reason(told)
 
 
-async def test_a_node_is_whom_its_certificate_names(office: Office) -> None:
+async def test_a_nodes_identity_must_match_its_certificate(office: Office) -> None:
     n2 = certificates(office.files("n2"))
     assert await refusal(n2, certificates(office.files("n3"))) == "wrong_certificate"
 
 
-async def test_a_node_looks_whom_it_has_reached(office: Office) -> None:
+async def test_the_dialler_verifies_which_node_it_reached(office: Office) -> None:
     n1 = certificates(office.files("n1"))
     assert await refusal(certificates(office.files("n3")), n1) == "wrong_certificate"
 
 
-async def test_an_authority_for_clients_makes_nobody_a_node(
-    office: Office, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_client_ca_cannot_certify_a_node(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
     n2 = certificates(office.files("n2"))
     impostor = forged(monkeypatch, office.files("n1", by=office.clients))
     assert await refusal(n2, impostor) == "wrong_certificate"
     assert await refusal(impostor, n2) == "tls"
 
 
-async def test_an_expired_certificate_is_refused(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_expired_certificate_is_rejected(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
     n1 = certificates(office.files("n1"))
     assert await refusal(forged(monkeypatch, office.files("n2", period=EXPIRED)), n1) == "tls"
 
@@ -117,11 +115,11 @@ async def test_a_node_without_tls_is_told_that_it_is_needed(office: Office) -> N
     assert await refusal(certificates(office.files("n2")), None) == "tls_needed"
 
 
-async def test_a_node_with_tls_does_not_speak_without_it(office: Office) -> None:
+async def test_a_node_with_tls_never_falls_back_to_plaintext(office: Office) -> None:
     assert await refusal(None, certificates(office.files("n1"))) == "tls"
 
 
-async def test_new_files_are_taken_up_and_faulty_ones_are_told_once(office: Office) -> None:
+async def test_new_files_are_reloaded_and_invalid_ones_are_reported_once(office: Office) -> None:
     now, changes = [0.0], []
     files = office.files("n1")
     held = NodeCertificates(
@@ -144,7 +142,7 @@ async def test_new_files_are_taken_up_and_faulty_ones_are_told_once(office: Offi
     assert changes[1:] == [None]
 
 
-async def test_faulty_files_are_tried_again_though_they_do_not_change(
+async def test_invalid_files_are_retried_even_if_unchanged(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`chown` changes neither the files' time nor their size, so the node must retry without seeing a
@@ -170,8 +168,8 @@ async def test_faulty_files_are_tried_again_though_they_do_not_change(
     assert [type(change) for change in changes] == [BadCertificates, type(None)]
 
 
-async def test_an_authority_is_replaced_while_nodes_talk(office: Office) -> None:
-    """Trust both, then show the new one's certificates, then forget the old one."""
+async def test_a_ca_is_rotated_while_nodes_stay_connected(office: Office) -> None:
+    """Trust both CAs, then present the new CA's certificates, then remove the old CA."""
     now = [0.0]
     old, new = office.nodes, Office(office.place / "new").nodes
 
@@ -195,8 +193,8 @@ async def test_an_authority_is_replaced_while_nodes_talk(office: Office) -> None
         certificates(office.files("n1", by=old))
 
 
-def test_everybody_shows_a_certificate_each_time(office: Office) -> None:
-    """A resumed session has no chain that could tell whose authority vouched."""
+def test_every_connection_presents_a_certificate(office: Office) -> None:
+    """A resumed session has no chain that identifies the issuing CA."""
     held, talks = certificates(office.files("n1")).now, trusting(office.place / "nodes-ca.pem")
     for port in (held.peer_port, held.http):
         first = talk(port, talks, None)
@@ -204,7 +202,7 @@ def test_everybody_shows_a_certificate_each_time(office: Office) -> None:
 
 
 def talk(server: ssl.SSLContext, client: ssl.SSLContext, session: ssl.SSLSession | None) -> ssl.SSLObject:
-    """A connection in memory; the client has read something, and with it all tickets."""
+    """An in-memory connection. The client has read some data, and therefore all session tickets."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     accepting = server.wrap_bio(to_server, to_client, server_side=True)
     talking = client.wrap_bio(to_client, to_server, server_hostname="localhost", session=session)
@@ -216,7 +214,7 @@ def talk(server: ssl.SSLContext, client: ssl.SSLContext, session: ssl.SSLSession
     return talking
 
 
-def test_what_is_wrong_with_a_file_is_said(office: Office) -> None:
+def test_an_invalid_file_gives_a_specific_error(office: Office) -> None:
     files = office.files("n1")
     with pytest.raises(BadCertificates, match=r"none\.pem.*cannot be read"):
         certificates(files._replace(peer_ca=office.place / "none.pem"))
@@ -225,14 +223,14 @@ def test_what_is_wrong_with_a_file_is_said(office: Office) -> None:
         certificates(files._replace(key=other.key))
 
 
-# -- strangers
+# unauthenticated connections
 
 
 async def knock(server: Server) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     return await asyncio.open_connection("127.0.0.1", server.port)
 
 
-async def test_strangers_in_their_handshake_put_out_each_other_and_nobody_else(office: Office) -> None:
+async def test_pending_handshakes_evict_only_each_other(office: Office) -> None:
     handler, told = Recorder(), Recorder()
     server = await serve(handler, certificates=certificates(office.files("n2")), unauthenticated_max=4)
     links = PeerLinks(
@@ -255,7 +253,7 @@ async def test_strangers_in_their_handshake_put_out_each_other_and_nobody_else(o
         await server.close()
 
 
-async def test_a_newcomer_does_not_put_out_itself(office: Office) -> None:
+async def test_a_new_connection_does_not_evict_itself(office: Office) -> None:
     """If its handshake and its connection both counted, a finished handshake could evict its own
     connection."""
     server = await serve(Recorder(), certificates=certificates(office.files("n2")), unauthenticated_max=1)
@@ -265,7 +263,7 @@ async def test_a_newcomer_does_not_put_out_itself(office: Office) -> None:
     await server.close()
 
 
-async def test_who_is_put_out_does_not_wait_for_its_handshake(
+async def test_an_evicted_connection_does_not_wait_for_its_handshake(
     office: Office, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """More connections are accepted per iteration than handshakes start. If evicted ones kept their
@@ -287,7 +285,7 @@ async def test_who_is_put_out_does_not_wait_for_its_handshake(
     await server.close()
 
 
-async def test_what_is_not_read_over_tls_is_held_too(office: Office) -> None:
+async def test_unread_tls_output_counts_towards_the_memory_budget(office: Office) -> None:
     """TLS does not count what it has passed to the socket, so a thousand clients that read nothing could
     hold gigabytes outside the budget."""
     handler = Recorder()
@@ -305,9 +303,7 @@ async def test_what_is_not_read_over_tls_is_held_too(office: Office) -> None:
     await server.close()
 
 
-async def test_a_handshake_that_does_not_end_is_ended(
-    office: Office, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_stalled_handshake_times_out(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_S", 0.05)
     troubles: list[str] = []
     server = await serve(
@@ -325,7 +321,7 @@ async def test_a_handshake_that_does_not_end_is_ended(
     await server.close()
 
 
-async def test_old_versions_of_tls_are_refused(office: Office) -> None:
+async def test_old_versions_of_tls_are_rejected(office: Office) -> None:
     server = await serve(Recorder(), certificates=certificates(office.files("n2")))
     context = ssl.create_default_context(cafile=office.place / "nodes-ca.pem")
     context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -334,10 +330,8 @@ async def test_old_versions_of_tls_are_refused(office: Office) -> None:
     await server.close()
 
 
-async def test_whom_the_server_refuses_is_told_to_its_log(
-    office: Office, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A foreign authority, an expired certificate: nobody gets as far as to say a word."""
+async def test_rejected_handshakes_are_logged(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a foreign CA or an expired certificate, the caller never gets to send a frame."""
     troubles: list[tuple[str, str]] = []
     handler, told = Recorder(), Recorder()
     server = await serve(
@@ -366,7 +360,7 @@ async def test_whom_the_server_refuses_is_told_to_its_log(
 
 
 async def test_a_user_is_not_a_node(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also with a certificate of the nodes' authority, which should have made none such."""
+    """This holds even for a user certificate from the node CA, which should never issue one."""
     files = office.files("n1")
     cert, key = office.certify(Certified(CLUSTER, "user", "impostor"))
     dials = forged(monkeypatch, files._replace(cert=cert, key=key))

@@ -22,10 +22,10 @@ from tests.cluster.certificates import CLUSTER, Office
 
 SMALL, LARGE = 20_000, 4 << 20
 RECORD_BYTES_MIN = 23
-"""Of a record that holds one byte: a header of 5, its kind, and a seal of 16."""
+"""The size of a record with one byte of data: a 5-byte header, its type, and a 16-byte tag."""
 
 
-def test_records_are_counted_wherever_the_bytes_are_cut() -> None:
+def test_records_are_counted_wherever_the_bytes_are_split() -> None:
     chance = random.Random(12)
     sizes = [chance.choice((0, 1, 22, 300, 16_401)) for _ in range(200)]
     said = b"".join(b"\x17\x03\x03" + size.to_bytes(2, "big") + bytes(size) for size in sizes)
@@ -43,7 +43,7 @@ def turns() -> Turns:
 
 
 class Reader(asyncio.Protocol):
-    """Reads on until it has so many bytes, and now and then not at all for a while."""
+    """Reads until it has the expected number of bytes, with occasional pauses."""
 
     def __init__(self, most: int) -> None:
         self._loop = asyncio.get_running_loop()
@@ -73,7 +73,7 @@ class Reader(asyncio.Protocol):
 
 
 def say(connection: socket.socket, trust: ssl.SSLContext, pieces: list[bytes]) -> None:
-    """Send the pieces, each in a record of its own, all in one go."""
+    """Send the pieces all at once, each in its own record."""
     from_server, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
     talking = trust.wrap_bio(from_server, to_server, server_hostname="localhost")
     while True:
@@ -89,7 +89,7 @@ def say(connection: socket.socket, trust: ssl.SSLContext, pieces: list[bytes]) -
 
 
 @pytest.mark.parametrize("new_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
-def test_small_records_are_taken_in_turns_and_large_ones_at_once(
+def test_small_records_are_throttled_and_large_ones_are_not(
     tmp_path: Path, new_loop: Callable[[], asyncio.AbstractEventLoop]
 ) -> None:
     """OpenSSL may need 40 us for a 27-byte record, so an unthrottled burst could block the loop for a
@@ -99,7 +99,7 @@ def test_small_records_are_taken_in_turns_and_large_ones_at_once(
     trust = trusting(office.place / "nodes-ca.pem")
 
     async def read(pieces: list[bytes]) -> Reader:
-        """Who has read all the pieces."""
+        """Return the reader once it has read all the pieces."""
         ours, theirs = socket.socketpair()
         ours.setblocking(False)
         readers: list[Reader] = []
@@ -127,8 +127,8 @@ def test_small_records_are_taken_in_turns_and_large_ones_at_once(
         runner.run(run())
 
 
-async def test_who_brings_a_hundred_certificates_is_not_listened_to(tmp_path: Path) -> None:
-    """Each takes a third of a millisecond to look at, also where one would have been enough."""
+async def test_a_chain_of_a_hundred_certificates_is_rejected(tmp_path: Path) -> None:
+    """Each takes a third of a millisecond to check, even if one would have been enough."""
     office = Office(tmp_path)
     held = NodeCertificates(office.files("n1"), Certified(CLUSTER, "node", "n1")).now
     cert, key = office.certify(Certified(CLUSTER, "user", "orders"), by=office.clients)
