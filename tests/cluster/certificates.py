@@ -33,7 +33,7 @@ class Office:
         self.write("clients-ca.pem", self.clients)
 
     def write(self, name: str, *authorities: Authority) -> Path:
-        """A file that trusts these authorities."""
+        """Write a trust file with these CAs."""
         path = self.place / name
         path.write_bytes(b"".join(one.certificate.public_bytes(Encoding.PEM) for one in authorities))
         return path
@@ -46,7 +46,7 @@ class Office:
         hosts: Sequence[str] = LOOPBACK,
         period: Period = VALID,
     ) -> tuple[Path, Path]:
-        """A certificate and its key, by default from the authority for nodes."""
+        """A certificate and its key, by default from the node CA."""
         key = ec.generate_private_key(ec.SECP256R1())
         chain = issue(by or self.nodes, key.public_key(), whom, hosts, period)
         cert_path, key_path = (self.place / f"{whom.name}.{end}" for end in ("pem", "key"))
@@ -55,6 +55,6 @@ class Office:
         return cert_path, key_path
 
     def files(self, node: str, *, by: Authority | None = None, period: Period = VALID) -> CertificateFiles:
-        """What a node has, new certificates included."""
+        """A node's TLS files, with newly issued certificates."""
         cert, key = self.certify(Certified(CLUSTER, "node", node), by=by, period=period)
         return CertificateFiles(cert, key, self.place / "nodes-ca.pem", self.place / "clients-ca.pem")

@@ -1,4 +1,4 @@
-"""The tests of the transport run on both event loops: uvloop, as a node does, and asyncio's own."""
+"""The transport tests run on both event loops: uvloop, which nodes use, and asyncio's default."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ DEADLINE_S = 60.0
 
 
 async def until(condition: Callable[[], object], what: str = "the condition") -> None:
-    """Wait for something that other callbacks bring about."""
+    """Wait until other callbacks have made the condition true."""
     async with asyncio.timeout(DEADLINE_S):
         while not condition():  # noqa: ASYNC110 (what changes it knows nothing of us)
             await asyncio.sleep(0.001)
@@ -71,7 +71,7 @@ class Recorder:
 
     @property
     def questions(self) -> list[tuple[int, Request, bool]]:
-        """What was asked, without the time that was left: that depends on how busy the machine is."""
+        """The recorded requests without their remaining time, which depends on the machine's load."""
         return [(request_id, request, forwarded) for request_id, _, request, forwarded in self.asked]
 
     def messages(self, peer: str, messages: list[Message]) -> None:
@@ -95,7 +95,7 @@ class Recorder:
         self.news.append(("refused", peer, code))
 
     def told(self, what: str) -> int:
-        """How often."""
+        """How often this event was recorded."""
         return sum(1 for news in self.news if news[0] == what)
 
 
@@ -107,7 +107,7 @@ def default_answer(request: Request) -> Result | AllsourceError | None:
 
 
 async def serve(handler: Recorder, host: str = "127.0.0.1", port: int = 0, **changes: Any) -> Server:
-    """A running server of n2, or as `accept` says."""
+    """Start a server for n2, or with the configuration `accept`."""
     accept = changes.pop("accept", None) or acceptor()
     server = Server(handler, accept, host, port, **changes)
     await server.start()
@@ -118,7 +118,7 @@ _OPENED: list[asyncio.StreamWriter] = []
 
 
 async def hang_up_everything() -> None:
-    """Close every caller's socket, and wait until the loop has let go of it (see conftest)."""
+    """Close every caller's socket, and wait until the loop has released it (see conftest)."""
     while _OPENED:
         writer = _OPENED.pop()
         writer.transport.abort()
@@ -134,14 +134,14 @@ async def hang_up() -> AsyncIterator[None]:
 
 
 class Caller:
-    """A plain client or peer: a session and a stream, nothing clever."""
+    """A minimal client or peer: a session and a stream."""
 
     def __init__(self, config: DiallerConfig) -> None:
         self.session = PeerSession(config, os.urandom(32))
         self.results: dict[int, Result | AllsourceError] = {}
 
     async def connect(self, port: int, tls: ssl.SSLContext | None = None) -> Caller:
-        """Shake hands."""
+        """Connect, and complete the handshake."""
         self.reader, self.writer = await asyncio.open_connection("127.0.0.1", port, ssl=tls)
         _OPENED.append(self.writer)
         self.flush()
@@ -153,7 +153,7 @@ class Caller:
         self.writer.writelines(self.session.take())
 
     async def read(self) -> None:
-        """Take what has arrived; raises `ConnectionError` at its end, `ProtocolError` if refused."""
+        """Read what has arrived. Raises `ConnectionError` at EOF, and `ProtocolError` if rejected."""
         data = await self.reader.read(1 << 16)
         if not data:
             raise ConnectionResetError("closed")
@@ -175,7 +175,7 @@ class Caller:
         return self.results[request_id]
 
     async def refusal(self) -> str:
-        """The code with which the server ends the connection; "" if it says nothing."""
+        """The error code with which the server closes the connection, or "" if it sends none."""
         async with asyncio.timeout(DEADLINE_S):
             while True:
                 try:
@@ -216,7 +216,7 @@ class Route:
             self._cut.set()
 
     def heal(self) -> None:
-        """New connections are carried again. The old ones stay silent."""
+        """Forward new connections again. The old ones stay silent."""
         self._cut = asyncio.Event()
 
     @property
@@ -265,7 +265,7 @@ class Route:
 
 
 async def ended(reader: asyncio.StreamReader) -> bytes:
-    """Everything up to the end of a raw connection, which must come."""
+    """Read a raw connection until EOF, which must come."""
     async with asyncio.timeout(DEADLINE_S):
         try:
             return await reader.read()

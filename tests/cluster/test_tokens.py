@@ -9,11 +9,11 @@ from allsource.storage.model.errors import InvalidRequest
 
 
 @pytest.mark.parametrize("index", [0, 1, 2**63 - 1])
-def test_what_an_append_returned_is_read_back(index: int) -> None:
+def test_a_token_from_an_append_round_trips(index: int) -> None:
     assert parse_token(make_token(7, index), 7) == index
 
 
-def test_no_token_asks_for_nothing() -> None:
+def test_a_missing_token_requires_nothing() -> None:
     assert parse_token("", 7) == 0
 
 
@@ -42,7 +42,7 @@ def test_no_token_asks_for_nothing() -> None:
         "\ud800",
     ],
 )
-def test_anything_else_is_refused_in_one_short_sentence(token: str) -> None:
+def test_anything_else_is_rejected_in_one_short_sentence(token: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         parse_token(token, 7)
     assert len(caught.value.message) < 150

@@ -128,7 +128,7 @@ def full_ready(number: int = 1, *partitions: int) -> Ready:
     )
 
 
-def test_orders_are_carried_out_in_their_order_and_what_came_of_them_is_returned() -> None:
+def test_a_ready_is_carried_out_in_order_and_its_outcome_returned() -> None:
     world = World()
     world.orders = [full_ready()]
     assert world.replica.commit_index(0) == 7
@@ -138,7 +138,7 @@ def test_orders_are_carried_out_in_their_order_and_what_came_of_them_is_returned
     assert world.replica.carry_out() is None
 
 
-def test_a_sync_without_a_thread_belongs_to_the_orders() -> None:
+def test_a_sync_without_a_thread_runs_inline() -> None:
     world = World(sync_inline=True)
     world.orders = [full_ready(4)]
     outcome = world.replica.carry_out()
@@ -156,7 +156,7 @@ def test_a_failed_sync_leaves_no_outcome() -> None:
     assert "persisted 1" not in world.story
 
 
-def test_beats_are_withheld_while_the_disk_stalls() -> None:
+def test_heartbeats_are_withheld_while_the_disk_stalls() -> None:
     world = World()
     world.sync_runs_for = SUSPICION_US + 1
     world.orders = [full_ready()]
@@ -166,7 +166,7 @@ def test_beats_are_withheld_while_the_disk_stalls() -> None:
     assert "beat n2" not in world.story
 
 
-def test_without_room_nothing_more_is_carried_out_until_there_is_some() -> None:
+def test_a_full_disk_suspends_work_until_space_is_free() -> None:
     world = World()
     world.orders = [full_ready(1), full_ready(2)]
     world.write_fails = [DiskFull("no space left"), DiskFull("still none")]
@@ -180,7 +180,7 @@ def test_without_room_nothing_more_is_carried_out_until_there_is_some() -> None:
         assert replica.carry_out() is None
         world.now += 1
     replica.tick()
-    replica.messages("n2", [])  # deaf: the core would not know this method here
+    replica.messages("n2", [])  # ignored: the fake core does not have this method
     assert (world.story, world.ticks) == (["send n2 1"], 0)
     assert replica.carry_out() is not None
     assert replica.stuck is None
@@ -189,7 +189,7 @@ def test_without_room_nothing_more_is_carried_out_until_there_is_some() -> None:
     assert [words for words in world.story if words.startswith("request")] == ["request 1", "request 2"]
 
 
-def test_what_waits_for_room_is_not_written_to_a_copy_that_is_given_up() -> None:
+def test_writes_waiting_for_space_are_not_applied_to_a_dropped_replica() -> None:
     """A new replica with an empty log may have started meanwhile (seed 400877, theme `members`)."""
     world = World()
     world.orders = [full_ready(1, 0, 1)]
@@ -202,7 +202,7 @@ def test_what_waits_for_room_is_not_written_to_a_copy_that_is_given_up() -> None
     assert "write [1]" in world.story
 
 
-def test_a_write_that_meets_damage_goes_on_without_that_partition() -> None:
+def test_a_write_that_hits_corruption_continues_without_that_partition() -> None:
     world = World()
     world.orders = [full_ready(1, 0, 1)]
     world.write_fails = [Corrupt("record 7 fails its CRC", partition=0)]
@@ -215,14 +215,14 @@ def test_a_write_that_meets_damage_goes_on_without_that_partition() -> None:
     assert (world.replica.hosts(0), world.replica.hosts(1)) == (False, True)
 
 
-def test_damage_that_belongs_to_no_write_is_not_survived() -> None:
+def test_corruption_unrelated_to_a_write_is_fatal() -> None:
     world = World()
     world.orders, world.write_fails = [full_ready()], [Corrupt("a block fails its checksum")]
     with pytest.raises(Corrupt):
         world.replica.carry_out()
 
 
-def test_a_partition_that_was_given_up_is_given_up_once_and_commits_nothing() -> None:
+def test_a_partition_is_abandoned_once_and_commits_nothing_afterwards() -> None:
     world = World()
     for _ in range(2):
         world.replica.quarantine(0, "record 1")
@@ -232,7 +232,7 @@ def test_a_partition_that_was_given_up_is_given_up_once_and_commits_nothing() ->
     assert (world.replica.hosts(0), world.replica.hosts(1)) == (False, False)
 
 
-def test_a_copy_begins_and_is_over() -> None:
+def test_a_replica_is_started_and_released() -> None:
     world = World()
     world.replica.host(PartitionState(2), 17)
     world.replica.host(PartitionState(3), 17)
