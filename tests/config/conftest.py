@@ -1,4 +1,4 @@
-"""Write a configuration, load it, and look at its faults."""
+"""Fixtures that write a config file, load it, and return its errors."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ nodes:
   - {id: n2, host: 127.0.0.1, port: 7002, http_port: 8002}
   - {id: n3, host: 127.0.0.1, port: 7003, http_port: 8003}
 """
-"""Six lines: what the tests add comes behind them, from line 7 on."""
+"""Six lines, so the text that a test appends starts at line 7."""
 
 REACHABLE = {"ALLSOURCE__INSECURE": "true"}
-"""An environment in which nodes may be where others can reach them."""
+"""An environment that allows nodes on addresses that other machines can reach."""
 
 Load = Callable[..., Settings]
 Faults = Callable[..., list[Fault]]
@@ -35,7 +35,7 @@ def minimal() -> str:
 
 @pytest.fixture
 def load(tmp_path: Path) -> Load:
-    """`load(text)`: the settings. `text` goes behind the minimal file unless `whole` is set."""
+    """`load(text)` returns the settings. `text` is appended to the minimal file unless `whole` is set."""
 
     def load_text(
         text: str = "",
@@ -53,7 +53,7 @@ def load(tmp_path: Path) -> Load:
 
 @pytest.fixture
 def faults(load: Load) -> Faults:
-    """Like `load`, of a text that cannot be loaded: its faults."""
+    """Like `load`, but for an invalid text. Returns its errors."""
 
     def faults_of(text: str = "", **arguments: object) -> list[Fault]:
         with pytest.raises(ConfigFault) as caught:

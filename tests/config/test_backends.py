@@ -1,4 +1,4 @@
-"""Backends are asked what they can do, never compared by name."""
+"""Code checks a backend's traits, and never compares its name."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from allsource.storage.open import BACKENDS as OPENERS
 from scripts.import_graph import modules, where_of
 
 
-def test_every_backend_that_can_be_opened_says_what_it_can_do() -> None:
+def test_every_backend_declares_its_traits() -> None:
     assert sorted(BACKENDS) == sorted(OPENERS)
 
 
@@ -19,7 +19,7 @@ def test_events_are_in_one_place_at_most() -> None:
         assert traits.survives_restart == (traits.in_data_dir or traits.in_server)
 
 
-def test_nobody_compares_a_backend_by_its_name() -> None:
+def test_no_code_compares_a_backend_by_name() -> None:
     breaches = [
         where_of(module.path, node)
         for module in modules()

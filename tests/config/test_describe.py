@@ -1,4 +1,4 @@
-"""The settings in force, as text."""
+"""The effective settings, as text."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ def test_what_is_described_can_be_loaded(load: Load, text: str) -> None:
     assert load(unmasked, whole=True) == settings
 
 
-def test_secrets_are_masked_and_the_mask_is_no_secret(load: Load, faults: Faults) -> None:
+def test_secrets_are_masked_and_the_mask_is_not_a_valid_secret(load: Load, faults: Faults) -> None:
     shown = describe(load("storage: {backend: postgres, dsn: 'postgresql://me:hunter2@db/x'}\n"))
     assert "hunter2" not in shown
     assert "correct horse" not in shown
     assert [fault.key for fault in faults(shown, whole=True)] == ["secret", "client_secret", "storage.dsn"]
 
 
-def test_defaults_are_shown_as_people_write_them(load: Load) -> None:
+def test_defaults_are_shown_in_readable_form(load: Load) -> None:
     shown = describe(load())
     for line in (
         "partitions: 32",

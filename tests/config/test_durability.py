@@ -1,4 +1,4 @@
-"""What an acknowledgement rests on, as every cluster's `status` says it."""
+"""The durability of an acknowledged append, as a cluster's `status` reports it."""
 
 from __future__ import annotations
 
@@ -33,7 +33,9 @@ def cluster(load: Load, nodes: int, text: str = "") -> Settings:
         ("storage: {backend: memory}\ndurability: os\n", "memory", "loses its data"),
     ],
 )
-def test_a_promise_is_what_the_storage_can_keep(load: Load, text: str, durability: str, word: str) -> None:
+def test_the_guarantee_matches_what_the_storage_provides(
+    load: Load, text: str, durability: str, word: str
+) -> None:
     promise = guarantee_of(cluster(load, 3, text))
     assert promise.durability == durability
     assert word in promise.meaning
@@ -43,7 +45,9 @@ def test_a_promise_is_what_the_storage_can_keep(load: Load, text: str, durabilit
     ("nodes", "text", "losses"),
     [(1, "", 0), (2, "", 0), (3, "", 1), (5, "", 1), (5, "replication_factor: 5\n", 2)],
 )
-def test_memory_says_how_many_ends_it_survives(load: Load, nodes: int, text: str, losses: int) -> None:
+def test_the_memory_backend_reports_how_many_failures_it_survives(
+    load: Load, nodes: int, text: str, losses: int
+) -> None:
     settings = cluster(load, nodes, f"storage: {{backend: memory}}\n{text}")
     assert losses_survived(settings) == losses
     meaning = guarantee_of(settings).meaning
@@ -53,7 +57,7 @@ def test_memory_says_how_many_ends_it_survives(load: Load, nodes: int, text: str
         assert f"{losses or 'none'} of its {nodes} processes at a time" in meaning
 
 
-def test_the_settings_in_force_do_not_claim_an_fsync_for_memory(load: Load) -> None:
+def test_the_effective_settings_do_not_claim_an_fsync_for_memory(load: Load) -> None:
     shown = describe(cluster(load, 3, "storage: {backend: memory}\n"))
     assert shown.startswith("# durability memory: a node loses its data")
     assert "fsync" not in shown
@@ -74,7 +78,7 @@ def test_the_settings_in_force_do_not_claim_an_fsync_for_memory(load: Load) -> N
         ("postgresql://db/x", ["10.0.0.1"], False),
     ],
 )
-def test_copies_in_one_server_are_said_to_fail_together(
+def test_replicas_in_one_server_are_reported_to_fail_together(
     load: Load, dsn: str, hosts: list[str], shared: bool
 ) -> None:
     settings = cluster(load, len(hosts), f"storage: {{backend: postgres, dsn: '{dsn}'}}\n")

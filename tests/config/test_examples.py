@@ -1,4 +1,4 @@
-"""The examples load as they are, beside each other, and say what they are said to."""
+"""The example config files load unchanged, can run side by side, and match their descriptions."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def example(name: str) -> Path:
     return CONFIG / f"{name}.yaml"
 
 
-def test_there_are_no_others() -> None:
+def test_every_example_file_is_covered() -> None:
     assert sorted(CONFIG.glob("*.yaml")) == sorted(example(name) for name in SIZES)
 
 
@@ -49,8 +49,8 @@ def test_examples_can_run_beside_each_other() -> None:
     assert not any(one & other for one, other in combinations(ports, 2))
 
 
-def test_the_usual_choice_shows_the_defaults(tmp_path: Path) -> None:
-    """three-nodes.yaml writes them out, and must not go on saying one that has changed."""
+def test_the_three_node_example_shows_the_defaults(tmp_path: Path) -> None:
+    """three-nodes.yaml spells out the defaults, so it must change when they do."""
     written = load_settings(example("three-nodes"), {})
     head, _, nodes = example("three-nodes").read_text().partition("\nnodes:")
     own = ("cluster_name:", "secret:", "client_secret:")

@@ -1,4 +1,4 @@
-"""Which files of a configuration let others read its secrets."""
+"""Detection of config files whose permissions expose secrets."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_a_file_with_a_secret_in_it(tmp_path: Path, mode: int, is_told: bool) ->
 
 
 def test_a_file_whose_secret_is_elsewhere(tmp_path: Path) -> None:
-    """The other file counts then, found from the folder of the first one."""
+    """The referenced file is checked instead, relative to the config file's directory."""
     key = written(tmp_path / "key", "battery staple", 0o644)
     file = written(tmp_path / "c.yaml", MINIMAL.replace("correct horse", "{file: key}"), 0o644)
     (found,) = exposures(file)
@@ -48,8 +48,8 @@ def test_a_password_of_the_database_is_a_secret_too(tmp_path: Path) -> None:
     assert exposures(written(tmp_path / "e.yaml", text + storage.replace(":hunter2", ""), 0o644)) == []
 
 
-def test_who_may_do_what(tmp_path: Path) -> None:
-    """In the files of all nodes that are here."""
+def test_an_exposed_users_file_is_reported(tmp_path: Path) -> None:
+    """The files of all local nodes are checked."""
     text = f"{MINIMAL}auth: {{users_file: '{{node}}/users.yaml'}}\n"
     file = written(tmp_path / "c.yaml", text, 0o600)
     assert exposures(file) == []
@@ -59,12 +59,12 @@ def test_who_may_do_what(tmp_path: Path) -> None:
     assert f"{users} holds auth.users_file" in found
 
 
-def test_the_examples_have_nothing_to_hide() -> None:
+def test_the_examples_expose_no_secrets() -> None:
     for path in (Path(__file__).resolve().parents[2] / "config").glob("*.yaml"):
         assert exposures(path) == []
 
 
-def test_a_file_that_is_none(tmp_path: Path) -> None:
+def test_a_missing_or_invalid_file_reports_nothing(tmp_path: Path) -> None:
     assert exposures(tmp_path / "missing") == []
     assert exposures(written(tmp_path / "c.yaml", "{{{", 0o644)) == []
     assert not is_open_to_others(tmp_path / "missing")

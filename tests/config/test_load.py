@@ -1,4 +1,4 @@
-"""From a file to settings, and every way in which a file can be wrong."""
+"""Loading settings from a config file, and every way in which the file can be invalid."""
 
 from __future__ import annotations
 
@@ -129,12 +129,12 @@ def test_a_section_whose_keys_are_all_commented_out_is_empty(load: Load) -> None
 
 
 def test_text_is_taken_as_it_is_written(load: Load, minimal: str) -> None:
-    """Not as YAML 1.1 would have it: `no` is a fine name for a node in Norway, and 010 is no 8."""
+    """YAML 1.1 conversions do not apply: `no` is a valid node name, and 010 is not 8."""
     assert load(minimal.replace("id: n1", "id: no"), whole=True).nodes[0].id == "no"
     assert load(minimal.replace("name: demo", "name: 007"), whole=True).cluster_name == "007"
 
 
-def test_anchors_can_spare_repetition(load: Load, minimal: str) -> None:
+def test_anchors_are_supported(load: Load, minimal: str) -> None:
     text = minimal.replace("{id: n1, host: 127.0.0.1", "{id: n1, host: &host 10.0.0.9")
     assert (
         load(text.replace("host: 127.0.0.1", "host: *host"), whole=True, env=REACHABLE).nodes[2].host
@@ -145,7 +145,9 @@ def test_anchors_can_spare_repetition(load: Load, minimal: str) -> None:
 # -- secrets
 
 
-def test_the_clients_key_before_is_derived_from_the_nodes_key_before(load: Load, minimal: str) -> None:
+def test_the_previous_client_secret_is_derived_from_the_previous_cluster_secret(
+    load: Load, minimal: str
+) -> None:
     assert load(minimal, whole=True).previous_client_secret == ""
     changed = minimal + "previous_secret: the key of last year\n"
     derived = derived_client_secret("the key of last year")
@@ -154,8 +156,8 @@ def test_the_clients_key_before_is_derived_from_the_nodes_key_before(load: Load,
     assert load(named, whole=True).previous_client_secret == "the key of clients then"
 
 
-def test_the_clients_key_is_derived_one_way_and_always_the_same(load: Load, minimal: str) -> None:
-    """PROTOCOL.md says how, for clients in other languages: hold it to the letter."""
+def test_the_client_secret_is_derived_one_way_and_deterministically(load: Load, minimal: str) -> None:
+    """PROTOCOL.md specifies the derivation for clients in other languages, so it must match exactly."""
     settings = load(minimal, whole=True)
     expected = hmac.new(b"correct horse", b"allsource client secret\x01", "sha256").hexdigest()
     assert settings.client_secret == expected
@@ -188,7 +190,7 @@ def test_a_secret_from_a_file_loses_its_line_break(load: Load, minimal: str, tmp
         ("shh", "found 3 characters; allowed: 8 to 1024 characters"),
     ],
 )
-def test_secrets_that_cannot_be_had(faults: Faults, minimal: str, written: str, message: str) -> None:
+def test_unavailable_secrets(faults: Faults, minimal: str, written: str, message: str) -> None:
     (fault,) = faults(
         minimal.replace("correct horse", written),
         whole=True,
@@ -198,7 +200,7 @@ def test_secrets_that_cannot_be_had(faults: Faults, minimal: str, written: str, 
     assert message in fault.message
 
 
-def test_secrets_are_never_repeated(load: Load, faults: Faults, minimal: str) -> None:
+def test_secrets_are_never_echoed(load: Load, faults: Faults, minimal: str) -> None:
     (fault,) = faults(minimal.replace("correct horse", "hunter2"), whole=True)
     assert "hunter2" not in str(fault)
     loaded = load("storage: {backend: postgres, dsn: 'postgresql://me:hunter2@db/x'}\n")
@@ -206,10 +208,10 @@ def test_secrets_are_never_repeated(load: Load, faults: Faults, minimal: str) ->
     assert "hunter2" not in repr(loaded)
 
 
-# -- faults
+# errors
 
 
-def test_all_faults_are_told_at_once(faults: Faults) -> None:
+def test_all_errors_are_reported_together(faults: Faults) -> None:
     found = faults(
         """\
         cluster_name: three nodes
@@ -302,7 +304,7 @@ def test_all_faults_are_told_at_once(faults: Faults) -> None:
         ),
     ],
 )
-def test_one_fault(faults: Faults, text: str, fault: Fault) -> None:
+def test_one_error(faults: Faults, text: str, fault: Fault) -> None:
     assert faults(text) == [fault]
 
 
@@ -324,19 +326,19 @@ def test_one_fault(faults: Faults, text: str, fault: Fault) -> None:
         ('a: "\\UFFFFFFFF"\n', 0, "not valid YAML"),
     ],
 )
-def test_files_that_are_no_configuration(faults: Faults, text: str, line: int, message: str) -> None:
+def test_files_that_are_not_a_configuration(faults: Faults, text: str, line: int, message: str) -> None:
     (fault,) = faults(text, whole=True)
     assert (fault.line, fault.key) == (line, "")
     assert message in fault.message
 
 
-def test_a_file_that_is_not_there(tmp_path: Path) -> None:
+def test_a_missing_file(tmp_path: Path) -> None:
     with pytest.raises(ConfigFault) as caught:
         load_settings(tmp_path / "nowhere.yaml", {})
     assert str(caught.value) == f"{tmp_path}/nowhere.yaml: cannot be read: No such file or directory"
 
 
-def test_a_directory_and_binary_are_no_files_of_ours(tmp_path: Path) -> None:
+def test_a_directory_and_a_binary_file_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "binary.yaml").write_bytes(b"a: \xff\xfe")
     for path, message in (
         (tmp_path, "Is a directory"),
@@ -347,7 +349,7 @@ def test_a_directory_and_binary_are_no_files_of_ours(tmp_path: Path) -> None:
         assert message in str(caught.value)
 
 
-def test_a_list_that_holds_itself(faults: Faults) -> None:
+def test_a_recursive_list(faults: Faults) -> None:
     assert faults("log: &log {level: info, format: *log}\n")[0] == Fault(
         7, "log.format", "found an alias that refers to the value that contains it"
     )
@@ -385,7 +387,7 @@ def _allowed_name() -> str:
     return "1 to 64 letters, digits, '-', '_' or '.', beginning with a letter or digit"
 
 
-def test_one_fault_is_one_line_and_several_are_a_list(load: Load, tmp_path: Path) -> None:
+def test_one_error_is_one_line_and_several_are_a_list(load: Load, tmp_path: Path) -> None:
     with pytest.raises(ConfigFault) as one:
         load("durability: none\n")
     assert (
@@ -400,8 +402,8 @@ def test_one_fault_is_one_line_and_several_are_a_list(load: Load, tmp_path: Path
     ]
 
 
-def test_a_mistake_is_told_once(faults: Faults) -> None:
-    """A faulty value has a stand-in, and no rule is applied to that."""
+def test_an_error_is_reported_once(faults: Faults) -> None:
+    """An invalid value is replaced by a placeholder, to which no rule is applied."""
     assert [fault.key for fault in faults("suspicion_timeout: x\nheartbeat_interval: 9s\n")] == [
         "suspicion_timeout"
     ]
@@ -423,7 +425,7 @@ def test_the_environment_can_give_what_the_file_leaves_out(load: Load, minimal: 
     assert load(text, whole=True, env={"ALLSOURCE__SECRET": "battery staple"}).secret == "battery staple"
 
 
-def test_the_clusters_name_from_outside_is_the_one_that_defaults_follow(load: Load) -> None:
+def test_defaults_follow_an_overridden_cluster_name(load: Load) -> None:
     loaded = load(overrides={"cluster_name": "other"})
     assert loaded.cluster_id == default_cluster_id("other")
     assert loaded.nodes[0].data_dir.parts[-3:] == ("data", "other", "n1")
@@ -439,7 +441,7 @@ def test_the_clusters_name_from_outside_is_the_one_that_defaults_follow(load: Lo
 def test_a_relative_data_dir_starts_from_the_files_folder(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, written: str, expected: str
 ) -> None:
-    """Not from where the process is: there the same file would mean another, empty store."""
+    """If it were relative to the working directory, the same file could refer to another, empty store."""
     folder, elsewhere = tmp_path / "folder", tmp_path / "elsewhere"
     folder.mkdir()
     elsewhere.mkdir()
@@ -471,7 +473,7 @@ def test_a_linked_file_has_its_data_beside_the_link(tmp_path: Path) -> None:
     assert load_settings(tmp_path / "c.yaml", {}).nodes[0].data_dir == tmp_path / "data/demo/n1"
 
 
-def test_faults_from_outside_name_their_origin(faults: Faults) -> None:
+def test_errors_in_overrides_name_their_origin(faults: Faults) -> None:
     env = {
         "ALLSOURCE__LOG__LEVEL": "loud",
         "ALLSOURCE__LOG__LEVL": "info",
@@ -488,7 +490,7 @@ def test_faults_from_outside_name_their_origin(faults: Faults) -> None:
     ]  # fmt: skip
 
 
-def test_a_fault_of_the_file_is_told_even_where_the_environment_replaces_it(faults: Faults) -> None:
+def test_an_error_in_the_file_is_reported_even_if_the_environment_overrides_it(faults: Faults) -> None:
     assert [f.line for f in faults("durability: x\n", env={"ALLSOURCE__DURABILITY": "os"})] == [7]
 
 
@@ -511,7 +513,9 @@ def test_any_text_is_settings_or_a_config_fault(tmp_path: Path, text: str) -> No
     st.text(alphabet="{}[]:,-#&*!|>'\"%@` \nn17", max_size=6),
 )
 @settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_a_damaged_file_never_ends_in_anything_else(tmp_path: Path, at: int, cut: int, put: str) -> None:
+def test_a_corrupt_file_gives_settings_or_a_config_fault(
+    tmp_path: Path, at: int, cut: int, put: str
+) -> None:
     path = tmp_path / "damaged.yaml"
     path.write_text(MINIMAL[:at] + put + MINIMAL[at + cut :], encoding="utf-8")
     try:

@@ -1,4 +1,4 @@
-"""The configuration reference says what the code does: each key, its default, what is allowed."""
+"""The configuration reference matches the code: each key, its default, and its allowed values."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ COMPUTED = {
     "nodes[].data_dir": "`data/CLUSTER_NAME/ID`",
     "nodes[].zone": "none",
 }
-"""Defaults that are not one value; test_load.py proves them."""
+"""Computed defaults, which test_load.py checks."""
 
 
 def expected_rows() -> list[tuple[str, str, str]]:
@@ -40,7 +40,7 @@ def default(key: str, knob: SettingField) -> str:
 
 
 def allowed(knob: SettingField) -> str:
-    """The same as the faults say, in a table's shortness."""
+    """The allowed values as the errors state them, shortened for a table."""
     match knob.kind:
         case Size(least, most):
             return f"size, {knob.kind.show(least)} to {knob.kind.show(most)}"

@@ -1,4 +1,4 @@
-"""What must hold between several settings."""
+"""Constraints between several settings."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_contradictions(faults: Faults, text: str, line: int, key: str, message:
         ("8003}", "8003, data_dir: data}", 6, "nodes[2].data_dir", "overlap nodes[0].data_dir"),
     ],
 )
-def test_nodes_in_each_others_way(
+def test_conflicts_between_nodes(
     faults: Faults, minimal: str, old: str, new: str, line: int, key: str, message: str
 ) -> None:
     (fault,) = faults(minimal.replace(old, new), whole=True, env=REACHABLE)
@@ -128,7 +128,7 @@ def test_an_even_factor_is_for_two_nodes_only(load: Load, nodes: int, factor: in
 
 
 @pytest.mark.parametrize("nodes", [0, 16])
-def test_how_many_nodes_there_may_be(faults: Faults, nodes: int) -> None:
+def test_limits_on_the_number_of_nodes(faults: Faults, nodes: int) -> None:
     text = "cluster_name: a\nsecret: 12345678\nnodes: ["
     text += ", ".join(f"{{id: n{i}, host: h{i}, port: 1, http_port: 2}}" for i in range(nodes)) + "]\n"
     (fault,) = faults(text, whole=True, env=REACHABLE)
@@ -150,7 +150,7 @@ AUTH = "auth: {users_file: users.yaml}\n"
         (TLS + AUTH, []),
     ],
 )
-def test_what_others_could_do_has_to_be_meant(
+def test_insecure_exposure_requires_an_explicit_setting(
     load: Load, faults: Faults, minimal: str, more: str, told: list[str]
 ) -> None:
     text = minimal.replace("127.0.0.1, port: 7002", "10.0.0.2, port: 7002") + more
@@ -166,11 +166,11 @@ def test_what_others_could_do_has_to_be_meant(
     assert [one.split(",")[0].startswith(start) for one, start in zip(means.split("; "), told, strict=True)]
 
 
-# -- secrets that everybody knows
+# publicly known secrets
 
 
 @pytest.mark.parametrize("host", ["10.0.0.2", "0.0.0.0", "db-1.example.org"])
-def test_an_examples_secret_is_refused_where_others_can_connect(
+def test_an_example_secret_is_rejected_where_others_can_connect(
     faults: Faults, minimal: str, host: str
 ) -> None:
     text = minimal.replace("correct horse", "change-me-three-nodes")
@@ -181,26 +181,26 @@ def test_an_examples_secret_is_refused_where_others_can_connect(
     assert "allsource config secret > FILE; chmod 600 FILE" in fault.message
 
 
-def test_the_clients_secret_is_held_to_the_same(faults: Faults, minimal: str) -> None:
+def test_the_same_rule_applies_to_the_client_secret(faults: Faults, minimal: str) -> None:
     text = minimal.replace("127.0.0.1, port: 7002", "10.0.0.2, port: 7002")
     (fault,) = faults(text + "client_secret: change-me-too\n", whole=True, env=REACHABLE)
     assert (fault.line, fault.key) == (7, "client_secret")
     assert "`client_secret: {file: FILE}`" in fault.message
 
 
-def test_an_examples_secret_is_fine_on_this_machine_alone(load: Load, minimal: str) -> None:
+def test_an_example_secret_is_allowed_on_loopback(load: Load, minimal: str) -> None:
     text = minimal.replace("correct horse", "change-me-three-nodes").replace(
         "127.0.0.1, port: 7002", "localhost, port: 7002"
     )
     assert load(text, whole=True).secret == "change-me-three-nodes"
 
 
-def test_ones_own_secret_may_be_used_anywhere(load: Load, minimal: str) -> None:
+def test_a_custom_secret_is_allowed_anywhere(load: Load, minimal: str) -> None:
     text = minimal.replace("127.0.0.1, port: 7002", "10.0.0.2, port: 7002")
     assert load(text, whole=True, env=REACHABLE).secret
 
 
-def test_clients_have_a_key_of_their_own(faults: Faults) -> None:
+def test_clients_have_their_own_secret(faults: Faults) -> None:
     head = "cluster_name: a\nsecret: 12345678\nclient_secret: '12345678'\n"
     (fault,) = faults(
         head + "nodes: [{id: n, host: h, port: 1, http_port: 2}]\n", whole=True, env=REACHABLE
@@ -211,7 +211,7 @@ def test_clients_have_a_key_of_their_own(faults: Faults) -> None:
 
 NUMBER_MAX = 2**63 - 1
 MESSAGE_BYTES = 256
-"""What a frame has around its one entry; less."""
+"""An upper bound on a frame's overhead around a single entry."""
 
 
 def entry_of(*appends: NewAppend) -> Entry:
@@ -227,8 +227,8 @@ def entry_of(*appends: NewAppend) -> Entry:
 
 
 def test_a_frame_has_room_for_the_longest_names_in_an_append() -> None:
-    """It is the events alone that `append_bytes_max` counts. An entry that fits into no frame stops its
-    partition for good."""
+    """`append_bytes_max` counts only the events. An entry that fits into no frame would block its partition
+    permanently."""
     chunks = pack_events([foreign_event("t" * 255, b"1", id=bytes(16))])
     streams = [f"{number:0127}}}" for number in range(STREAMS_MAX)]
     marks = [Mark(f"{number:0128}", NUMBER_MAX, NUMBER_MAX) for number in range(MARKS_MAX)]

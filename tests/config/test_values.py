@@ -1,4 +1,4 @@
-"""How people write values, and what they must not."""
+"""The accepted and rejected notations of config values."""
 
 from __future__ import annotations
 
@@ -130,13 +130,13 @@ def test_durations(text: str, milliseconds: int) -> None:
         (Secret(8, 10), "12345678901"),
     ],
 )
-def test_refused(kind: Kind, text: str) -> None:
+def test_invalid_values_are_rejected(kind: Kind, text: str) -> None:
     with pytest.raises(ValueError):
         kind.parse(text)
 
 
 @given(st.integers(0, 1 << 50))
-def test_what_is_shown_is_what_is_read(value: int) -> None:
+def test_formatting_and_parsing_round_trip(value: int) -> None:
     for kind in (SIZE, DURATION, Count(0, 1 << 50)):
         assert kind.parse(kind.show(value)) == value
 
@@ -176,7 +176,7 @@ def test_values_are_shown_in_their_largest_whole_unit() -> None:
     assert [written_duration(n) for n in (0, 100, 1000, 1500)] == ["0ms", "100ms", "1s", "1500ms"]
 
 
-def test_names_that_are_fine() -> None:
+def test_valid_names() -> None:
     for name in ("n1", "N1", "1", "eu-west_1.a", "n" * 64):
         assert Name().parse(name) == name
     for host in ("127.0.0.1", "::1", "db-1.example.org", "localhost", "fe80::1"):
@@ -187,12 +187,12 @@ def test_a_uuid_is_kept_in_its_usual_form() -> None:
     assert Uuid().parse("6B3F0F6E3C0E5D0A9A530D2F6D1F2F11") == "6b3f0f6e-3c0e-5d0a-9a53-0d2f6d1f2f11"
 
 
-def test_the_home_directory_is_meant_by_a_tilde(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_tilde_expands_to_the_home_directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("HOME", str(tmp_path))
     assert Directory().parse("~/data") == tmp_path / "data"
 
 
-def test_a_shown_secret_is_too_short_to_be_one() -> None:
+def test_a_masked_secret_is_too_short_to_be_valid() -> None:
     secret = Secret(8, 100)
     with pytest.raises(ValueError):
         secret.parse(secret.show("correct horse"))
@@ -210,12 +210,12 @@ def test_a_shown_secret_is_too_short_to_be_one() -> None:
         ("postgresql://a:1,b:2/x", "a"),
     ],
 )
-def test_where_a_dsn_leads(dsn: str, host: str) -> None:
+def test_the_target_of_a_dsn(dsn: str, host: str) -> None:
     assert DSN.parse(dsn) == dsn
     assert dsn_host(dsn) == host
 
 
-def test_what_a_reader_of_a_value_learns() -> None:
+def test_which_values_are_confidential() -> None:
     assert Secret(8, 100).is_confidential("correct horse")
     assert not Secret(8, 100).is_confidential("change-me-three-nodes")
     assert DSN.is_confidential("postgresql://me:hunter2@db/x")
@@ -236,5 +236,5 @@ def test_what_a_reader_of_a_value_learns() -> None:
         ("localhost.example.org", False),
     ],
 )
-def test_which_addresses_only_this_machine_reaches(host: str, expected: bool) -> None:
+def test_which_addresses_are_local_only(host: str, expected: bool) -> None:
     assert is_loopback(host) is expected
