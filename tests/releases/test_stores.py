@@ -402,7 +402,7 @@ async def test_a_schema_that_is_corrupt_foreign_or_in_use_is_not_migrated(load_d
     ((cluster_id,),) = await fetch(url, "SELECT cluster_id FROM nodes_c.store")
     target = node_target(f"{url}&schema=nodes", "c")
     with pytest.raises(DirectoryInUse):
-        PostgresStorage(target, cluster_id=cluster_id, node_id="c", partition_count=7, lock_patience_s=0)
+        PostgresStorage(target, cluster_id=cluster_id, node_id="c", partition_count=7, lock_timeout_s=0)
     await old_node.close()
     await execute(url, "UPDATE nodes_c.log SET record = record || 'x' WHERE log_index = 3")
     with pytest.raises(Corrupt, match="cluster replace"):

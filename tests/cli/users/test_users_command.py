@@ -220,7 +220,7 @@ def test_commands_at_the_same_time_lose_nothing(shop: Shop, monkeypatch: pytest.
     place = files.users_files_of(shop.file)
     reached, go_on = threading.Event(), threading.Event()
 
-    def slowly(document: files.Book) -> files.Book:
+    def slowly(document):
         reached.set()
         assert go_on.wait(60)
         return document.with_user(User("first"))

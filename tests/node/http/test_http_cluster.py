@@ -105,7 +105,7 @@ async def test_a_joining_node_is_added_to_the_map(http: Http, controller: ToyCon
 @pytest.mark.parametrize("key", ["id", "host"])
 async def test_a_member_without_an_id_or_a_host_is_rejected(http, controller, key):
     status, body = await ask(http, "join", {**NEWCOMER, key: ""})
-    assert (status, body["error"], controller.map.version) == (400, "invalid_request", 0)
+    assert (status, body["error"], controller.map.version) == (400, "invalid", 0)
 
 
 async def test_members_are_set_from_a_config_file(http: Http, controller: ToyController) -> None:
