@@ -1,9 +1,9 @@
-"""Watches, while the faults go on, whether writes should be possible, and for how long they were not.
+"""Measures how long a partition is unavailable for writes while faults are active.
 
-A partition takes writes if and only if a majority of its voters are up and connected (contract, line 9).
-So as long as one and the same majority is well, and joined by both lanes in both directions, there must
-be a leader that commits; elections take their time, and so the gap is bounded, not zero. The longest one
-of a run is recorded. What each node holds in memory is looked at on the same occasions.
+A partition accepts writes if and only if a majority of its voters are up and connected (contract, line 9).
+So while the same majority is healthy, and connected by both lanes in both directions, there must be a
+leader that commits. Elections take time, so the gap is bounded, not zero. The longest gap of a run is
+recorded. Each sample also checks the memory use of each node.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from tests.simulation.world import World
 
 GAP_SUSPICIONS = 12 + STUCK_SUSPICIONS_MAX
 GAP_SYNCS = 100
-"""With a well-connected majority a partition is without a leader that commits for this many suspicion
-times, and syncs, at most. The second part is the worst case, a leader outside that majority whose
-followers' logs grow and whose acknowledgements are lost."""
+"""With a well-connected majority, a partition lacks a leader that commits for at most this many suspicion
+timeouts and syncs. The second part covers the worst case: a leader outside that majority, whose followers'
+logs grow and whose acknowledgements are lost."""
 
 
 class Availability:
-    """All partitions of one run. `sample` at intervals."""
+    """Tracks all partitions of one run. Call `sample` at intervals."""
 
     def __init__(
         self,
@@ -44,26 +44,26 @@ class Availability:
         self._nodes = {node.name: node for node in nodes}
         self._replicas = replicas
         self._stays = not plan.founders
-        """Whether the replicas are always the same: only then a majority is known here."""
+        """Whether the replica sets are fixed. Only then can this class identify a majority."""
         self._majorities: list[tuple[str, ...]] = [()] * plan.partitions
         self._since = [0] * plan.partitions
-        """Since when this majority is well, or the partition was last seen to take writes."""
+        """When this majority became healthy, or the partition was last seen to accept writes."""
         self._committed = [0] * plan.partitions
         self._reads: dict[str, set[object]] = {}
-        """By node, the reads that waited for a confirmation when last looked at."""
+        """By node, the reads that were waiting for confirmation at the last sample."""
         self._old_reads: dict[str, set[int]] = {}
-        """By node, the partitions whose reads have waited since before that."""
+        """By node, the partitions whose reads have waited since before the last sample."""
         syncs = plan.disk.sync_us + plan.disk.jitter_us + plan.network.delay_us + plan.network.jitter_us
         self._limit_us = GAP_SUSPICIONS * plan.consensus.suspicion_us + GAP_SYNCS * syncs
         self._every_us = plan.consensus.suspicion_us // 4
 
     def start(self) -> None:
-        """Look now, and again and again."""
+        """Sample now, and then periodically."""
         self.sample()
         self._world.after(self._every_us, self.start)
 
     def sample(self) -> None:
-        """Look at every partition once; raises `Violation` if one was without a leader for too long."""
+        """Check every partition once. Raises `Violation` if one has had no leader for too long."""
         well = [node.name for node in self._nodes.values() if _is_well(node)]
         self._look_at_reads()
         for partition, voters in enumerate(self._replicas if self._stays else ()):
@@ -105,8 +105,8 @@ class Availability:
         )
 
     def _is_led(self, partition: int, well: list[str]) -> bool:
-        """Whether somebody leads who could commit, and owes nobody a commit or a read: where nobody asks
-        for anything, nobody is kept waiting."""
+        """Whether there is a leader that could commit and has no overdue commit or read. A partition
+        without requests keeps no client waiting."""
         for name in well:
             group = self._nodes[name].core.groups.get(partition)
             if group is None or partition in self._old_reads[name] or not self._reaches(name, partition):
@@ -116,7 +116,7 @@ class Availability:
         return False
 
     def _reaches(self, name: str, partition: int) -> bool:
-        """Whether data connections carry between this replica and a majority, itself counted."""
+        """Whether data connections work between this replica and a majority, including itself."""
         replicas = self._replicas[partition]
         reached = [one for one in replicas if one == name or self._network.carries(name, one)]
         return 2 * len(reached) > len(replicas)

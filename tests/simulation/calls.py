@@ -1,8 +1,8 @@
-"""How the calls of a real `Client` get to simulated nodes, and what becomes of them.
+"""Routes the calls of a real `Client` to simulated nodes.
 
-The client's own judgement says what an error means for a call (`client.calls`); the connections, and the
-search for a node that answers, are simple here. Whatever a call appends is written down as sent, so that
-the checkers know it; what the caller was told of it they do not judge.
+The client's own code decides what an error means for a call (`client.calls`). Connections and the search
+for a responsive node are simplified. Every append is recorded as sent, so that the checkers know of it.
+They do not check the result that the caller received.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 
 class Calls:
-    """What a client has in the place of its `Dispatcher`."""
+    """Replaces a client's `Dispatcher`."""
 
     def __init__(
         self,
@@ -59,7 +59,7 @@ class Calls:
         self._asked: set[SimNode] = set()
 
     def close(self) -> None:
-        """The process is gone, and its connections with it."""
+        """Close the connections, because the process has exited."""
         self.is_closed = self._connection.closing = True
         for node in self._nodes:
             if node in self._asked:
@@ -121,7 +121,7 @@ class Calls:
         self._world.after(SILENCE_US, self._look, call, call.attempts, node, node.incarnation)
 
     def _choose(self, call: Call) -> SimNode:
-        """Any replica for what any of them answers, else mostly the leader."""
+        """Choose any replica if any can serve the request; otherwise usually the leader."""
         if call.local:
             fit = [node for node in self._nodes if call.partition in node.hosted]
         else:
@@ -145,7 +145,7 @@ class Calls:
         node.do(door.submit, call.request, left_ms, source, reply)
 
     def _look(self, call: Call, attempt: int, node: SimNode, incarnation: int) -> None:
-        """Leave a node that is silent: paused, or not the process that was asked."""
+        """Leave a node that is silent because it is paused or has restarted."""
         if node.paused or not node.alive or node.incarnation != incarnation:
             self._hear(call, attempt, node.name, None)
         elif attempt == call.attempts and not call.future.done():
@@ -168,5 +168,5 @@ class Calls:
             call.future.set_exception(outcome)
             return
         call.sent_at = 0.0
-        call.attempts += 1  # another answer to this attempt comes too late
+        call.attempts += 1  # ignore further responses to this attempt
         self._loop.call_later(PAUSE_US / SECOND, self._send, call)

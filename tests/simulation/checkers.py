@@ -1,7 +1,7 @@
-"""Judging a finished run by what clients were told and what the logs hold.
+"""Checks a finished run by comparing the clients' results with the logs.
 
-The checkers are those of RULES.md, by their numbers there. Each is a pure function from the
-evidence to a list of complaints, so that hand-made bad histories can show that it is able to fail.
+The checkers are numbered as in RULES.md. Each is a pure function from the evidence to a list of violations,
+so that hand-made bad histories can show that it can fail.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def expected_versions(evidence: Evidence) -> list[str]:
 
 
 def _promises(operation: AppendOperation) -> list[tuple[Intent, int]]:
-    """Each intent with the first version that was promised for it (0 if the answer has too few)."""
+    """Each intent with the first version that was acknowledged for it (0 if the response has too few)."""
     assert operation.placed is not None
     return list(
         zip_longest(
@@ -92,8 +92,8 @@ def _bad_rejection(evidence: Evidence, operation: AppendOperation, conflict: Con
 
 
 def _last_of(evidence: Evidence, operation: AppendOperation, stream: str) -> int:
-    """The last version that an acknowledged append was told of a stream; of a tag, the last number that it
-    has there (nobody is told)."""
+    """The last version acknowledged to an append for a stream. For a tag, the append's last number in the
+    log, which no response reports."""
     if stream.startswith(A_TAG):
         last = [i.ids[-1] for i in operation.intents if name_of_tag(tag_of(i.stream)) == stream]
         return max((evidence.numbers.get(event_id, 0) for event_id in last), default=0)
@@ -104,7 +104,7 @@ def _last_of(evidence: Evidence, operation: AppendOperation, stream: str) -> int
 
 
 def _out_of_order(evidence: Evidence) -> list[str]:
-    """An append that began after another was acknowledged lies behind it in the partition."""
+    """An append that began after another was acknowledged follows it in the partition."""
     complaints = []
     by_partition: dict[int, list[tuple[AppendOperation, Where]]] = {}
     for operation in evidence.acknowledged():
@@ -126,7 +126,7 @@ def _out_of_order(evidence: Evidence) -> list[str]:
 
 
 def final_read(evidence: Evidence) -> list[str]:
-    """Checker 2: acknowledged is in it, rejected is not, and all that is in it was attempted."""
+    """Checker 2: the log contains every acknowledged append, no rejected one, and only attempted ones."""
     complaints = []
     for operation in evidence.history.appends:
         if operation.outcome == OK:
@@ -211,9 +211,10 @@ def no_event_twice(evidence: Evidence) -> list[str]:
 
 
 def reads(evidence: Evidence) -> list[str]:
-    """Checker 5: each read is a prefix, sees what was acknowledged before it, and nothing of the future.
+    """Checker 5: each read is a prefix, sees all earlier acknowledged appends, and sees no future ones.
 
-    A local read may be stale; one with a token sees what the token came from."""
+    A local read may be stale. A read with a token sees the append that returned the token.
+    """
     complaints = []
     for operation in evidence.history.reads:
         if operation.outcome != OK or operation.stream.startswith(A_MARK):
@@ -234,7 +235,7 @@ def reads(evidence: Evidence) -> list[str]:
 
 
 def _least_of_token(evidence: Evidence, read: ReadOperation) -> int:
-    """How many of the read's events lie in entries up to its token's."""
+    """How many of the read's events are in entries up to the token's entry."""
     entries = evidence.logs[read.partition][: read.token]
     parts = [part for entry in entries for part in entry.parts]
     return sum(
@@ -272,7 +273,7 @@ def _key(read: ReadOperation) -> str | int:
 
 
 def atomic_appends(evidence: Evidence) -> list[str]:
-    """Checker 7: what an entry says is an append is one that somebody asked for, whole and in its order."""
+    """Checker 7: every append in an entry matches a requested append, complete and in order."""
     wanted = {operation.content for operation in evidence.history.appends}
     return [
         f"append {ordinal} of {partition}/{entry.index} is not exactly one that was asked for"
@@ -317,5 +318,5 @@ CHECKERS: tuple[Callable[[Evidence], list[str]], ...] = (
 
 
 def judge(evidence: Evidence) -> list[str]:
-    """All complaints of all checkers, each with the checker's name before it."""
+    """The violations that all checkers find, each prefixed with the checker's name."""
     return [f"{check.__name__}: {complaint}" for check in CHECKERS for complaint in check(evidence)]

@@ -1,9 +1,8 @@
-"""Clients: they append and read at random, try again elsewhere, and write down what they were told.
+"""Simulated clients: they append and read at random, retry on other nodes, and record their results.
 
-A client retries with the same event ids at another node whenever it does not know what became of an
-attempt. The outcome of the whole operation is what the contract promises a careful caller: a
-rejection after an unknown attempt only counts as definite if that older attempt can no longer be let
-in by its expected version.
+When the outcome of an attempt is unknown, a client retries with the same event ids on another node. The
+outcome of the whole operation follows the contract: a rejection after an unknown attempt is definite only
+if the expected version of the older attempt can no longer match.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ if TYPE_CHECKING:
     from tests.simulation.node import SimNode
 
 ONE_WAY_US = 100
-"""How long a request or an answer is on its way."""
+"""How long a request or a response is in flight."""
 
 
 class Client:
@@ -59,7 +58,7 @@ class Client:
         self._nodes = nodes
         self._history = history
         self._versions: dict[str, int] = {}
-        """What the client believes of each stream, and of each tag under its name for reads."""
+        """The client's last known version of each stream and tag (tags under their name for reads)."""
         self._consumer = Consumer(number, world)
         self._owners: dict[int, str] = {}
         self._events = 0
@@ -71,7 +70,7 @@ class Client:
         self._left = plan.load.operations
         self._weights = (8, plan.load.exists, 1, 0.3)
         self._attempt = 0
-        """Number of the newest attempt; an answer to an older one comes too late."""
+        """Number of the newest attempt. Responses to older attempts are ignored."""
         self._tries = 0
         self._dirty = False
         """Whether an attempt of this operation has an unknown outcome."""
@@ -80,11 +79,11 @@ class Client:
     # -- choosing what to do
 
     def start(self) -> None:
-        """Begin after a while."""
+        """Start after a delay."""
         self._world.after(self._think(), self._next)
 
     def _think(self) -> int:
-        """How long the client thinks, and waits until others begin too."""
+        """The think time, plus the wait until other clients start too."""
         load = self._plan.load
         thinks = int(self._world.random.expovariate(1.0) * load.think_us) + 1
         return thinks + -(self._world.now + thinks) % load.beat_us
@@ -153,8 +152,8 @@ class Client:
         return Intent(stream, expected, self._new_ids(random.randint(1, 3)))
 
     def _regroup(self, last: AppendOperation) -> list[Intent]:
-        """The events of an earlier append in other company: without the last, with one more, or one of two
-        streams alone; without its marks. Whichever is stored first takes the ids (contract, line 6)."""
+        """Regroup the events of an earlier append, without its marks: drop the last event, add one, or keep
+        one of two streams. Whichever append is stored first takes the ids (contract, line 6)."""
         intent = self._world.random.choice(last.intents)
         if len(last.intents) > 1:
             return [intent._replace(expected=ANY)]
@@ -216,8 +215,8 @@ class Client:
         self._world.after(self._plan.load.timeout_us, self._time_out, self._attempt)
 
     def _choose_node(self) -> SimNode:
-        """Mostly the owner as last heard of. Where two nodes believe that they lead, often the one
-        that is wrong: this client has a talent for finding trouble."""
+        """Usually choose the last known leader. If two nodes believe that they lead, often choose the stale
+        one, which is more likely to expose a bug."""
         random = self._world.random
         partition = self._operation.partition
         if isinstance(self._operation, ReadOperation) and self._operation.kind != LINEARIZABLE:
@@ -262,7 +261,7 @@ class Client:
             self._failed(answer)
 
     def _failed(self, answer: NotHere | Lost) -> None:
-        """Try elsewhere, unless it was tried often enough."""
+        """Retry on another node, unless the attempts are used up."""
         partition = self._operation.partition
         if isinstance(answer, Lost):
             self._dirty = True
@@ -305,7 +304,7 @@ class Client:
         else:
             there = (conflict.generation, conflict.position)
             self._consumer.knows(operation.partition, conflict.name, there)
-            # A mark only moves on. But marks alone are not known again when they have moved on since.
+            # Marks only advance. But a retry with only marks is not recognized once they have advanced.
             hopeless = bool(operation.intents)
         self._finish(REJECTED if hopeless or not self._dirty else UNKNOWN)
 

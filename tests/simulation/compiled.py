@@ -1,4 +1,4 @@
-"""`scripts/simulate --compiled`: the same schedules on the machine code that nodes run."""
+"""`scripts/simulate --compiled`: runs the same schedules on the compiled code that nodes use."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""How simulated clients move marks: as consumers that are fenced, and some that are behind the times."""
+"""Simulated clients move marks like fenced consumers, some of them with a stale generation."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from allsource.storage.model.entry import Mark
 from tests.simulation.world import World
 
 CLIENTS_MAX = 64
-"""More than there are clients that move marks: each has positions of its own."""
+"""Exceeds the number of clients that move marks, so that each has its own positions."""
 
 
 class Consumer:
-    """How a client moves marks: forward, mostly as the consumer that it last heard of; sometimes it takes
-    over with a new generation, and sometimes it has not heard that somebody else did. No move is ever made
-    twice, by whomever."""
+    """Generates a client's mark moves. They go forward, usually in the last known generation. Sometimes the
+    client takes over with a new generation, and sometimes it has missed another client's takeover. Every
+    move is unique across all clients."""
 
     def __init__(self, number: int, world: World) -> None:
         self._number = number
@@ -25,7 +25,7 @@ class Consumer:
         self._believed[partition, name] = state
 
     def move(self, partition: int, name: str) -> Mark:
-        """A move that nobody has made."""
+        """A new, unique move."""
         random = self._world.random
         generation, position = self._believed.get((partition, name), (0, 0))
         generation = max(0, generation + random.choices((0, 1, -1), (7, 2, 1))[0])

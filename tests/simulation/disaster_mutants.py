@@ -1,4 +1,4 @@
-"""Mistakes in restoring and recovering a cluster, for the theme `disasters`."""
+"""Mutants of cluster restore and forced recovery, for the theme `disasters`."""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
-"""What ends one life of a cluster and begins the next: a restore, or a forced recovery (rule 30).
+"""Restore and forced recovery (rule 30). Each ends one life of a cluster and begins the next.
 
-Both are done while all nodes are stopped. So each life is a `Simulation` of its own: the earlier one is cut
-off in the middle of its faults, and the next one starts with the disks and the map that the commands would
-leave. Those come from the commands' own functions (`membership.recovery`, `model.forced`); the choice of
-replicas is the one that the manual tells an operator to make.
+Both run while all nodes are stopped, so each life is a separate `Simulation`. The earlier one is stopped in
+the middle of its faults. The next one starts with the disks and the map that the commands would leave, as
+computed by the commands' own functions (`membership.recovery`, `model.forced`). Replicas are chosen as the
+manual tells an operator to choose them.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def continue_after(disaster: str, old: Simulation, new: Simulation) -> None:
-    """Stop `old`, and give `new`, which has not started, what the disaster leaves of it."""
+    """Stop `old`, and give the state that survives the disaster to `new`, which has not started."""
     new.world.tell(f"-- {disaster}")
     for node in old.nodes:
         node.crash()
@@ -143,7 +143,8 @@ def _best(holders: Sequence[SimNode], partition: int) -> SimNode:
 
 
 def _has_dropped(node: SimNode, stale: ClusterMap) -> bool:
-    """Whether the node lacks a partition that this map gives to it: the hardest case for its names."""
+    """Whether the node lacks a partition that this map assigns to it: the hardest case for replica
+    names."""
     return any(node.name in stale.nodes_of(p) and p not in node.hosted for p in range(stale.partitions))
 
 

@@ -1,9 +1,9 @@
-"""A disk that forgets what was not synced, one for each node.
+"""A simulated disk that loses unsynced writes in a crash. Each node has one.
 
-It keeps two copies of each partition's replica: the view, which reads see as soon as a write
-returns, and what is durable. A crash keeps a random prefix of the writes in between (a torn last
-record is the same as that write being lost) and drops the rest. It is written independently of
-`allsource.storage`, so that one mistake cannot hide in both.
+It keeps two states of each replica: the view, which reads see as soon as a write returns, and the durable
+state. A crash keeps a random prefix of the unsynced writes and drops the rest (a torn last record is
+equivalent to a lost write). The code is independent of `allsource.storage`, so that one bug cannot hide in
+both.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ T = TypeVar("T")
 
 EVENT_TYPE = "E"
 CHUNK_EVENTS = 2
-"""Few, so that an append often has several chunks."""
+"""Small, so that an append often has several chunks."""
 
 
 def chunks_of(ids: Sequence[bytes]) -> tuple[Chunk, ...]:
-    """Chunks of events that are nothing but their ids."""
+    """Chunks of events that contain only their ids."""
     cut = [ids[first : first + CHUNK_EVENTS] for first in range(0, len(ids), CHUNK_EVENTS)]
     packed = [msgpack.packb([[event_id, EVENT_TYPE, b"", b"", 1] for event_id in some]) for some in cut]
     return tuple([Chunk(len(some), len(raw), PLAIN, raw) for some, raw in zip(cut, packed, strict=True)])
@@ -89,7 +89,7 @@ class Replica:
 
 
 class Held(NamedTuple):
-    """One event as an index has it: in which entry, its id, and its number under its tag (0 without)."""
+    """One event in an index: its entry, its id, and its tag number (0 if it has no tag)."""
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
     id: bytes
@@ -109,7 +109,7 @@ class Index:
         self.tags: dict[str, list[Held]] = {}
         """The events of each tag, by number."""
         self.marks: dict[str, list[MarkAt]] = {}
-        """All that each mark ever was, oldest first."""
+        """Every state of each mark, oldest first."""
         self.appends: dict[bytes, Place] = {}
         for entry in entries:
             self.add(entry)
@@ -188,7 +188,7 @@ class Index:
 
 
 def _drop(lists: dict[str, list[T]], name: str, count: int) -> None:
-    """Drop the newest `count` of one of these lists, and an empty list."""
+    """Drop the newest `count` items of one of these lists, and the list itself if it becomes empty."""
     found = lists[name]
     del found[len(found) - count :]
     if not found:
@@ -211,7 +211,7 @@ class SimDisk:
     # -- copies
 
     def begin(self, partition: int) -> None:
-        """Keep a partition, from nothing on."""
+        """Create an empty partition."""
         self.view[partition] = Replica()
         self.durable[partition] = Replica()
         self.index[partition] = Index()
@@ -251,7 +251,8 @@ class SimDisk:
         del self._unsynced[:count]
 
     def crash(self, random: Random) -> int:
-        """The power fails: a random prefix of the unsynced writes stays. Returns how many are lost."""
+        """Simulate a power failure: a random prefix of the unsynced writes survives. Returns how many are
+        lost."""
         kept = random.randint(0, len(self._unsynced))
         self.harden(kept)
         lost = len(self._unsynced)

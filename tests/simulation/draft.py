@@ -1,8 +1,8 @@
-"""A pure model of grouping: what the appends of one turn become, and the log as their owner sees it.
+"""A pure model of batching: the leader's view of its log, including the appends not yet written.
 
-All appends that a partition is given in one turn become one entry. Each is decided on its own, behind those
-before it, and has its own place in the entry; one that is refused takes nothing with it. This is a second
-telling of `storage.model.append.decide` and of `node.requests`, by brute force.
+All appends that a partition receives in one loop iteration become one entry. Each is decided separately,
+after the earlier ones, and has its own place in the entry. A rejected append does not affect the others.
+This is an independent, brute-force implementation of `storage.model.append.decide` and of `node.requests`.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from tests.simulation.history import A_TAG, AppendOperation, Conflict, Unmoved
 
 
 class Refused(NamedTuple):
-    """Why an append is not done. It rests on the entry at `index`."""
+    """Why an append is rejected. The rejection depends on the entry at `index`."""
 
     conflict: Conflict | Unmoved
     index: int
 
 
 class Draft:
-    """One partition's log with what is not on the disk: what was proposed, and the group of this turn."""
+    """One partition's log plus what is not on disk yet: proposed entries and the current batch."""
 
     def __init__(self, index: Index) -> None:
         self._index = index
@@ -38,8 +38,8 @@ class Draft:
     # -- deciding
 
     def decide(self, operation: AppendOperation, next_index: int) -> Place | Refused | NewAppend:
-        """Where the append, or one that has an id of it, is already; or why it is refused; or what it adds
-        to the group, whose entry will be at `next_index`."""
+        """Return the place of the append (or of one that shares an id with it) if it is already in the log,
+        or the reason to reject it, or what it adds to the batch, whose entry will be at `next_index`."""
         known = self._known(operation)
         if known is not None:
             return known
@@ -76,7 +76,7 @@ class Draft:
         return None
 
     def moves(self, before: MarkAt, mark: Mark) -> bool:
-        """Whether a mark that is there may be moved so."""
+        """Whether an existing mark may make this move."""
         return (mark.generation, mark.position) > (before.generation, before.position)
 
     def _new(self, operation: AppendOperation) -> NewAppend:
@@ -94,14 +94,14 @@ class Draft:
         return NewAppend(Append(tuple(parts), operation.marks), tuple(data))
 
     def take_back(self) -> None:
-        """The newest append of the group is not to be."""
+        """Remove the newest append from the batch."""
         self._ahead.pop()
         self.group.pop()
 
     # -- what the log holds
 
     def find(self, first_id: bytes) -> Place | None:
-        """Where the append is one of whose parts begins with this event."""
+        """The place of the append that has a part beginning with this event."""
         for place, append in self._ahead:
             if any(part.first_id == first_id for part in append.parts):
                 return place

@@ -1,4 +1,4 @@
-"""From a seed to a plan: a mixture of its own (`mixture`), shaped by a theme (`themes`)."""
+"""Derives a plan from a seed: a random fault mix (`mixture`), shaped by a theme (`themes`)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.simulation.themes import THEMES
 
 
 def draw_plan(seed: int, theme: str = "") -> Plan:
-    """The plan that a seed stands for; `theme` instead of the one that it would draw."""
+    """The plan for a seed. `theme` overrides the theme that the seed would draw."""
     random = Random(f"plan {seed}")
     drawn = random.choices(list(THEMES), [weight for weight, _ in THEMES.values()])[0]
     if drawn == "members" and seed % 2:  # a weight of its own would change the plan of most other seeds

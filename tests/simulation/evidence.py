@@ -1,4 +1,4 @@
-"""What the checkers judge by: a history and the logs that it left, with what several of them look up."""
+"""The input of the checkers: a history, the resulting logs, and shared lookup tables."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ class Stored(NamedTuple):
 
 
 class Where(NamedTuple):
-    """Where an append is; compared as its place is."""
+    """The location of an append. Compares by its place."""
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
     ordinal: int
     first_position: int
-    """Of its first event; without events, of the next one."""
+    """The position of its first event or, if it has none, of the next event."""
 
 
 class Evidence:
@@ -63,7 +63,7 @@ class Evidence:
         self.partitions: dict[int, list[bytes]] = {partition: [] for partition in logs}
         """Event ids of each partition in the order of the log."""
         self.appends: dict[Content, Where] = {}
-        """Where each append is, by what it holds."""
+        """The location of each append, by its content."""
         self.marks: dict[tuple[int, str], list[tuple[Mark, Where]]] = {}
         """By (partition, name): all moves of a mark in the order of the log."""
         for entries in logs.values():
@@ -95,7 +95,7 @@ class Evidence:
             position += sum(part.count for part in append.parts)
 
     def acknowledged(self) -> Iterator[AppendOperation]:
-        """Appends that were answered with a place."""
+        """Appends that were acknowledged with a place."""
         return (o for o in self.history.appends if o.outcome == OK)
 
     def author(self, event_id: bytes) -> AppendOperation | None:
@@ -125,12 +125,12 @@ def content_of(entry: Entry, ordinal: int) -> Content:
 
 
 def name_of_tag(tag: str) -> str:
-    """What a read of a tag has as its stream."""
+    """The stream name that a read of this tag uses."""
     return f"{A_TAG}{tag}}}"
 
 
 def name_of(operation: AppendOperation | ReadOperation) -> str:
-    """How a complaint calls it."""
+    """The name to use in a violation message."""
     end = "…" if operation.returned == OPEN else operation.returned
     what = "append" if isinstance(operation, AppendOperation) else "read"
     when = f"{operation.invoked}-{end}"

@@ -1,7 +1,7 @@
-"""What can go wrong, one function for each kind; each returns what ends it.
+"""Fault injection. Each kind of fault is a function that returns the function that undoes it.
 
-A fault strikes at its time and is undone when it has lasted, or when everything is healed, whichever
-comes first. Faults overlap freely: pause A, kill B, resume A needs no kind of its own.
+A fault starts at its scheduled time. It is undone when its duration ends or when everything is healed,
+whichever comes first. Faults overlap freely, so "pause A, kill B, resume A" needs no kind of its own.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Faults:
         self._operator = operator
         self._active: dict[int, Undo] = {}
         self._traps: list[tuple[int, int, Fault]] = []
-        """`(partition, number, fault)` of the traps that nobody fell into yet."""
+        """`(partition, number, fault)` of the traps that have not been triggered yet."""
         self._over = False
 
     def schedule(self) -> None:
@@ -45,7 +45,7 @@ class Faults:
             self._world.at(fault.at_us, self._strike, number, fault)
 
     def end_all(self) -> None:
-        """Undo what still lasts, and let nothing strike any more."""
+        """Undo all active faults, and prevent new ones."""
         self._over = True
         self._traps.clear()
         for number in list(self._active):
@@ -61,13 +61,15 @@ class Faults:
             self._hit(number, fault, self._targets(fault))
 
     def elected(self, node: SimNode, partition: int) -> None:
-        """A node has just begun to lead: it may step into a trap, and fall a moment later."""
+        """A node has just become leader. This may trigger a trap, whose fault hits the node a moment
+        later."""
         network, disk = self._plan.network, self._plan.disk
         a_while = network.delay_us + network.jitter_us + disk.sync_us + disk.jitter_us
         self._step_on("election", node, partition, a_while)
 
     def committed(self, node: SimNode, partition: int) -> None:
-        """A node has just learnt of a commit: it may step into a trap, and fall very soon."""
+        """A node has just learnt of a commit. This may trigger a trap, whose fault hits the node very
+        soon."""
         self._step_on("commit", node, partition, self._plan.network.delay_us // 2)
 
     def _step_on(self, event: str, node: SimNode, partition: int, mean_delay_us: int) -> None:
@@ -149,8 +151,8 @@ class Faults:
         return self._cut(_both_ways(targets, [node for node in self._nodes if node not in targets]))
 
     def _isolate_and_stall(self, targets: list[SimNode], fault: Fault) -> Undo:
-        """Nobody hears it, its disk hangs, and it goes on proposing: its syncs come back after it
-        was deposed, for entries that it then has to give up (rule 2)."""
+        """Isolate a leader and stall its disk while it keeps proposing. Its syncs complete after it is
+        deposed, for entries that it then has to discard (rule 2)."""
         mend = self._isolate(targets, fault)
         end = self._stalled_disk(targets, fault)
 
@@ -161,13 +163,14 @@ class Faults:
         return undo
 
     def _minority(self, targets: list[SimNode], _fault: Fault) -> Undo:
-        """A leader and one follower alone: what it accepts there, the others' leader will undo."""
+        """Cut off a leader and one follower. The majority's new leader will truncate what they accept."""
         two = [targets[0], self._next_to(targets[0])]
         return self._cut(_both_ways(two, [node for node in self._nodes if node not in two]))
 
     def _minority_echo(self, targets: list[SimNode], fault: Fault) -> Undo:
-        """The same; shortly before it ends the others elect another leader, which undoes all that. What the
-        follower acknowledged is heard again when the first leader is back in office (rule 34)."""
+        """Like `_minority`, but shortly before the end the others elect a leader that truncates those
+        entries. The follower's acknowledgements are delivered again when the first leader is re-elected
+        (rule 34)."""
         leader, follower = targets[0], self._next_to(targets[0])
         mend = self._minority(targets, fault)
         self._network.hoard(follower.name, leader.name, copied=True)
@@ -187,8 +190,8 @@ class Faults:
             node.peer_refused(leader.name)
 
     def _usurped(self, targets: list[SimNode], fault: Fault) -> Undo:
-        """A leader is given up by all others at once, and does not know. The last answers to it are on
-        their way until then, and arrive when another is in office (rules 14 and 34)."""
+        """All other nodes suspect a leader at once, without its knowledge. The last responses to it are
+        delayed until another leader is elected (rules 14 and 34)."""
         leader = targets[0]
         others = [node for node in self._nodes if node is not leader]
         suspicion_us = self._plan.consensus.suspicion_us
@@ -215,7 +218,7 @@ class Faults:
         return end
 
     def _minority_asleep(self, targets: list[SimNode], fault: Fault) -> Undo:
-        """A leader is heard by one follower alone, which sleeps: it wakes to the words of two leaders."""
+        """A leader reaches only one follower, which is paused and resumes to messages from two leaders."""
         follower = self._next_to(targets[0])
         others = [node for node in self._nodes if node not in (targets[0], follower)]
         mend = self._cut(_both_ways(targets, others))
@@ -236,40 +239,41 @@ class Faults:
         return self._cut(_both_ways(targets[:middle], targets[middle:]))
 
     def _bridge(self, targets: list[SimNode], _fault: Fault) -> Undo:
-        """Two halves that only one node can see both of."""
+        """Split the cluster into two halves, with one node that reaches both."""
         middle = len(targets) // 2
         return self._cut(_both_ways(targets[:middle], targets[middle + 1 :]))
 
     def _one_way(self, targets: list[SimNode], _fault: Fault) -> Undo:
-        """One node is not heard by another, or, when it is alone in the list, by anybody."""
+        """Cut one direction from one node to another, or to all others if it is the only target."""
         if len(targets) == 2:
             return self._cut([(targets[0], targets[1])])
         return self._cut((targets[0], node) for node in self._nodes if node is not targets[0])
 
     def _link(self, targets: list[SimNode], _fault: Fault) -> Undo:
-        """Two nodes do not reach each other; all others reach both."""
+        """Cut the link between two nodes. All others reach both."""
         return self._cut(_both_ways(targets[:1], targets[1:]))
 
     def _deafen(self, targets: list[SimNode], _fault: Fault) -> Undo:
-        """Everybody hears it, it hears nobody."""
+        """The node can send to every node but receives nothing."""
         return self._cut((node, targets[0]) for node in self._nodes if node is not targets[0])
 
     def _cut_data(self, targets: list[SimNode], _fault: Fault) -> Undo:
-        """A data connection hangs and beats pass, or, of a single node, all that it sends on (rule 35)."""
+        """Stall one data connection, or all outgoing ones of a single node, while heartbeats pass (rule
+        35)."""
         if len(targets) == 2:
             return self._cut([(targets[0], targets[1])], (DATA,))
         return self._cut(((targets[0], node) for node in self._nodes if node is not targets[0]), (DATA,))
 
     def _cut_replies(self, targets: list[SimNode], _fault: Fault) -> Undo:
-        """One node is sent no data; it hears all beats, and everybody hears it."""
+        """One node receives no data. It receives all heartbeats, and everything that it sends arrives."""
         return self._cut(((node, targets[0]) for node in self._nodes if node is not targets[0]), (DATA,))
 
     def _cut_beats(self, targets: list[SimNode], _fault: Fault) -> Undo:
-        """One node's beats reach nobody, its data does."""
+        """One node's heartbeats are lost, but its data arrives."""
         return self._cut(((targets[0], node) for node in self._nodes if node is not targets[0]), (BEAT,))
 
     def _flapping(self, targets: list[SimNode], fault: Fault) -> Undo:
-        """A halving that comes and goes."""
+        """Repeatedly split the cluster in half and heal it."""
         pairs = _both_ways(targets[: len(targets) // 2], targets[len(targets) // 2 :])
         state: dict[str, Undo | None] = {"mend": self._cut(pairs)}
         over = False
@@ -337,7 +341,8 @@ class Faults:
         return restart
 
     def _full_disk(self, targets: list[SimNode], _fault: Fault) -> Undo:
-        """Nearly: it still takes what others lead, and wants to lead nothing itself (rule 24)."""
+        """A nearly full disk: the node still replicates as a follower, but gives up leadership (rule
+        24)."""
         for node in targets:
             node.yield_leadership(True)
 
@@ -348,7 +353,7 @@ class Faults:
         return end
 
     def _stuck_disk(self, targets: list[SimNode], _fault: Fault) -> Undo:
-        """No room at all: every write fails, until there is room again."""
+        """A completely full disk: every write fails until space is freed."""
         for node in targets:
             node.no_room = True
 
@@ -359,7 +364,7 @@ class Faults:
         return end
 
     def _work_raises(self, targets: list[SimNode], _fault: Fault) -> Undo:
-        """The node's code raises when it is told something: the process has to end."""
+        """The node's code raises in a callback, so the process must exit."""
         for node in targets:
             node.work_raises = node.alive
 
@@ -378,7 +383,7 @@ class Faults:
         return _nothing
 
     def _false_alarm(self, targets: list[SimNode], _fault: Fault) -> Undo:
-        """One node is told that a living one is gone: a wrong detector deposes nobody (rule 12)."""
+        """Tell one node that a live peer is dead. A false suspicion must not depose a leader (rule 12)."""
         if len(targets) == 2:
             targets[0].peer_lost(targets[1].name)
             targets[0].peer_refused(targets[1].name)
@@ -387,14 +392,14 @@ class Faults:
     # -- members
 
     def _change(self, _targets: list[SimNode], fault: Fault) -> Undo:
-        """The operator does something, while everything else goes on."""
+        """The operator makes a change while everything else continues."""
         if self._operator is not None:
             getattr(self._operator, fault.kind)()
         return _nothing
 
 
 def _nothing() -> None:
-    """The end of a fault that is over as soon as it struck."""
+    """The undo function of an instantaneous fault."""
 
 
 def _both_ways(here: Sequence[SimNode], there: Sequence[SimNode]) -> list[tuple[SimNode, SimNode]]:

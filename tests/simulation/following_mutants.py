@@ -1,4 +1,4 @@
-"""Mistakes in how a node serves those who follow events, put in on purpose (see `mutants`)."""
+"""Mutants of the code that serves subscribers (see `mutants`)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ def _waits(request: ReadRequest) -> bool:
 
 
 def _page_that_ends(page: Any, newest: int) -> Any:
-    """The page, as if nothing came behind it up to this number, and nothing at all behind that."""
+    """The page, changed to claim that no events follow it up to this number, and that the log ends
+    there."""
     if isinstance(page, PartitionPage):
         return page._replace(next_from=newest + 1, last_position=newest)
     if hasattr(page, "last_number"):
@@ -98,4 +99,4 @@ FOLLOWING_MUTANTS = {
         lambda: _patched(Replica, "told_commit", lambda _self, _partition: 0),
     ),
 }
-"""By name: what is broken, and how to break it for a while. The theme `followed` is after them."""
+"""By name: what is broken, and how to break it temporarily. The theme `followed` targets these."""

@@ -1,4 +1,4 @@
-"""Mistakes in how members of a consumer group work, put in on purpose (see `mutants`)."""
+"""Mutants of the members of a consumer group (see `mutants`)."""
 
 from __future__ import annotations
 
@@ -39,4 +39,4 @@ GROUP_MUTANTS = {
         lambda: patch.object(Progress, "position", property(lambda self: self._reached)),
     ),
 }
-"""By name: what is broken, and how to break it for a while. The theme `consumed` is after them."""
+"""By name: what is broken, and how to break it temporarily. The theme `consumed` targets these."""

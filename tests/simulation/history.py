@@ -1,4 +1,4 @@
-"""What clients did and were told, with real-time intervals: the evidence that the checkers judge."""
+"""The clients' operations and results, with real-time intervals. The checkers verify this history."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ OPEN = -1
 """The operation had not returned when the run ended."""
 
 OK, REJECTED, REFUSED, TAKEN, UNKNOWN = "ok", "rejected", "refused", "taken", "unknown"
-"""Outcomes. `rejected`: what was expected was not so. `refused`: it surely was never tried (no
-owner, no majority). `taken`: its event ids are stored in other company. These promise that nothing
-happened; `unknown` promises nothing."""
+"""Outcomes. `rejected`: an expectation did not match. `refused`: it was definitely not attempted (no
+leader, no quorum). `taken`: its event ids are stored in a different append. These three guarantee that
+nothing happened; `unknown` guarantees nothing."""
 
 LINEARIZABLE, LOCAL, TOKEN = "linearizable", "local", "token"
-"""Kinds of reads. `token`: local, and not before the append that a token came from is there."""
+"""Kinds of reads. `token`: a local read that waits for the append that returned the token."""
 
 WHOLE_PARTITION = ""
 """The stream of a read of all events of a partition, in order of position."""
 A_TAG, A_MARK = "{", "#"
-"""How the stream of a read begins that is of a tag's events, in order of number, and of a mark."""
+"""Prefixes of the stream name for a read of a tag (in order of tag number) and for a read of a mark."""
 
 
 class Intent(NamedTuple):
@@ -35,7 +35,7 @@ class Intent(NamedTuple):
 
 
 class Placed(NamedTuple):
-    """Where an acknowledged append is said to be."""
+    """The place that was reported for an acknowledged append."""
 
     index: int
     term: int
@@ -53,7 +53,7 @@ class Conflict(NamedTuple):
 
 
 class Unmoved(NamedTuple):
-    """A rejection: the mark was not moved, for it is already there."""
+    """A rejection: the mark was not moved, because it has already reached that state."""
 
     name: str
     position: int
@@ -74,11 +74,11 @@ class AppendOperation:
     conflict: Conflict | Unmoved | None = None
     expected_tag: int = ANY
     marks: tuple[Mark, ...] = ()
-    """Each is moved so by nobody else, and by no other append."""
+    """Each move is unique to this append."""
 
     @property
     def content(self) -> Content:
-        """What the log holds where it is stored."""
+        """What the log contains if this append is stored."""
         streams = tuple([(intent.stream, intent.ids) for intent in self.intents])
         return Content(self.partition, streams, self.marks)
 
@@ -115,7 +115,7 @@ class ReadOperation:
 
 @dataclass(slots=True)
 class Followed:
-    """What a subscriber was told, from the first event of its track on."""
+    """What a subscriber received, from the first event of its track on."""
 
     subscriber: int
     track: Track

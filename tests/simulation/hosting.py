@@ -1,8 +1,8 @@
-"""Which copies of partitions a simulated node keeps, and the cluster map that it goes by.
+"""The replicas that a simulated node hosts, and the cluster map that it has applied.
 
-This is `node.reconcile` in its smallest honest form. What it writes down is durable at once; the
-interesting moments lie between the steps, so a new copy sometimes begins only a while after its map was
-adopted, and a crash may come first.
+This is a minimal model of `node.reconcile`. Its writes are durable at once. The interesting states lie
+between the steps, so a new replica is sometimes created a while after its map was applied, and a crash may
+come first.
 """
 
 from __future__ import annotations
@@ -21,36 +21,36 @@ if TYPE_CHECKING:
 
 
 class Hosting:
-    """See the module's page. Without a `map` the node does not belong to the cluster, and never starts."""
+    """One node's replicas and map. Without a `map` the node is not a member, and never starts."""
 
     def __init__(self, node: SimNode) -> None:
         self.map: ClusterMap | None = None
         self.copies: dict[int, int] = {}
-        """By partition, which copy is on the disk."""
+        """By partition, which replica is on the disk."""
         self.damaged: set[int] = set()
         self._node = node
 
     def found(self, first: ClusterMap) -> None:
-        """The node is a founder: its copies are there from the start, and empty."""
+        """Make the node a founder, with empty replicas from the start."""
         self.map = first
         for partition, copy in self._wanted(first).items():
             self._begin(partition, copy)
 
     def join(self, newest: ClusterMap) -> None:
-        """A node with an empty disk is let into the cluster."""
+        """Admit a node with an empty disk to the cluster."""
         self.map = newest
         self._node.start()
         self.begin_copies()
 
     def inherit(self, partition: int, copy: int, replica: Replica) -> None:
-        """The disk holds this copy from an earlier life of the cluster (`disasters`)."""
+        """The disk holds this replica from an earlier life of the cluster (`disasters`)."""
         self.copies[partition] = copy
         self._node.disk.begin(partition)
         self._node.disk.write([PartitionWrite(partition, replica.hard, None, replica.entries)])
         self._node.disk.harden(self._node.disk.unsynced())
 
     def learn(self, newest: ClusterMap) -> None:
-        """A map was committed, and this process hears of it."""
+        """Apply a committed map."""
         before = self.map
         if before is None or newest.version <= before.version:
             return
@@ -77,8 +77,8 @@ class Hosting:
             self.begin_copies()
 
     def begin_copies(self) -> None:
-        """Begin what the map gives to this node, where there is no copy, or a damaged one. A damaged one
-        that nobody wants is dropped."""
+        """Create the replicas that the map assigns to this node and that are missing or corrupt. Drop a
+        corrupt replica that is no longer assigned."""
         if self.map is None:
             return
         wanted = self._wanted(self.map)
@@ -102,20 +102,20 @@ class Hosting:
                 self._node.core.host(state, copy, self._node.clock())
 
     def _wanted(self, newest: ClusterMap) -> dict[int, int]:
-        """By partition, the copies that the map gives to this node. It follows the map's own anyway."""
+        """By partition, the replicas assigned to this node. It always follows the map's own partition."""
         found = {
             partition: copy
             for partition in range(newest.partitions + 1)
             if (copy := newest.copy_at(partition, self._node.name)) is not None
         }
         known = self.copies.get(newest.control, newest.copy_number if newest.version else 0)
-        if newest.control in self.damaged:  # no map names who only follows it, so it renews itself
+        if newest.control in self.damaged:  # no map names a non-voter, so it renews itself
             known = max(known + 1, newest.copy_number)
         found.setdefault(newest.control, known)
         return found
 
     def released(self, partitions: Sequence[int]) -> None:
-        """The core has parted from these copies."""
+        """The core has released these replicas."""
         for partition in partitions:
             self._node.invariants.releasing(self._node, partition)
             self._node.service.hosts_no_more(partition)
@@ -123,7 +123,7 @@ class Hosting:
         self.begin_copies()
 
     def damage(self, partition: int) -> None:
-        """A copy turns out to be damaged."""
+        """Mark a replica as corrupt."""
         self.damaged.add(partition)
         self._node.do(self._quarantine, partition)
 
@@ -134,14 +134,14 @@ class Hosting:
             self._node.core.quarantine(partition, "a bad record", self._node.clock())
 
     def wipe(self) -> None:
-        """The disk is gone for good, and the process with it."""
+        """Destroy the disk and kill the process."""
         self._node.crash()
         self.map = None
         for partition in list(self.copies):
             self._drop(partition)
 
     def replica(self, partition: int) -> str:
-        """The name of the copy that is kept here."""
+        """The name of the local replica."""
         return replica_name(self._node.name, self.copies.get(partition, 0))
 
     def _begin(self, partition: int, copy: int) -> None:
@@ -156,8 +156,6 @@ class Hosting:
             self._node.world.tell(f"{self._node.name} drops {self.replica(partition)} of {partition}")
         self._node.invariants.copy_ends(self._node, partition)
         self._node.disk.drop(partition)
-        self._node.leading.pop(
-            partition, None
-        )  # the core led it no more; its word comes with the next turn
+        self._node.leading.pop(partition, None)  # the core stepped down; it reports that later
         del self.copies[partition]
         self.damaged.discard(partition)

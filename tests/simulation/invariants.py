@@ -1,7 +1,7 @@
-"""What must hold at every step, checked the moment it could break.
+"""Invariants that must hold at every step, each checked at the moment it could break.
 
-These see more than any node can: all disks, what is durable on each, and everything ever committed.
-Each check is small and incremental, because it runs at every message.
+The checks see more than any node can: all disks, what is durable on each, and everything ever committed.
+Each check is small and incremental, because it runs for every message.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from tests.simulation.world import World
 
 
 class Violation(AssertionError):
-    """A promise was broken; the message begins with the promise's name."""
+    """An invariant was violated. The message begins with the invariant's name."""
 
     def __init__(self, promise: str, what: str) -> None:
         super().__init__(f"{promise}: {what}")
@@ -40,12 +40,12 @@ class Process(Protocol):
     def hosted(self) -> tuple[int, ...]: ...
 
     def replica(self, partition: int) -> str:
-        """The name of the copy that the node keeps."""
+        """The name of the node's replica."""
         ...
 
 
 class Canon:
-    """The one history of a partition: every entry that was ever committed, by index."""
+    """The canonical history of a partition: every entry that was ever committed, by index."""
 
     __slots__ = ("durable", "entries", "marks", "numbers", "position", "time", "versions")
 
@@ -69,9 +69,9 @@ class Invariants:
         self.canon = [Canon() for _ in range(partitions)]
         self.processes: dict[str, Process] = {}
         self.begun: set[tuple[str, int]] = set()
-        """The replicas that began in this life of the cluster, with their partitions."""
+        """The replicas that were created in this life of the cluster, with their partitions."""
         self.used_before: set[tuple[str, int]] = set()
-        """Those that began before a forced recovery (`disasters`)."""
+        """The replicas that were created before a forced recovery (`disasters`)."""
         self._world = world
         self._history = history
         self._leaders: dict[tuple[int, int], tuple[str, int]] = {}
@@ -79,16 +79,18 @@ class Invariants:
         """How far each node's committed log was compared with the canon."""
         self._remembered: list[Violation] = []
         self._offered: dict[tuple[int, int, int], Entry] = {}
-        """By partition, term and index, what leaders have sent: they write it afterwards, if they can."""
+        """The entries that leaders have sent, by partition, term and index. A leader writes them
+        afterwards, if it can."""
         self._ended: dict[tuple[str, int], Replica] = {}
-        """What copies had on their disks that are no more, by (replica, partition): it was there when it
-        was acknowledged."""
+        """The disk contents of removed replicas, by (replica, partition). The data existed when it was
+        acknowledged."""
         self._sent: dict[tuple[str, int], tuple[int, int]] = {}
-        """`(term, index)`: how far leaders of a node's newest such term have sent it their log."""
+        """`(term, index)`: the highest index sent to a node in the newest term in which it was sent
+        entries."""
 
     @contextmanager
     def remembering(self) -> Iterator[None]:
-        """For code whose caller goes on whatever it raises: a violation in it is raised again later."""
+        """Wrap code whose caller swallows exceptions, so that a violation in it is raised again later."""
         try:
             yield
         except Violation as violation:
@@ -100,14 +102,14 @@ class Invariants:
         self._remembered.append(Violation(promise, what))
 
     def raise_remembered(self) -> None:
-        """Raise the first violation that somebody swallowed."""
+        """Raise the first violation that was swallowed."""
         if self._remembered:
             raise self._remembered[0]
 
     # -- copies that come and go
 
     def copy_begins(self, node: Process, partition: int) -> None:
-        """A node begins a copy, with nothing in it. It will fetch every configuration of the log."""
+        """A node creates an empty replica, which will fetch every configuration in the log."""
         name = node.replica(partition)
         if (name, partition) in self.used_before:
             raise Violation(
@@ -131,11 +133,11 @@ class Invariants:
         canon.durable = len(entries)
 
     def copy_ends(self, node: Process, partition: int) -> None:
-        """A copy is no more."""
+        """A replica is removed."""
         self._ended[node.replica(partition), partition] = node.disk.durable[partition]
 
     def releasing(self, node: Process, partition: int) -> None:
-        """Rule 18: what a node gives up of its own accord votes no more, as its own log says."""
+        """Rule 18: a node releases a replica only if, by its own log, that replica is no longer a voter."""
         committed = self._verified[node.name, partition]
         replica = node.replica(partition)
         configurations = node.disk.index[partition].configurations
@@ -150,7 +152,7 @@ class Invariants:
     # -- hooks of a node, in the order in which it calls them
 
     def node_started(self, node: Process) -> None:
-        """A process begins with what its disk kept, which must contain all that it ever promised."""
+        """A process starts from its disk, which must contain everything that the node ever promised."""
         for partition in node.hosted:
             replica = node.disk.view[partition]
             if replica.hard.commit > len(replica.entries):
@@ -179,7 +181,7 @@ class Invariants:
                     )
 
     def receiving(self, node: Process, message: Append) -> None:
-        """A leader's entries arrive: no other entries may be committed on its word (rule 5)."""
+        """A leader's entries arrive. Their commit index must not commit any other entries (rule 5)."""
         key = node.name, message.partition
         told = (message.term, message.prev_index + len(message.entries))
         self._sent[key] = max(self._sent.get(key, (0, 0)), told)
@@ -209,7 +211,7 @@ class Invariants:
             )
 
     def leads(self, node: Process, partition: int, term: int) -> None:
-        """A node says that it leads. One whose disk is full may have sent entries long before."""
+        """A node reports that it leads. If its disk is full, it may have sent entries long before."""
         self._check_sole_leader(node, partition, term)
         if node.leading.get(partition) != term:
             election = Election(partition, term, node.name, node.incarnation, self._world.now)
@@ -217,7 +219,7 @@ class Invariants:
             self._check_term(node, partition, term, "leadership")
 
     def _check_sole_leader(self, node: Process, partition: int, term: int) -> None:
-        """At most one leader in each (partition, term), one process at that."""
+        """Each (partition, term) has at most one leader, and only one process of that node."""
         holder = (node.name, node.incarnation)
         known = self._leaders.setdefault((partition, term), holder)
         if known != holder:
@@ -226,7 +228,7 @@ class Invariants:
             )
 
     def follows(self, node: Process, partition: int, term: int, leader: str) -> None:
-        """Who is followed in a term leads it (rules 12 and 25)."""
+        """A node that is followed in a term is the leader of that term (rules 12 and 25)."""
         holder = self._leaders.get((partition, term))
         if holder is None or holder[0] != leader:
             raise Violation(
@@ -238,7 +240,7 @@ class Invariants:
         """A commit index moved: the prefix is the canon, and durable where it must be. `led`: the node
         led the partition when it moved."""
         self._compare(node, partition, commit)
-        if not led and commit > 1:  # the first entry is everybody's own
+        if not led and commit > 1:  # each replica creates the first entry itself
             term, sent = self._sent.get((node.name, partition), (0, 0))
             if commit > sent:
                 raise Violation(
@@ -249,7 +251,7 @@ class Invariants:
         if commit > canon.durable:
             entry = node.disk.view[partition].at(commit)
             assert entry is not None
-            if entry.term > 0:  # the first entry is written alike by everybody, with no leader
+            if entry.term > 0:  # every replica writes the same first entry, with no leader
                 self._check_majority(node, partition, entry)
             canon.durable = commit
 
@@ -360,7 +362,7 @@ class Invariants:
         canon.time = entry.timestamp_us
 
     def _count(self, canon: Canon, part: Part, where: str) -> None:
-        """A tag's numbers go on where they ended."""
+        """A tag's numbers continue without a gap."""
         tag = tag_of(part.stream)
         if part.first_tag_number != (canon.numbers.get(tag, 0) + 1 if tag else 0):
             raise Violation(
@@ -371,8 +373,8 @@ class Invariants:
             canon.numbers[tag] = part.first_tag_number + part.count - 1
 
     def _check_majority(self, node: Process, partition: int, entry: Entry) -> None:
-        """What is committed is durable on a majority of the voters: by the configuration in force, or, as a
-        newer one may have been appended since the commit was decided, by one from the entry's own on."""
+        """A committed entry is durable on a majority of the voters. A newer configuration may have been
+        appended since the commit was decided, so any configuration from the entry's own onwards counts."""
         configurations = node.disk.index[partition].configurations
         older = [one for one in configurations if one.index <= entry.index][-1:]
         possible = [*older, *(one for one in configurations if one.index > entry.index)]

@@ -1,7 +1,7 @@
-"""Judging what became of marks: each is a register that only moves on, by generation and then by position.
+"""Checks marks. Each mark is a register that only advances, by generation and then by position.
 
-A move that was acknowledged is in the log; one that was refused had no room behind what was there; a read
-sees what was acknowledged, or read, before it began. Each move of a history is made by one append alone.
+An acknowledged move is in the log. A rejected move would not have advanced the mark. A read sees whatever
+was acknowledged, or read, before it began. Each move in a history belongs to exactly one append.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ NEVER_SET: State = (0, 0)
 
 
 class _Known(NamedTuple):
-    """Somebody knew at a time that the mark had come as far as this."""
+    """At this time, a client knew that the mark had reached this state."""
 
     at: int
     state: State
 
 
 def marks(evidence: Evidence) -> list[str]:
-    """Checker 10: marks move forward only, for those alone who were told so, and reads see it."""
+    """Checker 10: marks only move forward, consistently with the responses, and reads see the moves."""
     complaints = []
     for (partition, name), moves in evidence.marks.items():
         for (before, _), (mark, place) in pairwise(moves):
@@ -58,7 +58,7 @@ def _state(mark: Mark) -> State:
 
 
 def _unstored(evidence: Evidence, operation: AppendOperation) -> list[str]:
-    """An append that was acknowledged has moved its marks, at the place that it was told."""
+    """An acknowledged append has moved its marks, at the place that was reported."""
     placed = operation.placed
     assert placed is not None
     complaints = []
@@ -113,7 +113,7 @@ def _bad_refusal(
 def _never_was(
     evidence: Evidence, operation: AppendOperation | ReadOperation, key: tuple[int, str], state: State
 ) -> list[str]:
-    """A state that somebody was told was there, and not before anybody had asked for it."""
+    """A state that was reported to a client existed, and not before it was requested."""
     if state == NEVER_SET:
         return []
     if state not in [_state(mark) for mark, _ in evidence.marks.get(key, ())]:

@@ -1,5 +1,4 @@
-"""Mistakes in changing who votes, for the theme `exchanges`: committed entries are lost, or groups get
-stuck."""
+"""Mutants of membership changes, for the theme `exchanges`. They lose committed entries or stall groups."""
 
 from __future__ import annotations
 
@@ -62,7 +61,7 @@ _advance_commit = Group._advance_commit
 
 
 def _any_copy_acknowledges(self: Group, sender: str, reply: AppendReply, now: int) -> None:
-    """What a node said is taken for the word of the copy that is to vote."""
+    """An acknowledgement from any replica on a node counts for the replica that is a voter."""
     voters = self.log.configuration.members()
     copies = [copy_of(replica) for replica in voters if node_of(replica) == sender]
     _on_append_reply(self, sender, replace(reply, copy=copies[0] if copies else reply.copy), now)
@@ -72,7 +71,7 @@ _on_append_reply = Group._on_append_reply
 
 
 def _any_copy_votes(self: Group, sender: str, reply: VoteReply, now: int) -> None:
-    """A node that has lost its copy, and what that promised, votes as the old one."""
+    """A node that has lost its replica, including its votes and log, votes as the old replica."""
     voters = self.log.configuration.members()
     copies = [copy_of(replica) for replica in voters if node_of(replica) == sender]
     _on_vote_reply(self, sender, replace(reply, copy=copies[0] if copies else reply.copy), now)
@@ -86,7 +85,7 @@ def _over_by_the_map(self: Moves, group: Group) -> bool:
 
 
 def _only_voters_vote(self: Group, sender: str, ask: RequestVote, now: int) -> None:
-    """Who is no voter in its own log refuses, although it may only not have heard of it yet."""
+    """A replica that is not a voter in its own log refuses to vote, although its log may just be stale."""
     if self.votes and replica_name(sender, ask.copy) in self.log.configuration.members():
         _on_request_vote(self, sender, ask, now)
     else:
@@ -134,4 +133,4 @@ MEMBER_MUTANTS: dict[str, tuple[str, Callable[[], AbstractContextManager[object]
         _patched(Moves, "is_over", _over_by_the_map),
     ),
 }
-"""By name: what is broken, and how to break it for a while."""
+"""By name: what is broken, and how to break it temporarily."""

@@ -1,7 +1,7 @@
-"""The mixture that a seed stands for: its own cluster, timings and fault rates.
+"""Draws a cluster, timings and fault rates from a seed.
 
-Swarm testing, as in TigerBeetle's VOPR: a schedule that crashes nodes all the time and never cuts a link
-finds other bugs than one that does a little of everything.
+This is swarm testing, as in TigerBeetle's VOPR: a schedule that crashes nodes all the time and never cuts a
+link finds different bugs than one that does a little of everything.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from allsource.cluster.consensus.multiraft import ConsensusConfig
 from tests.simulation.plan import MILLISECOND, DiskPlan, Fault, LoadPlan, NetworkPlan, Plan
 
 BY_ROLE = ("_leader", "_election", "_commit", "_follower")
-"""Endings of the kinds whose target is found when they strike."""
+"""Suffixes of the fault kinds whose target is chosen when they start."""
 
-# How likely each kind is before the seed's own taste multiplies it (see faults.py for what they do).
+# The base weight of each kind, which each seed then scales (faults.py describes the kinds).
 KINDS: dict[str, float] = {
     "crash": 3,
     "crash_leader": 3,
@@ -86,7 +86,7 @@ def draw_mixed(random: Random, seed: int) -> Plan:
         skew=tuple(random.choice((1.0, random.uniform(0.95, 1.05))) for _ in range(nodes)),
         duration_us=duration_us,
         faults=draw_faults(random, _draw_taste(random), nodes, consensus, duration_us),
-        # Not from the same dice: what is drawn behind it should not depend on it.
+        # A separate generator, so that later draws do not depend on this one.
         real_node=Random(f"node {seed}").random() < 0.4,
         group_max=Random(f"group {seed}").choice((1, 2, 5, 1000)),
         reads_in_turn=Random(f"reads {seed}").choice((3, 10, 1000)),
@@ -153,7 +153,7 @@ def _draw_load(random: Random, consensus: ConsensusConfig, duration_us: int) -> 
 
 
 def _draw_taste(random: Random) -> dict[str, float]:
-    """How much this seed likes each kind of fault."""
+    """This seed's weight for each kind of fault."""
     taste = {kind: weight * random.choice((0, 0, 1, 1, 1, 4)) for kind, weight in KINDS.items()}
     return taste if any(taste.values()) else dict(KINDS)
 

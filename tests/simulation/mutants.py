@@ -1,8 +1,8 @@
-"""The core with one rule broken on purpose, to show that the simulation would notice.
+"""Mutants: the core with one rule broken on purpose, to show that the simulation detects it.
 
-A checker that cannot fail is a defect (RULES.md). Each mutant here is a mistake that somebody
-made in a real system, or could; the simulation must catch every one within a bounded number of seeds
-(`test_mutants.py`). `scripts/simulate --mutant NAME` runs one.
+A checker that cannot fail is a defect (RULES.md). Each mutant is a bug that a real system had, or could
+have. The simulation must catch every one within a bounded number of seeds (`test_mutants.py`).
+`scripts/simulate --mutant NAME` runs one.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ from tests.simulation.service_mutants import SERVICE_MUTANTS
 
 @dataclass(frozen=True)
 class Mutant:
-    """What is broken, and how to break it for a while."""
+    """What is broken, and how to break it temporarily."""
 
     what: str
     tools: type[Tools] = Tools
     broken: Callable[[], AbstractContextManager[object]] = nullcontext
     theme: str = ""
-    """The theme that is after this mistake; without one, any seed should do."""
+    """The theme that targets this bug. If empty, any seed should do."""
 
 
 def _patched(owner: type, name: str, replacement: object) -> Callable[[], AbstractContextManager[object]]:
@@ -98,7 +98,7 @@ class _Forgetful(Tools):
 
 
 def _count_own_vote_unsynced(self: Group, term: int, now: int) -> None:
-    """A sole voter takes office before its disk knows of the term."""
+    """A sole voter becomes leader before the term is durable."""
     _ask_for_votes(self, term, now)
     for peer, message in list(self.durable_out):
         if peer == self.node_id and isinstance(message, VoteReply):
@@ -119,7 +119,7 @@ def _commit_any_term(self: Leadership, durable: int) -> int:
 
 
 def _always_truncate(self: Group, entries: list[Entry], prev: int) -> None:
-    """What a naive follower does: drop everything behind `prev`, then append."""
+    """A naive follower: drop everything after `prev`, then append."""
     if entries and self.log.last_index > prev:
         self.log.truncate(prev + 1)
         self.durable_index = min(self.durable_index, prev)
@@ -144,7 +144,7 @@ def _notice_commits_unverified(self: Group, sender: str, notice: CommitNotice, n
 
 
 def _append_commits_its_tail(self: Group, sender: str, message: Append, now: int) -> None:
-    """Everything that the follower holds counts as verified, whatever the message reached or agreed to."""
+    """The follower treats its whole log as verified, however far the message matched it."""
     _on_append(self, sender, message, now)
     if message.term == self.term:
         self._advance_commit(min(message.commit, self.log.last_index))
@@ -172,7 +172,7 @@ _enter_term = Group._enter_term
 
 
 def _old_replies_count(self: Group, sender: str, reply: AppendReply, now: int) -> None:
-    """Whatever was accepted in any earlier term is believed to be there still."""
+    """Acknowledgements from earlier terms still count."""
     _on_append_reply(self, sender, msgspec.structs.replace(reply, term=max(reply.term, self.term)), now)
 
 
@@ -236,7 +236,8 @@ def _read_without_asking(self: ReadRounds, now: int) -> Iterator[tuple[str, Mess
 
 @contextmanager
 def _rounds_that_keep_their_numbers() -> Iterator[None]:
-    """A late round is asked again as it was, with whoever came since (etcd #20418)."""
+    """A late read round is resent under the same number, with the reads that arrived since (etcd
+    #20418)."""
     with (
         mock.patch.object(ReadRounds, "retry", _ask_late_rounds_again),
         mock.patch.object(ReadRounds, "begin", _begin_with_late_rounds),
@@ -269,7 +270,7 @@ _begin = ReadRounds.begin
 
 
 def _any_beat_vouches(self: Group, sender: str, line: GroupBeat, now: int) -> None:
-    """Who says that it leads is followed, in whatever term it says so (rule 25)."""
+    """A node follows any peer that claims to lead, in any term (rule 25)."""
     _beat(self, sender, line, now)
     if line.leader == sender and line.term < self.term and self.leadership is None:
         self._hear_leader(sender, now)
@@ -297,7 +298,7 @@ def _deaf_to_reads() -> Iterator[None]:
 
 
 def _give_without_consent(self: Balance, group: Group, now: int) -> str | None:
-    """What the leader sees is enough, as long as the other is up and has everything."""
+    """The leader transfers leadership on its own view alone, if the target is up and has caught up."""
     leadership, owner = group.leadership, self._registry.owner_of(group.partition)
     if leadership is None or leadership.successor is not None or owner in (None, self._node_id):
         return None

@@ -1,14 +1,14 @@
-"""The network between simulated nodes: delays, losses, cuts, and the connections above them.
+"""The network between simulated nodes: delays, losses, cuts and connections.
 
-Each pair of nodes has two links, one for each direction, and each link carries two lanes: the data
-connection and the heartbeats. In an ordered network the data lane is like TCP: nothing is lost or
-overtaken while its connection stands, a cut only makes it wait, and a reset loses what was on its
-way. In the other kind every message is on its own: it may be lost, doubled or overtaken, or held for
-whole terms and delivered to the receiver's next process. A cut may take one lane and spare the other,
-as when a bulk connection hangs while heartbeats pass (rule 35).
+Each pair of nodes has two links, one for each direction. Each link carries two lanes: the data connection
+and the heartbeats. In an ordered network the data lane behaves like TCP: nothing is lost or reordered while
+the connection is up, a cut only delays messages, and a reset loses those in flight. In an unordered network
+each message may be lost, duplicated or reordered, or held for whole terms and delivered to the receiver's
+next process. A cut may affect only one lane, as when a bulk connection hangs while heartbeats pass (rule
+35).
 
-What a node hears of its connections follows from what happens to the processes: a crash is an EOF and
-then refused reconnects, a restart is a finished handshake, and a pause or a cut is silence.
+Connection events follow from what happens to the processes: a crash causes an EOF and then refused
+reconnects, a restart causes a completed handshake, and a pause or a cut causes silence.
 """
 
 from __future__ import annotations
@@ -27,14 +27,15 @@ BOTH = (DATA, BEAT)
 
 
 class Wired(NamedTuple):
-    """What the services of two nodes say to each other, as on the wire. Never doubled: that a refused
-    request is not carried out later rests on TCP delivering it once. Consensus does not ask for that."""
+    """An encoded message between the services of two nodes. It is never duplicated: the guarantee that a
+    rejected request is not executed later depends on TCP delivering it once. Consensus does not need
+    this."""
 
     payload: bytes
 
 
 class Endpoint(Protocol):
-    """A node as its network card knows it."""
+    """The interface of a node to the network."""
 
     name: str
     alive: bool
@@ -53,7 +54,7 @@ class Endpoint(Protocol):
 
 
 class Link:
-    """What goes from one node to another."""
+    """One direction between two nodes."""
 
     __slots__ = (
         "arrival",
@@ -79,15 +80,15 @@ class Link:
         self.up = False
         """Whether `source` has a data connection to `target`."""
         self.epoch = 0
-        """Counts the connections, so that what belonged to an older one is told apart."""
+        """Numbers the connections, so that messages of an older one can be recognized."""
         self.stale = False
         """The connection is dead, and its owner has not noticed (an EOF could not reach it)."""
         self.dialing = False
         self.renewing = False
         """A fresh connection is being dialled beside the one that is up."""
         self.arrival = [0, 0]
-        """When the newest message of each lane arrives. What goes over a new connection waits for nothing
-        that went over an older one."""
+        """When the newest message of each lane arrives. Messages on a new connection do not wait for those
+        of an older one."""
         self.held: list[tuple[int, Any, int, int]] = []
         """Messages that wait for the end of a cut: (lane, payload, epoch, target's incarnation)."""
         self.hoard: tuple[list[Any], bool] | None = None
@@ -95,7 +96,7 @@ class Link:
 
 
 class Network:
-    """All links. `connect_all` once, then the nodes' starts and crashes are told to it."""
+    """All links. Call `connect_all` once, and then report each start and crash of a node."""
 
     def __init__(self, world: World, plan: NetworkPlan, endpoints: Sequence[Endpoint]) -> None:
         self._world = world
@@ -105,11 +106,11 @@ class Network:
             (a.name, b.name): Link(a, b) for a in self._endpoints for b in self._endpoints if a is not b
         }
         self.quiet = False
-        """Phase two: messages are no longer lost or doubled."""
+        """Phase two: messages are no longer lost or duplicated."""
         self.slow_until = 0
-        """When the last message arrives that an ordered link took while it was slow, or that is held for
-        later. Until then others may have to wait behind it, although the link is well; and a node may be
-        told to stand by a leader that has long changed its mind."""
+        """The arrival time of the last message that was held, or sent on an ordered link while it was slow.
+        Until then, other messages may queue after it although the link is healthy, and a node may be told
+        to campaign by a leader that has long abandoned the transfer."""
 
     # -- messages
 
@@ -130,7 +131,7 @@ class Network:
             self._post_unordered(link, DATA, [sealed_message(message)])
 
     def send_beat(self, source: str, target: str, beat: Any) -> None:
-        """Send a heartbeat; its connection is taken to follow the processes at once."""
+        """Send a heartbeat. Its connection is assumed to be up whenever both processes are."""
         link = self._links[source, target]
         if self._plan.ordered:
             self._post(link, BEAT, beat)
@@ -184,17 +185,17 @@ class Network:
         self._world.after(delay, self._arrive_late, link, lane, payload)
 
     def _arrive_late(self, link: Link, lane: int, payload: Any) -> None:
-        """What was held: it outlives its connection, its sender and the process that it was meant for, and
-        is already behind whatever is cut now."""
+        """Deliver a held message. It outlives its connection, its sender and the process that it was meant
+        for, and has already passed any current cut."""
         if link.target.alive:
             link.target.hear(lane, link.source.name, payload)
 
     def hoard(self, source: str, target: str, *, copied: bool) -> None:
-        """From now on keep what is sent on the data lane; `copied`: a copy of it, and deliver it too."""
+        """Start holding the messages sent on the data lane. With `copied`, also deliver them now."""
         self._links[source, target].hoard = ([], copied)
 
     def release(self, source: str, target: str, from_us: int, to_us: int) -> None:
-        """Deliver what was kept, each message at its own time in that span from now."""
+        """Deliver the held messages, each at its own time within that span from now."""
         link = self._links[source, target]
         kept, link.hoard = link.hoard, None
         for message in kept[0] if kept else ():
@@ -204,7 +205,7 @@ class Network:
     # -- connections
 
     def node_started(self, node: Endpoint) -> None:
-        """A process listens now and dials everybody; the others' attempts will succeed again."""
+        """A process starts listening and dials all peers. Their attempts to connect will succeed again."""
         for link in self._links.values():
             if node in (link.source, link.target):
                 link.arrival = [0, 0]
@@ -212,7 +213,7 @@ class Network:
                 self._dial_later(link, self._plan.delay_us)
 
     def node_crashed(self, node: Endpoint) -> None:
-        """A process is gone: its connections end, and whoever can hear it gets an EOF."""
+        """A process has died. Its connections close, and every reachable peer gets an EOF."""
         for link in self._links.values():
             if link.source is node:
                 link.up = False
@@ -227,7 +228,7 @@ class Network:
                     self._world.after(self._delay(back), self._broken, link, link.epoch)
 
     def reset(self, one: str, other: str) -> None:
-        """The connections between two nodes break, and both hear of it."""
+        """Break the connections between two nodes, and notify both."""
         for pair in ((one, other), (other, one)):
             link = self._links[pair]
             if link.up:
@@ -281,7 +282,7 @@ class Network:
         source.peer_connected(target.name)
 
     def renew(self, source: str, target: str) -> None:
-        """`source` dials `target` afresh, beside its connection, which ends when the new one stands."""
+        """`source` dials `target` again. The old connection closes when the new one is established."""
         link = self._links[source, target]
         if link.up and not link.renewing:
             link.renewing = True
@@ -305,14 +306,14 @@ class Network:
         return self._delay(link) + self._delay(self._links[link.target.name, link.source.name])
 
     def _is_cut(self, link: Link, lanes: Sequence[int] = BOTH) -> bool:
-        """Whether one of the lanes is cut, in one direction or the other: no handshake ends then."""
+        """Whether any lane is cut in either direction, in which case no handshake completes."""
         back = self._links[link.target.name, link.source.name]
         return any(link.cuts[lane] or back.cuts[lane] for lane in lanes)
 
     # -- cuts
 
     def cut(self, source: str, target: str, lanes: Sequence[int] = BOTH) -> None:
-        """Nothing gets from `source` to `target` on these lanes until it was mended as often as cut."""
+        """Block these lanes from `source` to `target`, until `mend` has been called as often as `cut`."""
         link = self._links[source, target]
         for lane in lanes:
             link.cuts[lane] += 1
@@ -322,7 +323,7 @@ class Network:
                     self._world.after(self._plan.give_up_us, self._give_up, connected, connected.epoch)
 
     def mend(self, source: str, target: str, lanes: Sequence[int] = BOTH) -> None:
-        """Undo one cut; what waited goes on its way, in order."""
+        """Undo one cut, and deliver the waiting messages in order."""
         link = self._links[source, target]
         mended = [lane for lane in lanes if link.cuts[lane]]
         for lane in mended:
@@ -345,7 +346,7 @@ class Network:
             self._broken(link, epoch)
 
     def joins(self, one: str, other: str) -> bool:
-        """Whether both lanes work in both directions between two nodes, as fast as ever."""
+        """Whether both lanes work in both directions between two nodes, at normal speed."""
         there, back = self._links[one, other], self._links[other, one]
         return not (self._is_cut(there) or there.slowness > 1 or back.slowness > 1) and there.up and back.up
 
@@ -359,7 +360,7 @@ class Network:
         self._links[source, target].slowness = factor
 
     def heal(self) -> None:
-        """End all faults of the network; from now on nothing is lost or doubled."""
+        """End all network faults. From now on nothing is lost or duplicated."""
         self.quiet = True
         for link in self._links.values():
             link.slowness = 1

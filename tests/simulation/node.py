@@ -1,10 +1,10 @@
-"""A simulated node process: the core, its disk, its clock, and the shell loop between them.
+"""A simulated node process: the core, its disk, its clock, and the loop that connects them.
 
 The loop is the one that `messages.Ready` prescribes and the real `cluster/shell/replica.py` follows: write,
-start a sync, send, beat, tell the changes, answer what is committed, serve reads. Where the plan wants
-the node's real code, that file carries the orders out itself (`shell`), and not this one. A node can be
-killed (its disk keeps a random part of what was not synced), paused (what arrives waits, the clock
-goes on), slowed down, and its clock pushed forward.
+start a sync, send messages and heartbeats, report changes, respond to committed appends, serve reads. If
+the plan selects the real node code, that file processes each Ready instead (`shell`). A node can be killed
+(its disk keeps a random part of the unsynced writes), paused (input waits, the clock continues) or slowed
+down, and its clock can jump forward.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ class Tools:
 
     core: type[MultiRaft] = MultiRaft
     service: Callable[[SimNode], Door] | None = None
-    """None: as the plan says."""
+    """If None, the plan decides."""
     instant_sync: bool = False
-    """Mutant: `persisted` is told when the sync begins."""
+    """Mutant: `persisted` is called when the sync begins."""
 
 
 class SimNode:
-    """One node. `network` and `invariants` are the whole world around it."""
+    """One node. It interacts with the outside only through `network` and `invariants`."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class SimNode:
         self.name = members[number]
         self.disk = SimDisk(hosted)
         self.hosting = Hosting(self) if plan.founders else None
-        """Which copies it keeps, where that changes."""
+        """The replicas that it hosts, if membership can change."""
         self.network: Network
         self.alive = False
         self.paused = False
@@ -69,20 +69,20 @@ class SimNode:
         self.work_raises = False
         """Whether the next outcome that is acted on makes the node's code raise."""
         self.is_broken = False
-        """Whether it did: the process is about to end."""
+        """Whether the code has raised, so that the process is about to exit."""
         self.driver: Driver[Any] | None = None
-        """The real shell, where the plan wants the node's real code; else the loop's turn is told here."""
+        """The real driver, if the plan selects the real node code. Otherwise this class models the loop."""
         self.is_full = False
-        """Whether the disk has no room for new appends."""
+        """Whether the disk has no free space for new appends."""
         self.leaving = False
         self.leading: dict[int, int] = {}
         """Partitions that this process leads, and the terms in which it does."""
         self.core: MultiRaft
         self.service: Door
         self.elected: Callable[[SimNode, int], None] = lambda _node, _partition: None
-        """Told when this node begins to lead a partition."""
+        """Called when this node becomes the leader of a partition."""
         self.has_committed: Callable[[SimNode, int], None] = lambda _node, _partition: None
-        """Told when a commit index moves at this node."""
+        """Called when a commit index advances on this node."""
         self.world = world
         self.plan = plan
         self._members = members
@@ -99,13 +99,13 @@ class SimNode:
         """Requests that this process has not answered."""
         self._sync_since: int | None = None
         self._sync_under_way: tuple[int, int] | None = None
-        """`(number, covered)` of the sync that the disk is busy with. It ends with the disk; the process
-        may hear of it later (`_sync_since`), when it is paused."""
+        """`(number, covered)` of the sync in progress. It is cleared when the disk finishes; a paused
+        process learns of that later (`_sync_since`)."""
 
     # -- the clock
 
     def clock(self) -> int:
-        """This node's own monotonic time, microseconds: another base and another speed than the world's."""
+        """This node's monotonic time in microseconds, with its own offset and rate."""
         return self._clock_base + int(self.world.now * self._skew)
 
     def _world_time(self, local: int) -> int:
@@ -124,7 +124,7 @@ class SimNode:
         return tuple(self.disk.view)
 
     def replica(self, partition: int) -> str:
-        """The name of the copy that is kept here."""
+        """The name of the local replica."""
         return self.name if self.hosting is None else self.hosting.replica(partition)
 
     def start(self) -> None:
@@ -190,7 +190,7 @@ class SimNode:
             self.world.tell(f"{self.name} pauses")
 
     def resume(self) -> None:
-        """SIGCONT: time has passed, and what arrived meanwhile is worked through in order."""
+        """SIGCONT: time has passed, and the input that arrived meanwhile is processed in order."""
         if not self.paused:
             return
         self.paused = False
@@ -203,7 +203,7 @@ class SimNode:
         self._end_turn_later()
 
     def yield_leadership(self, yields: bool) -> None:
-        """The disk is nearly full, or there is room again."""
+        """The disk is nearly full, or has free space again."""
         self.is_full = yields
         if self.driver is not None:
             self.do(self.driver.yield_leadership, yields)
@@ -253,7 +253,8 @@ class SimNode:
         self._end_turn_later()
 
     def run(self, action: Callable[..., None], *arguments: Any) -> None:
-        """The same for a callback of the event loop, which asks for a turn itself if it wants one."""
+        """Like `do`, for an event loop callback, which schedules a loop iteration itself if it needs
+        one."""
         if self.alive and self.paused:
             self._inbox.append((action, arguments))
         elif self.alive:
@@ -261,7 +262,8 @@ class SimNode:
                 action(*arguments)
 
     def ask(self, operation: AppendOperation | ReadOperation, reply: Reply) -> None:
-        """A request of a client. It is answered once, whatever becomes of others that came with it."""
+        """Handle a client request. It gets one response, whatever happens to other requests in its
+        batch."""
         self._asked += 1
         number, life = self._asked, self.incarnation
         self._unanswered.add(number)
@@ -281,7 +283,7 @@ class SimNode:
             self.service.read(operation, answered)
 
     def hear(self, lane: int, sender: str, payload: Any) -> None:
-        """A batch of messages, or a beat, arrives."""
+        """A batch of messages, or a heartbeat, arrives."""
         self.do(self._take_beat if lane == BEAT else self._take_messages, sender, payload)
 
     def _take_messages(self, sender: str, messages: list[Any]) -> None:
@@ -313,7 +315,7 @@ class SimNode:
             self.do(lambda: self.core.peer_connected(peer, self.clock()))
 
     def peer_renewed(self, peer: str) -> None:
-        """A new connection stands in the place of the old one; requests on that have no answer."""
+        """A new connection replaces the old one. Requests on the old one get no response."""
         self.peer_connected(peer)
         self.do(lambda: self.service.peer_lost(peer))
 
@@ -339,7 +341,7 @@ class SimNode:
         return self.service.waiting() + _core_holds(self.core) + len(self._unanswered)
 
     def check_memory(self) -> None:
-        """What a process holds is bounded by what it was asked lately, not by how long it has run."""
+        """Check that memory use is bounded by recent requests, not by uptime."""
         if not self.paused and (holds := self.waiting()) > self.plan.memory_max():
             raise Violation("memory is bounded", f"{self.name} holds {holds} messages and requests")
 
@@ -360,7 +362,7 @@ class SimNode:
             self._end_turn()
 
     def end_turn_soon(self) -> None:
-        """There is work for another turn."""
+        """Schedule another loop iteration."""
         if not self._turn_asked:
             self._turn_asked = True
             self.world.after(0, self._asked_turn, self.incarnation)
@@ -380,7 +382,7 @@ class SimNode:
         self._set_timer()
 
     def _carry_out(self, ready: Ready) -> None:
-        """The orders of a Ready in the order of its fields."""
+        """Process a Ready in the order of its fields."""
         led = set(self.leading)
         for peer, messages in ready.send.items():
             self.send(peer, messages)
@@ -405,7 +407,7 @@ class SimNode:
             self.hosting.released(ready.released)
 
     def send(self, peer: str, messages: list[Any]) -> None:
-        """Messages of the core go out."""
+        """Send the core's messages."""
         for message in messages:
             self.invariants.sending(self, peer, message)
             if self.world.trace:
@@ -413,7 +415,7 @@ class SimNode:
         self.network.send_data(self.name, peer, messages)
 
     def commit_moved(self, partition: int, commit: int, *, led: bool) -> None:
-        """A commit index moved. `led`: this node led the partition when the turn began."""
+        """A commit index advanced. `led`: this node led the partition when the loop iteration began."""
         if self.world.trace:
             self.world.tell(f"{self.name} commits {partition}/{commit}")
         self.invariants.committed(self, partition, commit, led=led or partition in self.leading)
@@ -421,12 +423,12 @@ class SimNode:
         self.has_committed(self, partition)
 
     def speak(self) -> None:
-        """Something goes out of this process."""
+        """Called when this process sends anything."""
         if self.is_broken:
             raise Violation("a stopped replica is silent", f"{self.name} goes on after a turn that broke")
 
     def broke(self) -> None:
-        """A turn broke; the process ends, but not at once."""
+        """A loop iteration raised. The process exits, but not at once."""
         if self.world.trace:
             self.world.tell(f"{self.name} breaks")
         self.is_broken = True
@@ -493,7 +495,7 @@ class SimNode:
         self.world.after(lasts, self._sync_ends, self.incarnation, number, covered)
 
     def mend_disk(self) -> None:
-        """From now on it is as fast as it was, and a sync that hangs ends too."""
+        """Restore the disk's normal speed, and complete a stalled sync."""
         self.sync_factor = 1
         if self.alive and self._sync_under_way is not None:
             disk = self.plan.disk
@@ -504,7 +506,7 @@ class SimNode:
         if not self.alive or self.incarnation != incarnation:
             return
         if self._sync_under_way != (number, covered):
-            return  # mended meanwhile: this is the end that did not come to pass
+            return  # repaired meanwhile: this completion is obsolete
         self._sync_under_way = None
         if self.sync_fails:  # rule 16: fatal, never retried
             self.sync_fails = False
@@ -526,12 +528,12 @@ class SimNode:
             self.core.persisted(number, self.clock())
 
     def _disk_stalls(self) -> bool:
-        """Rule 25: a node whose disk does not move must not look alive."""
+        """Rule 25: a node whose disk is stalled must not look alive."""
         return self.sync_runs_for() > self.plan.consensus.suspicion_us
 
 
 def _core_holds(core: MultiRaft) -> int:
-    """Reads without an answer, and messages that wait for a sync or for the next Ready."""
+    """Pending reads, and messages that wait for a sync or for the next Ready."""
     rounds = core._rounds
     reads = [*rounds._waiting.values(), *rounds._confirmed.values()]
     reads += [share.reads for round_ in rounds._rounds.values() for share in round_.shares.values()]

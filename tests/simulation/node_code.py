@@ -1,10 +1,10 @@
-"""What `node/` has around the core, inside the simulation: routing, the pump, appends, answers, reads.
+"""Runs the real request code of `node/` in the simulation: routing, batching, appends, responses and reads.
 
-The real `Service`, `Batcher` and `Reads` run in virtual time over the simulated core and disk. Clients ask
-any node; a request that is not served here is forwarded over the simulated network, encoded as on the
-wire, parked, taken back and tried again, as in a real process. What the clients were told is judged by the
-same checkers as ever. The few things that are not the real ones stand here: the shell's turn
-(`SimNode` has it), the disk's indexes, timers, and the links to the peers.
+The real `Service`, `Batcher` and `Reads` run in virtual time over the simulated core and disk. Clients send
+requests to any node. A request that cannot be served locally is forwarded over the simulated network,
+encoded as on the wire, and is parked, withdrawn and retried as in a real process. The usual checkers verify
+the results. Only a few parts are simulated: the loop iteration (in `SimNode`), the disk's indexes, timers,
+and the links to the peers.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ PARKED_MAX = 16
 
 
 class NodeCode(Door):
-    """One process's."""
+    """The real request code of one process."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
@@ -101,7 +101,7 @@ class NodeCode(Door):
         assert node.driver is not None
         self._shell = node.driver
         self._waiting: dict[int, Callable[[], None]] = {}
-        """How those hear of it who have no answer yet when the process dies."""
+        """Callbacks that notify the pending requests if the process dies."""
         self._asked = 0
         log, limits = NodeLog(node), Limits()
         entries = RecentEntries(log)
@@ -135,7 +135,7 @@ class NodeCode(Door):
             instruments,
             retry=parking.retry,
             now_us=node.clock,
-            # No time passes within a turn: each look at the clock stands for a microsecond of work.
+            # Virtual time stops within a loop iteration, so each clock read counts as a microsecond.
             turns=TimeSlices(loop.call_soon, count().__next__, node.plan.reads_in_turn),
         )
         self._real = NodeService(
@@ -184,7 +184,7 @@ class NodeCode(Door):
         source: Source | None,
         reply: Callable[[Result | AllsourceError | None], None],
     ) -> None:
-        """Take a request as a client sends it. `reply` is told None when the process dies."""
+        """Accept a client request. `reply` is called with None if the process dies."""
         self._submit(request, reply, lambda: reply(None), timeout_ms, source)
 
     def keeps(self, partition: int) -> bool:
@@ -192,7 +192,7 @@ class NodeCode(Door):
         return self._shell.hosts(partition)
 
     def left(self, source: Source) -> None:
-        """Who asked is gone."""
+        """The caller has disconnected."""
         self._real.on_drain(source)
 
     def _ask(
@@ -216,7 +216,7 @@ class NodeCode(Door):
         self._waiting[number] = lost
 
         def answered(result: Result | AllsourceError) -> None:
-            with self._node.invariants.remembering():  # a door that fails is nobody's business (rule 31)
+            with self._node.invariants.remembering():  # an error in a listener must not propagate (rule 31)
                 if self._waiting.pop(number, None) is None:
                     raise Violation("one answer for each request", f"{request} is answered again: {result}")
                 reply(result)
@@ -291,12 +291,12 @@ class NodeCode(Door):
             lost()
 
     def waiting(self) -> int:
-        """Reads that wait for news aside: where a peer has one, nobody tells it that the caller is gone."""
+        """Excludes long polls: a peer that holds one is not told that the caller has disconnected."""
         return sum([not context.waits for context in self._real._deadlines.contexts()])
 
 
 def door_of(node: SimNode) -> NodeCode:
-    """Where a client's requests arrive at a node that runs the real code."""
+    """The entry point for client requests on a node that runs the real code."""
     assert isinstance(node.service, NodeCode)
     return node.service
 
@@ -342,7 +342,7 @@ def _events(found: Sequence[Event]) -> Seen:
 
 
 class _Links:
-    """`Peers`: requests to the other nodes, and what becomes of them when a connection breaks."""
+    """Implements `Peers`: requests to other nodes, and their outcome when a connection breaks."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
@@ -365,13 +365,13 @@ class _Links:
         self._send(peer, Kind.RESULTS, encode_result(number, result))
 
     def answered(self, number: int, result: Result | AllsourceError) -> None:
-        """Not if it was asked by an earlier process, or is told twice."""
+        """Ignores duplicate responses, and responses to an earlier process."""
         call = self._calls.pop(number, None)
         if call is not None:
             call[1](result)
 
     def lost(self, peer: str) -> None:
-        """Whether the peer had it, or has done it, nobody knows."""
+        """It is unknown whether the peer received or executed the request."""
         for number in [number for number, call in self._calls.items() if call[0] == peer]:
             self.answered(number, OutcomeUnknown(f"the connection with {peer} broke"))
 

@@ -1,4 +1,4 @@
-"""What the node's real code reads of its storage, told from the simulated disk's own indexes."""
+"""The storage reads that the real node code needs, served from the simulated disk's indexes."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ class NodeLog:
 
 
 def _wanted(slices: Sequence[S], number: int, forward: bool) -> list[S]:
-    """Those from the slice on that holds the number."""
+    """The slices from the one that contains the number onwards."""
     if forward:
         return [piece for piece in slices if piece[0] + piece[1] > number]
     return [piece for piece in reversed(slices) if piece[0] <= number]

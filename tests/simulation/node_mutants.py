@@ -1,4 +1,4 @@
-"""Mistakes in what `node/` has around the core, put in on purpose (see `mutants`)."""
+"""Mutants of the request code in `node/` (see `mutants`)."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ def _answer_again_for_all(self: Responder, place: Place, context: RequestContext
 
 
 def _drop_the_group(self: Batcher, lane: PendingAppends, index: int) -> bool:
-    """Who met a conflict in the open group takes the rest of it with him."""
+    """A conflict in the open batch drops the rest of the batch."""
     if lane.is_open and index >= lane.index:
         lane.close()
     return True
@@ -189,7 +189,7 @@ NODE_MUTANTS = {
         lambda: _patched(RequestContext, "lost", _never_in_doubt),
     ),
 }
-"""By name: what is broken, and how to break it for a while."""
+"""By name: what is broken, and how to break it temporarily."""
 
 NODE_THEMES = {
     "node-conflicts-settle": "late_requests",
@@ -201,4 +201,4 @@ NODE_THEMES = {
     "node-stale-numbers": "node_grouped",
     "node-unfenced": "node_grouped",
 }
-"""The theme that is after a mistake, where it is not `node_code`."""
+"""The theme that targets each mutant, if it is not `node_code`."""

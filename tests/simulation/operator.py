@@ -1,9 +1,10 @@
-"""Whoever changes the cluster while it runs: members come, go and are replaced, copies are lost.
+"""The simulated operator: adds, removes and replaces members, and destroys replicas, while the cluster
+runs.
 
-The maps are made by the functions that the real commands use (`cluster.membership.changes`). Here they are
-not committed by a group but handed to the nodes one by one, each at its own time, never going back: the
-groups must get along with nodes that go by any mixture of maps. Nobody destroys more than a cluster can
-lose: where a wiped disk would leave some partition without a majority, the operator lets it be.
+The maps come from the functions that the real commands use (`cluster.membership.changes`). Here no group
+commits them. Each node receives them at its own time, never an older one after a newer one, so the groups
+must cope with nodes that use any mix of map versions. The operator never destroys more than the cluster can
+tolerate: it does not wipe a disk if that would leave a partition without a majority.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from tests.simulation.world import World
 
 
 class Operator:
-    """See the module's page. `map` is the newest one."""
+    """Changes the cluster's membership. `map` is the newest map."""
 
     def __init__(self, world: World, plan: Plan, nodes: Sequence[SimNode], invariants: Invariants) -> None:
         self._world = world
@@ -60,7 +61,8 @@ class Operator:
     # -- the nodes hear of it
 
     def start(self) -> None:
-        """From now on tell nodes the newest map, some now and some later, and finish what is done."""
+        """Start delivering the newest map to the nodes, with varying delays, and finalizing completed
+        changes."""
         self._world.after(self._every_us, self.start)
         if self._is_settled_by_the_leaders():
             self._change(changes.settle(self.map))
@@ -69,7 +71,7 @@ class Operator:
                 self._tell(node)
 
     def tell_all(self) -> None:
-        """Everybody who lives hears of the newest map."""
+        """Deliver the newest map to every running node."""
         for node in self._nodes.values():
             self._tell(node)
 
@@ -95,7 +97,7 @@ class Operator:
         return [self._nodes[member.id] for member in self.map.members]
 
     def rows(self) -> list[tuple[str, ...]]:
-        """Who should keep each partition, the map's own last."""
+        """The nodes that should host each partition. The map's own partition is last."""
         return [self.map.nodes_of(partition) for partition in range(self.map.partitions + 1)]
 
     def _is_settled_by_the_leaders(self) -> bool:
@@ -110,8 +112,8 @@ class Operator:
         )
 
     def is_settled(self) -> bool:
-        """Whether those vote who should, everywhere, as the committed logs say; and no member's log has a
-        change that is not committed yet: who was let in by that is counted on already."""
+        """Whether the committed logs show the intended voters for every partition, and no member's log has
+        an uncommitted change. A voter that such a change adds already counts."""
         return all(
             self._is_kept(partition, row, configuration)
             for partition, row in enumerate(self.map.replicas)
@@ -119,21 +121,21 @@ class Operator:
         )
 
     def _is_kept(self, partition: int, row: Sequence[str], configuration: Configuration) -> bool:
-        """Whether these nodes vote, with copies that exist: those of the map, or older ones."""
+        """Whether these nodes vote with replicas that exist: those of the map, or older ones."""
         return sorted(map(node_of, configuration.members())) == sorted(map(node_of, row)) and all(
             self._exists(replica, partition) for replica in configuration.voters
         )
 
     def is_done(self) -> bool:
-        """Whether that is so, and nobody has still to be let in or out for it."""
+        """Whether the cluster is settled, and no node is still waiting to be admitted or removed."""
         return self.is_settled() and changes.settle(self.map) is self.map
 
     def is_known(self) -> bool:
-        """Whether everybody goes by the newest map."""
+        """Whether every node has applied the newest map."""
         return all(node.hosting is not None and node.hosting.map is self.map for node in self.members())
 
     def is_tidy(self) -> bool:
-        """Whether each member keeps what the map gives to it, and nothing else but the map's partition."""
+        """Whether each member hosts its assigned partitions, and no other except the map's partition."""
         return all(
             {p for p in node.hosted if p != self.map.control}
             == {p for p, row in enumerate(self.rows()[:-1]) if node.name in row}
@@ -147,7 +149,7 @@ class Operator:
         return 0, Configuration(())
 
     def _in_force(self, partition: int, nodes: Iterable[SimNode]) -> Iterator[Configuration]:
-        """The newest committed configuration, and all behind it that the log of one of these nodes has."""
+        """The newest committed configuration, and all later ones in the logs of these nodes."""
         index, configuration = self._committed(partition)
         yield configuration
         for node in nodes:
@@ -159,7 +161,7 @@ class Operator:
     # -- what the operator does
 
     def join(self) -> None:
-        """A node that is no member comes with an empty disk."""
+        """A new node joins with an empty disk."""
         spare = [node for node in self._nodes.values() if self.map.member(node.name) is None]
         spare = [node for node in spare if node.hosting is not None and node.hosting.map is None]
         if spare:
@@ -169,7 +171,7 @@ class Operator:
 
     def _admit(self, node: SimNode) -> None:
         assert node.hosting is not None
-        if node.hosting.map is None:  # else it came while another admission was on its way
+        if node.hosting.map is None:  # else another admission was in progress
             node.hosting.join(self.map)
 
     def leave(self) -> None:
@@ -179,7 +181,7 @@ class Operator:
             self._change(changes.leave(self.map, self._world.random.choice(staying)))
 
     def shuffle(self) -> None:
-        """Each partition is given to other members, at random; some keep the one or the other."""
+        """Reassign each partition to random members, which may include some of its current ones."""
         random, factor = self._world.random, self._plan.replication_factor
         staying = [m.id for m in self.map.members if m.state is not MemberState.LEAVING]
         rows = [random.sample(staying, min(len(staying), factor)) for _ in self.map.replicas]
@@ -187,7 +189,7 @@ class Operator:
         self._change(newest)
 
     def lose(self) -> None:
-        """A disk is gone for good, and another one comes in its place, or the node is given up."""
+        """Destroy a disk, and either replace it or remove the node."""
         node = self._world.random.choice(self.members())
         assert node.hosting is not None
         if not all(self._can_lose(node, partition) for partition in node.hosting.copies):
@@ -209,7 +211,7 @@ class Operator:
             self._world.after(self._world.random.randrange(2 * self._every_us), self._admit, node)
 
     def renew(self) -> None:
-        """One copy of one partition is damaged."""
+        """Corrupt one replica of one partition."""
         random = self._world.random
         node = random.choice(self.members())
         assert node.hosting is not None
@@ -222,10 +224,11 @@ class Operator:
             self._change(changes.renew(self.map, partition, node.name, copy))
 
     def _can_lose(self, node: SimNode, partition: int) -> bool:
-        """Whether, without this copy, a majority is left of all voters that may decide, and so the log."""
+        """Whether every voter set that may decide keeps a majority, and so the log, without this
+        replica."""
         assert node.hosting is not None
         if any(len(row) < 3 for row in self._rows_in_use(partition)):
-            return False  # soon, two vote, who cannot do without each other
+            return False  # soon there are two voters, and both are needed
         lost = node.hosting.replica(partition)
         for one in self._in_force(partition, self._nodes.values()):
             for voters in (one.voters, one.outgoing):
@@ -235,7 +238,7 @@ class Operator:
         return True
 
     def _rows_in_use(self, partition: int) -> list[tuple[str, ...]]:
-        """What the newest map says of a partition, and those that some node still goes by."""
+        """The partition's row in the newest map, and in each older map that a node still uses."""
         maps = [node.hosting.map for node in self._nodes.values() if node.hosting is not None]
         return [one.replicas[partition] for one in (self.map, *maps) if one is not None]
 

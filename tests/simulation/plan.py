@@ -1,7 +1,7 @@
-"""What a seed stands for: the cluster, its network and disks, the load, and the list of faults.
+"""The plan of a run: the cluster, its network and disks, the load, and the list of faults.
 
-A plan is plain data, so that a failing one can be reduced piece by piece and run again (see
-`shrink`). How a seed becomes a plan is told in `draw`.
+A plan is plain data, so that a failing one can be reduced piece by piece and run again (see `shrink`).
+`draw` derives a plan from a seed.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ MEMBERSHIP = ("join", "leave", "shuffle", "lose", "renew")
 """What an operator does to the cluster, as faults: the methods of `Operator`."""
 
 MARKS = ("a", "b")
-"""The marks of each partition: the same names everywhere, for they have nothing to do with each other."""
+"""The marks of each partition. All partitions use the same names, because their marks are independent."""
 
 
 @cache
 def stream_of(partition: int, number: int, partitions: int) -> str:
-    """A stream that belongs to a partition, by the hash that the real node asks. Of four, two have one tag,
-    one has another, and one has none."""
+    """A stream that the real hash assigns to this partition. Of every four streams, two share a tag, one
+    has another tag, and one has none."""
     if number % 4 == 3:
         names = (f"p{partition}-s{number}-{n}" for n in count())
         return next(name for name in names if partition_of(name, partitions) == partition)
@@ -50,11 +50,11 @@ def tags_of(partition: int, partitions: int) -> tuple[str, ...]:
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One fault: what, when, for how long (microseconds), to whom.
+    """One fault: its kind, start time, duration (microseconds) and targets.
 
-    `targets` are node numbers. A kind that strikes a leader takes the leader of partition
-    `targets[0]` modulo the number of partitions, whoever that is when it strikes. Kinds that strike
-    on an election or a commit are traps: the next one to whom that happens there falls into it.
+    `targets` are node numbers. A kind that targets a leader hits the current leader of partition
+    `targets[0]` modulo the number of partitions. Kinds that start on an election or a commit are traps:
+    they hit the next node that is elected, or learns of a commit, in that partition.
     """
 
     kind: str
@@ -70,24 +70,24 @@ class Fault:
 class NetworkPlan:
     """How messages travel. `ordered`: as over TCP, in order and lost only with their connection.
 
-    Otherwise each message is lost, doubled and overtaken on its own: harsher than TCP can be.
+    Otherwise each message may be lost, duplicated or reordered independently, which is harsher than TCP.
     """
 
     ordered: bool = True
     delay_us: int = 200
-    """The least that a message takes."""
+    """The minimum delay of a message."""
     jitter_us: int = 100
-    """The mean of what is added (exponential)."""
+    """The mean additional delay (exponential)."""
     drop: float = 0.0
     duplicate: float = 0.0
     late: float = 0.0
-    """Share of messages that are held for long, and then delivered whoever listens at that name by then:
-    the receiver's next process, or a receiver that is terms ahead. Not in an ordered network."""
+    """Fraction of messages that are held for a long time and then delivered, even to the receiver's next
+    process or to a receiver that is terms ahead. Does not apply to an ordered network."""
     late_us: int = 0
     """How long those are held at most."""
     reconnect_us: int = 50 * MILLISECOND
     give_up_us: int = 2 * SECOND
-    """How long a cut connection is believed in before its owner gives it up."""
+    """How long a node keeps a cut connection before it closes it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,26 +104,27 @@ class DiskPlan:
 
 @dataclass(frozen=True, slots=True)
 class LoadPlan:
-    """The clients: how many, how long they think, and what they dare."""
+    """The clients: their number, think time and mix of operations."""
 
     clients: int = 3
     think_us: int = 20 * MILLISECOND
     beat_us: int = 1
-    """Operations begin at multiples of this: the more of them share a turn, and so an entry."""
+    """Operations start at multiples of this. A larger value puts more of them into one loop iteration, and
+    so into one entry."""
     operations: int = 60
     """Each client's number of operations, at most."""
     streams: int = 3
     """Streams in each partition."""
     reads: float = 0.25
     exact: float = 0.4
-    """Share of appends with an exact expected version."""
+    """Fraction of appends with an exact expected version."""
     exists: float = 1.0
-    """Weight of appends that expect any event to be there, where 8 expect nothing."""
+    """Weight of appends that expect the stream to exist. Appends that expect nothing have weight 8."""
     two_streams: float = 0.2
     exact_tag: float = 0.15
-    """Share of appends that expect a number of their tag, where their streams have one."""
+    """Fraction of appends that expect a tag number, if their streams have a tag."""
     marks: float = 0.2
-    """Share of appends that move marks; one in three of those does nothing else."""
+    """Fraction of appends that move marks. One in three of those does nothing else."""
     wrong_node: float = 0.1
     timeout_us: int = 400 * MILLISECOND
     attempts: int = 8
@@ -144,28 +145,29 @@ class Plan:
     tail_bytes: int
     """How much of each log's end the core keeps in memory; the rest it reads from the disk."""
     turn_us: int
-    """How long a node gathers input before it asks its core for orders; 0: after every input."""
+    """How long a node gathers input before it asks its core for a Ready. 0: after every input."""
     skew: tuple[float, ...]
     """How fast each node's clock runs."""
     duration_us: int
     """Length of phase one, in which anything may fail."""
     faults: tuple[Fault, ...]
     real_node: bool
-    """Whether the nodes run what `node/` has around the core (`node_code`), or a model (`service`)."""
+    """Whether the nodes run the real request code (`node_code`) or a model (`service`)."""
     group_max: int
-    """How many appends an entry may have: few, so that a turn sometimes makes several."""
+    """The maximum number of appends in an entry. Small, so that a loop iteration sometimes makes
+    several."""
     minority: str
-    """What happens in phase two to the nodes that are not healed: `crash`, `isolate`, `as_is`, or `partly`:
-    they are well, and some of their links stay cut."""
+    """What happens in phase two to the nodes that are not healed: `crash`, `isolate`, `as_is`, or `partly`
+    (they are healthy, but some of their links stay cut)."""
     reads_in_turn: int = 1000
-    """How many reads a process serves in a turn of its loop, about (where it runs the node's real code)."""
+    """Roughly how many reads a process serves per loop iteration (real node code only)."""
     subscribers: int = 0
-    """How many follow events all the while (at nodes with the real code alone)."""
+    """The number of subscribers (real node code only)."""
     workers: int = 0
-    """How many members a consumer group has (at nodes with the real code alone)."""
+    """The number of members of a consumer group (real node code only)."""
     founders: int = 0
-    """How many of the nodes found the cluster; the others may join it (`operator`). 0: all do, for ever,
-    and there is no cluster map."""
+    """How many nodes found the cluster; the others may join it (`operator`). 0: all nodes are permanent
+    members, and there is no cluster map."""
     disasters: tuple[str, ...] = ()
     """What ended the cluster's earlier lives, oldest first (`disasters`). Each had this plan's faults."""
 
@@ -174,13 +176,13 @@ class Plan:
         return replace(self, seed=self.seed + (1 << 32), disasters=self.disasters[:-1])
 
     def is_calm(self) -> bool:
-        """Whether nothing happens that could excuse an election once everybody has settled."""
+        """Whether nothing in the plan could justify an election once the cluster has settled."""
         harmless = all(fault.kind in HARMLESS for fault in self.faults) and self._one_at_a_time()
         fit = self.replication_factor >= 3 and self.network.ordered and not self.disasters
         return harmless and fit and self.disk.is_fast(self.consensus.suspicion_us)
 
     def _one_at_a_time(self) -> bool:
-        """Whether each fault is over, and forgotten, when the next one strikes."""
+        """Whether each fault and its effects are over before the next one starts."""
         pause = self.consensus.suspicion_us
         return all(
             one.at_us + one.lasts_us + pause < next_one.at_us for one, next_one in pairwise(self.faults)
@@ -191,12 +193,13 @@ class Plan:
         return HELD_MAX * (self.load.clients + self.nodes * self.partitions)
 
     def elections_max(self) -> int:
-        """How often a partition may get a new leader, and its log a no-op, in phase one: a few times for
-        each fault, and once in a suspicion time. Twice what is seen; a ping-pong makes ten times that."""
+        """How often a partition may get a new leader, and its log a no-op, in phase one: a few times per
+        fault, and once per suspicion timeout. This is twice the observed number; leaders that pass a
+        partition back and forth cause ten times as many."""
         return 8 + 4 * len(self.faults) + self.duration_us // self.consensus.suspicion_us
 
     def only(self, faults: tuple[int, ...]) -> Plan:
-        """This plan with these of its faults alone (numbers in its list)."""
+        """This plan with only these faults (indexes into its list)."""
         return replace(self, faults=tuple(self.faults[number] for number in faults))
 
     def with_nodes(self, nodes: int) -> Plan:

@@ -1,7 +1,7 @@
-"""A process of a user in virtual time: the event loop of asyncio that its coroutines run in.
+"""An asyncio event loop in virtual time, for the coroutines of a simulated client process.
 
-So the client's own code runs in a simulation as it stands, with its tasks, timeouts and locks. Each
-callback is an event of the world; a process that is paused finds them all when it is resumed, in order.
+It lets the real client code run unchanged in a simulation, with its tasks, timeouts and locks. Each
+callback is an event of the world. A paused process runs its pending callbacks in order when it is resumed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _T = TypeVar("_T")
 
 
 class ProcessLoop(asyncio.AbstractEventLoop):
-    """`failed` is told of whatever nobody has caught."""
+    """The event loop of one process. `failed` is called with every uncaught exception."""
 
     def __init__(self, world: World, failed: Callable[[dict[str, Any]], None]) -> None:
         self.is_paused = False
@@ -29,7 +29,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         self._due: dict[int, asyncio.Handle] = {}
         """What is still to be run, by number."""
         self._held: list[int] = []
-        """What has come while it was paused."""
+        """Callbacks that became due while the process was paused."""
         self._numbers = count()
 
     def pause(self) -> None:
@@ -44,8 +44,8 @@ class ProcessLoop(asyncio.AbstractEventLoop):
             self._world.after(0, self._run, number)
 
     def end(self) -> None:
-        """Run what is left, now, whatever time it was meant for: a process that is killed has none, and its
-        coroutines must unwind."""
+        """Run all remaining callbacks now, whenever they were due: the coroutines of a killed process must
+        unwind at once."""
         while self._due:
             self._carry_out(next(iter(self._due)))
 
@@ -121,8 +121,8 @@ class ProcessLoop(asyncio.AbstractEventLoop):
 
 
 class _Task(asyncio.Task[_T]):
-    """One that stands in a set where it always stands: asyncio cancels the tasks of a group in that order,
-    and a schedule must not depend on where objects are in memory."""
+    """A task with a deterministic position in a set. asyncio cancels the tasks of a group in set order, and
+    a schedule must not depend on memory addresses."""
 
     def __init__(
         self,

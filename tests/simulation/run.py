@@ -1,7 +1,7 @@
-"""Runs schedules: one, many, with a rule broken on purpose; and makes a failing one smaller.
+"""Runs one or many schedules, optionally with a mutant, and shrinks a failing one.
 
-A schedule is a seed. What a failing one prints is enough to see it again: the seed, the commit of
-the code, and the line that replays it.
+A seed determines a schedule. A failing schedule prints what is needed to reproduce it: the seed, the
+commit, and the command that replays it.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Outcome:
 
 
 def run_plan(plan: Plan, mutant: str = "", trace: Callable[[str], None] | None = None) -> Outcome:
-    """Run a plan to its end. Whatever is raised on the way, by whomever, is its complaint."""
+    """Run a plan to its end. Any exception becomes the outcome's `complaint`."""
     if not mutant:
         return _run(Simulation(plan, trace=trace))
     broken = MUTANTS[mutant]
@@ -58,7 +58,7 @@ def _run(simulation: Simulation) -> Outcome:
 
 
 def _where(error: Exception) -> str:
-    """The line that raised it; the checks of the simulation speak for themselves."""
+    """The line that raised the exception. The simulation's own checks need no location."""
     if isinstance(error, Violation):
         return ""
     last = traceback.extract_tb(error.__traceback__)[-1]
@@ -66,12 +66,12 @@ def _where(error: Exception) -> str:
 
 
 def plan_of(seed: int, mutant: str = "", theme: str = "") -> Plan:
-    """The schedule that a seed stands for; for a mutant, in the theme that is after its mistake."""
+    """The plan for a seed. For a mutant, it uses the theme that targets the mutant."""
     return draw_plan(seed, theme or (MUTANTS[mutant].theme if mutant else ""))
 
 
 def run_seed(seed: int, mutant: str = "", theme: str = "") -> Outcome:
-    """Run the schedule that a seed stands for."""
+    """Run the schedule of a seed."""
     return run_plan(plan_of(seed, mutant, theme), mutant)
 
 
@@ -86,16 +86,16 @@ def run_many(seeds: Iterable[int], jobs: int = 1, mutant: str = "", theme: str =
 
 
 def first_failure(seeds: Iterable[int], mutant: str = "") -> Outcome | None:
-    """The first of the schedules that fails, None if all hold."""
+    """The first schedule that fails, or None if all pass."""
     return next((outcome for outcome in run_many(seeds, mutant=mutant) if outcome.failed), None)
 
 
 def shrink(plan: Plan, mutant: str = "") -> Plan:
     """A smaller plan that still fails: fewer faults, a shorter first phase, less of everything.
 
-    Greedy, as delta debugging goes: drop what can be dropped, halves before single ones. Seeds of the
-    random draws stay, so a smaller plan is another schedule; it only has to fail as well. The same
-    seed shrinks to the same plan, so `--seed N --shrink --trace` replays it.
+    The search is greedy, as in delta debugging: it drops halves first, then single items. The seeds of the
+    random draws are kept, so a smaller plan is a different schedule; it only has to fail too. The same seed
+    shrinks to the same plan, so `--seed N --shrink --trace` replays it.
     """
     runs = 0
 
@@ -141,7 +141,7 @@ SIMPLER: tuple[Callable[[Plan], Plan], ...] = (
 
 
 def describe_failure(outcome: Outcome, mutant: str = "", theme: str = "") -> str:
-    """What a person needs to see it again."""
+    """The information needed to reproduce a failure."""
     flag = (f" --mutant {mutant}" if mutant else "") + (f" --theme {theme}" if theme else "")
     return (
         f"seed {outcome.seed}, commit {commit()}: {outcome.complaint}\n"

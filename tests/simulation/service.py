@@ -1,11 +1,11 @@
-"""What the real node does around its core, in its smallest honest form: decide appends, answer them.
+"""A minimal model of the node's request handling: it decides appends and responds to them.
 
-The core replicates whatever it is given; that an append finds its expected version, is not stored
-twice, and is answered once and rightly, is the work of the node's pump (`node/requests/write/batcher.py`).
-This is a second, independent telling of it: gather the appends of a turn, decide each behind those before
-it (`draft`), propose them as one entry, and keep each answer under (partition, term, index) and its number
-in the entry until that is committed or the leadership is lost (rule 6). A rejection waits for a read
-barrier, so that a deposed leader never gives one.
+The core replicates whatever it is given. The node's batcher (`node/requests/write/batcher.py`) ensures that
+an append matches its expected version, is not stored twice, and gets one correct response. This module is
+an independent implementation of it. It gathers the appends of a loop iteration, decides each after the
+earlier ones (`draft`), and proposes them as one entry. It keeps each response under (partition, term,
+index) and its number in the entry, until the entry is committed or leadership is lost (rule 6). A rejection
+waits for a read barrier, so that a deposed leader never returns one.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ if TYPE_CHECKING:
 
 
 class NotHere(NamedTuple):
-    """This attempt surely did nothing; `owner` may know more."""
+    """This attempt definitely had no effect. `owner` is the node to try next."""
 
     owner: str | None
 
 
 class Lost(NamedTuple):
-    """Nobody knows what became of this attempt."""
+    """The outcome of this attempt is unknown."""
 
 
 class Taken(NamedTuple):
@@ -82,7 +82,7 @@ class _Read(NamedTuple):
 
 
 class Door(Protocol):
-    """What a simulated node has around its core: clients and the shell call it."""
+    """The request handler of a simulated node. Clients and the node's loop call it."""
 
     def append(self, operation: AppendOperation, reply: Reply) -> None:
         """Take one attempt to append; `reply` is called once, sooner or later."""
@@ -91,14 +91,14 @@ class Door(Protocol):
         """Take a read of a stream or a partition, of any kind."""
 
     def leaving(self) -> None:
-        """The process shuts down: it hands over what it leads, and takes nothing new."""
+        """The process is shutting down: it transfers its leaderships and accepts no new requests."""
 
     def pump(self) -> bool:
-        """A turn of the loop begins. True if more is left for another turn."""
+        """Start a loop iteration. Returns True if work remains for another one."""
         return False
 
     def hear(self, sender: str, wired: Wired) -> None:
-        """Another node's door has said something."""
+        """Receive a message from another node's request handler."""
 
     def peer_lost(self, peer: str) -> None:
         """A connection with a peer broke."""
@@ -116,21 +116,21 @@ class Door(Protocol):
         """A read barrier ended."""
 
     def hosts(self, partition: int) -> None:
-        """The node begins to keep a partition."""
+        """The node starts hosting a partition."""
 
     def hosts_no_more(self, partition: int) -> None:
-        """The node keeps a partition no longer."""
+        """The node stops hosting a partition."""
 
     def process_died(self) -> None:
         """All connections of clients end."""
 
     def waiting(self) -> int:
-        """How many requests have no answer yet."""
+        """How many requests are pending."""
         return 0
 
 
 class Service(Door):
-    """The model of it."""
+    """The model implementation of `Door`."""
 
     drafts: type[Draft] = Draft
 
@@ -140,9 +140,9 @@ class Service(Door):
         """By partition, in order of arrival."""
         self._drafts: dict[int, Draft] = {}
         self._queue: list[tuple[AppendOperation, Reply]] = []
-        """Appends of this turn."""
+        """Appends of this loop iteration."""
         self._refused: list[tuple[int, int, _Rejection]] = []
-        """Partition, index that it rests on, rejection: of this turn."""
+        """The rejections of this loop iteration: partition, the index that it depends on, rejection."""
         self._contexts: list[Reply] = []
         self._open_reads: dict[int, tuple[_Rejection | _Read, object]] = {}
         """By ticket, with the group that was asked."""
@@ -155,14 +155,14 @@ class Service(Door):
             self.hosts(partition)
 
     def hosts(self, partition: int) -> None:
-        """The node begins to keep a partition."""
+        """The node starts hosting a partition."""
         self._pending[partition] = []
         self._drafts[partition] = self.drafts(self._node.disk.index[partition])
         self._applied[partition] = self._node.disk.load(partition).hard.commit
         self._behind[partition] = []
 
     def hosts_no_more(self, partition: int) -> None:
-        """The node keeps a partition no longer."""
+        """The node stops hosting a partition."""
         for pending in self._pending.pop(partition):
             pending.reply(Lost())
         del self._drafts[partition], self._applied[partition]
@@ -180,14 +180,14 @@ class Service(Door):
             self._queue.append((operation, reply))
 
     def pump(self) -> bool:
-        """Decide and propose what came since the last turn."""
+        """Decide and propose the appends that arrived since the last loop iteration."""
         queue, self._queue = self._queue, []
         for operation, reply in queue:
             self._take(operation, reply)
         for partition, draft in self._drafts.items():
             self._propose(partition, draft)
         refused, self._refused = self._refused, []
-        for partition, index, rejection in refused:  # behind what they may rest on
+        for partition, index, rejection in refused:  # after the entries they may depend on
             self._after_barrier(partition, index, rejection)
         return False
 
@@ -242,7 +242,7 @@ class Service(Door):
             self._pending[partition].append(_Pending(leading, place, reply))
 
     def _only_if_same(self, operation: AppendOperation, place: Place, reply: Reply) -> Reply:
-        """The same append again gets its answer; other content under an id that is taken does not."""
+        """An identical retry gets the original response. Different content under a used id does not."""
 
         def look(answer: Answer) -> None:
             if isinstance(answer, Placed) and operation.intents:
@@ -266,7 +266,7 @@ class Service(Door):
         return entry
 
     def _placed(self, partition: int, place: Place) -> Placed:
-        """The answer to the append at that place."""
+        """The response to the append at that place."""
         entry = self._entry(partition, place.index)
         position, parts = stored_as(entry, place.ordinal)
         return Placed(entry.index, entry.term, position, tuple([part.first_version for part in parts]))
@@ -279,7 +279,7 @@ class Service(Door):
             draft.written()
 
     def role_changed(self, change: RoleChange) -> None:
-        """Answers that wait on a leadership which is over end as unknown (rule 6)."""
+        """Appends that wait on a lost leadership end with an unknown outcome (rule 6)."""
         pending = self._pending[change.partition]
         leading = change.term if change.role == Role.LEADER else None
         self._pending[change.partition] = [waiting for waiting in pending if waiting.term == leading]
@@ -288,7 +288,7 @@ class Service(Door):
                 waiting.reply(Lost())
 
     def committed(self, partition: int, commit: int) -> None:
-        """Answer everything up to `commit`."""
+        """Respond to every append up to `commit`."""
         self._applied[partition] = commit
         behind = self._behind[partition]
         if behind:
@@ -305,10 +305,10 @@ class Service(Door):
                 waiting.reply(self._placed(partition, waiting.place))
 
     def read_confirmed(self, result: ReadResult) -> None:
-        """Serve or refuse a read, or give a rejection that waited for it."""
+        """Serve or reject a read, or return a rejection that waited for this barrier."""
         assert isinstance(result.context, int)
         waiting, asked = self._open_reads.pop(result.context)
-        # The copy may have been given up in the same turn, and another begun (as in `Reads.serve_next`).
+        # The replica may have been replaced in the same loop iteration (as in `Reads.serve_next`).
         if not result.ok or self._node.core.groups.get(result.partition) is not asked:
             waiting.reply(NotHere(None))
         elif isinstance(waiting, _Rejection):
@@ -346,7 +346,7 @@ class Service(Door):
                 reply(Lost())
 
     def waiting(self) -> int:
-        """How many requests have no answer yet."""
+        """How many requests are pending."""
         return len(self._queue) + len(self._open_reads) + sum(map(len, self._pending.values()))
 
 

@@ -1,4 +1,4 @@
-"""Mistakes in what a node does around its core, put into the model of it on purpose (see `mutants`)."""
+"""Mutants of the model of request handling, `service` (see `mutants`)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.simulation.service import Answer, Reply, Service
 
 
 class _AnswersWhateverIsThere(Service):
-    """Answers although there is no such append at its place, as by an entry of its own."""
+    """Responds as if the append had its own entry, although no such append is at its place."""
 
     def _placed(self, partition: int, place: Place) -> Placed:
         entry = self._entry(partition, place.index)
@@ -28,7 +28,7 @@ class _AnswersWhateverIsThere(Service):
 
 
 class _AnswersByIndex(_AnswersWhateverIsThere):
-    """KurrentDB #3472: what waits on a lost leadership is answered by whatever commits there."""
+    """KurrentDB #3472: after leadership is lost, whatever commits at an append's index acknowledges it."""
 
     def role_changed(self, change: RoleChange) -> None:
         pass
@@ -63,7 +63,7 @@ class _AnswersForTheNeighbour(Service):
 
 
 class _AnswersRetriesForAll(Service):
-    """A retry is known by its entry, and answered for the whole of that."""
+    """Recognizes a retry by its entry, and responds with the result of the whole entry."""
 
     def _answer_again(self, operation: AppendOperation, place: Place, reply: Reply) -> None:
         def answer_for_all(answer: Answer) -> None:
@@ -77,7 +77,7 @@ class _AnswersRetriesForAll(Service):
 
 
 class _DropsWhatFollowsAConflict(Service):
-    """Whoever comes behind a refused append in its turn is forgotten with it."""
+    """Drops the appends that follow a rejected one in the same loop iteration."""
 
     def _take(self, operation: AppendOperation, reply: Reply) -> None:
         if operation.partition not in [refused[0] for refused in self._refused]:
@@ -85,7 +85,7 @@ class _DropsWhatFollowsAConflict(Service):
 
 
 class _DropsWhatPrecedesAConflict(_AnswersWhateverIsThere):
-    """A refused append takes those with it that the entry has already."""
+    """A rejected append also drops the appends that are already in the entry."""
 
     def _take(self, operation: AppendOperation, reply: Reply) -> None:
         before = len(self._refused)
@@ -100,7 +100,7 @@ class _DropsWhatPrecedesAConflict(_AnswersWhateverIsThere):
 
 
 class _RemembersNumbers(Draft):
-    """Goes on behind the last number that it gave, whatever became of that."""
+    """Continues after the last number that it assigned, even if that was never stored."""
 
     def __init__(self, index: Index) -> None:
         super().__init__(index)
@@ -165,4 +165,4 @@ SERVICE_MUTANTS: dict[str, tuple[str, type[Tools], str]] = {
     ),
     "mark-unfenced": ("A mark obeys an older generation", _tools(_ObeysTheFenced), "grouped"),
 }
-"""By name: what is broken, the tools that are, and the theme that is after it."""
+"""By name: what is broken, the broken tools, and the theme that targets the mutant."""

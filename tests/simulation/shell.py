@@ -1,9 +1,9 @@
-"""The real `Driver` and `Replica` in the simulation: turns, timer, orders, writes that find no room.
+"""Runs the real `Driver` and `Replica` in the simulation: loop iterations, timer, Ready and full disks.
 
-What they stand on is simulated: an event loop that knows `call_soon` and `call_later` in virtual time, a
-sync thread that is the node's own, a disk that can be full, and links into the simulated network. Outcomes
-go to the node's code, unless a fault lets that raise: then the driver must have stopped before anybody
-hears of it, and nothing more comes out of this process (rules 31 and 32).
+Their dependencies are simulated: an event loop with `call_soon` and `call_later` in virtual time, the
+node's sync thread, a disk that can be full, and links to the simulated network. Outcomes go to the node's
+code. If a fault makes that code raise, the driver must stop before the error is reported, and the process
+must send nothing more (rules 31 and 32).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class WorkRaised(Exception):
-    """What the driver works for failed (a fault)."""
+    """An injected exception in the code that the driver calls."""
 
 
 def make_driver(node: SimNode) -> Driver[_Work]:
@@ -46,7 +46,7 @@ def make_driver(node: SimNode) -> Driver[_Work]:
 
 
 class Loop:
-    """An event loop in the world's time; a dead process's callbacks do not run."""
+    """An event loop in virtual time. The callbacks of a dead process do not run."""
 
     def __init__(self, node: SimNode) -> None:
         self.node = node
@@ -73,7 +73,7 @@ class _Timer:
 
 
 class _SyncThread:
-    """The sync thread: the node has the time that a sync takes."""
+    """The sync thread. The simulated node determines how long a sync takes."""
 
     def __init__(self, loop: Loop, sync: object, **_callbacks: object) -> None:
         self._node = loop.node
@@ -131,7 +131,7 @@ class _Links:
 
 
 class _Work:
-    """The node's code behind the driver, and what may go wrong in it."""
+    """The node's code that the driver calls, with its injected faults."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
@@ -144,7 +144,7 @@ class _Work:
     def act(self, outcome: Outcome) -> None:
         node = self._node
         if node.work_raises:
-            # Their messages went out before they are told here: it led all of these, and others may follow.
+            # Their messages were sent before this call: the node led all of these, and may have followers.
             for change in outcome.changes:
                 if change.role == Role.LEADER:
                     node.invariants.leads(node, change.partition, change.term)
@@ -174,7 +174,7 @@ class _Work:
         raise AssertionError("the sync thread is simulated")
 
     def broken(self, error: Exception) -> None:
-        """A process that should end at once, and takes its time: it must be silent until then."""
+        """The process should exit at once but is slow to do so. It must send nothing until then."""
         if not isinstance(error, WorkRaised):
             raise Violation("no rule of its own is broken", f"{self._node.name}: {error!r}") from error
         self._node.broke()

@@ -1,10 +1,10 @@
-"""One run: build the cluster that a plan describes, let it suffer, heal it, judge it.
+"""One run: build the cluster that a plan describes, inject faults, heal it, and check the result.
 
-Phase one is safety: anything may fail, and every invariant is checked at every step. Phase two is
-progress: all faults end for a random set of nodes that holds a majority of every partition, and
-within a stated time every one of those partitions must take a write and be owned by whom placement
-names. The others stay away (crashed, cut off, or as the faults left them), and come back in the end:
-then everything must be as if nothing had happened, and the logs are judged.
+Phase one tests safety: anything may fail, and every invariant is checked at every step. Phase two tests
+liveness: all faults end for a random set of nodes that holds a majority of every partition. Within a stated
+time, each of those partitions must accept a write and be led by the node that placement selects. The other
+nodes stay unavailable (crashed, cut off, or as the faults left them) and return at the end. Then the
+cluster must recover fully, and the logs are checked.
 """
 
 from __future__ import annotations
@@ -35,32 +35,32 @@ from tests.simulation.workers import GIVEN_UP_US, WorkGroup, in_virtual_time
 from tests.simulation.world import World
 
 PROGRESS_SUSPICIONS = 12
-"""Healed, a partition takes a write within this many suspicion times (and a few slow syncs)."""
+"""After healing, a partition accepts a write within this many suspicion timeouts (and a few slow syncs)."""
 PROGRESS_SYNCS = 100
 
 QUIET_SUSPICIONS = 2
-"""How long a cluster in which all is well is watched, when it has settled: nobody is elected any more."""
+"""How long a healthy, settled cluster is watched. No election may happen in that time."""
 PARTLY_PROGRESS_SUSPICIONS = PROGRESS_SUSPICIONS + STUCK_SUSPICIONS_MAX
 """Where only acknowledgements are cut, a leader whose followers' logs grow is deposed that much later."""
 PARTLY_SETTLED_SUSPICIONS = 3
 PARTLY_QUIET_SUSPICIONS = 5
 PARTLY_ELECTIONS_MAX = 6
-"""Where some links stay cut, views differ, and leadership may still move in the second of these spans. It
-must not go to and fro (rule 36): two polite leaders did so twenty-five times in it."""
+"""If some links stay cut, views differ, and leadership may still move in the second of these periods. It
+must not move back and forth (rule 36): two leaders that each deferred to the other moved it 25 times."""
 
 SETTLED_SUSPICIONS = 40
-"""With everybody well, all that an operator wanted is done within so many suspicion times: some steps for
-each partition, each with its commits, and some leaders that have to go."""
+"""With all nodes healthy, all operator changes complete within this many suspicion timeouts. That allows
+several steps per partition, each with its commits, and some leadership transfers."""
 
 CLOSE_PAIRS, CLOSE_US = 4, 6_000
-"""Pairs of appends to each partition in the end, and how far those of a pair are apart at most."""
+"""The number of pairs of appends to each partition at the end, and the maximum delay within a pair."""
 
 HAND_OVER_TERMS_MAX = 4
-"""Terms in which a partition is given away and comes back: two, and as many for what may go wrong."""
+"""Terms allowed for transferring a partition away and back: two, plus two for failed attempts."""
 
 
 class Simulation:
-    """A plan made real. `run` raises `Violation` (or the core's own AssertionError) if it fails."""
+    """Executes a plan. `run` raises `Violation` (or the core's own AssertionError) if it fails."""
 
     def __init__(
         self, plan: Plan, tools: Tools | None = None, trace: Callable[[str], None] | None = None
@@ -116,7 +116,7 @@ class Simulation:
         return self.nodes if self.operator is None else self.operator.members()
 
     def _wanted(self, healthy: Collection[str], yielding: Collection[str] = ()) -> tuple[str | None, ...]:
-        """Who should lead each partition."""
+        """The preferred leader of each partition."""
         if self.operator is None:
             return owners(self.replicas, healthy, yielding)
         *rows, control = self.operator.rows()
@@ -125,7 +125,7 @@ class Simulation:
     # -- the phases
 
     def run(self) -> None:
-        """All of it."""
+        """Run all phases and checks."""
         with (
             mock.patch.object(log_module, "TAIL_BYTES_MAX", self.plan.tail_bytes),
             mock.patch.object(lanes_module, "GROUP_APPENDS_MAX", self.plan.group_max),
@@ -169,7 +169,7 @@ class Simulation:
         self.world.run_until(max(self.plan.duration_us, 30_000))
 
     def _check_calm(self) -> None:
-        """Where nothing that counts went wrong, nobody was elected once all were in office (rule 12)."""
+        """With only harmless faults, no election happened once every partition had its leader (rule 12)."""
         if not self.plan.is_calm():
             return
         settled = 4 * self.plan.consensus.suspicion_us
@@ -178,15 +178,16 @@ class Simulation:
                 raise Violation("rule 12, leaders stay", f"{election} in a calm cluster")
 
     def _check_elections(self) -> None:
-        """Leaderships, and the no-ops that they leave in the log, are as many as the faults explain."""
+        """The number of elections, and of the no-ops that they leave in the log, is explained by the
+        faults."""
         counts = Counter(election.partition for election in self.history.elections)
         most = max(counts.values(), default=0)
         if most > self.plan.elections_max():
             raise Violation("leaders stay", f"{most} elections for {len(self.plan.faults)} faults")
 
     def _choose_survivors(self) -> list[SimNode]:
-        """A random set of nodes that holds a majority of the voters of every partition; where members come
-        and go, all that belong to the cluster by now."""
+        """A random set of nodes that holds a majority of the voters of every partition. If membership
+        changes, all current members."""
         if self.operator is not None:
             return self._here()
         order = self.world.random.sample(self.nodes, len(self.nodes))
@@ -234,7 +235,7 @@ class Simulation:
     def _demand_progress(self, survivors: Sequence[SimNode]) -> None:
         began = self.world.now
         # A client that asks a paused or isolated node waits out a timeout each time; that is not progress
-        # of the cluster. A node left `as_is` may be well, and an owner.
+        # of the cluster. A node left `as_is` may be healthy, and a leader.
         as_is = self.plan.minority in ("as_is", "partly")
         asked = [n for n in self.nodes if n in survivors or (as_is and n.alive and not n.paused)]
         writers = self._write_everywhere(asked)
@@ -257,8 +258,8 @@ class Simulation:
             self._wait("owners are who placement says", lambda: self._owners(survivors) == wanted)
 
     def _demand_that_news_arrives(self, stuck: int) -> None:
-        """What is committed by now reaches all who follow it, also those who wait at a node that hears
-        nothing or says nothing. `stuck`: at how many such nodes, one after another, for each page."""
+        """Everything committed so far reaches all subscribers, including those that wait on a node that
+        cannot receive or send. `stuck`: how many such nodes a subscriber may try in a row for each page."""
         newest = [(subscriber, subscriber.newest()) for subscriber in self.subscribers]
         pages = max([subscriber.pages_to(number) for subscriber, number in newest], default=0)
 
@@ -268,14 +269,14 @@ class Simulation:
         self._wait("who follows gets the news", lambda: not behind(), late=(1 + pages) * stuck * STUCK_US)
 
     def _demand_quiet(self, suspicions: int, elections_max: int) -> None:
-        """For a while nobody is elected without cause: each election is a no-op in the log for ever.
-        Where a sync takes a good part of the suspicion time, that is cause enough.
+        """For a while, no election happens without cause, because each leaves a permanent no-op in the log.
+        A sync that takes a large part of the suspicion timeout is sufficient cause.
 
-        An election belongs to the time in which its term began. A winner may hear of it late, or tell it
-        late: its log found no room for the first entry, or a link that was cut held the last vote. If a
-        node knows that term already, the candidate stood before this while began. Where everybody is home,
-        nothing else is excused by that: a majority is in the newest term, and gives no vote in an older one
-        nor a second vote in its own.
+        An election counts at the time when its term began. The winner may learn of it or report it late:
+        its disk had no space for the first entry, or a cut link held the last vote. If any node already
+        knows that term, the candidate campaigned before this period began. With all preferred leaders in
+        place, this excuses nothing else: a majority is in the newest term, and grants neither a vote in an
+        older term nor a second vote in its own.
         """
         if not self.plan.disk.is_fast(self.plan.consensus.suspicion_us):
             return
@@ -316,8 +317,8 @@ class Simulation:
         return look
 
     def _demand_that_nothing_is_missed(self) -> None:
-        """Two appends come closely one after the other, the second while those who were told of the first
-        ask for more. Nothing comes behind it that would wake who missed it."""
+        """Send two appends in quick succession, the second while subscribers that received the first are
+        asking for more. No later append follows that would wake a subscriber that missed it."""
         for _ in range(CLOSE_PAIRS):
             self._write_a_pair()
             self._demand_that_news_arrives(1)
@@ -339,15 +340,16 @@ class Simulation:
             self._demand_that_members_settle(self.operator)
 
     def _demand_that_members_settle(self, operator: Operator) -> None:
-        """With everybody back, all partitions get to where the newest map wants them, whatever was cut
-        short; and nothing else is left on any disk."""
+        """With all nodes back, every partition reaches its placement in the newest map, even after
+        interrupted changes, and no other replica is left on any disk."""
         self._wait("every partition is kept as the map says", operator.is_done, SETTLED_SUSPICIONS)
         operator.tell_all()
         self._wait("everybody goes by the newest map", operator.is_known)
         self._wait("nobody keeps what it should not", operator.is_tidy)
 
     def _demand_agreement(self) -> None:
-        """Everybody back: owners as if nothing had happened, all replicas equal, reads see it all."""
+        """With all nodes back, the preferred leaders lead, all replicas are equal, and reads see
+        everything."""
         wanted = self._wanted([node.name for node in self._here()])
         self._let_slow_messages_arrive()
         self._let_everybody_be_heard()
@@ -373,7 +375,7 @@ class Simulation:
         self._wait("nothing waits any more", lambda: not any(node.waiting() for node in self._here()))
 
     def _demand_that_all_is_handled(self, workers: WorkGroup) -> None:
-        """With everybody well, a group gets through all that there is, also what it had set aside."""
+        """With all nodes healthy, a consumer group handles every event, including parked ones."""
         workers.calm_down()
         workers.mend()
         self._wait("a group handles everything", lambda: not workers.missing(), late=20 * GIVEN_UP_US)
@@ -381,28 +383,31 @@ class Simulation:
         self._wait("its members finish and go", workers.is_gone, late=5 * GIVEN_UP_US)
 
     def _let_slow_messages_arrive(self) -> None:
-        """A slow link is well, but what it took before is still under way, for some hundred milliseconds
-        more. As over TCP all that is sent now waits behind it. So a node that is well is rightly held for
-        dead (beats wait, rules 12 and 25) or for out of reach (data waits, rule 35), and a leader that
-        misses it for a majority steps down: the fault goes on, and an election has its cause.
+        """Wait for the messages that were sent on a slow link before it healed. They stay in flight for
+        some hundred milliseconds, and, as over TCP, all later messages queue after them. So a healthy node
+        is correctly considered dead (heartbeats wait, rules 12 and 25) or unreachable (data waits, rule
+        35), and a leader that needs it for a majority steps down. The fault is still in effect, so an
+        election has a cause.
 
-        With the last of it comes all that waited. Each node's next beat then says whom it follows, which
-        takes a heartbeat and less than a suspicion time: whoever still leads is sure of its majority.
+        The queued messages arrive with the last slow one. Each node's next heartbeat then reports which
+        leader it follows. That takes one heartbeat interval plus less than a suspicion timeout, after which
+        every remaining leader is sure of its majority.
         """
         settled_us = self.network.slow_until + self.plan.consensus.suspicion_us
         if settled_us > self.world.now:
             self.world.run_until(settled_us)
 
     def _let_everybody_be_heard(self) -> None:
-        """A silence ends with the next beat, and not with the fault that caused it: for up to a heartbeat
-        after the healing a leader that was cut off may rightly be held for dead, whatever its data
-        connection carries (rule 25: only beats vouch for a node, and rule 12: two such followers may elect
-        each other). So calm begins when each node has heard a beat of each other that was made from now on.
+        """Wait until each node has received from every other node a heartbeat created after this call. A
+        silence ends with the next heartbeat, not with the fault that caused it. For up to one heartbeat
+        interval after healing, a leader that was cut off may correctly be considered dead, whatever its
+        data connection carries (rule 25: only heartbeats prove liveness; rule 12: two such followers may
+        elect each other).
 
-        No more is to be waited for. Such a beat restarts the silence, and whoever had given its sender up
-        follows it again, also if it was about to stand. An election that got further shows by its term, and
-        has nobody at home until it is won. And each leader is sure of its majority, which has acknowledged
-        a write since the first healing.
+        No longer wait is needed. Such a heartbeat resets the failure detector, and a node that suspected
+        the sender follows it again, even if it was about to campaign. An election that got further shows in
+        its term, and no preferred leader counts as in place until it is won. Each leader is also sure of
+        its majority, which has acknowledged a write since the first healing.
         """
         made = {node.name: node.core._beat_sequence for node in self._here()}
         self._wait(
@@ -416,8 +421,8 @@ class Simulation:
         )
 
     def _demand_that_leadership_yields(self) -> None:
-        """A full disk gives its partitions away, as far as others can lead them, and gets them back: by two
-        elections, however long a sync takes."""
+        """A node with a full disk transfers the partitions that others can lead, and later gets them back.
+        This takes two elections, however long a sync takes."""
         members = self._here()
         names = [node.name for node in members]
         node = self.world.random.choice(members)
@@ -465,8 +470,8 @@ class Simulation:
         return look
 
     def _shyness(self) -> int:
-        """How long whoever led in vain lets others lead: it asks for partitions that it should own, and for
-        those of a node that yields, no sooner (rules 35 and 36)."""
+        """How long a node that failed as leader backs off. Until then it asks neither for the partitions
+        that it should lead nor for those of a node that yields (rules 35 and 36)."""
         return max(
             (
                 group.lets_others_lead_for(node.clock())
@@ -477,8 +482,8 @@ class Simulation:
         )
 
     def _backlog_us(self) -> int:
-        """How long those who were away need for what they missed, where it is sent entry by entry: for each
-        two syncs, its own and one that it may find under way."""
+        """How long returning nodes need to catch up if entries are sent one by one. Each entry takes two
+        syncs: its own, and one that may be in progress."""
         flow, missing = self.plan.consensus, 0
         if flow.append_bytes_max * flow.inflight_messages_max > 1:
             return 0
@@ -496,8 +501,8 @@ class Simulation:
         *,
         late: int = 0,
     ) -> None:
-        """Let time pass until something holds; looking costs little, but not nothing, so every 5 ms.
-        `late`: microseconds that are rightly waited first."""
+        """Advance time until a condition holds. Checking has a small cost, so it is done every 5 ms.
+        `late`: microseconds of legitimate delay that come first."""
         plan = self.plan
         syncs = plan.disk.sync_us + plan.disk.jitter_us + plan.network.delay_us + plan.network.jitter_us
         limit = late + suspicions * plan.consensus.suspicion_us + PROGRESS_SYNCS * syncs
@@ -511,8 +516,8 @@ class Simulation:
     # -- what is asked of the nodes
 
     def _owners(self, nodes: Sequence[SimNode]) -> tuple[str | None, ...]:
-        """Who leads each partition in the newest term that any of them knows; an older one's leader only
-        has not noticed yet, also while nobody leads in the newest."""
+        """The leader of each partition in the newest term that any of the nodes knows. A leader of an older
+        term is stale, even while the newest term has no leader."""
         leaders: list[str | None] = [None] * len(self.invariants.canon)
         newest = self._terms(nodes)
         for node in nodes:

@@ -1,4 +1,4 @@
-"""Judging what subscribers were told: every committed event of their track, in order, once."""
+"""Checks what subscribers received: every committed event of their track, in order, exactly once."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from tests.simulation.history import Followed
 
 
 def spans(evidence: Evidence) -> list[str]:
-    """Checker 6: what is accounted for is in the log, and the wanted events of it were given out."""
+    """Checker 6: the range that a subscriber covered is in the log, and its matching events were
+    delivered."""
     complaints = []
     for followed in evidence.history.followed:
         for told, there in zip_longest(followed.events, _wanted(evidence, followed)):

@@ -1,11 +1,12 @@
-"""Subscribers: each follows one track as clients do, by reads that wait for news, at any replica.
+"""Simulated subscribers. Each follows one track as real clients do, with long polls on any replica.
 
-What a read covers, and what it holds of it, is told by the code that clients use (`read_of`, `span_of`,
-`Span.check`). A subscriber writes down all that it is given, and is judged by it in the end (`spans`); what
-was not committed when it came is noticed at once.
+The real client code determines what a read covers and contains (`read_of`, `span_of`, `Span.check`). A
+subscriber records everything that it receives, which is checked at the end (`spans`). An event that is
+delivered before it is committed is detected at once.
 
-It asks the replicas in turn, as a client does, and sometimes a node that has none. It goes on elsewhere
-when its node refuses, dies, or gives no sign of life. Its dice are its own: no other draws depend on them.
+A subscriber tries the replicas in rotation, as a client does, and sometimes a node without a replica. It
+moves on when its node rejects the read, dies or goes silent. It has its own random generator, so no other
+draws depend on it.
 """
 
 from __future__ import annotations
@@ -31,16 +32,16 @@ if TYPE_CHECKING:
 
 ONE_WAY_US = 100
 PAUSE_US = 20_000
-"""Between a refusal and the next attempt."""
+"""The delay between a rejection and the next attempt."""
 SHORT_WAIT_MS = 500
 SILENCE_US = int((QUIET_S + SILENT_S) * SECOND)
-"""A node that gives no sign of life for so long is left."""
+"""A subscriber leaves a node that is silent for this long."""
 STUCK_US = max(SILENCE_US, CUT_OFF_US + 2 * LOOK_US, PASSED_OVER_US + LOOK_US) + PAUSE_US
-"""How long one node can keep a subscriber from news that others have, or from that there is none for it."""
+"""How long one node can keep a subscriber from learning of new events, or that none of them match."""
 
 
 class Connection:
-    """What a node knows of who asks (`contexts.Source`)."""
+    """What a node knows about the caller (`contexts.Source`)."""
 
     def __init__(self) -> None:
         self.closing = False
@@ -53,7 +54,7 @@ class Connection:
 
 
 class Subscriber:
-    """See the module's page. `canon`: what is committed of its partition."""
+    """One subscriber. `canon` holds the committed entries of its partition."""
 
     def __init__(
         self,
@@ -83,7 +84,7 @@ class Subscriber:
         self._stopped = False
 
     def start(self) -> None:
-        """Begin at the beginning, and never end."""
+        """Subscribe from the first event, indefinitely."""
         self._ask()
         self._world.after(SILENCE_US, self._look)
 
@@ -102,11 +103,11 @@ class Subscriber:
         return self._canon.numbers.get(track.name, 0) if track.kind == "tag" else self._canon.position - 1
 
     def has(self, number: int) -> bool:
-        """Whether it was told of everything up to this event."""
+        """Whether it has received everything up to this event."""
         return self._told.next > number
 
     def pages_to(self, number: int) -> int:
-        """How many answers it takes at most until it has that."""
+        """The maximum number of responses that it needs to reach that event."""
         return max(0, number - self._told.next + self._limit) // self._limit
 
     def __str__(self) -> str:
@@ -144,12 +145,12 @@ class Subscriber:
 
         read = read_of(told.track, told.next, told.selection, self._limit)
         door = door_of(node)
-        # Between nodes single answers may be lost here, as on no connection: then time alone tells.
+        # Unlike on a real connection, single responses between nodes may be lost: only a timeout helps.
         wait_ms = self._wait_ms if door.keeps(told.track.partition) else SHORT_WAIT_MS
         node.do(door.submit, read, wait_ms, connection, reply)
 
     def _look(self) -> None:
-        """Leave a node that is silent. (One that lives answers when it is asked for a sign of life.)"""
+        """Leave a node that is silent. (A live node responds to a liveness probe.)"""
         node = self._node
         if node.paused or not node.alive or node.incarnation != self._life:
             self._silent.add(node.name)
@@ -181,7 +182,7 @@ class Subscriber:
             span.check(told.track, told.next, told.selection)
         except Corrupt as error:
             raise Violation("spans cover every number", f"{self}: {error.message}") from None
-        # A process that is about to end, for its turn broke, may have committed what it could tell nobody.
+        # A process that is about to exit after an exception may have committed without reporting it.
         is_known = not any(node.is_broken for node in self._nodes)
         if span.next > max(told.next, self.newest() + 1) and is_known:
             raise Violation(

@@ -1,4 +1,4 @@
-"""Each checker against a history that is right, and against that history made wrong in one way."""
+"""Each checker accepts a correct history, and rejects that history with one error introduced."""
 
 from __future__ import annotations
 
@@ -41,12 +41,13 @@ S, T = "s{x}", "t"
 
 
 class Story:
-    """Four appends and two reads of one partition, everything as it should be; tests spoil it.
+    """A correct history of four appends and two reads of one partition. Tests introduce errors into it.
 
     Client 1 appends A and B to `s` (times 10-20). Client 2 appends C to `s` and D to `t` at once (30-40).
-    Client 4 moves mark `m` alone (32-42), in the entry of client 2's append, and is refused a move of an
-    older generation (44-48). Client 3 is rejected (50-60), also for its tag (62-64), reads `s` (70-80) and
-    the mark (82-84). Subscriber 5 follows the tag of `s`, and was told of its first two events.
+    Client 4 only moves mark `m` (32-42), in the entry of client 2's append, and its move with an older
+    generation is rejected (44-48). Client 3 is rejected (50-60), also for its tag (62-64), and reads `s`
+    (70-80) and the mark (82-84). Subscriber 5 follows the tag of `s`, and has received its first two
+    events.
     """
 
     def __init__(self) -> None:
@@ -77,7 +78,7 @@ class Story:
         return judge(Evidence(history, {0: self.log}, {("n2", 0): self.replica}))
 
     def without_the_last_entry(self) -> None:
-        """What the others saw and were told, had it never been."""
+        """The history as it would be if the last entry had never existed."""
         del self.log[2]
         self.replica = list(self.log)
         self.read.ids, self.read.numbers = (A, B), (1, 2)
@@ -90,7 +91,7 @@ def _noop(index: int, term: int = 1) -> Entry:
 
 
 def _append(*parts: tuple[str, int, int, tuple[bytes, ...]]) -> NewAppend:
-    """Of `(stream, first version, first tag number, ids)`s."""
+    """Build an append from `(stream, first version, first tag number, ids)` tuples."""
     return new_append(*[(stream, first, number, chunks_of(ids)) for stream, first, number, ids in parts])
 
 
@@ -115,7 +116,7 @@ SECOND = _append((S, 3, 3, (C,)), (T, 1, 0, (D,)))
 MOVED = _move(Mark("m", 7, 2))
 
 
-def test_nobody_complains_of_a_history_that_is_right() -> None:
+def test_a_correct_history_passes_all_checkers() -> None:
     assert Story().complaints() == []
 
 
@@ -427,13 +428,13 @@ def deliver_what_is_not_wanted(story: Story) -> None:
     ],
     ids=lambda value: value.__name__ if callable(value) else value,
 )
-def test_a_checker_complains(spoil: Callable[[Story], None], checker: str) -> None:
+def test_a_checker_detects_its_violation(spoil: Callable[[Story], None], checker: str) -> None:
     story = Story()
     spoil(story)
     assert [c for c in story.complaints() if c.startswith(checker + ":")], story.complaints()
 
 
-def test_a_local_read_may_be_stale_and_other_company_may_be_refused() -> None:
+def test_a_local_read_may_be_stale_and_a_reused_event_id_may_be_rejected() -> None:
     story = Story()
     story.read = ReadOperation(3, 0, S, 70, 80, OK, (A, B), (1, 2), kind=LOCAL)
     story.looked = replace(story.looked, kind=LOCAL, mark=(0, 0))

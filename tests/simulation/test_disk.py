@@ -1,4 +1,4 @@
-"""The simulated disk forgets exactly what it may, and its indexes are its log's."""
+"""The simulated disk loses only unsynced writes, and its indexes match its log."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def _append(*entries: Entry, truncate_from: int | None = None) -> list[Partition
     return [PartitionWrite(0, hard, truncate_from, entries)]
 
 
-def test_what_is_written_is_seen_at_once_and_durable_when_synced() -> None:
+def test_a_write_is_visible_at_once_and_durable_when_synced() -> None:
     disk = SimDisk([0])
     disk.write(_append(_entry(1)))
     covered = disk.unsynced()
@@ -56,7 +56,7 @@ def test_a_crash_keeps_what_was_synced_and_a_prefix_of_the_rest() -> None:
     assert kept == {2, 3, 4, 5, 6}
 
 
-def test_a_truncation_takes_its_indexes_with_it() -> None:
+def test_a_truncation_also_removes_index_entries() -> None:
     disk = SimDisk([0])
     disk.write(_append(_entry(1), _entry(2), _entry(3)))
     disk.write(_append(_entry(2, term=2), truncate_from=2))
@@ -81,13 +81,13 @@ def test_each_append_of_an_entry_has_its_own_place() -> None:
     assert index == Index()
 
 
-def test_a_hole_in_the_log_is_refused() -> None:
+def test_a_hole_in_the_log_is_rejected() -> None:
     disk = SimDisk([0])
     with pytest.raises(AssertionError, match="behind a log of 0"):
         disk.write(_append(_entry(2)))
 
 
-def test_entries_come_by_size_but_at_least_one() -> None:
+def test_entries_are_limited_by_size_but_at_least_one_is_returned() -> None:
     disk = SimDisk([0])
     disk.write(_append(_entry(1), _entry(2), _entry(3)))
     size = len(_entry(1).record)

@@ -1,4 +1,4 @@
-"""Every fault strikes in some schedule: one that is never drawn finds nothing."""
+"""Every kind of fault occurs in some schedule. A kind that is never drawn finds no bugs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.simulation.mixture import KINDS
 from tests.simulation.plan import MEMBERSHIP
 
 
-def test_every_kind_that_is_drawn_can_strike_and_every_kind_that_can_is_drawn() -> None:
+def test_the_fault_kinds_drawn_are_exactly_those_implemented() -> None:
     tree = ast.parse(Path(themes.__file__).read_text())
     words = {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant)}
     assert STRIKES.keys() == KINDS.keys() | {*MEMBERSHIP} | (STRIKES.keys() & words)

@@ -1,6 +1,6 @@
-"""Who leads when links fail in part: schedules that are told in full, on the simulated cluster.
+"""Leadership under partial link failures, tested with explicit schedules on the simulated cluster.
 
-Each names the situation; what is demanded is that somebody commits soon, and that leadership then rests.
+In each situation, some leader must commit soon, and leadership must then be stable.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SUSPICION = ConsensusConfig().suspicion_us
 
 
 class Cluster:
-    """A calm cluster of the simulation, with every partition in its owner's hands."""
+    """A simulated cluster without faults, in which every partition has its preferred leader."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class Cluster:
         return self.nodes[name]
 
     def append(self, partition: int = 0, at: str = "") -> AppendOperation:
-        """One append, by a client of its own, which tries for ten seconds, at any node or at one."""
+        """Append once with a new client, which retries for ten seconds on any node or on the given one."""
         self._clients += 1
         living = [node for node in self.nodes.values() if node.alive and at in ("", node.name)]
         client = Client(self._clients, self.world, self.plan, living, self.simulation.history)
@@ -97,7 +97,7 @@ class Cluster:
         return len(self.simulation.history.elections)
 
     def lose_appends_of(self, leader: str) -> None:
-        """The lane on which it sends entries hangs; its beats, and what is small, pass."""
+        """Stall the lane on which the node sends entries. Heartbeats and small messages pass."""
         send = self.network.send_data
 
         def lossy(source: str, target: str, messages: list[object]) -> None:
@@ -107,9 +107,10 @@ class Cluster:
         self.network.send_data = lossy  # type: ignore[method-assign]
 
 
-def test_an_idle_leader_whose_data_connections_hang_makes_room() -> None:
-    """Seed 102911 of 24 November: n2 leads partition 1, owes nobody anything, and is heard by all. It hears
-    n4 alone, and nothing that it would send n4 arrives. Requests for it hung until their deadlines."""
+def test_an_idle_leader_whose_data_connections_hang_is_replaced() -> None:
+    """Seed 102911: n2 leads partition 1, has no pending work, and all nodes receive its heartbeats. It
+    hears only n4, and nothing that it would send to n4 arrives. Requests for it must not hang until their
+    deadlines."""
     cluster = Cluster(4, partitions=3, real_node=True)
     assert cluster.simulation.replicas[1] == ("n2", "n3", "n4")
     assert cluster.owners()[1] == "n2"
@@ -126,7 +127,7 @@ def test_an_idle_leader_whose_data_connections_hang_makes_room() -> None:
     assert cluster.elections() == settled, "who does not reach a majority does not want the lead back"
 
 
-def test_a_door_whose_data_connection_to_a_well_leader_hangs_has_requests_passed_on() -> None:
+def test_requests_are_relayed_when_the_data_connection_to_a_healthy_leader_hangs() -> None:
     cluster = Cluster(3, real_node=True)
     assert cluster.owners() == ("n1",)
     settled = cluster.elections()
@@ -138,7 +139,7 @@ def test_a_door_whose_data_connection_to_a_well_leader_hangs_has_requests_passed
     assert cluster.elections() == settled
 
 
-def test_a_door_that_reaches_nobody_refuses_at_once() -> None:
+def test_a_node_that_reaches_no_peer_rejects_at_once() -> None:
     cluster = Cluster(3, real_node=True)
     for peer in ("n1", "n3"):
         cluster.network.cut("n2", peer, (DATA,))
@@ -148,8 +149,8 @@ def test_a_door_that_reaches_nobody_refuses_at_once() -> None:
     assert appended.outcome == REFUSED, "each of five attempts, and nothing happened"
 
 
-def test_one_dead_node_and_one_cut_link_do_not_make_two_polite_leaders() -> None:
-    """Four nodes: with n1 dead, n2 and n3 that do not see each other deal its partitions otherwise."""
+def test_one_dead_node_and_one_cut_link_do_not_move_leadership_back_and_forth() -> None:
+    """Four nodes: with n1 dead, n2 and n3 cannot reach each other and assign its partitions differently."""
     cluster = Cluster(4, partitions=32)
     cluster.nodes["n1"].crash()
     cluster.pass_time(3 * SECOND)
@@ -166,8 +167,8 @@ def test_one_dead_node_and_one_cut_link_do_not_make_two_polite_leaders() -> None
     assert Counter(cluster.owners()) == {"n1": 8, "n2": 8, "n3": 8, "n4": 8}
 
 
-def test_a_flapping_link_moves_a_partition_ever_more_seldom() -> None:
-    """n1 comes and goes: each return is a view that changes, and every hand-over costs a no-op."""
+def test_a_flapping_link_moves_a_partition_less_and_less_often() -> None:
+    """n1 is intermittently reachable. Each return changes the view, and each transfer costs a no-op."""
     cluster = Cluster(3)
     before = cluster.elections()
     for _ in range(20):
@@ -182,8 +183,8 @@ def test_a_flapping_link_moves_a_partition_ever_more_seldom() -> None:
     assert cluster.owners() == ("n1",)
 
 
-def test_a_leader_that_is_heard_and_cannot_replicate_makes_room() -> None:
-    """Its beats pass and its entries do not: two healthy followers commit without it."""
+def test_a_leader_that_sends_heartbeats_but_cannot_replicate_is_replaced() -> None:
+    """Its heartbeats pass but its entries do not. Two healthy followers commit without it."""
     cluster = Cluster(3)
     gray = cluster.leader().name
     cluster.lose_appends_of(gray)
@@ -193,7 +194,7 @@ def test_a_leader_that_is_heard_and_cannot_replicate_makes_room() -> None:
     assert cluster.elections() < 12, "asking for it back must become rare"
 
 
-def test_a_leader_whose_lane_is_mended_gets_its_partition_back() -> None:
+def test_a_leader_whose_data_connection_recovers_gets_its_partition_back() -> None:
     cluster = Cluster(3)
     gray = cluster.leader().name
     send = cluster.network.send_data
@@ -205,7 +206,7 @@ def test_a_leader_whose_lane_is_mended_gets_its_partition_back() -> None:
     assert cluster.leader().name == gray
 
 
-def test_a_leader_that_is_not_heard_by_those_whom_it_hears_makes_room() -> None:
+def test_a_leader_that_hears_a_majority_but_cannot_reach_one_is_replaced() -> None:
     """Five nodes, two dead, one direction of one link cut: the leader hears three and reaches two."""
     cluster = Cluster(5, factor=5)
     leader = cluster.leader().name
@@ -221,14 +222,14 @@ def test_a_leader_that_is_not_heard_by_those_whom_it_hears_makes_room() -> None:
     assert cluster.elections() == settled, "who reaches no majority does not want to be given the lead"
 
 
-def test_a_slow_link_is_over_when_its_last_message_is_there() -> None:
-    """A mistake of the judge: it took the fault for ended when the link was as fast as ever. One beat that
-    the slow link had taken was under way for three suspicion times more, and all later ones behind it, so
-    the leader of two nodes lost the other one: an election "without cause"."""
+def test_a_slow_link_fault_ends_when_its_last_message_arrives() -> None:
+    """Guards against a false alarm of the checker, which must not treat the fault as over when the link is
+    fast again. One heartbeat stays in flight for three more suspicion timeouts and delays all later ones,
+    so the leader of two nodes loses its follower. That election has a cause."""
     cluster = Cluster(2, factor=2)
     settled = cluster.elections()
     cluster.append()
-    cluster.pass_time(SUSPICION // 10)  # the data connection has just carried, and asks for no echo now
+    cluster.pass_time(SUSPICION // 10)  # the data connection was just used, so it needs no echo now
     cluster.network.slow_down("n1", "n2", 3 * SUSPICION // cluster.plan.network.delay_us)
     cluster.pass_time(cluster.plan.consensus.heartbeat_us)
     assert cluster.network.slow_until > cluster.world.now + 2 * SUSPICION
@@ -237,10 +238,10 @@ def test_a_slow_link_is_over_when_its_last_message_is_there() -> None:
     assert cluster.elections() > settled, "nothing happened that the judge could have misjudged"
 
 
-def test_a_message_that_is_held_is_no_calm_yet() -> None:
-    """A mistake of the judge (seed 538): a leader had told its successor to stand, and had given that up.
-    The message came a fifth of a second later, when all was well, and the successor stood: an election
-    "without cause". It is harmless, and has one."""
+def test_the_quiet_period_starts_after_held_messages_arrive() -> None:
+    """Guards against a false alarm of the checker (seed 538). A leader tells its successor to campaign, and
+    then abandons the transfer. The message arrives 200 ms later, when all is healthy, and the successor
+    campaigns. That election is harmless and has a cause."""
     cluster = Cluster(3)
     cluster.network.hoard("n1", "n2", copied=True)
     cluster.append()
@@ -249,26 +250,27 @@ def test_a_message_that_is_held_is_no_calm_yet() -> None:
     assert cluster.network.slow_until >= cluster.world.now + 5 * SUSPICION
 
 
-def test_a_silence_is_over_when_the_next_beat_is_there() -> None:
-    """A mistake of the judge (seed 1004122): it took an isolation for ended when the links were mended. The
-    leader had been cut off for less than the suspicion time, and was home, and took a write. But its next
-    beat was not due yet, and only beats vouch for a node (rule 25): the silence since the last one before
-    the cut reached the suspicion time, and its followers elected another: an election "without cause"."""
-    heartbeat_us = SUSPICION * 2 // 5  # the third beat comes later than the suspicion time
+def test_an_isolation_ends_when_the_next_heartbeat_arrives() -> None:
+    """Guards against a false alarm of the checker (seed 1004122), which must not treat an isolation as over
+    when the links are repaired. The leader was cut off for less than the suspicion timeout, still leads,
+    and accepts a write. But its next heartbeat is not due yet, and only heartbeats prove liveness (rule
+    25). The silence reaches the suspicion timeout, and the followers elect another leader. That election
+    has a cause."""
+    heartbeat_us = SUSPICION * 2 // 5  # the third heartbeat comes after the suspicion timeout
     cluster = Cluster(3, heartbeat_us=heartbeat_us, ordered=False)
     leader = cluster.leader()
     settled = cluster.elections()
     beat = leader.core._beat_sequence
     while leader.core._beat_sequence == beat:
         cluster.pass_time(100)
-    cluster.pass_time(3_000)  # the beat has arrived
+    cluster.pass_time(3_000)  # the heartbeat has arrived
     cluster.append()
     cluster.pass_time(5_000)
     others = [name for name in cluster.nodes if name != leader.name]
     for name in others:
         cluster.network.cut(leader.name, name)
         cluster.network.cut(name, leader.name)
-    cluster.pass_time(2 * heartbeat_us)  # two beats are lost
+    cluster.pass_time(2 * heartbeat_us)  # two heartbeats are lost
     cluster.network.heal()
     assert cluster.time_to_commit() < heartbeat_us // 2
     assert (cluster.leader(), cluster.elections()) == (leader, settled)
@@ -277,17 +279,17 @@ def test_a_silence_is_over_when_the_next_beat_is_there() -> None:
     assert cluster.elections() > settled, "nothing happened that the judge could have misjudged"
 
 
-def test_an_election_that_was_won_before_the_calm_and_is_told_in_it_has_its_cause() -> None:
-    """A mistake of the judge (seed 804618): n2 won term 7 when its disk had no room for the first entry of
-    it. A stuck node tries again four times a second, so it said so when all was healed and n1 had led term
-    8 for 75 ms: an election "without cause". Nobody was deposed, and nobody had voted since."""
+def test_an_election_won_before_the_quiet_period_but_reported_in_it_is_allowed() -> None:
+    """Guards against a false alarm of the checker (seed 804618). n2 wins term 7 while its disk has no space
+    for the term's first entry. A node with a full disk retries four times a second, so n2 reports the win
+    after healing, when n1 has led term 8 for 75 ms. No leader was deposed, and no node has voted since."""
     cluster = Cluster(3, real_node=True)
     n1, n2 = cluster.nodes["n1"], cluster.nodes["n2"]
     group = n2.core.groups[0]
     n1.crash()
     while group.role is not Role.CANDIDATE or n2.disk.durable[0].hard.vote != "n2":
         cluster.pass_time(10)
-    n2.no_room = True  # its vote for itself is durable, and those of others are on their way
+    n2.no_room = True  # its own vote is durable, and the other votes are in flight
     won = group.term
     n1.start()
     cluster.pass_time(4 * SUSPICION)
@@ -304,15 +306,16 @@ def test_an_election_that_was_won_before_the_calm_and_is_told_in_it_has_its_caus
     )
 
 
-def test_an_election_in_the_calm_is_not_excused() -> None:
+def test_an_election_in_the_quiet_period_is_a_violation() -> None:
     cluster = Cluster(3, real_node=True)
     cluster.world.after(SUSPICION // 10, cluster.leader().crash)
     with pytest.raises(Violation, match="leaders stay"):
         cluster.simulation._demand_quiet(2, 0)
 
 
-def test_on_slow_disks_each_hand_over_is_one_election_in_one_term() -> None:
-    """Syncs of a third of the suspicion time: it took up to twelve terms, and three seconds."""
+def test_on_slow_disks_each_leadership_transfer_is_one_election_in_one_term() -> None:
+    """Syncs take a third of the suspicion timeout. Guards against transfers that take up to twelve terms
+    and three seconds."""
     cluster = Cluster(5, factor=5)
     for node in cluster.nodes.values():
         node.sync_factor = SUSPICION // 3 // SYNC_US
@@ -328,7 +331,7 @@ def test_on_slow_disks_each_hand_over_is_one_election_in_one_term() -> None:
     assert owner.core.term_of(0) == before + 2
 
 
-def test_slow_disks_everywhere_depose_nobody() -> None:
+def test_slow_disks_on_all_nodes_depose_no_leader() -> None:
     """Syncs of nine tenths of the suspicion time: acknowledgements are late, entries arrive at once."""
     cluster = Cluster(3)
     settled = cluster.elections()

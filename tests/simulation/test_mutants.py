@@ -1,7 +1,7 @@
-"""The core with one rule broken must fail: a simulation that cannot fail shows nothing.
+"""The simulation must fail for every mutant: a simulation that cannot fail shows nothing.
 
-Each mutant gets a bounded number of schedules, one seed after the other, of the theme that is after its
-mistake; `scripts/simulate --mutant NAME` shows how many of them notice. The rules are RULES.md's.
+Each mutant gets a bounded number of consecutive seeds, in the theme that targets it. `scripts/simulate
+--mutant NAME` shows how many of them detect it. The rules are those of RULES.md.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ FIRST = {
     "rule-8-when-committed": 5,
     "vote-for-old-logs": 4,
 }
-"""The seeds to begin with instead of 0, where many hold: that saves the suite two minutes."""
+"""The first seed to try, for mutants that survive many seeds from 0. This saves the suite two minutes."""
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_a_broken_rule_is_noticed(name: str) -> None:
+def test_a_mutant_is_detected(name: str) -> None:
     first = FIRST.get(name, 0)
     failure = first_failure(range(first, first + SEEDS_MAX), name)
     assert failure is not None, f"{MUTANTS[name].what}, and {SEEDS_MAX} schedules held"
@@ -51,12 +51,12 @@ def test_a_broken_rule_is_noticed(name: str) -> None:
 
 
 @pytest.mark.parametrize("theme", THEMES)
-def test_the_themes_that_catch_the_mutants_hold_without_them(theme: str) -> None:
+def test_the_themes_that_catch_the_mutants_pass_without_them(theme: str) -> None:
     failures = [outcome for outcome in run_many(range(10), theme=theme) if outcome.failed]
     assert not failures, "\n".join(describe_failure(outcome, theme=theme) for outcome in failures)
 
 
-def test_a_failing_plan_shrinks_to_one_that_fails_with_less() -> None:
+def test_a_failing_plan_shrinks_to_a_smaller_failing_plan() -> None:
     mutant = "rule-6-by-index"
     something_to_drop = [seed for seed in range(SEEDS_MAX) if plan_of(seed, mutant).faults]
     failure = first_failure(something_to_drop, mutant)

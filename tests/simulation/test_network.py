@@ -1,4 +1,4 @@
-"""The simulated network keeps the promises that its plan makes, and tells nodes what they could know."""
+"""The simulated network behaves as its plan specifies, and reports only what real nodes could observe."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_an_ordered_network_loses_and_reorders_nothing() -> None:
     assert b.heard == list(range(200))
 
 
-def test_the_other_kind_loses_doubles_and_reorders() -> None:
+def test_an_unordered_network_loses_duplicates_and_reorders() -> None:
     world, network, _, b = _pair(NetworkPlan(ordered=False, jitter_us=5_000, drop=0.1, duplicate=0.1))
     for number in range(200):
         network.send_data("a", "b", [number])
@@ -62,7 +62,7 @@ def test_the_other_kind_loses_doubles_and_reorders() -> None:
     assert b.heard != sorted(b.heard)
 
 
-def test_a_cut_holds_back_and_then_lets_through_in_order() -> None:
+def test_a_cut_delays_messages_and_then_delivers_them_in_order() -> None:
     world, network, _, b = _pair(NetworkPlan())
     network.cut("a", "b")
     network.send_data("a", "b", [1, 2])
@@ -86,7 +86,7 @@ def test_a_crash_is_an_eof_then_refused_and_a_restart_a_handshake() -> None:
     assert a.told[-1] == "connected b"
 
 
-def test_a_crash_behind_a_cut_is_silence_until_it_is_mended() -> None:
+def test_a_crash_during_a_cut_is_silence_until_the_cut_ends() -> None:
     world, network, a, b = _pair(NetworkPlan(give_up_us=10_000_000))
     network.cut("b", "a")
     b.alive = False
@@ -106,7 +106,7 @@ def test_a_pause_is_silence() -> None:
     assert a.told == ["connected b", "lost b"], "a handshake with a stopped process does not finish"
 
 
-def test_what_was_under_way_is_lost_with_its_connection() -> None:
+def test_messages_in_flight_are_lost_with_their_connection() -> None:
     world, network, _, b = _pair(NetworkPlan(delay_us=10_000, jitter_us=0, reconnect_us=1))
     network.send_data("a", "b", [1])
     network.reset("a", "b")
@@ -118,8 +118,8 @@ def test_what_was_under_way_is_lost_with_its_connection() -> None:
     assert len(b.heard) < 3
 
 
-def test_what_goes_over_a_new_connection_waits_for_nothing_of_an_older_one() -> None:
-    """As TCP has it. What the next process sent stood behind a slow link's last packets (seed 500442)."""
+def test_a_new_connection_does_not_wait_for_messages_of_an_older_one() -> None:
+    """As in TCP, a new process's messages do not queue after a slow link's last packets (seed 500442)."""
     world, network, a, b = _pair(NetworkPlan(delay_us=1_000, jitter_us=0))
     beats: list[int] = []
     b.hear = lambda lane, sender, payload: (beats if lane == BEAT else b.heard).append(payload)  # type: ignore[method-assign]
@@ -138,10 +138,10 @@ def test_what_goes_over_a_new_connection_waits_for_nothing_of_an_older_one() -> 
     assert (beats, b.heard) == ([2], [[2]])
 
 
-def test_a_new_process_waits_for_nothing_that_was_sent_while_there_was_none() -> None:
-    """Beats have no connection of their own here: they go out to a dead node too, and are lost. What its
-    next process was sent stood behind those that a slow link had taken. Of two nodes that were well, one
-    did not hear the other for 400 ms, and both gave their leaderships up (seed 718923)."""
+def test_a_new_process_does_not_wait_for_messages_sent_while_the_node_was_down() -> None:
+    """Heartbeats have no connection here, so they are also sent to a dead node, and are lost. Messages to
+    its next process must not queue after those on a slow link. Otherwise one of two healthy nodes does not
+    hear the other for 400 ms, and both step down (seed 718923)."""
     world, network, _, b = _pair(NetworkPlan(delay_us=1_000, jitter_us=0))
     beats: list[int] = []
     b.hear = lambda _lane, _sender, payload: beats.append(payload)  # type: ignore[method-assign]
@@ -166,7 +166,7 @@ def test_a_message_may_be_held_until_its_receiver_is_another_process() -> None:
     assert b.heard == ["old"], "it was on the receiver's side of the cut already"
 
 
-def test_a_cut_may_take_the_data_and_spare_the_beats() -> None:
+def test_a_cut_may_block_data_and_pass_heartbeats() -> None:
     world, network, _, b = _pair(NetworkPlan())
     beats: list[Any] = []
     hear = b.hear
@@ -183,7 +183,7 @@ def test_a_cut_may_take_the_data_and_spare_the_beats() -> None:
     assert b.heard == ["data"]
 
 
-def test_what_was_hoarded_is_delivered_when_it_is_released() -> None:
+def test_held_messages_are_delivered_when_released() -> None:
     world, network, _, b = _pair(NetworkPlan())
     network.hoard("a", "b", copied=True)
     network.send_data("a", "b", [1, Wired(b"never doubled")])

@@ -1,8 +1,7 @@
 """Bugs that the simulation found in the core, each with the schedule that shows it.
 
-Each schedule holds now, and fails with the old behaviour put back, which lives on among the mutants.
-A schedule is a plan told here in full where it matters, not a bare seed: what a seed draws changes
-with every new kind of fault.
+Each schedule passes, and fails with the mutant that restores the bug. The relevant parts of each plan are
+written out instead of drawn from a seed, because a seed's plan changes with every new kind of fault.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from tests.simulation.run import run_plan
 
 
 def _small(seed: int, **changes: object) -> Plan:
-    """Three nodes in a good network, one partition, nothing wrong: what a regression begins from."""
+    """The base plan: three nodes, a reliable network, one partition and no faults."""
     calm = replace(
         draw_plan(seed, "calm"),
         nodes=3,
@@ -32,8 +31,8 @@ def _small(seed: int, **changes: object) -> Plan:
 
 
 def _one_replica() -> Plan:
-    """Rule 1, seed 4 of 23 November: alone in its group, a node led before its own vote was durable, and
-    after a crash led the same term again."""
+    """Rule 1, seed 4: a sole voter led before its own vote was durable, and led the same term again after a
+    crash."""
     crashes = tuple(
         Fault("crash", at_us, 20_000, (at_us // 100_000 % 3,)) for at_us in range(50_000, 900_000, 50_000)
     )
@@ -41,16 +40,16 @@ def _one_replica() -> Plan:
 
 
 def _slow_disks() -> Plan:
-    """Rule 13, seeds 10 to 12 of 23 November: with a sync as long as the pause between two elections,
-    candidates overtook each other's votes for ever."""
+    """Rule 13, seeds 10 to 12: with a sync as long as the pause between two elections, candidates
+    superseded each other's votes indefinitely."""
     plan = _small(10)
     return replace(plan, disk=DiskPlan(plan.consensus.suspicion_us // 4, 1000))
 
 
 def _hand_overs_on_slow_disks() -> Plan:
-    """Rule 13, seed 300897 of 24 November: with a sync longer than a retry, who was handed a partition gave
-    its candidacy up before a vote could be there; somebody else was elected terms later, and handed the
-    partition on in vain again."""
+    """Rule 13, seed 300897: with a sync longer than a retry, the target of a leadership transfer abandoned
+    its candidacy before a vote could arrive. Another node was elected terms later, and its transfer failed
+    too."""
     plan = _small(16, nodes=5, replication_factor=5, skew=(1.0,) * 5, minority="crash")
     suspicion_us = plan.consensus.suspicion_us
     return replace(plan, seed=3, duration_us=4 * suspicion_us, disk=DiskPlan(suspicion_us // 6, 1000))
@@ -65,23 +64,24 @@ def _hand_overs_on_slow_disks() -> Plan:
     ],
     ids=["one_replica", "slow_disks", "hand_overs_on_slow_disks"],
 )
-def test_it_stays_fixed(plan: Plan, mutant: str) -> None:
+def test_a_regression_schedule_passes_and_fails_with_its_mutant(plan: Plan, mutant: str) -> None:
     assert run_plan(plan).complaint == ""
     assert run_plan(plan, mutant).failed, "the schedule no longer shows what it is kept for"
 
 
-def test_who_gives_a_copy_up_leads_it_no_more() -> None:
-    """A mistake of the simulated node, seed 900017 of 18 December: it was taken for the leader of a damaged
-    copy until its next turn, and acknowledgements were compared with the new copy's empty log."""
+def test_a_node_that_drops_a_replica_no_longer_leads_it() -> None:
+    """Guards against a bug in the simulated node (seed 900017): it counted as the leader of a corrupt
+    replica until its next loop iteration, and acknowledgements were compared with the new replica's empty
+    log."""
     plan = _small(1, founders=3, minority="as_is", turn_us=5000, real_node=False, duration_us=2_000_000)
     load = replace(plan.load, clients=6, think_us=3000, operations=600, reads=0.0)
     renewals = tuple(Fault("renew", at_us, 1, (0,)) for at_us in range(200_000, 2_000_000, 100_000))
     assert run_plan(replace(plan, load=load, disk=DiskPlan(50, 3000), faults=renewals)).complaint == ""
 
 
-def test_a_disk_that_is_mended_while_its_node_sleeps_syncs_once() -> None:
-    """A mistake of the simulated disk: a sync that had ended, and that a paused process had not heard of,
-    ended again, and what it had not covered was never synced nor reported."""
+def test_a_disk_repaired_while_its_node_is_paused_syncs_once() -> None:
+    """Guards against a bug in the simulated disk: a sync that had completed while the process was paused
+    completed again, and the writes that it had not covered were never synced or reported."""
     plan = _small(9)
     plan = replace(
         plan,

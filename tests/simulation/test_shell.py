@@ -1,4 +1,4 @@
-"""The simulated process around the real driver tells the judge what others may know of it."""
+"""The simulated process around the real driver reports to the invariants whatever peers may know of it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from tests.simulation.node import SimNode
 from tests.simulation.shell import WorkRaised, _Work
 
 
-def test_all_that_a_process_led_is_known_though_its_work_raises_at_the_first() -> None:
-    """The messages of both leaderships were sent; a follower of the second was thought a liar (607411)."""
+def test_all_leaderships_are_recorded_even_if_the_first_callback_raises() -> None:
+    """Messages of both leaderships were sent, so a follower of the second is no violation (seed 607411)."""
     led: list[tuple[int, int]] = []
     node = SimpleNamespace(
         work_raises=True,

@@ -1,6 +1,6 @@
-"""A few hundred schedules of the simulated cluster, each with its own faults: nothing may break.
+"""Runs a few hundred schedules of the simulated cluster, each with its own faults. All must pass.
 
-Which seeds run is fixed, so that a red run is red again; `scripts/simulate` runs thousands of others.
+The seeds are fixed, so that a failure is reproducible. `scripts/simulate` runs thousands of others.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ def test_many_schedules_hold(start: int) -> None:
     assert not failures, "\n".join(describe_failure(outcome) for outcome in failures)
 
 
-def test_a_read_that_is_confirmed_just_before_its_copy_begins_anew_is_not_served_from_the_new_one() -> None:
-    """A mistake of the simulation's own service, which a node's does not make."""
+def test_a_read_confirmed_just_before_its_replica_is_replaced_is_not_served_by_the_new_one() -> None:
+    """Guards against a bug in the simulation's model service. The real service does not have it."""
     outcome = run_seed(2405818)
     assert not outcome.failed, describe_failure(outcome)
 
 
-def test_a_seed_is_a_schedule_for_ever() -> None:
-    """The same seed tells the same story, step by step: or no failure could be replayed."""
+def test_the_same_seed_produces_the_same_schedule() -> None:
+    """The same seed produces the same trace, step by step. Otherwise no failure could be replayed."""
 
     assert _story(7) == _story(7)
     assert _story(7) != _story(8)
@@ -54,7 +54,7 @@ def _story(seed: int) -> list[str]:
 
 @pytest.mark.parametrize("options", [(), ("--theme", "consumed")])
 def test_a_schedule_does_not_depend_on_how_python_hashes(options: tuple[str, ...]) -> None:
-    """Strings hash differently in every process, so whoever iterates over a set would show here."""
+    """Strings hash differently in every process, so this detects code that iterates over a set."""
     told = [_told_by_a_process(hash_seed, *options) for hash_seed in ("1", "2")]
     assert told[0] == told[1]
     assert "phase two" in told[0]
@@ -73,7 +73,7 @@ def _told_by_a_process(hash_seed: str, *options: str) -> str:
 
 
 @pytest.mark.pure
-def test_what_failed_is_told_with_the_line_that_replays_it() -> None:
+def test_a_failure_is_reported_with_its_replay_command() -> None:
     outcome = run_seed(0, "rule-4-truncate")
     assert outcome.failed
     told = describe_failure(outcome, "rule-4-truncate")

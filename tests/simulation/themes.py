@@ -1,6 +1,7 @@
-"""Schedules that the mixture meets too rarely, each named for what it is after.
+"""Themes: schedules that the random mix produces too rarely, each named after the situation that it
+targets.
 
-The mutants that only these catch are why each theme is here.
+Each theme exists because it catches mutants that other schedules miss.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def _mixed(plan: Plan, random: Random) -> Plan:
 
 
 def _one_kind(plan: Plan, random: Random) -> Plan:
-    """Nothing but crashes, or nothing but cuts, or..."""
+    """Faults of a single kind, such as only crashes or only cuts."""
     kind = random.choice(list(KINDS))
     return replace(
         plan, faults=draw_faults(random, {kind: 1.0}, plan.nodes, plan.consensus, plan.duration_us)
@@ -36,8 +37,8 @@ def _one_kind(plan: Plan, random: Random) -> Plan:
 
 
 def _figure_8(plan: Plan, random: Random) -> Plan:
-    """Figure 8 of the Raft paper: leaders that fall as soon as they are elected, or as soon as anything
-    commits, with entries that went out one by one (rule 3)."""
+    """Figure 8 of the Raft paper: leaders fail as soon as they are elected or anything commits, and entries
+    are sent one by one (rule 3)."""
     kinds = ("crash_on_election", "crash_on_election", "crash_on_commit")
     plan = _one_group(plan, random)
     messages = random.choice((1, 2, 64))
@@ -51,9 +52,9 @@ def _figure_8(plan: Plan, random: Random) -> Plan:
 
 
 def _late_syncs(plan: Plan, random: Random) -> Plan:
-    """A leader with a long uncommitted tail is cut off while its disk hangs: its syncs end after it was
-    deposed, for entries that are no longer there (rule 2). Nobody repeats what hung there, so the log is
-    still shorter than that tail was when the leadership comes back."""
+    """A leader with a long uncommitted tail is cut off while its disk hangs. Its syncs complete after it is
+    deposed, for entries that no longer exist (rule 2). Clients do not retry those appends, so the log is
+    still shorter than that tail when the node leads again."""
     plan = _one_group(plan, random)
     return replace(
         plan,
@@ -65,7 +66,7 @@ def _late_syncs(plan: Plan, random: Random) -> Plan:
 
 
 def _two_leaders(plan: Plan, random: Random) -> Plan:
-    """A leader that nobody hears, or that slept, while another is in office (rules 6 and 14)."""
+    """A leader is isolated or paused while another one is elected (rules 6 and 14)."""
     plan = _one_group(plan, random)
     clients = random.choice((2, 6, 12))
     kinds = ("isolate_leader", "pause_leader")
@@ -77,9 +78,8 @@ def _two_leaders(plan: Plan, random: Random) -> Plan:
 
 
 def _old_messages(plan: Plan, random: Random) -> Plan:
-    """Questions and answers of terms that are long over, delivered to whoever is there now: leaders come
-    and go quickly, so that what was meant for one of them finds another, or the same one terms later
-    (rule 34)."""
+    """Requests and responses from old terms are delivered late. Leaders change quickly, so a message for
+    one leader reaches another, or the same one several terms later (rule 34)."""
     plan = _one_group(plan, random)
     suspicion_us = plan.consensus.suspicion_us
     kinds = ("isolate_leader", "pause_leader", "crash_leader", "usurped_leader")
@@ -104,7 +104,7 @@ def _old_messages(plan: Plan, random: Random) -> Plan:
 
 
 def _usurped(plan: Plan, random: Random) -> Plan:
-    """A leader that does not know that it was replaced is asked a lot, and hears old answers (rule 14)."""
+    """A leader that does not know that it was replaced gets many requests and stale responses (rule 14)."""
     plan = _one_group(plan, random)
     suspicion_us = plan.consensus.suspicion_us
     return replace(
@@ -124,8 +124,8 @@ def _usurped(plan: Plan, random: Random) -> Plan:
 
 
 def _gray(plan: Plan, random: Random) -> Plan:
-    """A leader that is heard and cannot replicate, for longer than anybody may wait (rule 35). Often nobody
-    appends, and reads alone wait for it."""
+    """A leader sends heartbeats but cannot replicate, for longer than clients may wait (rule 35). Often
+    there are no appends, and only reads wait for it."""
     plan = _one_group(plan, random)
     suspicion_us = plan.consensus.suspicion_us
     duration_us = 40 * suspicion_us
@@ -145,7 +145,7 @@ def _gray(plan: Plan, random: Random) -> Plan:
 
 
 def _idle(plan: Plan, random: Random) -> Plan:
-    """A leader whose data connections hang, both ways or one, and nobody asks it for anything (rule 35)."""
+    """An idle leader whose data connections hang, in one or both directions (rule 35)."""
     plan = _one_group(plan, random)
     suspicion_us = plan.consensus.suspicion_us
     kind = random.choice(("data_lanes_leader", "replies_leader"))
@@ -160,8 +160,8 @@ def _idle(plan: Plan, random: Random) -> Plan:
 
 
 def _views(plan: Plan, random: Random) -> Plan:
-    """One node dead, one link cut, and many partitions: two leaders that see different owners must not hand
-    one to and fro (rule 36)."""
+    """One dead node, one cut link and many partitions. Two leaders that disagree on the preferred leader
+    must not pass a partition back and forth (rule 36)."""
     plan = replace(_one_group(plan, random), nodes=4, partitions=16, replication_factor=3)
     suspicion_us = plan.consensus.suspicion_us
     dead, *linked = random.sample(range(4), 3)
@@ -181,9 +181,9 @@ def _views(plan: Plan, random: Random) -> Plan:
 
 
 def _late_requests(plan: Plan, random: Random) -> Plan:
-    """Requests that are forwarded, forgotten with their connection, refused when tried again, and arrive in
-    the end: was the refusal right to be definite (contract, line 6)? New streams, so that what was
-    expected in vain comes true later."""
+    """A request is forwarded, is abandoned with its connection, is rejected on retry, and finally arrives.
+    Checks whether the rejection was really definite (contract, line 6). Uses new streams, so that an
+    expected version that did not match can match later."""
     plan = _one_group(plan, random)
     suspicion_us = plan.consensus.suspicion_us
     pairs = [(a, b) for a in range(3) for b in range(3) if a != b]
@@ -205,8 +205,8 @@ def _late_requests(plan: Plan, random: Random) -> Plan:
 
 
 def _minorities(plan: Plan, random: Random) -> Plan:
-    """A leader goes on with one follower of four, and what the two have is truncated in the end: whatever
-    was said of it, and is heard or written later, must not count (rules 2 and 34)."""
+    """A leader continues with one follower of four, and their entries are eventually truncated. Messages
+    and writes for those entries must not count when they complete later (rules 2 and 34)."""
     plan = replace(_one_group(plan, random), nodes=5, replication_factor=5, skew=(1.0,) * 5)
     kind = random.choice(("minority_echo_leader", "minority_asleep_leader"))
     consensus = replace(
@@ -231,14 +231,14 @@ def _minorities(plan: Plan, random: Random) -> Plan:
     )
     if kind == "minority_asleep_leader":
         return replace(plan, load=replace(_busy(plan, 8, 40), timeout_us=suspicion_us // 3, attempts=8))
-    # Many appends that nobody confirms, and few that replace them.
+    # Many appends that are never committed, and few that replace them.
     busy = replace(_busy(plan, 16, 25), timeout_us=suspicion_us // 10, attempts=1, reads=0.1)
     return replace(plan, turn_us=0, load=busy, network=replace(plan.network, ordered=False))
 
 
 def _calm(plan: Plan, random: Random) -> Plan:
-    """What must not depose anybody (rules 11 and 12): one thing at a time, with time to recover, since
-    two at once may cost a majority."""
+    """Faults that must not depose a leader (rules 11 and 12). They come one at a time, with time to
+    recover, because two at once may cost a majority."""
     slot = 4 * plan.consensus.suspicion_us
     faults = []
     for at_us in range(slot, plan.duration_us, slot):
@@ -250,15 +250,15 @@ def _calm(plan: Plan, random: Random) -> Plan:
 
 
 def _node_code(plan: Plan, random: Random) -> Plan:
-    """The real node around the core: forwarding, parking, appends, answers, reads. Its mistakes show
-    where leaders are wrong about themselves, so the shapes that make such leaders are likely here."""
+    """The real request code: forwarding, parking, appends, responses and reads. Its bugs show when a leader
+    is stale, so this theme favours schedules that produce stale leaders."""
     shape = random.choice((_mixed, _two_leaders, _late_syncs, _figure_8))
     return replace(shape(plan, random), real_node=True)
 
 
 def _grouped(plan: Plan, random: Random) -> Plan:
-    """Many appends in one turn, of few streams and marks: an entry has several, and some of a turn are
-    refused. Leaders lose what they proposed, so that much is tried again and truncated."""
+    """Many appends per loop iteration, to few streams and marks, so that an entry has several appends and
+    some are rejected. Leaders lose their proposals, which causes many retries and truncations."""
     plan = _one_group(plan, random)
     suspicion_us = plan.consensus.suspicion_us
     kinds = ("crash_leader", "isolate_leader", "pause_leader", "isolate_and_stall_leader")
@@ -283,7 +283,7 @@ def _grouped(plan: Plan, random: Random) -> Plan:
 
 
 def _node_grouped(plan: Plan, random: Random) -> Plan:
-    """The same with the real node around the core."""
+    """Like `_grouped`, with the real request code."""
     return replace(_grouped(plan, random), real_node=True)
 
 
@@ -302,7 +302,7 @@ def _restarts(plan: Plan, random: Random) -> Plan:
 
 
 def _slow_disks(plan: Plan, random: Random) -> Plan:
-    """A sync takes longer than a retry: elections must wait for it, or nobody gets what it is handed
+    """A sync takes longer than a retry. Elections must wait for it, or no leadership transfer succeeds
     (rule 13)."""
     plan = _one_group(plan, random)
     suspicion_us = plan.consensus.suspicion_us
@@ -316,8 +316,8 @@ def _slow_disks(plan: Plan, random: Random) -> Plan:
 
 
 def _queues(plan: Plan, random: Random) -> Plan:
-    """Slow disks, entries that go out one by one, and more of them than can be synced in a suspicion time.
-    A partition must go to its owner all the same (rule 20)."""
+    """Slow disks, and more entries (sent one by one) than can be synced in a suspicion timeout. A partition
+    must still return to its preferred leader (rule 20)."""
     plan = _slow_disks(plan, random)
     suspicion_us = plan.consensus.suspicion_us
     return replace(
@@ -333,7 +333,7 @@ def _queues(plan: Plan, random: Random) -> Plan:
 
 
 def _shell(plan: Plan, random: Random) -> Plan:
-    """The real replica with a disk that has no room, and with an owner that raises (rules 24 and 31)."""
+    """The real `Replica` with a full disk, and with node code that raises (rules 24 and 31)."""
     plan = replace(_one_group(plan, random), real_node=True)
     kinds = ("stuck_disk", "stuck_disk_leader", "work_raises", "work_raises_leader")
     return replace(
@@ -346,8 +346,8 @@ def _shell(plan: Plan, random: Random) -> Plan:
 
 
 def _members(plan: Plan, random: Random) -> Plan:
-    """Members come, go and are replaced, copies are lost, and the map changes before the last change is
-    through, while nodes crash and links fail (rules 7, 8, 18 and 39)."""
+    """Members join, leave and are replaced, replicas are lost, and the map changes before the previous
+    change is complete, while nodes crash and links fail (rules 7, 8, 18 and 39)."""
     nodes = random.choice((4, 5, 6))
     suspicion_us = plan.consensus.suspicion_us
     taste = dict.fromkeys(MEMBERSHIP, 1.0) | {"shuffle": 3.0}
@@ -369,9 +369,9 @@ def _members(plan: Plan, random: Random) -> Plan:
 
 
 def _exchanges(plan: Plan, random: Random) -> Plan:
-    """One partition whose voters change all the time, while whoever leads it falls: mostly just when it has
-    been elected, or when something was committed, which may be a change of voters. Or the cluster falls in
-    two, and each half would have a majority if it were allowed to choose its voters alone."""
+    """One partition whose voters change constantly while its leaders fail, mostly just after an election or
+    a commit, which may be a change of voters. Or the cluster splits in two, and each half would have a
+    majority if it could choose its voters alone."""
     suspicion_us = plan.consensus.suspicion_us
     troubles = ("isolate_leader", "crash_leader", "crash_on_commit", "isolate_on_election", "isolate")
     trouble = random.choice((("halves",), random.sample(troubles, 2)))
@@ -414,8 +414,8 @@ def _disasters(plan: Plan, random: Random) -> Plan:
 
 
 def _followed(plan: Plan, random: Random) -> Plan:
-    """Many who follow events, at replicas that fall behind, fail, or are cut off for good, and at nodes so
-    busy that something is committed between a read and its turn."""
+    """Many subscribers, on replicas that lag, fail or are cut off permanently, and on nodes so busy that an
+    entry commits while a read is queued."""
     plan = _one_group(plan, random)
     plan = plan.lasting(8 * plan.consensus.suspicion_us)
     kinds = ("isolate", "pause", "crash_leader", "isolate_leader", "data_lane", "slow_link")
@@ -434,7 +434,7 @@ def _followed(plan: Plan, random: Random) -> Plan:
 
 
 def _consumed(plan: Plan, random: Random) -> Plan:
-    """A consumer group whose members come, go, die and are paused, while nodes do too."""
+    """A consumer group whose members join, leave, die and are paused, while nodes do the same."""
     plan = _one_group(plan, random)
     plan = plan.lasting(30 * plan.consensus.suspicion_us)
     kinds = ("isolate", "pause", "crash_leader", "isolate_leader")
@@ -464,7 +464,7 @@ def _one_group(plan: Plan, random: Random) -> Plan:
 
 
 def _busy(plan: Plan, clients: int, operations: int) -> LoadPlan:
-    """Clients that wait for long, and so are still there when a late answer comes."""
+    """Clients with long timeouts, which are still waiting when a late response arrives."""
     return replace(
         plan.load,
         clients=clients,

@@ -1,11 +1,10 @@
-"""Members of a consumer group, with the client's own code: they come, go, die and are paused.
+"""Members of a consumer group that run the real client code. They join, leave, die and are paused.
 
-What a handler does is judged at once: each stream in order, and while an event of a stream waits to be
-handled, no later one is begun. Some events cannot be handled until somebody has mended what is wrong with
-them, and some end the process that handles them. In the end everything is mended, and everything that was
-ever committed must have been handled.
+Each handler call is checked at once: each stream is handled in order, and no event starts while an earlier
+event of its stream is waiting. Some events fail until they are repaired, and some kill the process that
+handles them. At the end all events are repaired, and every committed event must have been handled.
 
-Their dice are their own: no other draws depend on them.
+The members have their own random generator, so no other draws depend on them.
 """
 
 from __future__ import annotations
@@ -42,20 +41,20 @@ if TYPE_CHECKING:
 
 GROUP = "workers"
 QUICKER = 10
-"""So many times shorter than in truth are beats, and the time after which a silent member is given up."""
+"""The heartbeat interval and the member timeout are this many times shorter than in production."""
 GIVEN_UP_US = coordinator_module.SESSION_US // QUICKER
 STALE_LINKS_MAX = 1
-"""Instead of a thousand, so that what is set aside is written down anew within a run."""
+"""Replaces the default of 1000, so that the record of parked events is rewritten within a run."""
 FIRST_NUMBER = 1_000_000
-"""Of the processes here, among all clients of a history."""
+"""The first client number that these processes use in a history."""
 
 
 class CannotYet(Exception):
-    """What a handler raises until its event is mended."""
+    """Raised by a handler until its event is repaired."""
 
 
 class WorkGroup:
-    """See the module's page."""
+    """The simulated consumer group: starts its members, injects faults, and checks their handler calls."""
 
     def __init__(
         self,
@@ -83,13 +82,13 @@ class WorkGroup:
         self._is_over = False
 
     def start(self) -> None:
-        """Have the members come, and trouble for them."""
+        """Start the members and schedule their faults."""
         for _ in range(self.plan.workers):
             self.world.after(self.random.randrange(SECOND), self.employ)
         self._plan_trouble()
 
     def employ(self) -> None:
-        """One more member."""
+        """Add a member."""
         if not self._is_over:
             self._workers.append(Worker(self, next(self._numbers)))
 
@@ -129,7 +128,7 @@ class WorkGroup:
         self._plan_trouble()
 
     def replace(self, worker: Worker) -> None:
-        """A member has gone; another one comes."""
+        """Replace a member that has exited."""
         self._workers.remove(worker)
         self.world.after(self.random.randrange(GIVEN_UP_US), self.employ)
 
@@ -149,23 +148,23 @@ class WorkGroup:
         self._handled[event.stream] = max(self._handled.get(event.stream, 0), event.version)
 
     def is_broken(self, event: Event) -> bool:
-        """Whether handlers fail at it."""
+        """Whether handlers fail on this event."""
         return not self.is_mended and event.id[-1] % 8 == 1
 
     def is_deadly(self, event: Event) -> bool:
-        """Whether it ends the process that handles it."""
+        """Whether this event kills the process that handles it."""
         return not self.is_mended and event.id[-1] % 64 == 2
 
     # -- the end
 
     def calm_down(self) -> None:
-        """Nothing goes wrong with members any more."""
+        """Stop injecting faults into members."""
         self._is_calm = True
         for worker in self._workers:
             worker.loop.resume()
 
     def mend(self) -> None:
-        """From now on every event can be handled; have those handled that were set aside."""
+        """Make every event succeed from now on, and retry the parked events."""
         self.is_mended = True
         self._operator = Process(self, next(self._numbers), self._replay)
 
@@ -176,7 +175,7 @@ class WorkGroup:
             await asyncio.sleep(1 / QUICKER)
 
     def missing(self) -> list[str]:
-        """Streams of which not everything that is committed was handled."""
+        """Streams with committed events that have not been handled."""
         return [
             f"{stream} at {self._handled.get(stream, 0)} of {version}"
             for canon in self._canon
@@ -185,7 +184,7 @@ class WorkGroup:
         ]
 
     def dismiss(self) -> None:
-        """Have all members finish and go."""
+        """Stop all members gracefully."""
         self._is_over = True
         if self._operator is not None:
             self._operator.kill()
@@ -199,7 +198,7 @@ class WorkGroup:
             worker.kill()
 
     def is_gone(self) -> bool:
-        """Whether all have gone."""
+        """Whether all members have exited."""
         return not self._workers
 
 
@@ -217,7 +216,8 @@ class Process:
         self._main.add_done_callback(self._ended)
 
     def kill(self) -> None:
-        """SIGKILL: nothing that it does from now on has any effect; its coroutines unwind for nobody."""
+        """SIGKILL: nothing that the process does from now on has any effect, even while its coroutines
+        unwind."""
         if not self.is_gone:
             self.is_gone = True
             self._calls.close()
@@ -287,7 +287,7 @@ class Worker(Process):
 
 @contextmanager
 def in_virtual_time(seed: int) -> Iterator[None]:
-    """What the client and the coordinator have of their own in truth: dice, beats, a log."""
+    """Replace the real randomness, heartbeat timing and logging of the client and the coordinator."""
     ids = Random(f"ids {seed}")
 
     def new_event_id() -> bytes:

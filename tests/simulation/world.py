@@ -1,8 +1,8 @@
-"""Virtual time: the one heap that every event of a simulated cluster goes through.
+"""Virtual time: a single heap holds every event of a simulated cluster.
 
-A schedule can only be replayed if nothing but its seed decides what happens next. So there is one
-clock (microseconds, from 0), one heap ordered by (time, number of the event), and one random number
-generator; nobody iterates over a set, and nobody looks at the real clock.
+A schedule can be replayed only if its seed alone decides what happens next. So there is one clock
+(microseconds, from 0), one heap ordered by (time, event number), and one random number generator. No code
+iterates over a set or reads the real clock.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 
 
 class World:
-    """The clock, the heap of what is to happen, and the dice."""
+    """The clock, the heap of pending events, and the random number generator."""
 
     __slots__ = ("_heap", "_sequence", "now", "random", "trace")
 
@@ -35,7 +35,7 @@ class World:
         self.at(self.now + delay, action, *arguments)
 
     def run_until(self, end: int, done: Callable[[], bool] | None = None) -> bool:
-        """Run all events up to `end`; stop early (and say True) when `done` holds after an event."""
+        """Run all events up to `end`. Stop early and return True if `done` holds after an event."""
         heap = self._heap
         while heap and heap[0][0] <= end:
             time, _, action, arguments = heapq.heappop(heap)
@@ -51,6 +51,6 @@ class World:
         return (self.now, self._sequence, hash(self.random.getstate()[1]))
 
     def tell(self, line: str) -> None:
-        """Write a line of the trace; callers test `trace` first where building the line costs."""
+        """Write a line of the trace. Callers test `trace` first if the line is expensive to build."""
         if self.trace is not None:
             self.trace(f"{self.now:>10} {line}")
