@@ -1,16 +1,18 @@
 """`scripts/torture`: members join, leave and are replaced at random, while others are killed, paused and
 cut off.
 
-Real processes, each in a network namespace of its own (`tests.network`; Linux, root), and the drill's
-writers on every partition all the while. In the end everything is made well: within a stated time each
-partition must be kept and led as the cluster map says, and take writes. Then every copy is read back and
-held against what the writers were told, by the drill's judge: nothing lost, doubled, reordered or stale.
+The nodes are real processes, each in its own network namespace (`tests.network`; needs Linux and root). The
+drill's writers write to every partition throughout. At the end all faults are healed. Within a stated time,
+each partition must be hosted and led as the cluster map specifies, and accept writes. Then the drill's
+checker reads back every replica and compares it with the writers' results: nothing may be lost, duplicated,
+reordered or stale.
 
-At even intervals the cluster is checkpointed under load, judged in the same way, and stopped. A new cluster
-of three to five nodes is restored from the checkpoints, and the same streams continue there (`restores`).
+At even intervals the cluster is checkpointed under load, checked in the same way, and stopped. A new
+cluster of three to five nodes is restored from the checkpoints, and the same streams continue there
+(`restores`).
 
-What must never be done to a cluster is not done here either: a disk is wiped only while all other copies
-are in order.
+The script stays within what a cluster can tolerate: it wipes a disk only while all other replicas are
+healthy.
 """
 
 from __future__ import annotations
@@ -42,7 +44,7 @@ NODES, FOUNDERS = 6, 4
 PATIENCE_S = 90.0
 MINUTES_PER_RESTORE = 3
 WRITERS_PAUSE_S = 0.4
-"""Of each of the 128 writers. An hour makes a million events, through which `verify` and the judge look."""
+"""The pause of each of the 128 writers. An hour produces a million events for `verify` and the checker."""
 
 
 class Torture:
@@ -83,7 +85,7 @@ class Torture:
         )
 
     async def _torture(self, cluster: LanCluster, until: float, *, is_last: bool) -> None:
-        """One cluster, from its founding to the verdict. Unless it `is_last`, it leaves a backup."""
+        """Run one cluster from bootstrap to the final check. Unless it `is_last`, it leaves a backup."""
         steps = Steps(cluster, self._lan, self._chance)
         inherited = await self._found(cluster, steps)
         async with connect(cluster.settings) as client:

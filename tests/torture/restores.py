@@ -1,4 +1,4 @@
-"""What a restore must keep, judged by the writers' history. Pure."""
+"""Pure checks of what a restore must preserve, based on the writers' history."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""What is done to a tortured cluster, one step at a time. What it needs to be fair is said at each step."""
+"""The steps of a torture run. Each step documents the precondition under which the cluster must survive
+it."""
 
 from __future__ import annotations
 
@@ -30,7 +31,7 @@ from tests.network.stories import STORIES
 MEMBERS_MIN = 3
 PATIENCE_S = 180.0
 NOTICED_S = 30.0
-"""How soon damage is met by who reads all events. That of an index may wait until it is needed."""
+"""How soon a read of all events finds corruption. A corrupt index may go unnoticed until it is used."""
 CHECKPOINT_TIMEOUT_S = 30
 CUTS = ("isolate", "mute", "deaf", "bridge", "one link one way", "flapping")
 
@@ -59,8 +60,8 @@ class Steps:
         self._chance = chance
 
     async def found(self, founders: int, checkpoints: Sequence[Path] = ()) -> None:
-        """Begin with the first nodes of the file; the others have not been there yet. With `checkpoints`,
-        the founders are restored from them."""
+        """Start with the first nodes of the config file; the others have not joined yet. With
+        `checkpoints`, the founders are restored from them."""
         cluster = self._cluster
         self.members, later = cluster.ids[:founders], cluster.ids[founders:]
         settings = yaml.safe_load(cluster.config.read_text())
@@ -81,14 +82,14 @@ class Steps:
         cluster.lose(*later)
         cluster.start(*self.members)
         await cluster.settled()
-        for node_id in self.members:  # from now on by the whole file, which changes nothing
+        for node_id in self.members:  # use the full config file from now on; no effect
             cluster.kill(node_id)
             cluster.nodes[node_id] = whole[node_id]
             cluster.start(node_id)
             await cluster.settled()
 
     async def take_one(self) -> str:
-        """A step at random; its name."""
+        """Run a random step and return its name."""
         steps = [self.kill, self.kill, self.kill_two, self.pause, self.cut, self.cut, self.damage]
         if len(self.members) > MEMBERS_MIN:
             steps += [self.leave, self.replace]
@@ -104,11 +105,11 @@ class Steps:
     # -- what passes
 
     async def kill(self) -> None:
-        """kill -9, and started again soon."""
+        """Kill a node with SIGKILL, and restart it soon."""
         await self._kill(self._chance.choice(self.members))
 
     async def kill_two(self) -> None:
-        """Some partitions have no majority for a while. Nothing may be lost by it."""
+        """Kill two nodes, so that some partitions have no majority for a while. Nothing may be lost."""
         await self._kill(*self._chance.sample(self.members, 2))
 
     async def _kill(self, *node_ids: str) -> None:
@@ -130,7 +131,7 @@ class Steps:
         self._lan.heal()
 
     async def checkpoint(self) -> list[Path]:
-        """A backup, often while a node is killed or paused, or joins. Fair only if all is well before: then
+        """Take a backup, often while a node is killed, paused or joining. Requires a healthy cluster: then
         each partition keeps a quorum, so the command must find a cut. Returns the checkpoints."""
         steps = [None, self.kill, self.pause]
         if len(self.members) < len(self._cluster.ids):
@@ -148,7 +149,7 @@ class Steps:
     # -- who belongs to the cluster
 
     async def join(self) -> None:
-        """A node with an empty disk comes. It is not waited for: what happens next happens on the way."""
+        """Add a node with an empty disk. The next step starts without waiting for the join to finish."""
         node_id = self._chance.choice([one for one in self._cluster.ids if one not in self.members])
         shutil.rmtree(self._cluster.settings.node(node_id).data_dir, ignore_errors=True)
         self.members = sorted([*self.members, node_id])
@@ -156,7 +157,7 @@ class Steps:
         self._cluster.start(node_id)
 
     async def leave(self) -> None:
-        """A member is drained, and ends by itself."""
+        """Drain a member, which then exits by itself."""
         await self.make_well()
         node_id = self._chance.choice(self.members)
         await self._change("remove", node=node_id)
@@ -170,8 +171,8 @@ class Steps:
         return not node.running and node.exit_status != EXIT_DAMAGED
 
     async def replace(self) -> None:
-        """A disk is gone for good. Fair only while all other copies are in order; once the new disk has
-        joined, the next step may come."""
+        """Destroy and replace a disk. Requires all other replicas to be healthy. The next step may start
+        once the new disk has joined."""
         await self.make_well()
         await self._replace(self._chance.choice(self.members))
 
@@ -183,8 +184,9 @@ class Steps:
         await self.make_well()
 
     async def damage(self) -> None:
-        """A bit flips in a file of one node. Fair only while all other copies are in order. Where nobody
-        meets it for a while, it is taken back. A node that cannot start without that file is replaced."""
+        """Flip a bit in a file of one node. Requires all other replicas to be healthy. If the corruption
+        goes unnoticed for a while, it is reverted. A node that cannot start without that file is
+        replaced."""
         await self.make_well()
         node_id = self._chance.choice(self.members)
         files = self._cluster.settings.node(node_id).data_dir.rglob("*.sst")
@@ -220,12 +222,12 @@ class Steps:
             await self._replace(node_id)
 
     def _has_refused(self, node_id: str, file: Path) -> bool:
-        """Whether the node has ended at its start because of this file."""
+        """Whether the node exited during startup because of this file."""
         ended = self._cluster.nodes[node_id].exit_status == EXIT_STORAGE
         return ended and file.name in self._cluster.log(node_id).splitlines()[-1]
 
     async def _verify(self, node_id: str) -> list[int]:
-        """The partitions in which a stopped node would find damage, if it looked everywhere."""
+        """The partitions in which a full scan of a stopped node finds corruption."""
         found = await _command("verify", self._cluster.config, "--id", node_id)
         return [one["partition"] for one in found.get("partitions", ()) if one["faults"]]
 
@@ -234,11 +236,11 @@ class Steps:
             return await door.map()
 
     async def _are_renewed(self, node_id: str, damaged: list[int], before: ClusterMap) -> bool:
-        """Whether the node has given up its damaged copies. It finds damage when somebody reads there, or
-        when it looks through all that it has, once a day."""
+        """Whether the node has dropped its corrupt replicas. It finds corruption when a read hits it, or in
+        its daily scrub."""
         settings = self._cluster.settings
         node = settings.node(node_id)
-        with suppress(ClusterFault, OSError, AllsourceError):  # it may just end because of the damage
+        with suppress(ClusterFault, OSError, AllsourceError):  # it may be exiting because of the corruption
             async with DirectReader(
                 node.host, node.port, settings.client_secret, settings.cluster_id
             ) as reader:
@@ -249,8 +251,8 @@ class Steps:
         return all(now.copy_at(one, node_id) != before.copy_at(one, node_id) for one in kept)
 
     async def _change(self, name: str, **wish: object) -> None:
-        """Ask for a change until it is made: the map may be changed by itself meanwhile, and a node that
-        was just killed may still be held for alive."""
+        """Retry a change until it succeeds. The cluster may change the map meanwhile, and a node that was
+        just killed may still be considered alive."""
         refusal: AllsourceError | None = None
         for _ in range(int(PATIENCE_S)):
             try:
@@ -265,13 +267,13 @@ class Steps:
         raise refusal
 
     async def make_well(self) -> float:
-        """Everybody is up and connected: how long it takes until all is as the cluster map says."""
+        """Heal the network. Returns how long the cluster takes to match the cluster map."""
         self._lan.heal()
         return await self._cluster.until(self._is_well, "all to be as the map says", PATIENCE_S)
 
     def _supervise(self, leaving: str = "") -> None:
-        """Start nodes again that have ended because their database met damage, as any supervisor does. No
-        other end is expected, but that of who is `leaving`."""
+        """Restart nodes that exited because their database found corruption, as a supervisor would. The
+        only other node that may exit is the one that is `leaving`."""
         for node_id in self.members:
             node = self._cluster.nodes[node_id]
             if not node.running and (node_id != leaving or node.exit_status == EXIT_DAMAGED):

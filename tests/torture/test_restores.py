@@ -31,7 +31,7 @@ def first(old, *lengths):
     ("began", "lengths", "kinds"),
     [(3, (2, 1), []), (3, (3, 3), []), (4, (2, 1), ["missing"]), (1, (3, 1), ["no_cut"])],
 )
-def test_what_must_survive(began, lengths, kinds):
+def test_a_restore_must_keep_a_cut_with_all_earlier_acknowledged_appends(began, lengths, kinds):
     old = backup(began)
     assert [fault.kind for fault in judge_restore(old, first(old, *lengths))] == kinds
 
