@@ -1,9 +1,9 @@
 """`scripts/soak`: minutes of mixed abuse of a cluster, with a well-behaved writer beside it.
 
-Three real nodes on this machine. First the writer alone, then the same writer while `abuse` does its worst
-from a process of its own, then quiet. What is judged: the writer's 99th percentile within 3 times that of
-alone, nothing acknowledged missing, no election, memory and descriptors back to where they were, logs that
-grew by less than 1 MB. What is shown beside it: the longest time that a node took to answer a probe.
+Three real nodes run on this machine. The writer runs alone first, then alongside `abuse` (a separate
+process), and then the cluster is left idle. The run passes if the writer's p99 latency stays within 3 times
+its baseline, no acknowledged event is missing, no election happens, memory and file descriptors return to
+their earlier levels, and the logs grow by less than 1 MB. The slowest response to a probe is also reported.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from tests.soak.writer import Writers, fill
 
 MIB = 1 << 20
 CALM_S = 60.0
-"""How long after the abuse memory and descriptors may take to come back."""
+"""How long memory and file descriptors may take to return to normal after the abuse."""
 
 
 async def soak(cluster: ClusterProcess, minutes: float, seed: int, kinds: list[str]) -> list[str]:
-    """All phases; the complaints."""
+    """Run all phases. Returns the violations."""
     await cluster.start_all()
     async with connect(cluster.settings) as client:
         await fill(client, "warm")
@@ -80,7 +80,7 @@ async def _abuse(config: Path, seconds: float, seed: int, kinds: list[str]) -> d
 async def _calm(
     cluster: ClusterProcess, before: dict[str, NodeFigures], appends: int
 ) -> dict[str, NodeFigures]:
-    """Wait until the figures are back, or for as long as they may take."""
+    """Wait until resource use is back to normal, or the time limit passes."""
     end = time.monotonic() + CALM_S
     while True:
         after = {node_id: figures(cluster, node_id) for node_id in cluster.ids}

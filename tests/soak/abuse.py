@@ -38,7 +38,8 @@ RST = struct.pack("ii", 1, 0)
 
 
 def bombs() -> Iterator[tuple[bytes, tuple[str, ...]]]:
-    """Bodies and their headers. Made once, so that the abuser's own work takes nobody's processor."""
+    """Request bodies and their headers. Built once, so that building them takes no CPU time from the
+    nodes."""
     for size in (MIB, 8 * MIB, 16 * MIB):
         keys = json.dumps(dict.fromkeys(map(str, range(size // 16)), 1)).encode()
         for body, kind in (
@@ -93,7 +94,7 @@ class Abuser:
                 async with asyncio.timeout(min(20.0, max(0.1, end - time.monotonic()))):
                     await once()
             except (OSError, ProtocolError, EOFError, asyncio.IncompleteReadError, TimeoutError):
-                pass  # refused, cut off or left waiting
+                pass  # rejected, disconnected or timed out
             self.counts[name] += 1
             await asyncio.sleep(self.random.uniform(0.05, 0.25))
 
@@ -107,7 +108,7 @@ class Abuser:
         return await asyncio.open_connection(node.host, node.http_port)
 
     async def _post(self, body: bytes, *headers: str, path: str = "/v1/streams/abuse/events") -> bytes:
-        """A whole request; the first line of the answer."""
+        """Send a complete request. Returns the first line of the response."""
         reader, writer = await self._http()
         try:
             head = [f"POST {path} HTTP/1.1", "Host: localhost", f"Content-Length: {len(body)}", *headers]
@@ -169,7 +170,7 @@ class Abuser:
                 writer.transport.abort()
 
     async def idle_flood(self) -> None:
-        """Some hundreds of connections to either port that say nothing, or a byte now and then."""
+        """Hundreds of connections to both ports that send nothing, or an occasional byte."""
         node = self._node()
         port = self.random.choice((node.http_port, node.port))
         writers = []
@@ -186,7 +187,7 @@ class Abuser:
                 writer.transport.abort()
 
     async def poison_read(self) -> None:
-        """Queries that no program of ours would send."""
+        """Queries that no allsource client would send."""
         odd = self.random.choice(
             (
                 "-1",
@@ -212,7 +213,7 @@ class Abuser:
             writer.transport.abort()
 
     async def web_page(self) -> None:
-        """What a page in somebody's browser can send to an address on their machine."""
+        """Requests that a web page can make a browser send to a local address."""
         body = b'{"events": [{"type": "FromAPage", "data": 1}]}'
         await self._post(body, "Content-Type: text/plain", "Origin: http://evil.example")
         await self._post(b"{}", "Content-Type: text/plain", path="/v1/checkpoints")
@@ -258,7 +259,7 @@ class Abuser:
         return reader, writer, session
 
     async def native_poison(self) -> None:
-        """Requests with values that no client library would send, and frames that are none."""
+        """Requests with values that no client library would send, and malformed frames."""
         reader, writer, _session = await self._native()
         odd = self.random.choice((-1, 2**63, 2**64 - 1, True, None, "1", b"\xff", [], 1.5))
         token = self.random.choice(
@@ -300,7 +301,7 @@ class Abuser:
             writer.transport.abort()
 
     async def native_slow_reader(self) -> None:
-        """The same, and nothing of the answers is read."""
+        """Like `read_flood`, but never reads the responses."""
         writers = []
         asks = [[i, 60_000, 3, i % 32, 1, 10_000, True, ""] for i in range(500)]
         try:
@@ -315,7 +316,7 @@ class Abuser:
                 writer.transport.abort()
 
     async def bad_handshake(self) -> None:
-        """Somebody who does not know the secret, or not the protocol."""
+        """A client that does not know the secret or the protocol."""
         node = self._node()
         reader, writer = await asyncio.open_connection(node.host, node.port)
         try:
@@ -345,7 +346,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, required=True)
     parser.add_argument("--kind", action="append", default=[])
     options = parser.parse_args()
-    os.nice(10)  # it is the cluster's answers that are looked at, not who gets the processor
+    os.nice(10)  # the test measures the cluster's responses, not competition for the CPU
 
     async def go() -> None:
         abuser = Abuser(load_settings(options.config), options.seed)

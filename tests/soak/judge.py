@@ -1,4 +1,4 @@
-"""Whether a soak went well: figures in, complaints out."""
+"""Decides whether a soak test passed: takes measurements and returns violations."""
 
 from __future__ import annotations
 
@@ -10,16 +10,16 @@ from allsource.cli.numbers import percentile, ranges
 MIB = 1 << 20
 
 P99_TIMES_MAX = 3.0
-"""By how much the abuse may lengthen the writer's 99th percentile."""
+"""The factor by which the abuse may increase the writer's p99 latency."""
 LOG_BYTES_MAX = 1_000_000
 RSS_GROWTH_MAX = 192 * MIB
-"""What may be added to a node beside `APPEND_BYTES`: RocksDB's block cache, which reads fill (128 MiB by
-default, `storage.block_cache_bytes`), and 64 MiB of the allocator's habits."""
+"""Allowed memory growth of a node in addition to `APPEND_BYTES`: RocksDB's block cache, which reads fill
+(128 MiB by default, `storage.block_cache_bytes`), and 64 MiB of allocator overhead."""
 APPEND_BYTES = 1024
 """What each append of the well-behaved writer may keep in a node's memory, in write buffers and in the
 newest part of the log (`consensus.log.TAIL_BYTES_MAX`): 55,000 of them without any abuse added 50 MiB."""
 DESCRIPTORS_GROWTH_MAX = 16
-"""RocksDB's own files come and go."""
+"""RocksDB opens and closes its own files."""
 
 
 @dataclass
@@ -35,7 +35,8 @@ class NodeFigures:
 def judge_nodes(
     before: Mapping[str, NodeFigures], after: Mapping[str, NodeFigures], appends: int = 0
 ) -> list[str]:
-    """Memory, descriptors and logs are back to where they were, or nearly, with `appends` more stored."""
+    """Memory, descriptors and logs are close to their earlier levels, allowing for `appends` more
+    appends."""
     complaints = []
     rss_growth_max = RSS_GROWTH_MAX + appends * APPEND_BYTES
     for node_id, was in before.items():
@@ -52,7 +53,7 @@ def judge_nodes(
 
 
 def judge_writer(alone: Sequence[float], beside: Sequence[float], errors: Mapping[str, int]) -> list[str]:
-    """The writer was answered, and nearly as fast as alone. Latencies in seconds."""
+    """The writer got responses, nearly as fast as without the abuse. Latencies are in seconds."""
     complaints = [f"the writer got {code}, {n} times" for code, n in errors.items()]
     if not alone or not beside:
         return [*complaints, "the writer wrote nothing"]

@@ -1,4 +1,4 @@
-"""What a node costs and says while it is abused: memory, descriptors, log bytes, terms, answering time."""
+"""Monitors a node during the abuse: memory, file descriptors, log size, terms and response time."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from allsource.cli.control.cluster import ClusterProcess
 from tests.soak.judge import NodeFigures
 
 PROBE_S = 0.05
-"""How often each node is asked whether it lives."""
+"""The interval between liveness probes of each node."""
 
 
 @dataclass
@@ -27,7 +27,7 @@ class Probes:
 
 
 def figures(cluster: ClusterProcess, node_id: str) -> NodeFigures:
-    """Of a node that runs (proc(5))."""
+    """The resource use of a running node, from proc(5)."""
     proc = Path(f"/proc/{cluster.nodes[node_id].pid}")
     status = dict(line.split(":", 1) for line in (proc / "status").read_text().splitlines())
     return NodeFigures(
@@ -38,7 +38,7 @@ def figures(cluster: ClusterProcess, node_id: str) -> NodeFigures:
 
 
 async def terms(cluster: ClusterProcess) -> list[int]:
-    """The term of each partition, as its owner tells it."""
+    """The term of each partition, as its leader reports it."""
     found: dict[int, int] = {}
     for node_id in cluster.ids:
         answer = await cluster.get(node_id, "/v1/cluster")
@@ -50,7 +50,7 @@ async def terms(cluster: ClusterProcess) -> list[int]:
 
 
 class Watch:
-    """Keeps asking each node whether it lives, and looks at its process."""
+    """Probes each node's liveness continuously, and samples its process."""
 
     def __init__(self, cluster: ClusterProcess) -> None:
         self._cluster = cluster

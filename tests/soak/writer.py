@@ -1,4 +1,4 @@
-"""The well-behaved application beside the abuse: a few writers that wait for each answer."""
+"""The well-behaved application that runs during the abuse: a few writers that wait for each response."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ _FILL_INFLIGHT = 8
 
 
 async def fill(client: Client, run: str) -> None:
-    """Write as much as fills a node's write buffers twice over, so that its memory is that of a node which
-    has been used for a while, before anybody looks at it."""
+    """Write enough to fill a node's write buffers twice, so that its memory use reaches a steady state
+    before it is measured."""
     numbers = iter(range(FILL_BYTES // (_FILL_EVENT * _FILL_BATCH)))
 
     async def writer() -> None:
