@@ -1,10 +1,10 @@
 """`scripts/netfaults`: cut a real network under load, heal it, and check every event afterwards.
 
-For each story a fresh cluster starts in network namespaces of its own (see `lan`; Linux, root). The drill's
-writers write all the time. Told are the longest silence of a partition after the cut (where a majority is
-left) and after the healing, and the time from the healing until every partition is with its owner again.
-Then everything is read back from every replica and held against what the writers were told, by the drill's
-judge.
+Each scenario starts a new cluster in its own network namespaces (see `lan`; needs Linux and root). The
+drill's writers run throughout. The script reports the longest write outage of a partition after the cut (if
+a majority is left) and after healing, and the time from healing until every partition has its preferred
+leader again. Then the drill's checker reads everything back from every replica and compares it with the
+writers' results.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ PATIENCE_S = 30.0
 
 
 async def tell(story: Story, config: Path, lan: Lan, options: argparse.Namespace) -> list[str]:
-    """One story, some rounds of it on one cluster; the complaints."""
+    """Run several rounds of one scenario on one cluster. Returns the violations."""
     chance = random.Random(options.seed)
     complaints: list[str] = []
     async with LanCluster(config, lan) as cluster:
@@ -119,7 +119,7 @@ def main() -> int:
                 directory, lan, cluster_name="network", secret="network-faults-secret"
             )
             told = asyncio.run(tell(story, config, lan, options))
-        own_network()  # the next story's bridge begins in an empty one
+        own_network()  # the next scenario needs an empty namespace
         if told:
             print(f"data and logs are kept in {directory}")
         else:

@@ -1,4 +1,4 @@
-"""A cluster whose nodes live on a `Lan`: each process in the namespace of its node."""
+"""A cluster on a `Lan`. Each process runs in the network namespace of its node."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PORT, HTTP_PORT = 7101, 8101
 
 
 def write_lan_config(directory: Path, lan: Lan, **settings: Any) -> Path:
-    """`directory/cluster.yaml` for the nodes of the network, their data in `directory`."""
+    """Write `directory/cluster.yaml` for the nodes of the network, with their data in `directory`."""
     nodes = [
         {
             "id": node_id,
@@ -34,7 +34,7 @@ def write_lan_config(directory: Path, lan: Lan, **settings: Any) -> Path:
 
 
 class LanCluster(ClusterProcess):
-    """Starts each node where it belongs."""
+    """Starts each node in its namespace."""
 
     def __init__(self, config: Path, lan: Lan) -> None:
         self._lan = lan

@@ -1,12 +1,11 @@
-"""A small network of one's own on one machine: a namespace for each node, a bridge, and cuts in either way.
+"""A private network on one machine: a namespace for each node, a bridge, and cuts in either direction.
 
-Linux, as root, with `ip` (iproute2). The process moves into a network namespace of its own first, so that
-nothing here touches the machine's real network, and all of it vanishes with the process but for the nodes'
+Needs Linux, root and `ip` (iproute2). The process first moves into its own network namespace, so that
+nothing here touches the machine's real network. Everything disappears with the process, except the nodes'
 namespaces, which `Lan` removes.
 
-A cut is silent, as a cut cable far away is: no reset, no "unreachable", the packets are gone. Each node
-knows its neighbours' hardware addresses by heart (permanent entries of its neighbour table), and a cut from
-a to b makes a's entry for b name a card that nobody has.
+A cut drops packets silently, with no reset and no "unreachable" error. Each node has permanent neighbour
+table entries for its peers, and a cut from a to b points a's entry for b at an unused MAC address.
 """
 
 from __future__ import annotations
@@ -32,7 +31,8 @@ def own_network() -> None:
 
 
 class Lan:
-    """The namespaces of some nodes, joined by a bridge on which the caller sits too. A context."""
+    """A context manager for the nodes' namespaces, joined by a bridge to which the caller is also
+    attached."""
 
     def __init__(self, node_ids: Sequence[str]) -> None:
         self.node_ids = tuple(node_ids)
@@ -91,13 +91,13 @@ class Lan:
             )
 
     def cut(self, a: str, b: str, *, one_way: bool = False) -> None:
-        """From now on nothing of a's reaches b, nor (unless `one_way`) the other way round."""
+        """Drop all packets from a to b and, unless `one_way`, from b to a."""
         self._point(a, b, NOBODY)
         if not one_way:
             self._point(b, a, NOBODY)
 
     def heal(self) -> None:
-        """Everything reaches everybody again."""
+        """Remove all cuts."""
         for a, b in sorted(self.cuts):
             self._point(a, b, self._mac(b))
 
@@ -107,7 +107,7 @@ class Lan:
 
 
 def _ip(*commands: str, within: str | None = None) -> None:
-    """Some commands of ip(8) in one go."""
+    """Run several ip(8) commands in one batch."""
     where = [] if within is None else ["-n", within]
     done = subprocess.run(
         ["ip", *where, "-batch", "-"],

@@ -1,7 +1,7 @@
-"""What happens to the network, and what the cluster owes its writers meanwhile.
+"""Network fault scenarios, and what the cluster must guarantee to writers during each.
 
-Each story says what is cut between the nodes; the client reaches every node at all times. `writable`:
-whether every partition keeps a majority whose members reach each other, so that writes go on.
+Each scenario lists the links that are cut between nodes; the client can always reach every node.
+`writable`: whether every partition keeps a connected majority, so that writes continue.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ FLAP_S = 0.3
 
 @dataclass(frozen=True, slots=True)
 class Story:
-    """`nodes`: in a cluster of how many it is told."""
+    """One scenario. `nodes` is the size of the cluster that it runs on."""
 
     name: str
     nodes: int
