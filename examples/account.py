@@ -1,7 +1,7 @@
 """An aggregate with optimistic concurrency: a bank account that cannot be overdrawn.
 
-The account is what its events say. A command loads it, decides, and appends what it decided at the
-version that it has seen; if another writer was faster, it loads the account again and decides anew.
+The account's state is derived from its events. A command loads the account, makes a decision, and appends
+the resulting event at the version that it read. If another writer appended first, the command starts again.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 
 
 class Refused(Exception):
-    """A rule of the account forbids it."""
+    """The command violates a rule of the account."""
 
 
 class Account:
-    """What the events add up to."""
+    """The state derived from the account's events."""
 
     def __init__(self) -> None:
         self.balance = 0
@@ -34,7 +34,7 @@ class Account:
         self.balance += amount if event.type == "Deposited" else -amount
         self.version = event.version
 
-    # Decisions: from what the account is, to the event that is to happen.
+    # Commands: each takes the current state and returns the event to append.
 
     def deposit(self, amount: int) -> NewEvent:
         return NewEvent.json("Deposited", {"amount": amount})
@@ -56,9 +56,9 @@ async def load(client: Client, name: str) -> Account:
 
 
 async def change(client: Client, name: str, decide: Callable[[Account], NewEvent]) -> None:
-    """Carry out a decision. Raises `Refused`, and whatever else `decide` raises.
+    """Run a command. Raises `Refused`, or any other exception from `decide`.
 
-    `OutcomeUnknown` is not caught here: the event may be stored, and to decide again would do it twice.
+    `OutcomeUnknown` is not caught: the event may be stored, so deciding again could apply it twice.
     """
     while True:
         account = await load(client, name)

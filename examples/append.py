@@ -1,6 +1,6 @@
-"""Append with an expected version: decide on what was read, and decide again if somebody else was first.
+"""Append with an expected version: read, decide, and retry if another writer appended first.
 
-Three guests reserve seats of a show at the same moment; two of them want the same one.
+Three guests reserve seats for a show at the same time. Two of them want the same seat.
 """
 
 import asyncio
@@ -15,7 +15,7 @@ SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 
 
 async def reserved(client: Client, show: str) -> tuple[dict[str, str], int]:
-    """Who has which seat, and the version of the stream that says so (0: it does not exist yet)."""
+    """The guest in each reserved seat, and the stream's version (0 if the stream does not exist yet)."""
     seats, version = {}, 0
     try:
         async for event in client.stream(show):
@@ -27,7 +27,7 @@ async def reserved(client: Client, show: str) -> tuple[dict[str, str], int]:
 
 
 async def reserve(client: Client, show: str, seat: str, guest: str) -> bool:
-    """Whether the guest has got the seat."""
+    """Return whether the guest got the seat."""
     while True:
         seats, version = await reserved(client, show)
         if seat in seats:
@@ -37,7 +37,7 @@ async def reserve(client: Client, show: str, seat: str, guest: str) -> bool:
             await client.append(show, event, version)
             return True
         except WrongExpectedVersion:
-            pass  # somebody reserved a seat meanwhile, perhaps this one: look again
+            pass  # another guest reserved a seat, perhaps this one: read again
 
 
 async def main() -> None:

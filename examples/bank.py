@@ -1,7 +1,7 @@
-"""An application of the library `eventsourcing`, with its events in allsource: `python bank.py
-rocksdb:///var/lib/bank`.
+"""An application built on the `eventsourcing` library that stores its events in allsource.
 
-Two settings say so; nothing in the application does. Needs `pip install 'allsource[eventsourcing]'`.
+Run it with `python bank.py rocksdb:///var/lib/bank`. Two settings select allsource; the application code
+does not depend on it. Requires `pip install 'allsource[eventsourcing]'`.
 """
 
 import os
@@ -35,7 +35,7 @@ class Bank(Application[UUID]):
         return account.id
 
     def transfer(self, amount: int, payer: UUID, payee: UUID) -> int:
-        """Both accounts are saved or none; the number of the last event in the bank's sequence."""
+        """Save both accounts atomically. Return the number of the last event in the bank's sequence."""
         accounts: list[Account] = [self.repository.get(payer), self.repository.get(payee)]
         accounts[0].book(-amount)
         accounts[1].book(amount)
@@ -58,7 +58,7 @@ class Journal(Aggregate):
 
 
 class Turnover(EventSourcedProjection[UUID]):
-    """Follows the bank. Its events and its position are stored together, so each booking counts once."""
+    """Follows the bank. Its events and position are stored atomically, so each booking counts once."""
 
     def policy(
         self, domain_event: DomainEventProtocol[UUID], processing_event: ProcessingEvent[UUID]

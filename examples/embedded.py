@@ -1,7 +1,7 @@
-"""The store inside your own process, without any cluster: `python embedded.py rocksdb:///var/lib/shop`.
+"""An embedded store, without a cluster: `python embedded.py rocksdb:///var/lib/shop`.
 
-The same program runs with `memory://` (gone when it ends: for tests), with PostgreSQL, and when it grows
-with a cluster: `allsource://127.0.0.1:7101?secret=...`.
+The same program runs with `memory://` (not persistent, for tests), with PostgreSQL, and with a cluster:
+`allsource://127.0.0.1:7101?secret=...`.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ async def main() -> None:
         await events.save_stream(order)
         print(f"version {order.current_version}, of which {order.watermark} are stored")
 
-        # Two copies: the one that is saved second is stale, and is refused.
+        # Two copies: the second one to be saved is stale, and is rejected.
         mine, yours = await events.load_stream("order-1"), await events.load_stream("order-1")
         mine.append_event(NewEvent.json("OrderShipped"))
         yours.append_event(NewEvent.json("OrderCancelled"))
@@ -31,7 +31,7 @@ async def main() -> None:
         except WrongExpectedVersion as error:
             print(f"refused: expected {error.details['expected']}, got {error.details['actual']}")
 
-        # Without aggregates: append and read. Streams that share a {tag} can be appended to at once.
+        # Without aggregates: append and read. One atomic append can span streams that share a {tag}.
         await events.append_to_stream("order-2", [NewEvent.json("OrderPlaced", {"total": 7})], "no_stream")
         for event in await events.read_stream("order-1"):
             print(event.version, event.type, event.json())

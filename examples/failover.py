@@ -1,4 +1,4 @@
-"""Append while nodes die: a client goes on, nothing that was acknowledged is lost, nothing stands twice.
+"""Append while nodes fail: the client continues, and no acknowledged event is lost or duplicated.
 
 Start it, and kill a node (or two, one after the other) with `kill -9` while it runs.
 """
@@ -18,7 +18,7 @@ WRITERS = 32
 
 
 async def append(client: Client, stream: str, event: NewEvent) -> None:
-    """Append until it is known to be done: the same event, with the same id, so that it is stored once."""
+    """Retry until the append is acknowledged. The event keeps its id, so retries are idempotent."""
     while True:
         try:
             await client.append(stream, event)
@@ -28,7 +28,7 @@ async def append(client: Client, stream: str, event: NewEvent) -> None:
 
 
 async def write(client: Client, stream: str, until: float) -> tuple[int, float]:
-    """How many events were acknowledged, and the longest wait for one, in seconds."""
+    """Return the number of acknowledged events and the longest latency in seconds."""
     acknowledged, longest_s = 0, 0.0
     while (begun := time.monotonic()) < until:
         await append(client, stream, NewEvent.json("Counted", acknowledged + 1))

@@ -1,7 +1,7 @@
-"""Follow a stream as it grows, and go on where one stopped.
+"""Follow a stream as it grows, and resume from a cursor.
 
-A subscription gives every event once, those that are stored and those to come. Keep its cursor where you
-keep your results, and nothing is missed or taken twice.
+A subscription delivers every event once: first the stored events, then new ones. Store its cursor together
+with your results, and no event is missed or processed twice.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 
 
 async def read_some(client: Client, stream: str, cursor: str, count: int) -> str:
-    """Print the next `count` events; the cursor behind them."""
+    """Print the next `count` events, and return the cursor after them."""
     async with client.subscribe(stream=stream, after=cursor) as events:
         async for event in events:
             print(event.version, event.json())

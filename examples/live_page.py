@@ -1,9 +1,9 @@
 """A live web page: every browser that has it open shows each order as it is placed.
 
-The page listens with an `EventSource` to this program, which passes on a subscription. Each message has the
-events of a batch, and the cursor behind them as its id. When the connection breaks, or this program is
-started anew, the browser asks again by itself with the last id that it has got: no order is missing, none
-is shown twice. (A node has such a stream too, `GET /v1/subscribe`, but only for pages of its own address.)
+The page connects an `EventSource` to this program, which relays a subscription. Each message holds a batch
+of events, and its id is the cursor after that batch. If the connection breaks or this program restarts, the
+browser reconnects with the last id that it received, so no order is missed or shown twice. (A node serves
+such a stream too, at `GET /v1/subscribe`, but only to pages of its own origin.)
 
     python live_page.py NODE...    # then open http://127.0.0.1:8000
 """
@@ -23,7 +23,7 @@ NODES = sys.argv[1:] or ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"]
 SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 PORT = int(os.environ.get("PORT", "8000"))
 SHOWN = timedelta(minutes=10)
-"""A page that is opened begins with the orders of so long."""
+"""A newly opened page starts with the orders from this period."""
 
 PAGE = """\
 <!doctype html>
@@ -76,7 +76,7 @@ async def page(request: web.Request) -> web.Response:
 
 
 async def order(request: web.Request) -> web.Response:
-    """Place an order. Only JSON is taken, which a browser lets no page of elsewhere send without asking."""
+    """Place an order. Only JSON is accepted: browsers require a CORS preflight to send it cross-origin."""
     if request.content_type != "application/json":
         raise web.HTTPUnsupportedMediaType()
     placed = NewEvent.json("MealOrdered", {"item": str(await request.json())})
@@ -85,14 +85,14 @@ async def order(request: web.Request) -> web.Response:
 
 
 def message(batch: Batch) -> bytes:
-    """A batch is one message, which a browser takes whole or not at all, with its id. Without events it
-    only moves the id, and shows proxies that the connection lives."""
+    """Encode a batch as one message, which the browser receives atomically with its id. A message without
+    events only advances the id and keeps the connection alive through proxies."""
     data = f"data: {json.dumps([event.json() for event in batch.events])}\n" if batch.events else ""
     return f"id: {batch.cursor}\n{data}\n".encode()
 
 
 async def events(request: web.Request) -> web.StreamResponse:
-    """The orders behind `Last-Event-ID`, or those of the last minutes, and all that come."""
+    """Stream the orders after `Last-Event-ID` (or those of the last few minutes), then new ones."""
     after = request.headers.get("Last-Event-ID", "")
     start = "beginning" if after else datetime.now(UTC) - SHOWN
     response = web.StreamResponse(
@@ -115,5 +115,5 @@ async def events(request: web.Request) -> web.StreamResponse:
 app = web.Application()
 app.cleanup_ctx.append(connect)
 app.add_routes([web.get("/", page), web.get("/events", events), web.post("/orders", order)])
-# `handler_cancellation`: when a browser goes, its subscription ends.
+# `handler_cancellation` ends the subscription when the browser disconnects.
 web.run_app(app, host="127.0.0.1", port=PORT, handler_cancellation=True, shutdown_timeout=1)

@@ -1,9 +1,10 @@
-"""An outbox: another system hears of what happened in the store, and acts on each event once.
+"""An outbox: events are sent to another system, which acts on each one once.
 
-The events are the outbox: they are there if and only if the decision holds, and a consumer group remembers
-how far they were sent. Nobody can *send* exactly once: an answer may be lost after the other side has
-acted, and then only asking again helps. So each event is sent at least once, with its id. A system that
-remembers the ids acts once, as this carrier does; one that does not will now and then send a second parcel.
+The events are the outbox: they exist if and only if the decision was committed, and a consumer group
+records how far they have been sent. Exactly-once *delivery* is impossible: a response can be lost after the
+receiver has acted, and the sender must then retry. So each event is sent at least once, with its id. A
+receiver that deduplicates by id, like this carrier, acts once. One that does not will occasionally ship a
+second parcel.
 """
 
 import asyncio
@@ -21,7 +22,7 @@ SECRET = os.environ.get("ALLSOURCE_SECRET", "change-me-clients-of-three-nodes")
 
 
 def outbox(client: Client, http: aiohttp.ClientSession, prefix: str) -> Consumer:
-    """The worker that tells the carrier. Run it in as many processes as you like."""
+    """The worker that notifies the carrier. Run it in as many processes as you like."""
 
     @client.consumer(
         "outbox", prefix=prefix, types=["OrderPaid"], concurrency=8, retry=Backoff(attempts=100)
@@ -29,13 +30,13 @@ def outbox(client: Client, http: aiohttp.ClientSession, prefix: str) -> Consumer
     async def send(event: Event, context: Context) -> None:
         key = {"Idempotency-Key": str(event.uuid)}
         async with http.post("/parcels", json=event.json(), headers=key) as answer:
-            answer.raise_for_status()  # whatever is raised here, it is sent again
+            answer.raise_for_status()  # after any exception, the event is sent again
 
     return send
 
 
 class Carrier:
-    """The other system. It remembers the keys together with the parcels; and its network is bad."""
+    """The external system. It stores each idempotency key with its parcel. Its network is unreliable."""
 
     def __init__(self) -> None:
         self.parcels: dict[str, str] = {}

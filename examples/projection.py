@@ -1,7 +1,7 @@
 """A projection into SQLite: bank accounts, each event counted exactly once.
 
-The balances and the place up to which they are right are changed in one transaction. Run it in as many
-processes as you like, kill any of them: they share the accounts among them, and no event is counted twice.
+The balances and the consumer's position are updated in one transaction. Run it in as many processes as you
+like, and kill any of them: the workers share the accounts, and no event is counted twice.
 
     python projection.py                       # opens some accounts, and shows what is in them
     python projection.py --worker FILE NODE... # a worker, until it is killed
@@ -31,12 +31,12 @@ def open_database(file: Path) -> sqlite3.Connection:
 
 
 def projection(client: Client, database: sqlite3.Connection, prefix: str) -> Consumer:
-    """The member of the group that keeps the table `accounts`."""
+    """The consumer that maintains the `accounts` table."""
     table = SqliteTable(database)
 
     @client.consumer("accounts", prefix=prefix, types=["Deposited", "Withdrawn"], table=table, batch=500)
     async def project(events: list[Event], context: Context) -> None:
-        with database:  # one transaction: the balances, and the place up to which they are right
+        with database:  # one transaction updates the balances and the position
             for event in events:
                 change = event.json()["cents"] * (1 if event.type == "Deposited" else -1)
                 database.execute(
@@ -52,7 +52,7 @@ def projection(client: Client, database: sqlite3.Connection, prefix: str) -> Con
 async def work(file: Path, prefix: str = "account-") -> None:
     async with Client(NODES, secret=SECRET) as client:
         worker = projection(client, open_database(file), prefix)
-        # Killed, its partitions wait some seconds for another worker; stopped, they do not.
+        # Partitions are reassigned at once after a clean stop, and a few seconds after a kill.
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop)
         await worker.run()
 

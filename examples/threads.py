@@ -1,4 +1,4 @@
-"""The blocking client, for programs without asyncio: one for the whole program, used from many threads."""
+"""The blocking client, for programs without asyncio. All threads share one client."""
 
 import os
 import sys
@@ -15,7 +15,7 @@ journal = f"journal-{uuid.uuid4()}"
 with BlockingClient(NODES, secret=SECRET) as client:
 
     def note(number: int) -> int:
-        """The version that the note has got."""
+        """Return the version assigned to the note."""
         return client.append(journal, NewEvent.json("Noted", {"number": number})).streams[0].first_version
 
     with ThreadPoolExecutor(8) as threads:

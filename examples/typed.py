@@ -1,6 +1,6 @@
-"""Events as classes: a library's books, lent and returned, with a state that need not read everything.
+"""Events as classes: library books are lent and returned, and their state loads without a full replay.
 
-An old event is lifted to what the program knows today, and the type checker knows what comes back.
+An old event is upcast to the current schema, and the type checker knows the types that reads return.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def _everybody_had_two_weeks(data: dict[str, Any]) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Book:
-    """What its events lead to."""
+    """The state derived from a book's events."""
 
     reader: str = ""
     times_lent: int = 0
@@ -60,7 +60,7 @@ class Library:
         self.books = Snapshots(self.events, Book, Book.after, every=10)
 
     async def lend(self, name: str, reader: str) -> bool:
-        """Whether the reader has got it. If somebody else is faster, look again."""
+        """Return whether the reader got the book. Retry if another writer appended first."""
         while True:
             book, version = await self.books.load(name)
             if book.reader:
@@ -76,7 +76,7 @@ async def main() -> None:
     name = f"book-{uuid.uuid4()}"
     async with Client(NODES, secret=SECRET) as client:
         library = Library(client)
-        await client.append(name, NewEvent.json("Lent", {"reader": "Ada"}))  # by last year's program
+        await client.append(name, NewEvent.json("Lent", {"reader": "Ada"}))  # written by an older version
         for lent in await library.events.read_stream(name):
             print(lent.value)
         await library.events.append(name, Returned())
