@@ -1,4 +1,4 @@
-"""What every run of pytest here shares: unit and integration tests."""
+"""The pytest configuration that unit and integration tests share."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.tiers import is_full
 
 
 class _FailuresAtOnce:
-    """Says which test fails when it does, not at the end: a run that is ended from outside has no end."""
+    """Reports each failure immediately, because a run that is killed prints no summary."""
 
     def __init__(self, terminal: pytest.TerminalReporter) -> None:
         self._terminal = terminal
@@ -27,12 +27,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.full)
 
 
-@pytest.hookimpl(trylast=True)  # after the terminal's own
+@pytest.hookimpl(trylast=True)  # after the terminal reporter's hook
 def pytest_configure(config: pytest.Config) -> None:
     terminal = config.pluginmanager.get_plugin("terminalreporter")
     if isinstance(terminal, pytest.TerminalReporter):
         config.pluginmanager.register(_FailuresAtOnce(terminal), "failures-at-once")
-    # A shell's job in the background starts with SIGINT ignored, and hands that on to every program that
-    # it starts: the tests that interrupt one would wait for ever.
+    # A shell's background job starts with SIGINT ignored, and its child processes inherit that.
+    # Tests that interrupt a child would then wait forever.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

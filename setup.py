@@ -1,5 +1,5 @@
-"""All that pyproject.toml cannot say: a wheel that is made after `scripts/compile` holds machine code
-(node/compiled), and so is for one Python on one platform."""
+"""The one thing that pyproject.toml cannot express: a wheel built after `scripts/compile` contains
+extension modules (node/compiled), so it is specific to one Python version and platform."""
 
 from pathlib import Path
 

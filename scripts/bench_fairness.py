@@ -65,13 +65,13 @@ UNDER_WAY = 4096
 CONNECTIONS = 100
 WARM_UP_S = 1.0
 _PROCESS_CLOCK = 2
-"""clock_getcpuclockid(3) makes a clock's number of this and a process's id."""
+"""clock_getcpuclockid(3) combines this constant with a process id to form a clock id."""
 
 # -- the flood, in a process of its own
 
 
 class Flood:
-    """One user who does as much as it can."""
+    """A user that sends as many requests as it can."""
 
     def __init__(self, clients: Sequence[Client]) -> None:
         self._clients = clients
@@ -79,7 +79,7 @@ class Flood:
         self.answers = 0
 
     async def _for_ever(self, workers: int, operation: Callable[[int], Awaitable[object]]) -> None:
-        """Each worker repeats the operation; refusals are what a flood has to expect."""
+        """Each worker repeats the operation. A flood expects rejections."""
 
         async def work(worker: int) -> None:
             while True:
@@ -128,9 +128,11 @@ KINDS = ("appends", "batches", "reads", "subscriptions", "connections")
 
 
 async def flood(kind: str, addresses: list[str], secret: str) -> None:
-    """Do as much as possible of this kind until standard input ends, and say how much it was. It takes only
-    the time that the node and the modest one leave, and at once gives way to them: floods come from other
-    machines."""
+    """Send as many requests of this kind as possible until standard input closes, then print the count.
+
+    A real flood comes from another machine, so this process yields the CPU to the nodes and the modest
+    user.
+    """
     os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
     clients = [
         Client(addresses, secret=secret, timeout_s=30)
@@ -143,22 +145,21 @@ async def flood(kind: str, addresses: list[str], secret: str) -> None:
     await asyncio.to_thread(sys.stdin.read)
     print(f"{doing.answers / (time.perf_counter() - begun):,.0f}", flush=True)
     flooding.cancel()
-    os._exit(0)  # thousands of calls are under way, and nobody waits for them
+    os._exit(0)  # thousands of calls are in flight, and nothing waits for them
 
 
 # -- the modest one
 
 
 class Latencies(NamedTuple):
-    """Seconds that each request of a round took."""
+    """The latency of each request of a round, in seconds."""
 
     appends: list[float]
     reads: list[float]
 
 
 class Clock:
-    """Seconds that pass, or that the nodes' processes compute: what others on the machine do is no part of
-    those."""
+    """Wall-clock seconds, or the CPU seconds of the nodes, which exclude other load on the machine."""
 
     def __init__(self, pids: Sequence[int] = ()) -> None:
         self._clocks = [(~pid << 3) | _PROCESS_CLOCK for pid in pids]
@@ -170,10 +171,10 @@ class Clock:
 
 
 class OverHttp:
-    """The modest one as a client of one node's HTTP door."""
+    """The modest user as a client of one node's HTTP API."""
 
     def __init__(self, streams: str, http: aiohttp.ClientSession) -> None:
-        """`streams`: the address of all streams."""
+        """`streams` is the base URL of the streams."""
         self._streams = streams
         self._http = http
 
@@ -194,7 +195,7 @@ class OverHttp:
 
 
 async def modest(client: Client | OverHttp, seconds: float, clock: Clock) -> Latencies:
-    """One request after the other, for so long."""
+    """Send sequential requests for the given time."""
     events, found = Events(2), Latencies([], [])
     begin = time.perf_counter() + WARM_UP_S
     for number in count():
@@ -217,7 +218,7 @@ async def modest(client: Client | OverHttp, seconds: float, clock: Clock) -> Lat
 async def beside(
     kind: str, client: Client | OverHttp, addresses: list[str], token: str, seconds: float, clock: Clock
 ) -> Latencies:
-    """The modest one beside a flood."""
+    """Measure the modest user during a flood."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, __file__, "--flood", kind, *addresses),
         stdin=asyncio.subprocess.PIPE,
@@ -240,13 +241,13 @@ async def beside(
 
 
 def put_first(thread: int) -> None:
-    """Let it have its core before all ordinary threads; raises `PermissionError`."""
+    """Give it scheduling priority over all ordinary threads. Raises `PermissionError`."""
     os.sched_setscheduler(thread, os.SCHED_FIFO | os.SCHED_RESET_ON_FORK, os.sched_param(1))
 
 
 class Cores:
-    """Who computes where: the loops of the nodes on the first core, and everybody else on the others. The
-    modest one never waits for a core: it has a machine of its own. Of no effect with a single core."""
+    """CPU affinity: the nodes' event loops get the first core, and everything else gets the others. The
+    modest user never waits for a core, as if it had its own machine. Has no effect with a single core."""
 
     def __init__(self, pids: Sequence[int]) -> None:
         self._pids = pids
@@ -258,7 +259,7 @@ class Cores:
                 note(f"only root may put the modest one first, so it may wait for a core ({error})")
 
     def deal_out(self) -> None:
-        """Again before each round: a thread begins where the one is that made it."""
+        """Call before each round, because a new thread inherits the affinity of its creator."""
         if not self._others:
             return
         os.sched_setaffinity(0, self._others)
@@ -271,7 +272,7 @@ class Cores:
 
 
 def with_users(config: Path) -> dict[str, str]:
-    """Give the cluster two users; their tokens."""
+    """Add two users to the cluster, and return their tokens."""
     tokens = {name: AccessToken(name, os.urandom(32)) for name in ("modest", "greedy")}
     users = [
         {
@@ -290,7 +291,7 @@ def with_users(config: Path) -> dict[str, str]:
 
 
 def rows_of(kind: str, alone: list[Latencies], flooded: list[Latencies]) -> list[tuple[str, ...]]:
-    """What became of the latencies: medians of the rounds, and of their ratios."""
+    """The table rows: medians of the rounds' latencies and of their ratios."""
     rows = []
     for what in Latencies._fields:
         cells = []
@@ -313,7 +314,7 @@ async def measure(
     cpu: bool,
     http: bool,
 ) -> list[tuple[str, ...]]:
-    """All rounds; the rows of the table."""
+    """Run all rounds, and return the table rows."""
     pids = [node.pid for node in cluster.nodes.values()]
     clock, rows = Clock(pids if cpu else ()), []
     web = web_of(cluster.settings).with_credential(tokens["modest"])
@@ -332,7 +333,7 @@ async def measure(
         async def round_of(kind: str) -> Latencies:
             cores.deal_out()
             found = await beside(kind, client, cluster.addresses, tokens["greedy"], seconds, clock)
-            await asyncio.sleep(1)  # what the flood has left is dealt with
+            await asyncio.sleep(1)  # let the nodes work off the flood's backlog
             return found
 
         for kind in kinds:

@@ -42,7 +42,7 @@ Row = tuple[str, str, str]
 
 
 async def fill(client: Client, count: int) -> None:
-    """So many events, in many streams."""
+    """Append the given number of events, spread over many streams."""
     events, left = Events(), count // APPENDED_AT_ONCE
 
     async def write(writer: int) -> None:
@@ -57,7 +57,7 @@ async def fill(client: Client, count: int) -> None:
 
 
 async def usual_cpu(cluster: ClusterProcess) -> float:
-    """CPU seconds that the nodes take in a second while nobody asks for anything."""
+    """The CPU seconds that the idle nodes use per second."""
     meter = Meter(list(cluster.nodes.values()))
     await asyncio.sleep(IDLE_S)
     return meter.read()[0] / IDLE_S
@@ -66,7 +66,7 @@ async def usual_cpu(cluster: ClusterProcess) -> float:
 async def catch_up(
     client: Client, cluster: ClusterProcess, count: int, subscribers: int, usual: float
 ) -> Row:
-    """Every event through so many subscriptions at once."""
+    """Read every event through the given number of concurrent subscriptions."""
 
     async def follow() -> None:
         seen = 0
@@ -88,7 +88,7 @@ async def catch_up(
 
 
 async def live(client: Client, beside: str = "") -> Row:
-    """How long an event is on its way, from the answer to its append. `beside`: what else goes on."""
+    """Measure the time from acknowledgement to delivery. `beside` describes the concurrent load."""
     events, acknowledged, late = Events(), {}, []
     async with client.subscribe(prefix="live-", start="end") as subscription:
 
@@ -115,7 +115,7 @@ async def live(client: Client, beside: str = "") -> Row:
 
 
 async def beside_frozen_readers(client: Client, cluster: ClusterProcess) -> Row:
-    """`live`, while others have asked for every event and let the answers lie."""
+    """Run `live` while other subscribers have requested every event and stopped reading."""
     before = memory_of(cluster)
     async with AsyncExitStack() as stack:
         for number in range(FROZEN):
@@ -123,7 +123,7 @@ async def beside_frozen_readers(client: Client, cluster: ClusterProcess) -> Row:
             reader, writer = await asyncio.open_connection(url.host, url.port)
             stack.callback(writer.transport.abort)
             writer.write(f"GET {url.path} HTTP/1.1\r\nHost: {url.authority}\r\n\r\n".encode())
-            await reader.readuntil(b"data:")  # and no more: its buffer is full soon, then the socket's
+            await reader.readuntil(b"data:")  # read no more: its buffer fills, then the socket's
         await asyncio.sleep(2)
         grown = memory_of(cluster) - before
         name, measured, _ = await live(client, f", beside {FROZEN} frozen readers")
@@ -131,7 +131,7 @@ async def beside_frozen_readers(client: Client, cluster: ClusterProcess) -> Row:
 
 
 async def idle(client: Client, cluster: ClusterProcess, count: int, usual: float) -> Row:
-    """So many subscriptions, each to a stream of its own, and nothing happens."""
+    """Measure idle subscriptions, each to its own stream."""
     nodes = list(cluster.nodes.values())
     before = memory_of(cluster)
     async with AsyncExitStack() as stack:
@@ -161,7 +161,7 @@ def memory_of(cluster: ClusterProcess) -> int:
 
 
 async def through_a_group(client: Client, count: int) -> Row:
-    """Every event through the handler of one member."""
+    """Pass every event through the handler of one consumer."""
     handled = 0
 
     @client.consumer("bench", batch=500)

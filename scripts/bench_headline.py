@@ -37,10 +37,10 @@ from allsource.storage.repository import open_repository
 
 ONE_NODE = Path(__file__).resolve().parent.parent / "config" / "one-node.yaml"
 QUERIED = 500
-"""Streams of `QUERY_EVENTS` events that the reader asks for."""
+"""The number of streams, of `QUERY_EVENTS` events each, that the reader queries."""
 QUERY_EVENTS = 10
 PAUSE_S = 0.001
-"""Between two queries."""
+"""The pause between two queries."""
 WANTED_PER_S, WANTED_P99_S = 1_000_000, 500e-6
 
 Append = Callable[[str, Any], Awaitable[object]]
@@ -48,15 +48,15 @@ Read = Callable[[str], Awaitable[object]]
 
 
 class Store(NamedTuple):
-    """Where the events go, and how long a reader waited for each query of so many seconds."""
+    """The target of the appends, and a way to measure query latencies for a given time."""
 
     append: Append
     query: Callable[[float], Awaitable[list[float]]]
 
 
 async def queries(read: Read, seconds: float, *, shares_loop: bool) -> list[float]:
-    """Ask for random streams. Where the writers are on the same loop, a query comes at a moment that the
-    loop does not choose: what it has to do first counts."""
+    """Query random streams. If the writers share the event loop, the latency includes the time that a query
+    waits for the loop."""
     random, latencies = Random(1), []
     end = time.perf_counter() + seconds
     while (begun := time.perf_counter()) < end:
@@ -85,7 +85,7 @@ async def embedded(address: str) -> AsyncIterator[Store]:
 
 @asynccontextmanager
 async def one_node(config: Path) -> AsyncIterator[Store]:
-    """A node of its own; the reader is another process too."""
+    """A node in its own process, with the reader in another."""
     async with ClusterProcess(config) as cluster:
         await cluster.start_all()
 
@@ -120,15 +120,15 @@ class Plan(NamedTuple):
     seconds: float
     writers: int
     made: int
-    """How many events are made before the clock starts; 0: each within the time that is measured."""
+    """The number of events created before timing starts. With 0, creation is part of the measured time."""
 
 
 async def measure(store: Store, batch: int, plan: Plan) -> tuple[float, list[float]]:
-    """Events ingested in a second, and the latencies of the queries meanwhile."""
+    """Return the events ingested per second, and the latencies of the concurrent queries."""
     events, stored, done, ended = Events(), 0, False, 0.0
     ready = [events.some(batch) for _ in range(plan.made // batch)]
     gc.collect()
-    gc.freeze()  # or each collection would go through millions of events that only a measurement piles up
+    gc.freeze()  # otherwise each collection would scan millions of pre-built events
 
     async def write(writer: int) -> None:
         nonlocal stored, ended
@@ -183,7 +183,7 @@ STORES: dict[str, Callable[[Path], Any]] = {
 
 
 def scratch(backend: str, place: Path) -> Path:
-    """A copy of the one-node cluster whose data goes with `place`."""
+    """A copy of the one-node cluster, with its data under `place`."""
     return Scratch(ONE_NODE, "headline", backend=backend, within=place).config
 
 

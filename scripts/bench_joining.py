@@ -38,13 +38,13 @@ THREE_NODES = Path(__file__).resolve().parent.parent / "config" / "three-nodes.y
 NEWCOMERS = ("n4", "n5")
 WRITERS = 64
 STREAMS = 50
-"""Of each writer."""
+"""The number of streams per writer."""
 QUIET_S = 4.0
 PHASES = ("usual", "a node is killed", "it comes back", "two are started", "partitions move", "afterwards")
 
 
 class Waits:
-    """How long the appends waited that began in the present phase."""
+    """The latencies of the appends that started in the current phase."""
 
     def __init__(self) -> None:
         self.of: dict[str, list[float]] = {phase: [] for phase in PHASES}
@@ -52,7 +52,7 @@ class Waits:
         self._events = Events()
 
     async def write(self, client: Client, writer: int, pause_s: float) -> None:
-        """One event after the other."""
+        """Append events sequentially."""
         events, number = self._events, 0
         while True:
             waits, began, number = self.of[self.now], time.perf_counter(), number + 1
@@ -63,7 +63,7 @@ class Waits:
 
 
 def with_newcomers(founders: Path) -> Path:
-    """A file beside that of the founders which names two nodes more."""
+    """Write a config file with two more nodes, next to the original."""
     settings = yaml.safe_load(founders.read_text())
     ports = iter(free_ports(2 * len(NEWCOMERS)))
     for node_id in NEWCOMERS:
@@ -93,7 +93,7 @@ async def apply(file: Path) -> None:
 
 
 async def one_round(config: Path, events: int, pause_s: float) -> Waits:
-    """Fill, kill, start again, let two join."""
+    """Fill the cluster, kill and restart a node, then add two nodes."""
     waits = Waits()
     with Scratch(config, "joining") as scratch:
         async with ClusterProcess(with_newcomers(scratch.config), poll_s=POLL_INTERVAL_S) as cluster:

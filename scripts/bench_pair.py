@@ -41,7 +41,7 @@ WARM_UP_S = 0.3
 COLUMNS = ("a second", "p50 ms", "p99 ms", "nodes' CPU us", "client's CPU us")
 
 Figures = list[float]
-"""Of one round, as in `COLUMNS`."""
+"""The figures of one round, in the order of `COLUMNS`."""
 Side = Callable[[str], Figures]
 """Measures one round of a workload."""
 
@@ -53,8 +53,8 @@ def figures_of(measured: Measured) -> Figures:
 
 
 async def serve(config: Path, seconds: float, stored: int) -> None:
-    """One side's process: for each line that names a workload, a line of figures. An empty one comes first,
-    when it is ready."""
+    """The process of one side. It prints an empty line when ready, then a line of figures for each input
+    line that names a workload."""
     async with ClusterProcess(config) as cluster:
         await cluster.start_all()
         async with connect(cluster.settings) as client:
@@ -92,7 +92,7 @@ def side(checkout: Path, seconds: float, stored: int) -> Iterator[Side]:
 
 
 def in_turn(first: Side, second: Side, workload: str, rounds: int) -> tuple[list[Figures], list[Figures]]:
-    """The rounds of both. Who begins changes, so that a machine that slows down favours neither."""
+    """Run the rounds of both sides. The order alternates, so a machine that slows down favours neither."""
     found: dict[Side, list[Figures]] = {first: [], second: []}
     for number in range(rounds):
         for one in (second, first) if number % 2 else (first, second):

@@ -3,10 +3,10 @@
 
     scripts/bench_postgres.py [--dsn DSN] [--rounds N] [--json]
 
-Run it on an idle machine. Without `--dsn` it brings the tests' server, with fsync on. Each figure is the
-median of many calls. Bare asyncpg does the least that could work with the same tables, constraints and
-indexes: a transaction with one insert of arrays, no lock, no version check, no retry that is known again;
-and a select of what it stored. The schemas it makes are dropped.
+Run it on an idle machine. Without `--dsn` it starts the test server, with fsync on. Each figure is the
+median of many calls. The bare asyncpg baseline does the minimum with the same tables, constraints and
+indexes: a transaction with one insert of arrays (no lock, version check or idempotency check), and a select
+of what it stored. The script drops the schemas that it creates.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ async def timed(act: Callable[[], Awaitable[Any]]) -> float:
 
 
 class Bare:
-    """The least that could work, in a schema that a repository made."""
+    """The minimal baseline, in a schema that a repository created."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -119,7 +119,7 @@ async def measure_repository(dsn: str, rounds: int) -> list[Figure]:
         figures = []
         for size in (1, BATCH):
             times: tuple[list[float], list[float]] = ([], [])
-            for i in range(rounds):  # by turns, so that both meet the same machine
+            for i in range(rounds):  # alternate, so both see the same machine load
                 made, stream = new(size), names[i % STREAMS]
                 times[0].append(await timed(lambda: events.append_to_stream(stream, made)))  # noqa: B023
                 times[1].append(await timed(lambda: bare.append(stream, made)))  # noqa: B023

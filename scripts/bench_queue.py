@@ -3,16 +3,14 @@
 
     scripts/bench_queue.py [--seconds N] [--json]
 
-Run it on an idle machine. All candidates take turns in each of several rounds, so that what disturbs one
-disturbs all; a figure is the median over the rounds, a ratio the median of the rounds' ratios. Times are
-of one operation over all threads together, without the loop around it; threads change places as often as
-in a node.
+Run it on an idle machine. The candidates alternate in each of several rounds, so noise affects all of them.
+A figure is the median over the rounds, and a ratio is the median of the rounds' ratios. Times are per
+operation over all threads together, excluding loop overhead. The thread switch interval is that of a node.
 
-Two candidates are floors. `two empty calls` is what Python takes to call two functions that do nothing:
-nothing that is written in Python and has a push and a pop is faster. `deque in a class` is a queue of
-two methods that check nothing, the least that a class can do. They say which of the original's figures
-(10-20 ns a push, 10 ns a record) Python can reach; its third one, a read below 1 us, is RocksDB's, and
-`bench_storage.py` measures that.
+Two candidates are lower bounds. `two empty calls` is the cost of calling two empty functions: no push and
+pop written in Python can be faster. `deque in a class` is a queue with two methods and no checks. They show
+which of the original's figures (10-20 ns per push, 10 ns per record) Python can reach. Its third figure, a
+read below 1 us, depends on RocksDB, and `bench_storage.py` measures it.
 """
 
 from __future__ import annotations
@@ -40,12 +38,12 @@ THREADS = (1, 2, 8)
 BATCHES = (16, 100, 1000)
 ROUNDS = 7
 AT_ONCE = 200
-"""Operations between two looks at the clock."""
+"""The number of operations between two clock readings."""
 CAPACITY = 65536
 EMPTY_LOOP = "empty loop"
 
 Loop = Callable[[int], None]
-"""Does an operation so many times."""
+"""Runs an operation the given number of times."""
 
 
 @dataclass(frozen=True)
@@ -55,9 +53,9 @@ class Figure:
     name: str
     threads: int
     ns: float
-    """Of one operation."""
+    """Nanoseconds per operation."""
     ratio: float
-    """To the first candidate of its table."""
+    """The ratio to the first candidate in its table."""
 
 
 class Bare:
@@ -76,7 +74,7 @@ class Bare:
 
 
 class Locked:
-    """The counter that everybody writes first."""
+    """The naive counter, protected by a lock."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -130,7 +128,7 @@ def metrics_candidates() -> dict[str, Loop]:
 
 
 def ns_each(run: Loop, threads: int, seconds: float) -> float:
-    """Nanoseconds for one operation, when so many threads do nothing else for about `seconds`."""
+    """Nanoseconds per operation, when the given number of threads run it for about `seconds`."""
     done = [0] * threads
     barrier = threading.Barrier(threads + 1)
 
@@ -154,7 +152,7 @@ def ns_each(run: Loop, threads: int, seconds: float) -> float:
 
 
 def measure(candidates: dict[str, Loop], seconds: float) -> list[Figure]:
-    """All candidates with all numbers of threads; `seconds` for all of it."""
+    """Measure every candidate with every thread count. `seconds` is the total time."""
     runs = {EMPTY_LOOP: loop("pass"), **candidates}
     each = seconds / (len(runs) * len(THREADS) * ROUNDS)
     found: dict[tuple[str, int], list[float]] = {}
@@ -177,7 +175,7 @@ def measure(candidates: dict[str, Loop], seconds: float) -> list[Figure]:
 
 
 def measure_drain(seconds: float) -> list[Figure]:
-    """One thread takes what waits, a batch at a time; filling the queue is not counted."""
+    """One thread drains the queue in batches. Filling the queue is not timed."""
     bounded: LockFreeEventQueue[int] = LockFreeEventQueue(CAPACITY)
     plain: deque[int] = deque()
     figures = []
@@ -205,7 +203,7 @@ def measure_drain(seconds: float) -> list[Figure]:
 
 
 def verdicts(tables: dict[str, list[Figure]]) -> list[str]:
-    """The aims of the project and the figures of the original, one sentence each."""
+    """One sentence for each target of the project and each figure of the original."""
     of = {(f.name, f.threads): f for figures in tables.values() for f in figures}
     said = []
     for threads in THREADS:
@@ -232,7 +230,7 @@ def verdicts(tables: dict[str, list[Figure]]) -> list[str]:
 
 
 def show(title: str, figures: list[Figure]) -> None:
-    """A table: candidates down, numbers of threads across."""
+    """A table with a row per candidate and a column per thread count."""
     columns = sorted({figure.threads for figure in figures})
     heads = "".join(f"{f'{n} thread' + 's' * (n > 1):>12} {'ratio':>6}" for n in columns)
     print(f"\n{title + ', ns':32}{heads}")

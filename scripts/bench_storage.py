@@ -3,9 +3,9 @@
 
     scripts/bench_storage.py [--entries N] [--dir DIR] [--json]
 
-Run it on an idle machine. Each figure is the best of a few rounds, of the repository's the median of
-calls made in turn with the bare ones; a ratio compares with bare rocksdict in the same run, which writes
-or reads the same number of keys without any meaning.
+Run it on an idle machine. Each figure is the best of a few rounds, except that repository figures are
+medians of calls that alternate with the bare calls. A ratio compares with bare rocksdict in the same run,
+which writes or reads the same number of arbitrary keys.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Figure:
 
 
 def best_us(times: int, act: Callable[[int], object]) -> float:
-    """The best round's microseconds for one call; `act` gets a number that grows over all rounds."""
+    """Microseconds per call in the best round. `act` receives a counter that increases across rounds."""
     figures = []
     for round_ in range(ROUNDS):
         begin = time.perf_counter()
@@ -100,7 +100,7 @@ class Log:
 
 
 class Bare:
-    """rocksdict with its defaults, one column family, keys without meaning."""
+    """rocksdict with its defaults, one column family and arbitrary keys."""
 
     def __init__(self, path: Path) -> None:
         options = Options(raw_mode=True)
@@ -109,7 +109,7 @@ class Bare:
         self._value = os.urandom(260)
 
     def write(self, at: int, entries: int, keys_each: int = 4) -> None:
-        """What an entry takes: its record, and three small keys elsewhere."""
+        """The writes that an entry needs: its record and three small keys."""
         batch = WriteBatch(raw_mode=True)
         for i in range(entries):
             number = (at * entries + i).to_bytes(8, "big")
@@ -219,8 +219,8 @@ BATCH = 100
 
 
 async def measure_repository(path: Path, bare: Bare) -> list[Figure]:
-    """The stand-alone event store, a hundred events an append, beside the least that could work: each
-    event packed under a key of its own and one sync, or a scan that unpacks them."""
+    """Measure the embedded store, with 100 events per append, against a minimal baseline: one key per
+    packed event and one sync, or a scan that unpacks the events."""
     data, appends = b'{"amount":' + b"7" * 140 + b"}", 100 * ROUNDS
     made = [[NewEvent("AccountCredited", data) for _ in range(BATCH)] for _ in range(appends)]
     async with RocksDBEventStreamRepository(path) as events:
@@ -257,7 +257,7 @@ async def measure_repository(path: Path, bare: Bare) -> list[Figure]:
 async def by_turns_us(
     times: int, ours: Callable[[int], Awaitable[None]], bare: Callable[[int], object]
 ) -> tuple[float, float]:
-    """The medians of single calls, one of each in turn, so that both meet the same machine and disk."""
+    """The median time of each call. The calls alternate, so both see the same machine and disk load."""
     took: tuple[list[float], list[float]] = ([], [])
     for i in range(times):
         begin = time.perf_counter()

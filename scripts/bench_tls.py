@@ -86,7 +86,7 @@ async def measure(cluster: ClusterProcess, secret: str) -> Figures:
 
 
 def encrypt(config: Path) -> None:
-    """Give the cluster of a file certificates."""
+    """Create certificates for the cluster in a config file."""
     missing = proposed_places(config).unwritten
     with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):
         assert run(["certs", "init", str(config)]) == 0
@@ -95,7 +95,7 @@ def encrypt(config: Path) -> None:
 
 
 def add_user(config: Path) -> str:
-    """Give the cluster of a file one user that may read and append everything; its token."""
+    """Add a user that may read and append everything to a config file, and return its token."""
     token = AccessToken("bench", os.urandom(32))
     user = {
         "name": "bench",

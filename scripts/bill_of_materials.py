@@ -1,11 +1,12 @@
 """What allsource is made of: a bill of materials in CycloneDX 1.6 (JSON), for those who ask what they run.
 
-It lists each package that `requirements.lock` pins for this machine, with the licence that it names and the
-SHA-256 of each file of its release. `scope` says who needs it: `required` whoever installs allsource,
-`optional` whoever asks for one of its extras, `excluded` only those who build or develop it. What a package
-brings along inside itself, as rocksdict does RocksDB, is not listed.
+It lists each package that `requirements.lock` pins for this machine, with its declared licence and the
+SHA-256 of each file of its release. `scope` is `required` for runtime dependencies, `optional` for those of
+extras, and `excluded` for build and development tools. Code that a package bundles, such as RocksDB in
+rocksdict, is not listed.
 
-Exit status 1, and no bill, if a licence is not among `ALLOWED`: somebody must read it first.
+If a licence is not in `ALLOWED`, the script writes nothing and exits with status 1: review the licence
+first.
 """
 
 from __future__ import annotations
@@ -27,16 +28,16 @@ LOCK = Path(__file__).with_name("requirements.lock")
 ALLOWED = frozenset(
     {
         *("Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "MIT", "MIT-0", "PSF-2.0", "Unlicense"),
-        "MPL-2.0",  # it binds who changes its own files, and nobody else
+        "MPL-2.0",  # its copyleft applies only to changes of its own files
     }
 )
-"""SPDX identifiers of licences that ask for no more than a notice."""
+"""SPDX identifiers of licences that require only a notice."""
 _BY_CLASSIFIER = {
     "License :: OSI Approved :: Apache Software License": "Apache-2.0",
     "License :: OSI Approved :: MIT License": "MIT",
     "License :: OSI Approved :: Mozilla Public License 2.0 (MPL 2.0)": "MPL-2.0",
 }
-"""For packages that do not name their licence as SPDX does. Other classifiers say less than one licence."""
+"""For packages that declare no SPDX expression. Other classifiers do not identify a single licence."""
 
 
 class Material(NamedTuple):
@@ -45,7 +46,7 @@ class Material(NamedTuple):
     name: str
     version: str
     licence: str
-    """An SPDX expression; what the package says itself, where that is none."""
+    """An SPDX expression, or the package's own text if it has none."""
     hashes: list[str]
 
     @property
@@ -68,7 +69,7 @@ def pinned(lock: str) -> Iterator[Material]:
 
 
 def licence_of(name: str) -> str:
-    """The licence of an installed package, as `Material` has it."""
+    """The licence of an installed package, in the form that `Material` uses."""
     said = distribution(name).metadata
     text = said["License-Expression"] or said["License"] or ""
     try:
@@ -80,7 +81,7 @@ def licence_of(name: str) -> str:
 
 
 def needed_by(name: str, extras: Iterable[str] = ()) -> set[str]:
-    """The installed packages that a package needs, with all that they need."""
+    """The installed direct and transitive dependencies of a package."""
     todo, seen = [(name, extra) for extra in ("", *extras)], set()
     while todo:
         one, extra = todo.pop()
@@ -94,7 +95,7 @@ def needed_by(name: str, extras: Iterable[str] = ()) -> set[str]:
 
 
 def bill(materials: Iterable[Material]) -> dict[str, Any]:
-    """The bill of materials. It is the same for the same packages."""
+    """The bill of materials. The same packages always give the same result."""
     required, optional = needed_by("allsource"), needed_by("allsource", ["all"])
     scopes = {**dict.fromkeys(optional, "optional"), **dict.fromkeys(required, "required")}
     root = _component(

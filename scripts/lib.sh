@@ -1,13 +1,13 @@
-# Sourced by the scripts beside it. `ensure_venv` makes .venv in the checkout with exactly what
-# requirements.lock pins, so that they run on a machine that has nothing but Python.
+# Sourced by the other scripts. `ensure_venv` creates .venv in the checkout with exactly the packages that
+# requirements.lock pins, so the scripts run on a machine that has only Python.
 
 set -euo pipefail
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
 VENV=$ROOT/.venv
 
-# Some machines (most container images) tell Python to keep no compiled modules. Each node would compile all
-# that it imports at every start, which takes half as long again. They are kept apart from the sources.
+# Most container images disable the bytecode cache. Each node would then compile all its imports at every
+# start, which takes about 50% longer. Enable the cache, and keep it out of the source tree.
 unset PYTHONDONTWRITEBYTECODE
 export PYTHONPYCACHEPREFIX=$VENV/pycache
 
@@ -20,14 +20,14 @@ is_new_enough() {
     "$1" -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null
 }
 
-# Whether .venv can be brought up to date, rather than made anew. One that was moved here cannot: its
-# programs name the interpreter by its old path.
+# Whether .venv can be updated instead of recreated. One that was moved cannot: its
+# scripts refer to the interpreter by its old path.
 usable() {
     is_new_enough "$1" && "$1" -m pip --version >/dev/null 2>&1 &&
         [[ "$(tail -n 1 "$VENV/stamp" 2>/dev/null || printf '%s' "$ROOT")" == "$ROOT" ]]
 }
 
-# Whether .venv is of another version than the Python that $PYTHON asks for.
+# Whether .venv has a different Python version than $PYTHON.
 is_other_python() {
     [[ -n "${PYTHON-}" ]] && is_new_enough "$PYTHON" &&
         [[ "$(version_of "$PYTHON")" != "$(version_of "$VENV/bin/python")" ]]
@@ -50,7 +50,7 @@ find_python() {
         "(PYTHON=/path/to/python names another)"
 }
 
-# What .venv was made from: the pins, the package's own metadata, and where both are.
+# The inputs of .venv: the lock file, the package metadata and the checkout's path.
 wanted_stamp() {
     cksum <"$ROOT/scripts/requirements.lock"
     cksum <"$ROOT/pyproject.toml"
@@ -64,9 +64,9 @@ make_venv() {
         "$python" -m venv --clear "$VENV" ||
             fail "cannot make $VENV; does $python have the modules venv and ensurepip (Debian: python3-venv)?"
     fi
-    # The lock lists build, runtime and development alike, each with its dependencies: nothing is
-    # left for pip to resolve, and the same versions run here, in CI and at everyone else's: the same
-    # files, for each has its hash there, and one without is refused.
+    # The lock file lists the build, runtime and development packages with all their dependencies, so pip
+    # resolves nothing, and CI and every developer run the same versions. They also run the same files:
+    # the lock file has a hash for each, and pip rejects a file without one.
     export PIP_DISABLE_PIP_VERSION_CHECK=1
     "$VENV/bin/python" -m pip install --quiet --no-deps --require-hashes \
         -r "$ROOT/scripts/requirements.lock" ||

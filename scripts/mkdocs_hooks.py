@@ -21,7 +21,7 @@ LINK = re.compile(r"(?<=\]\()[^):#\s]+(?=[)#])")
 """The path of a relative link, without its anchor."""
 
 _sources: dict[str, Path] = {}
-"""The repository file behind each page of the site."""
+"""The repository file for each page of the site."""
 
 
 def _uri(path: Path) -> str:
