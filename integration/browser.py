@@ -1,4 +1,4 @@
-"""A real browser for stories: headless Chromium, told over its DevTools protocol what to do."""
+"""A real browser for integration tests: headless Chromium, controlled over the DevTools protocol."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class Page:
         self._ids = count(1)
 
     async def run(self, script: str) -> Any:
-        """The value of an expression of JavaScript in the page, awaited if it is a promise."""
+        """Evaluate a JavaScript expression in the page. A promise is awaited."""
         answer = await self.call(
             "Runtime.evaluate", expression=script, returnByValue=True, awaitPromise=True
         )
@@ -53,13 +53,13 @@ class Page:
         return answer["result"].get("value")
 
     async def until(self, condition: str) -> None:
-        """Wait until an expression of JavaScript is true."""
+        """Wait until a JavaScript expression is true."""
         async with asyncio.timeout(PATIENCE_S):
             while not await self.run(condition):  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
 
     async def call(self, method: str, **given: Any) -> Any:
-        """A call of the protocol; what the browser tells meanwhile is passed over."""
+        """Call a protocol method, ignoring the events that arrive meanwhile."""
         number = next(self._ids)
         await self._socket.send_json({"id": number, "method": method, "params": given})
         async with asyncio.timeout(PATIENCE_S):
@@ -71,7 +71,7 @@ class Page:
 
 @asynccontextmanager
 async def opened(url: str) -> AsyncIterator[Page]:
-    """A browser with this page, loaded. It is gone at the end, and so are its other processes."""
+    """A browser with this page loaded. All its processes are stopped on exit."""
     assert PROGRAM is not None
     root = ["--no-sandbox"] if hasattr(os, "geteuid") and os.geteuid() == 0 else []
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:

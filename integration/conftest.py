@@ -1,4 +1,4 @@
-"""Fixtures of the stories, and the promise that they leave no process behind."""
+"""Fixtures for the integration tests, including the check that no process is leaked."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["_leaves_no_process", "_session_leaves_no_process"]
 
 @pytest.fixture
 async def clusters(tmp_path: Path) -> AsyncIterator[Clusters]:
-    """Start clusters with `await clusters.start(3)`; they are gone when the test is."""
+    """Start clusters with `await clusters.start(3)`. They are stopped when the test ends."""
     async with AsyncExitStack() as stack:
         yield Clusters(tmp_path, stack)
 

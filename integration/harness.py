@@ -1,7 +1,7 @@
-"""Real clusters for stories: real processes, sockets, signals and disks, on free loopback ports.
+"""Clusters for integration tests, with real processes, sockets, signals and disks, on free loopback ports.
 
-The machinery is the drill's (`allsource.cli`): what is tried here is what users run. A story starts
-a cluster with the `clusters` fixture, hurts it, and looks at it through HTTP and the client library.
+The harness reuses the drill's code (`allsource.cli`), so the tests exercise what users run. A test starts a
+cluster with the `clusters` fixture, injects faults, and observes it through HTTP and the client library.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ from allsource.client import Client
 SECRET = "integration-secret"
 CLIENT_SECRET = "integration-secret-of-clients"
 PATIENCE_S = 90.0
-"""Far more than anything here takes; a story that reaches it fails."""
+"""Far longer than any step takes. A test that reaches this timeout fails."""
 DEADLINE_S = 2 * PATIENCE_S
-"""The deadline of all requests in stories. Whatever waits for it is too late for the story, however fast
-the machine is; whatever does not is in time, however busy it is."""
+"""The deadline of every request. A request that waits for it fails the test, however fast the machine is.
+Any other request finishes in time, however busy the machine is."""
 
 Answer = tuple[int, Any]
-"""Status and JSON."""
+"""The status and the JSON body of a response."""
 
 needs_curl = pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 
 
 class Clusters:
-    """Starts clusters for one test and ends them with it."""
+    """Starts clusters for one test and stops them when it ends."""
 
     def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
         self._directory = directory
@@ -53,7 +53,7 @@ class Clusters:
         self.pids: set[int] = set()
 
     def config(self, nodes: int, name: str = "stories", **settings: Any) -> Path:
-        """The file of a cluster of `n1`, `n2`, ... in a directory of its own."""
+        """Write a config file for nodes `n1`, `n2`, ... in its own directory."""
         directory = self._directory / name
         directory.mkdir()
         settings.setdefault("limits", {"request_timeout": f"{int(DEADLINE_S)}s"})
@@ -63,18 +63,18 @@ class Clusters:
         )
 
     async def adopt(self, config: Path) -> ClusterProcess:
-        """The cluster of a file, not started yet; its processes end with the test."""
+        """The cluster of a config file, not started yet. Its processes are stopped when the test ends."""
         return await self._stack.enter_async_context(ClusterProcess(config))
 
     async def start(self, nodes: int, name: str = "stories", **settings: Any) -> ClusterProcess:
-        """A cluster that serves as it should."""
+        """Start a cluster and wait until it is healthy."""
         cluster = await self.adopt(self.config(nodes, name, **settings))
         await cluster.start_all()
         return cluster
 
 
 async def ask(cluster: ClusterProcess, node_id: str, path: str, body: Any = None) -> Answer:
-    """One request to one node, as curl would make it: a POST if there is a body."""
+    """Send one HTTP request to one node: a POST if there is a body."""
     raw = body if isinstance(body, bytes) else json.dumps(body).encode()
     data = None if body is None else io.BytesIO(raw)  # aiohttp warns of large bodies as bytes
     url = cluster.url(node_id, path)
@@ -93,7 +93,7 @@ def greeting(text: str = "hello", **more: Any) -> dict[str, Any]:
 
 
 async def shell(line: str, directory: Path, **environment: str) -> str:
-    """What a command prints; it must succeed. `allsource` is on its `PATH`."""
+    """Run a shell command with `allsource` on its `PATH`, and return its output. It must succeed."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = await asyncio.to_thread(
         subprocess.run, ["sh", "-c", line], cwd=directory, capture_output=True, text=True, timeout=280,
@@ -104,7 +104,7 @@ async def shell(line: str, directory: Path, **environment: str) -> str:
 
 
 async def certified(config: Path) -> Path:
-    """Have the cluster of a file speak TLS: what `allsource certs init` says is to be written there."""
+    """Enable TLS in a config file by adding the lines that `allsource certs init` prints."""
     told = await shell(f"allsource certs init {config.name}", config.parent)
     with config.open("a") as file:
         file.write("\ntls:\n" + told.partition("\ntls:\n")[2])
@@ -117,7 +117,7 @@ async def wait_for(cluster: ClusterProcess, condition: Callable[[], Any], what: 
 
 
 async def end(cluster: ClusterProcess, node_id: str) -> int:
-    """SIGTERM to a node, and its exit status."""
+    """Send SIGTERM to a node, and return its exit status."""
     node = cluster.nodes[node_id]
     node.terminate()
     await until(lambda: not node.running, PATIENCE_S, f"{node_id} to end")
@@ -130,9 +130,8 @@ async def end(cluster: ClusterProcess, node_id: str) -> int:
 async def written_to(
     cluster: ClusterProcess, seed: int = 1, pause_s: float = 0.04, secret: str = ""
 ) -> AsyncIterator[Writers]:
-    """Keep the drill's writers at work on every partition. None of their appends ends by its deadline: one
-    whose outcome is unknown was lost with a connection. `secret`: a user's token; else they have the
-    clients' key."""
+    """Run the drill's writers on every partition. No append reaches its deadline, so an unknown outcome
+    means a lost connection. `secret` is a user's access token; the default is the client secret."""
     client = Client(
         cluster.addresses,
         secret=secret or cluster.settings.client_secret,
@@ -158,7 +157,7 @@ async def written_to(
 
 
 async def faults(cluster: ClusterProcess, history: History) -> list[Fault]:
-    """Read everything back from every replica and hold it against what the writers were told."""
+    """Read everything back from every replica, and compare it with the responses that the writers got."""
     for node_id in cluster.present:
         await cluster.caught_up(node_id, PATIENCE_S)
     copies = await read_back(cluster)

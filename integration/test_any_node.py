@@ -1,4 +1,4 @@
-"""Three nodes from one file, asked over HTTP like with curl: any node answers anything."""
+"""Three nodes from one config file, used over HTTP: any node can serve any request."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def test_append_conflict_retry_read_and_map_through_each_node(three: Clust
         assert (status, conflict["error"], conflict["actual"]) == (409, "wrong_expected_version", 1)
         assert conflict["definite"] is True
 
-        for other in three.ids:  # the same answer again, whoever is asked
+        for other in three.ids:  # every node gives the same response
             assert await ask(three, other, path, body) == (200, first)
         for other in three.ids:
             status, page = await ask(three, other, path)
@@ -100,7 +100,7 @@ async def test_a_token_lets_a_local_read_see_the_write(three: ClusterProcess) ->
         ),
     ],
 )
-async def test_bad_input_is_refused_and_changes_nothing(
+async def test_bad_input_is_rejected_and_changes_nothing(
     one: ClusterProcess, path: str, body: Any, status: int, error: str
 ) -> None:
     answer_status, answer = await ask(one, "n1", path, body)
@@ -117,7 +117,7 @@ async def one(clusters: Clusters) -> ClusterProcess:
 
 
 @pytest.mark.parametrize(("nodes", "each"), [(1, [32]), (2, [16, 16]), (4, [8] * 4), (8, [4] * 8)])
-async def test_owners_are_dealt_evenly(clusters: Clusters, nodes: int, each: list[int]) -> None:
+async def test_leaders_are_spread_evenly(clusters: Clusters, nodes: int, each: list[int]) -> None:
     cluster = await clusters.start(nodes)
     for node_id in cluster.ids:
 

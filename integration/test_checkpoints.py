@@ -1,4 +1,4 @@
-"""Copies of every node of a cluster while it is written to, and what they are good for."""
+"""Checkpoints of every node of a cluster under write load, and their uses."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ async def allsource(*arguments: object) -> subprocess.CompletedProcess[str]:
 
 
 async def events_in(copy: Path) -> list[list[bytes]]:
-    """The ids of all events in a copy, by partition and position; the copy becomes a repository."""
+    """The ids of all events in a checkpoint, by partition and position. Converts it to a repository."""
     async with open_repository(f"rocksdb://{copy}") as events:
         found = []
         for partition in range(events.partition_count):
@@ -43,7 +43,7 @@ def copy_of(cluster: ClusterProcess, node_id: str, name: str) -> Path:
     return cluster.settings.node(node_id).data_dir / "checkpoints" / name
 
 
-async def test_every_node_is_copied_while_it_is_written_to(clusters: Clusters) -> None:
+async def test_every_node_is_checkpointed_under_load(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     async with written_to(cluster, SEED) as writers:
         acknowledged = _acknowledged(writers.history)
@@ -52,7 +52,7 @@ async def test_every_node_is_copied_while_it_is_written_to(clusters: Clusters) -
     assert [(one["node"], one["ok"]) for one in json.loads(made.stdout)["nodes"]] == [
         (node_id, True) for node_id in cluster.ids
     ]
-    assert await faults(cluster, writers.history) == []  # the cluster took no notice
+    assert await faults(cluster, writers.history) == []  # the cluster was not affected
 
     attempted = {event.id for attempt in writers.history.attempts for event in attempt.events}
     copies = []
@@ -73,7 +73,7 @@ async def test_every_node_is_copied_while_it_is_written_to(clusters: Clusters) -
 
 
 def _acknowledged(history: History) -> dict[int, set[bytes]]:
-    """What has been acknowledged so far, by partition; something in each."""
+    """The events acknowledged so far, by partition, with at least one in each."""
     found: dict[int, set[bytes]] = {}
     for attempt in history.attempts:
         if attempt.outcome == ACKNOWLEDGED:
@@ -126,7 +126,7 @@ def _ended(cluster: ClusterProcess, node_id: str) -> Callable[[], Awaitable[bool
     return condition
 
 
-async def test_a_node_that_hangs_keeps_no_other_from_being_asked(clusters: Clusters) -> None:
+async def test_a_hung_node_does_not_block_checkpoints_of_the_others(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     cluster.nodes["n1"].pause()
     for wish in (["monday"], [], ["monday", "--remove"]):

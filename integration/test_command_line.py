@@ -1,4 +1,4 @@
-"""The `allsource` command as a user meets it: launched, asked, interrupted, and never a traceback."""
+"""The `allsource` command as users run it: launched, queried and interrupted, never with a traceback."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ALLSOURCE = [sys.executable, "-m", "allsource"]
 def allsource(
     *arguments: str | Path, stdin: bytes = b"", **environment: str
 ) -> subprocess.CompletedProcess[str]:
-    """Run a command to its end."""
+    """Run a command to completion."""
     done = subprocess.run(
         [*ALLSOURCE, *map(str, arguments)],
         input=stdin,
@@ -43,7 +43,7 @@ def allsource(
 
 
 class Launch:
-    """A running `allsource launch --json`, and what it has said."""
+    """A running `allsource launch --json` and its output."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
@@ -56,17 +56,17 @@ class Launch:
             self.happened.append(json.loads(line))
 
     def told(self, happened: str, node: str | None = None) -> list[dict[str, Any]]:
-        """What it said of this kind, and of this node."""
+        """The output records of this kind for this node."""
         return [
             one for one in self.happened if one["happened"] == happened and node in (None, one.get("node"))
         ]
 
     async def until(self, condition: Callable[[], bool], what: str) -> None:
-        """Wait for something that it says or does."""
+        """Wait for a condition on its output or behaviour."""
         await until(condition, PATIENCE_S, f"{what}; it said {self.happened[-3:]}")
 
     async def ended(self) -> int:
-        """Its exit status, once all that it said was read."""
+        """Its exit status, once all its output has been read."""
         async with asyncio.timeout(PATIENCE_S):
             await self._reading
             return await self.process.wait()
@@ -98,7 +98,7 @@ async def launched(config: Path, *options: str) -> AsyncIterator[Launch]:
 
 
 def exists(pid: int) -> bool:
-    """Whether a process lives (one that waits to be reaped by init does not)."""
+    """Whether a process is alive. A zombie is not."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except (FileNotFoundError, ProcessLookupError):
@@ -107,7 +107,7 @@ def exists(pid: int) -> bool:
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-async def test_launch_starts_all_and_a_signal_stops_all_in_order(
+async def test_launch_starts_all_nodes_and_a_signal_stops_them_gracefully(
     clusters: Clusters, number: signal.Signals
 ) -> None:
     async with launched(clusters.config(3)) as launch:
@@ -115,7 +115,7 @@ async def test_launch_starts_all_and_a_signal_stops_all_in_order(
         assert len(launch.pids()) == 3
         launch.process.send_signal(number)
         assert await launch.ended() == 0
-        assert [one["status"] for one in launch.told("ended")] == []  # nobody ended by itself
+        assert [one["status"] for one in launch.told("ended")] == []  # no node exited on its own
         assert [one["line"].split()[3] for one in launch.told("said") if " stopped " in one["line"]]
         assert not any(map(exists, launch.pids()))
 
@@ -139,7 +139,7 @@ async def test_a_dead_child_is_shown_and_with_restart_started_again(clusters: Cl
         assert len(launch.told("started")) == 4
 
 
-async def test_without_restart_the_others_go_on(clusters: Clusters) -> None:
+async def test_without_restart_the_other_nodes_keep_running(clusters: Clusters) -> None:
     config = clusters.config(3)
     cluster = await clusters.adopt(config)
     async with launched(config) as launch:
@@ -162,7 +162,7 @@ async def test_a_launch_of_which_no_node_can_start_fails_and_says_why(clusters: 
     assert "no node could be started" in done.stderr.splitlines()[-1]
 
 
-async def test_a_second_launch_of_a_file_does_not_take_the_first_ones_nodes_for_its_own(
+async def test_a_second_launch_does_not_adopt_the_nodes_of_the_first(
     clusters: Clusters,
 ) -> None:
     cluster = await clusters.start(2)
@@ -284,7 +284,7 @@ async def test_data_is_an_argument_or_piped_in_and_never_made_up(one: ClusterPro
     assert ["duplicate" in line for line in repeated] == [False, True]
 
 
-async def test_what_others_stored_does_nothing_to_a_terminal(one: ClusterProcess) -> None:
+async def test_stored_data_cannot_inject_terminal_escapes(one: ClusterProcess) -> None:
     evil = "\x1b]0;owned\x07\x9b2J\u202e\u200b\x7f"
     body = {"events": [{"type": "T\u202e\u200b", "data": evil}]}
     for data in (body, {"events": [{"type": "T", "data": "\ud800"}]}):
@@ -317,7 +317,7 @@ async def test_a_cluster_can_be_named_by_a_node_and_the_secret(one: ClusterProce
     assert "--secret-file" in without.stderr
 
 
-async def test_a_reader_that_goes_away_is_no_error_worth_a_word(one: ClusterProcess) -> None:
+async def test_a_closed_output_pipe_is_not_reported_as_an_error(one: ClusterProcess) -> None:
     lines = b"\n".join(json.dumps({"type": "T", "data": "x" * 200}).encode() for _ in range(5_000))
     assert allsource("append", "--config", one.config, "s", "-", "--lines", stdin=lines).returncode == 0
     command = " ".join([*ALLSOURCE, "read", "--config", str(one.config), "s"])
@@ -338,9 +338,7 @@ async def test_commands_that_find_no_cluster_say_so_in_a_line(clusters: Clusters
 
 
 @pytest.mark.parametrize("injury", ["kill-node", "stop-node"])
-async def test_the_drill_on_rocksdb_leaves_nothing_behind(
-    clusters: Clusters, tmp_path: Path, injury: str
-) -> None:
+async def test_the_drill_on_rocksdb_cleans_up(clusters: Clusters, tmp_path: Path, injury: str) -> None:
     place = tmp_path / "place"
     place.mkdir()
     done = await asyncio.to_thread(
@@ -375,7 +373,7 @@ async def test_the_drill_takes_a_running_cluster_and_restarts_what_it_killed(clu
         assert listener(load_settings(config).node(victim).port) == launch.told("started", victim)[1]["pid"]
 
 
-async def test_a_drill_that_no_cluster_could_survive_is_refused(clusters: Clusters) -> None:
+async def test_a_drill_that_no_cluster_could_survive_is_rejected(clusters: Clusters) -> None:
     done = allsource("drill", "kill-node", "--config", clusters.config(3), "--kill", "2")
     assert done.returncode == 2
     assert "survives the loss of 1, not of 2" in done.stderr

@@ -1,4 +1,4 @@
-"""Compiled nodes and pure ones are one cluster, and each kind reads the directory that the other wrote."""
+"""Compiled and pure Python nodes run in one cluster, and each reads the other's data directory."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from integration.harness import PATIENCE_S, Clusters, faults, written_to
 
 
 @pytest.mark.skipif(loading.usable() is None, reason="this source is not compiled")
-async def test_nodes_change_their_kind_one_by_one_under_load(
+async def test_nodes_switch_between_compiled_and_pure_under_load(
     clusters: Clusters, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = await clusters.start(3)

@@ -1,4 +1,4 @@
-"""The pages of `docs/`: every command is run, in order, and every answer that is shown is compared."""
+"""Runs the commands in `docs/` in order, and compares their output with what the pages show."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from tests.examples import DOCS, README, commands, fenced, page, replaced
 ROOT = README.parent
 
 VARIES = {"created_at", "id", "path", "size_bytes", "taken", "timestamp", "token", "updated_at"}
-"""Keys of answers whose values are other ones each time."""
+"""Response keys whose values differ on every run."""
 
 
 # -- the HTTP API
 
 
 def same(shown: Any, answered: Any, where: str = "") -> list[str]:
-    """Where an answer differs from the one that is shown, but for what differs each time."""
+    """The differences between a response and the documented one, ignoring values that vary."""
     if isinstance(shown, dict) and isinstance(answered, dict):
         faults = [f"{where}: {sorted(shown)} are shown, {sorted(answered)} answered"]
         faults = faults if shown.keys() != answered.keys() else []
@@ -41,7 +41,7 @@ def same(shown: Any, answered: Any, where: str = "") -> list[str]:
 
 
 @needs_curl
-async def test_the_http_page_shows_what_is_answered(clusters: Clusters, tmp_path: Path) -> None:
+async def test_the_http_page_shows_the_actual_responses(clusters: Clusters, tmp_path: Path) -> None:
     text = "".join(map(page, ("reference/http", "guides/cloudevents", "reference/errors")))
     cluster = await clusters.start(1)
     here = cluster.url("n1").removeprefix("http://")
@@ -69,7 +69,7 @@ def test_every_operating_page_with_commands_is_run() -> None:
 
 
 def copied(directory: Path) -> tuple[Path, dict[str, str]]:
-    """The usual cluster's file in a folder of its own, on free ports; and which port stands for which."""
+    """A copy of the example config file in its own folder, on free ports, and the port mapping."""
     text = (ROOT / DEFAULT_CONFIG).read_text()
     nodes = yaml.safe_load(text)["nodes"]
     old = [str(node[key]) for node in nodes for key in ("port", "http_port")] + ["7104", "8104"]
@@ -82,7 +82,8 @@ def copied(directory: Path) -> tuple[Path, dict[str, str]]:
 
 
 async def start(cluster: ClusterProcess, line: str) -> None:
-    """What `allsource node FILE --id ID` does, beside the test; the first start needs all of them."""
+    """Run the equivalent of `allsource node FILE --id ID` in the background. The first start needs all
+    nodes."""
     first = not any(node.running for node in cluster.nodes.values())
     node_id = shlex.split(line, comments=True)[-1]
     cluster.read_again()
@@ -123,4 +124,4 @@ SAID = {
     "allsource verify --data-dir config/data/three-nodes/n1/checkpoints/monday": "all is well",
     "curl -s localhost:8101/metrics": "allsource_ready 1.0",
 }
-"""What some of the commands must have said."""
+"""The expected output of some of the commands."""

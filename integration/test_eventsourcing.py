@@ -1,4 +1,4 @@
-"""The library `eventsourcing` tests its recorders on a cluster whose owners are killed meanwhile."""
+"""Runs the `eventsourcing` library's recorder tests against a cluster while leaders are killed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TESTS = "tests/pyeventsourcing/test_library_recorders.py"
 
 
 @pytest.mark.slow
-async def test_its_recorders_work_while_owners_die(clusters: Clusters) -> None:
+async def test_recorders_work_while_leaders_are_killed(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     address = f"allsource://{','.join(cluster.addresses)}?secret={CLIENT_SECRET}&timeout_s=60"
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "not slow"]

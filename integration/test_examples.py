@@ -1,4 +1,4 @@
-"""Every program in `examples/` runs as it stands, against a real cluster, and says what it should."""
+"""Every program in `examples/` runs unchanged against a real cluster and prints the expected output."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ async def start(program: list[str | Path], **environment: str) -> asyncio.subpro
 
 
 async def output(process: asyncio.subprocess.Process) -> str:
-    """All that it has still to say; it must end well."""
+    """The remaining output of a process, which must exit successfully."""
     async with asyncio.timeout(PATIENCE_S):
         said, _ = await process.communicate()
     assert process.returncode == 0, said.decode()
@@ -43,7 +43,7 @@ async def run(name: str, cluster: ClusterProcess) -> str:
     return await output(await start([sys.executable, EXAMPLES / name, *cluster.addresses]))
 
 
-async def test_the_examples_say_what_they_should(clusters: Clusters) -> None:
+async def test_the_examples_print_the_expected_output(clusters: Clusters) -> None:
     cluster = await clusters.start(1)
     assert await run("append.py", cluster) == (
         "2 of 3 guests have got their seat\nreserved are A1, A2; the show is at version 2\n"
@@ -76,7 +76,7 @@ async def test_a_projection_into_postgres(clusters: Clusters, server: PostgresSe
     assert await output(await start(program, DATABASE=server.dsn)) == "1.00\n2.00\n3.00\n"
 
 
-async def test_a_client_goes_on_when_a_node_dies(clusters: Clusters) -> None:
+async def test_a_client_continues_when_a_node_dies(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     program = [sys.executable, EXAMPLES / "failover.py", *cluster.addresses]
     process = await start(program, SECONDS="3")
@@ -91,7 +91,7 @@ async def test_a_client_goes_on_when_a_node_dies(clusters: Clusters) -> None:
 
 @asynccontextmanager
 async def serving(cluster: ClusterProcess, port: int) -> AsyncIterator[asyncio.subprocess.Process]:
-    """The live page's program, until it is killed."""
+    """Run the live page's server until it is killed."""
     program = [sys.executable, EXAMPLES / "live_page.py", *cluster.addresses]
     process = await start(program, PORT=str(port), PYTHONUNBUFFERED="1")
     try:
@@ -106,7 +106,7 @@ async def serving(cluster: ClusterProcess, port: int) -> AsyncIterator[asyncio.s
 
 
 async def test_a_live_page_is_served(clusters: Clusters) -> None:
-    """What a browser makes of it: `test_live_page.py`."""
+    """`test_live_page.py` tests the page in a browser."""
     cluster = await clusters.start(1)
     (port,) = free_ports(1)
     timeouts = aiohttp.ClientTimeout(total=PATIENCE_S)
@@ -152,13 +152,13 @@ turnover 240
 
 
 @pytest.mark.parametrize("backend", ["memory", "rocksdb"])
-async def test_an_application_of_another_library(tmp_path: Path, backend: str) -> None:
+async def test_an_application_of_the_eventsourcing_library(tmp_path: Path, backend: str) -> None:
     address = {"memory": "memory://", "rocksdb": f"rocksdb://{tmp_path}/bank"}[backend]
     assert await output(await start([sys.executable, EXAMPLES / "bank.py", address])) == BANK
 
 
 def test_the_page_lists_every_example() -> None:
-    """One that no test here runs is a promise that nobody keeps."""
+    """Every example needs a test here."""
     listed = set(
         re.findall(r"^\| \[([\w.]+)\]\(\1\) \|", (EXAMPLES / "README.md").read_text(), re.MULTILINE)
     )

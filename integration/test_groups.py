@@ -1,4 +1,4 @@
-"""Workers of a consumer group are killed, and so are owners: each event has its effect exactly once."""
+"""Each event takes effect exactly once while consumer group workers and leaders are killed."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class Workers:
         self._running.append(await asyncio.create_subprocess_exec(*self._command, env=environment))
 
     async def kill(self, number: int) -> None:
-        """As `kill -9`; it must have been alive."""
+        """Kill a worker with SIGKILL. It must be alive."""
         process = self._running[number]
         process.kill()
         assert await process.wait() == -signal.SIGKILL
@@ -61,7 +61,7 @@ class Workers:
 
 @asynccontextmanager
 async def running(work: Coroutine[Any, Any, None]) -> AsyncIterator[asyncio.Task[None]]:
-    """Something that goes on meanwhile."""
+    """Run a task in the background."""
     task = asyncio.create_task(work)
     try:
         yield task
@@ -72,7 +72,7 @@ async def running(work: Coroutine[Any, Any, None]) -> AsyncIterator[asyncio.Task
 
 
 class Follower:
-    """A subscription to everything beside the workers: each event once, each stream without a gap."""
+    """A concurrent subscription to everything. It must see each event once and no gap in any stream."""
 
     def __init__(self) -> None:
         self.versions: Counter[str] = Counter()
@@ -90,7 +90,7 @@ class Follower:
 @pytest.mark.parametrize(
     ("events", "at_once"), [(2000, 1), pytest.param(1_000_000, 250, marks=pytest.mark.slow)]
 )
-async def test_effects_are_exactly_once_while_workers_and_owners_die(
+async def test_effects_are_exactly_once_while_workers_and_leaders_die(
     clusters: Clusters, tmp_path: Path, events: int, at_once: int
 ) -> None:
     cluster = await clusters.start(3)

@@ -1,4 +1,4 @@
-"""`examples/live_page.py` in a real browser: a page that follows events, whatever dies beneath it."""
+"""`examples/live_page.py` in a real browser: the page follows events while a node or its server dies."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ SHOWN = 'Array.from(document.querySelectorAll("#orders li"), line => line.textCo
 
 
 async def shows(page: Page, count: int) -> list[str]:
-    """What the page shows, once it has so many orders."""
+    """The orders on the page, once it shows the given number."""
     await page.until(f"{SHOWN}.length >= {count}")
     return list(await page.run(SHOWN))
 
 
 def check(found: list[str], count: int) -> None:
-    """Each order once, and those of a table in order."""
+    """Check that each order appears once, and that each table's orders are in sequence."""
     orders = [json.loads(text) for text in found]
     assert sorted(number for _, number in orders) == list(range(count))
     of_table: dict[int, list[int]] = defaultdict(list)

@@ -1,8 +1,8 @@
-"""Nodes are killed, paused and restarted while writers are at work: nothing acknowledged is lost.
+"""Nodes are killed, paused and restarted under write load, and no acknowledged event is lost.
 
-How fast an owner is replaced depends on what else the machine does; `allsource drill` and
-`scripts/netfaults` measure it. What is tried here is what it waits for: a timeout that must not be waited
-for is longer than the story's patience (`harness.DEADLINE_S` for requests).
+Failover time depends on the machine's load; `allsource drill` and `scripts/netfaults` measure it. These
+tests check which timeouts a failover waits for: a timeout that must not matter is set longer than the
+test's own (`harness.DEADLINE_S` for requests).
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from integration.harness import (
 )
 
 UNSUSPECTING = "60s"
-"""A suspicion time of nodes that suspect a silent one only when the story has failed long since."""
+"""A suspicion timeout so long that the test fails before any node is suspected."""
 SEED = 20260801
 
 
-async def test_a_killed_owner_is_replaced_at_once_and_nothing_is_lost(clusters: Clusters) -> None:
-    """Nobody waits for the suspicion time: that the process has ended shows at its connections."""
+async def test_a_killed_leader_is_replaced_at_once_and_nothing_is_lost(clusters: Clusters) -> None:
+    """Failover does not wait for the suspicion timeout, because closed connections reveal the exit."""
     cluster = await clusters.start(3, suspicion_timeout=UNSUSPECTING)
     assert cluster.settings.suspicion_timeout_ms > 1000 * ACCEPT_TIMEOUT_S
     (victim,) = Random(SEED).sample(cluster.ids, 1)
@@ -53,9 +53,9 @@ async def test_a_killed_owner_is_replaced_at_once_and_nothing_is_lost(clusters: 
     assert await faults(cluster, writers.history) == []
 
 
-async def test_a_paused_owner_is_replaced_and_acknowledges_nothing_stale(clusters: Clusters) -> None:
-    """In the rounds behind the first the writers' map is out of date, and others forward to the paused node
-    for them: that must end with its leadership, not with the requests' deadlines."""
+async def test_a_paused_leader_is_replaced_and_acknowledges_nothing_stale(clusters: Clusters) -> None:
+    """After the first round the writers' map is stale, so other nodes forward their requests to the paused
+    node. Those requests must end when it loses leadership, not at their deadlines."""
     cluster = await clusters.start(3)
     async with written_to(cluster, SEED) as writers:
         random = Random(SEED)
@@ -72,7 +72,7 @@ async def test_a_paused_owner_is_replaced_and_acknowledges_nothing_stale(cluster
 
 
 async def _none_waits(cluster: ClusterProcess, writers: Writers, since: float) -> None:
-    """Wait until every append that was under way at a moment has ended."""
+    """Wait until every append that was in flight at the given time has finished."""
 
     async def condition() -> bool:
         attempts = writers.history.attempts
@@ -82,10 +82,10 @@ async def _none_waits(cluster: ClusterProcess, writers: Writers, since: float) -
     await wait_for(cluster, condition, "every append that was under way to end")
 
 
-async def test_nodes_whose_log_goes_nowhere_lose_nothing_through_changes_of_owner(
+async def test_nodes_with_unwritable_log_output_lose_nothing_in_failovers(
     clusters: Clusters,
 ) -> None:
-    """`node 2>&1 | tee` and the reader dies; a log on a full disk; a reader that reads no more."""
+    """Covers `node 2>&1 | tee` whose reader dies, a log on a full disk, and a reader that stalls."""
     cluster = await clusters.adopt(clusters.config(3))
     outputs: dict[str, int | Path] = {"n1": subprocess.PIPE, "n2": Path("/dev/full"), "n3": subprocess.PIPE}
     for node_id, output in outputs.items():
@@ -146,7 +146,7 @@ async def test_a_rolling_restart_by_sigterm_shows_writers_no_error(clusters: Clu
     assert await faults(cluster, writers.history) == []
 
 
-async def test_two_of_three_gone_refuse_at_once_and_come_back_with_one(clusters: Clusters) -> None:
+async def test_requests_fail_fast_without_a_quorum_and_succeed_once_it_returns(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     path = "/v1/streams/lonely/events"
     assert (await ask(cluster, "n1", path, greeting("before")))[0] == 201
@@ -185,7 +185,7 @@ async def _alone(cluster: ClusterProcess, node_id: str) -> None:
 
 
 def _one_stream_for_each_owner(cluster: ClusterProcess) -> list[str]:
-    """For each node, a stream of a partition that it prefers."""
+    """For each node, a stream in a partition whose preferred leader it is."""
     found: dict[str, str] = {}
     for number in range(1000):
         stream = f"owned-{number}"

@@ -1,4 +1,4 @@
-"""Nodes join, leave and are replaced while writers are at work: nothing is lost, and no append fails."""
+"""Nodes join, leave and are replaced under write load: nothing is lost, and no append fails."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SEED = 20261218
 
 
 def file_of(cluster: ClusterProcess, *node_ids: str) -> Path:
-    """The cluster's file with these nodes alone."""
+    """The cluster's config file with only these nodes."""
     settings = yaml.safe_load(cluster.config.read_text())
     settings["nodes"] = [node for node in settings["nodes"] if node["id"] in node_ids]
     path = cluster.config.with_name(f"{len(node_ids)}-nodes.yaml")
@@ -32,7 +32,7 @@ def file_of(cluster: ClusterProcess, *node_ids: str) -> Path:
 
 
 async def founded(clusters: Clusters, nodes: int, founders: int) -> ClusterProcess:
-    """A cluster of the first nodes of a file that names more; the others have not been there yet."""
+    """A cluster of the first nodes in a config file. The remaining nodes have never started."""
     cluster = await clusters.adopt(clusters.config(nodes))
     first, later = cluster.ids[:founders], cluster.ids[founders:]
     config = file_of(cluster, *first)
@@ -47,12 +47,12 @@ async def founded(clusters: Clusters, nodes: int, founders: int) -> ClusterProce
 
 
 async def allsource(cluster: ClusterProcess, line: str) -> str:
-    """What `allsource cluster ...` says, which must succeed."""
+    """Run `allsource cluster ...`, which must succeed, and return its output."""
     return await shell(f"allsource cluster {line}", cluster.config.parent)
 
 
 async def shares(cluster: ClusterProcess) -> tuple[list[int], list[int]]:
-    """How many partitions each node owns, and how many it keeps, the most first."""
+    """The number of partitions that each node leads, and the number that it stores, in descending order."""
     status = await cluster.status(cluster.present[0])
     assert status is not None
     kept = Counter(node for one in status.partitions for node in one.wanted)
@@ -63,7 +63,7 @@ async def shares(cluster: ClusterProcess) -> tuple[list[int], list[int]]:
 
 
 def failed(history: History) -> list[str]:
-    """Appends that neither were acknowledged nor met another writer's."""
+    """Appends that were neither acknowledged nor in conflict with another writer."""
     return [
         f"{attempt.writer} at {attempt.started:.3f} s: {attempt.outcome}"
         for attempt in history.attempts
@@ -79,7 +79,7 @@ async def test_two_nodes_join_three_under_writers(clusters: Clusters) -> None:
         assert "38 replicas to create" in plan
         cluster.found("n4", "n5")
         cluster.start("n4", "n5")
-        await allsource(cluster, f"apply {cluster.config} --yes")  # nothing to change: waits for the end
+        await allsource(cluster, f"apply {cluster.config} --yes")  # no change: waits for completion
     await cluster.settled()
     assert await shares(cluster) == ([7, 7, 6, 6, 6], [20, 19, 19, 19, 19])
     assert failed(writers.history) == []
@@ -87,7 +87,7 @@ async def test_two_nodes_join_three_under_writers(clusters: Clusters) -> None:
 
 
 async def test_one_node_grows_to_eight_and_shrinks_to_three(clusters: Clusters) -> None:
-    """With its data, and with writers at work all the time."""
+    """The cluster keeps its data, and writers run throughout."""
     cluster = await founded(clusters, 8, 1)
     async with written_to(cluster, SEED) as writers:
         for size in (3, 8, 4, 3):
@@ -111,7 +111,7 @@ async def test_one_node_grows_to_eight_and_shrinks_to_three(clusters: Clusters) 
     assert await faults(cluster, writers.history) == []
 
 
-async def test_a_launch_lets_new_nodes_join_and_says_how_others_leave(clusters: Clusters) -> None:
+async def test_a_launch_lets_new_nodes_join_and_explains_how_to_remove_others(clusters: Clusters) -> None:
     cluster = await clusters.adopt(clusters.config(4))
     for size in (3, 4, 3):
         async with launched(file_of(cluster, *cluster.ids[:size])) as launch:
@@ -145,8 +145,8 @@ async def test_a_member_is_drained_and_leaves_under_writers(clusters: Clusters) 
     assert await faults(cluster, writers.history) == []
 
 
-async def test_a_member_leaves_a_cluster_that_has_only_just_begun(clusters: Clusters) -> None:
-    """The change comes before the leader has written the founding map down, unless the machine is slow."""
+async def test_a_member_leaves_a_newly_founded_cluster(clusters: Clusters) -> None:
+    """The change arrives before the leader has stored the founding map, unless the machine is slow."""
     cluster = await clusters.start(4)
     async with ClusterApi(cluster.settings) as door:
         await door.change("remove", {"map_version": 0, "node": "n2"})

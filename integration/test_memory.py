@@ -1,7 +1,7 @@
-"""A cluster that keeps everything in memory: what is killed is gone, and must not be taken for itself.
+"""A cluster with in-memory storage: a killed node loses its state, and must not rejoin as the same replica.
 
-RULES.md rule 9: a restarted node has forgotten its votes and its log. It may neither vote nor
-acknowledge as if it had not; the others go on as long as they are a majority, and not with its help.
+RULES.md rule 9: a restarted node has lost its votes and its log, so it may neither vote nor acknowledge.
+The other nodes continue as long as they form a quorum without it.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from integration.harness import PATIENCE_S, Clusters, ask, greeting, wait_for, w
 from integration.test_command_line import allsource
 
 STREAMS = [f"s-{number}" for number in range(48)]
-"""Enough to be in partitions of every owner."""
+"""Enough streams to cover partitions of every leader."""
 
 
-async def test_a_restarted_node_is_refused_and_never_votes_or_acknowledges(clusters: Clusters) -> None:
+async def test_a_restarted_node_is_rejected_and_never_votes_or_acknowledges(clusters: Clusters) -> None:
     cluster = await clusters.start(3, storage={"backend": "memory"})
     for stream in STREAMS:
         assert (await ask(cluster, "n1", f"/v1/streams/{stream}/events", greeting("before")))[0] == 201
@@ -29,7 +29,7 @@ async def test_a_restarted_node_is_refused_and_never_votes_or_acknowledges(clust
         said_before = len(cluster.log("n3"))
         cluster.start("n3")
         await _refused_on_both_sides(cluster, said_before)
-        assert await writers.all_accept(writers.now(), PATIENCE_S) == []  # the majority goes on
+        assert await writers.all_accept(writers.now(), PATIENCE_S) == []  # the quorum continues
     assert "rejoins only after `allsource cluster replace`" in cluster.log("n3")[said_before:]
     status, answer = await ask(cluster, "n3", "/health/ready")
     assert status == 503
@@ -38,7 +38,7 @@ async def test_a_restarted_node_is_refused_and_never_votes_or_acknowledges(clust
     status, answer = await ask(cluster, "n3", "/v1/streams/s-0/events", greeting("to the newcomer"))
     assert (status, answer["error"], answer["definite"]) == (503, "no_owner", True)
 
-    # Now n1 is alone with the newcomer: with one vote or one acknowledgement of it they were a majority.
+    # Only n1 and the restarted node remain. Its vote or acknowledgement would complete a quorum.
     cluster.kill("n2")
     await _seen_down(cluster, "n1", "n2")
     for stream in STREAMS:
@@ -72,7 +72,7 @@ async def _seen_down(cluster: ClusterProcess, node_id: str, other: str) -> None:
     await wait_for(cluster, down, f"{node_id} to know that {other} is down")
 
 
-async def test_nobody_is_told_of_an_fsync_that_does_not_happen(clusters: Clusters) -> None:
+async def test_memory_storage_never_claims_to_fsync(clusters: Clusters) -> None:
     cluster = await clusters.start(3, storage={"backend": "memory"})
     view = (await ask(cluster, "n2", "/v1/cluster"))[1]
     assert (view["storage"], view["durability"]) == ("memory", "memory")
@@ -102,7 +102,7 @@ async def test_the_drill_kills_without_restarting_as_long_as_a_majority_is_left(
     assert report["writes"]["acknowledged"] > 100
     killed = [victim for round_ in report["rounds"] for victim in round_["victims"]]
     assert len(killed) == len(set(killed)) == rounds
-    assert report["copies_compared"] == 32 * (1 + nodes - rounds)  # each owner, and all that are left
+    assert report["copies_compared"] == 32 * (1 + nodes - rounds)  # each leader, and all survivors
     assert "not started again" in done.stderr
 
 
@@ -113,7 +113,7 @@ async def test_a_drill_does_not_shrink_a_running_cluster_in_memory(clusters: Clu
     assert "leave out --running" in done.stderr
 
 
-async def test_a_launch_does_not_restart_what_has_forgotten(clusters: Clusters) -> None:
+async def test_a_launch_does_not_restart_an_in_memory_node(clusters: Clusters) -> None:
     config = clusters.config(3, storage={"backend": "memory"})
     done = await asyncio.to_thread(allsource, "launch", config, "--restart")
     assert done.returncode == 2

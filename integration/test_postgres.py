@@ -1,4 +1,4 @@
-"""A cluster whose nodes keep their logs in PostgreSQL: the same drill, and what SQL shows afterwards."""
+"""A cluster that stores its logs in PostgreSQL: the drill, and what SQL queries show afterwards."""
 
 from __future__ import annotations
 
@@ -114,13 +114,13 @@ async def test_sql_shows_what_was_committed_also_after_kills(
 async def test_sql_shows_the_newest_event_while_nobody_appends(
     clusters: Clusters, server: PostgresServer
 ) -> None:
-    """The tables go on with each sync, and nothing else asks for one."""
+    """The tables are updated at each sync, and nothing else triggers one."""
     cluster = await clusters.start(1, storage={"backend": "postgres", "dsn": server.dsn})
     connection = await asyncpg.connect(server.dsn)
     query = f"SELECT count(*) FROM allsource_{cluster.ids[0]}.events WHERE stream_id = 'greetings'"
     try:
         async with Client(cluster.addresses, secret=cluster.settings.client_secret) as client:
-            for count in range(1, 6):  # what a cluster stores when it begins may bring the first ones
+            for count in range(1, 6):  # the cluster's startup writes may sync the first ones
                 await client.append("greetings", NewEvent("Greeted", b"{}"))
                 async with asyncio.timeout(PATIENCE_S):
                     while await connection.fetchval(query) < count:  # noqa: ASYNC110 - of another program
@@ -134,7 +134,7 @@ async def _shown(connection: Any, schema: str) -> tuple[set[str], bool, int]:
     return (statuses, *(await connection.fetchrow(COPIED.format(schema))))
 
 
-async def test_a_server_that_is_not_there_is_one_clear_line(clusters: Clusters) -> None:
+async def test_an_unreachable_server_is_a_one_line_error(clusters: Clusters) -> None:
     config = clusters.config(
         1, storage={"backend": "postgres", "dsn": "postgresql://me:hunter2@127.0.0.1:1/events"}
     )
@@ -184,13 +184,13 @@ async def test_a_drill_never_touches_the_schemas_of_the_cluster_itself(clusters:
     assert "unset ALLSOURCE__STORAGE__DSN" in done.stderr
 
 
-async def test_a_restarted_server_ends_nodes_so_that_they_are_started_again(
+async def test_nodes_exit_for_a_restart_when_the_server_restarts(
     clusters: Clusters, server: PostgresServer
 ) -> None:
     cluster = await clusters.start(1, storage={"backend": "postgres", "dsn": server.dsn})
     assert (await ask(cluster, "n1", "/v1/streams/a/events", greeting("before")))[0] == 201
     server.restart(gently=True)
-    with suppress(aiohttp.ClientError):  # it ends before it answers
+    with suppress(aiohttp.ClientError):  # the node exits before it responds
         await ask(cluster, "n1", "/v1/streams/a/events", greeting("lost"))
     await cluster.ended("n1")
     assert cluster.nodes["n1"].exit_status == EXIT_UNAVAILABLE

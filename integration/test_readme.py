@@ -1,4 +1,4 @@
-"""The README, the tutorial and the backends of the guide to embedded use, run as they are written."""
+"""Runs the README, the tutorial and the backend examples of the embedded guide as they are written."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ BACKENDS = fenced(page("guides/embedded"), "yaml")
 
 
 def block(language: str, holding: str, text: str = TEXT) -> str:
-    """The one block of a page that holds these words."""
+    """The only block of a page that contains these words."""
     (found,) = (one for one in fenced(text, language) if holding in one)
     return found
 

@@ -19,7 +19,7 @@ def block(page: str, language: str, holding: str) -> str:
 
 
 @needs_curl
-async def test_the_quick_start_goes_on_after_an_upgrade(clusters: Clusters, tmp_path: Path) -> None:
+async def test_the_quick_start_continues_after_an_upgrade(clusters: Clusters, tmp_path: Path) -> None:
     release = build_of(FORMAT_1)
     usual = [f"{kind}10{number}" for kind in "78" for number in "123"]
     ports = dict(zip(usual, map(str, free_ports(len(usual))), strict=True))
@@ -34,7 +34,7 @@ async def test_the_quick_start_goes_on_after_an_upgrade(clusters: Clusters, tmp_
 
     cluster = await clusters.adopt(config)
     release.put_into(cluster)
-    with chdir(tmp_path):  # the release keeps `data/` here, not beside the file
+    with chdir(tmp_path):  # the release keeps `data/` here, not next to the file
         cluster.start()
     await cluster.ready()
     await asyncio.to_thread(release.allsource, "append", "before", "1", "--timeout", 60, cwd=tmp_path)

@@ -1,4 +1,4 @@
-"""Two disks of three are gone, and the third node goes on with what it has."""
+"""Two of three disks are lost, and the third node continues with the data that it has."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from integration.harness import Clusters, ask, end, greeting, wait_for
 from integration.test_checkpoints import allsource
 
 
-async def test_one_node_goes_on_alone_and_lost_nothing_that_it_had(clusters: Clusters) -> None:
+async def test_one_node_recovers_alone_and_keeps_all_its_data(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     for number in range(8):
         stream = f"/v1/streams/s{number}/events"
@@ -57,7 +57,7 @@ async def test_one_node_goes_on_alone_and_lost_nothing_that_it_had(clusters: Clu
         await cluster.ready(node_id)
 
     async def keeps_everything() -> bool:
-        """All three vote about all partitions again."""
+        """Whether all three nodes are voters of every partition again."""
         status, picture = await ask(cluster, "n3", "/v1/cluster")
         return status == 200 and not picture["moves"] and picture["map_version"] > 2
 

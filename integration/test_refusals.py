@@ -1,4 +1,5 @@
-"""A real node meets what it must not accept: one clear line, a documented exit status, nothing changed."""
+"""A real node rejects an unsafe start or connection with one clear line and a documented exit status, and
+changes nothing."""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ LISTEN, STORAGE = 69, 73
 
 
 def edited(config: Path, change: Callable[[dict[str, Any]], None], name: str = "edited.yaml") -> Path:
-    """A copy of a configuration file with something else in it, beside it."""
+    """A modified copy of a config file, next to the original."""
     keys = yaml.safe_load(config.read_text())
     change(keys)
     copy = config.with_name(name)
@@ -31,13 +32,13 @@ def edited(config: Path, change: Callable[[dict[str, Any]], None], name: str = "
 
 
 def content(directory: Path) -> dict[str, bytes]:
-    """Every file below a directory, except the lock (whoever tries takes it)."""
+    """Every file under a directory, except the lock file, which every start attempt touches."""
     files = (path for path in sorted(directory.rglob("*")) if path.is_file() and path.name != "LOCK")
     return {str(path.relative_to(directory)): path.read_bytes() for path in files}
 
 
 async def refused(cluster: ClusterProcess, node_id: str = "n1") -> tuple[int, str]:
-    """Start a node that will not stay: its exit status and its last line."""
+    """Start a node that is expected to exit. Return its exit status and last line."""
     before = len(cluster.log(node_id))
     cluster.start(node_id)
     await until(lambda: not cluster.nodes[node_id].running, PATIENCE_S, f"{node_id} to give up")
@@ -60,7 +61,7 @@ async def test_a_port_in_use_is_named(clusters: Clusters, which: str) -> None:
     await cluster.settled()  # the port is free again, and so is the directory
 
 
-async def test_a_data_directory_in_use_is_refused(clusters: Clusters) -> None:
+async def test_a_data_directory_in_use_is_rejected(clusters: Clusters) -> None:
     cluster = await clusters.start(1)
     directory = cluster.settings.nodes[0].data_dir
     other_config = clusters.config(1, "other", cluster_id=cluster.settings.cluster_id)
@@ -73,7 +74,7 @@ async def test_a_data_directory_in_use_is_refused(clusters: Clusters) -> None:
     assert (await ask(cluster, "n1", "/v1/streams/s/events", greeting()))[0] == 201
 
 
-async def test_another_cluster_s_directory_is_refused_and_left_alone(clusters: Clusters) -> None:
+async def test_a_directory_of_another_cluster_is_rejected_and_unchanged(clusters: Clusters) -> None:
     first = await clusters.start(1)
     assert await end(first, "n1") == 0
     directory = first.settings.nodes[0].data_dir
@@ -87,7 +88,7 @@ async def test_another_cluster_s_directory_is_refused_and_left_alone(clusters: C
     assert content(directory) == before
 
 
-async def test_another_node_s_directory_is_refused(clusters: Clusters) -> None:
+async def test_a_directory_of_another_node_is_rejected(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     for node_id in cluster.ids:
         assert await end(cluster, node_id) == 0
@@ -103,7 +104,7 @@ async def test_another_node_s_directory_is_refused(clusters: Clusters) -> None:
     assert content(cluster.settings.node("n2").data_dir) == before
 
 
-async def test_a_directory_of_a_newer_version_is_refused_and_left_alone(clusters: Clusters) -> None:
+async def test_a_directory_of_a_newer_version_is_rejected_and_unchanged(clusters: Clusters) -> None:
     cluster = await clusters.start(1)
     assert await end(cluster, "n1") == 0
     directory = cluster.settings.nodes[0].data_dir
@@ -117,7 +118,7 @@ async def test_a_directory_of_a_newer_version_is_refused_and_left_alone(clusters
 
 
 @pytest.mark.parametrize("obstacle", ["a file", "a directory with something else in it"])
-async def test_what_is_not_a_data_directory_is_refused_and_left_alone(
+async def test_a_directory_with_other_content_is_rejected_and_unchanged(
     clusters: Clusters, obstacle: str
 ) -> None:
     cluster = await clusters.adopt(clusters.config(1))
@@ -135,7 +136,7 @@ async def test_what_is_not_a_data_directory_is_refused_and_left_alone(
     assert precious.read_text() == "precious"
 
 
-async def test_a_client_with_another_secret_is_refused(clusters: Clusters) -> None:
+async def test_a_client_with_another_secret_is_rejected(clusters: Clusters) -> None:
     cluster = await clusters.start(1)
     with pytest.raises(ConnectionRefused, match="secret"):
         async with Client(cluster.addresses, secret="not-the-secret"):
@@ -144,7 +145,7 @@ async def test_a_client_with_another_secret_is_refused(clusters: Clusters) -> No
         assert (await client.cluster())["node"] == "n1"
 
 
-async def test_a_client_of_another_cluster_is_refused(clusters: Clusters) -> None:
+async def test_a_client_of_another_cluster_is_rejected(clusters: Clusters) -> None:
     cluster = await clusters.start(1)
     with pytest.raises(ConnectionRefused, match="cluster"):
         async with Client(
@@ -161,7 +162,7 @@ async def test_a_client_of_another_cluster_is_refused(clusters: Clusters) -> Non
     ],
     ids=["another secret", "another cluster"],
 )
-async def test_a_node_that_does_not_belong_is_kept_out_and_the_others_go_on(
+async def test_a_foreign_node_is_rejected_and_the_others_continue(
     clusters: Clusters, change: Callable[[dict[str, Any]], None], word: str
 ) -> None:
     cluster = await clusters.start(3)
@@ -192,7 +193,7 @@ async def test_a_node_that_does_not_belong_is_kept_out_and_the_others_go_on(
     await cluster.settled()
 
 
-async def test_a_wiped_node_is_not_taken_for_the_one_that_promised(clusters: Clusters) -> None:
+async def test_a_wiped_node_is_not_accepted_as_its_former_self(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     assert (await ask(cluster, "n1", "/v1/streams/s/events", greeting("kept")))[0] == 201
     cluster.kill("n3")

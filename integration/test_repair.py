@@ -1,4 +1,4 @@
-"""A bit flips on a disk. The node fetches what it lost from its peers, and nobody has to do anything."""
+"""A bit flips on a disk, and the node repairs itself from its peers without operator action."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ EVENTS = 40
 
 
 def flip_a_bit_of_the_events(data_dir: Path) -> None:
-    """In the middle of the largest file of large values: events, and nothing else."""
+    """Flip a bit in the middle of the largest blob file, which contains only events."""
     blob = max((data_dir / "db").glob("*.blob"), key=lambda file: file.stat().st_size)
     raw = bytearray(blob.read_bytes())
     raw[len(raw) // 2] ^= 0x40
@@ -30,8 +30,8 @@ async def fill(cluster: ClusterProcess) -> None:
         assert (await ask(cluster, "n1", f"/v1/streams/s{number}/events", body))[0] == 201
 
 
-async def test_a_damaged_block_is_found_fetched_anew_and_replaced(clusters: Clusters) -> None:
-    # No scrub before the bit has flipped: what it has read, it reads again only tomorrow.
+async def test_a_corrupt_block_is_detected_and_repaired_from_peers(clusters: Clusters) -> None:
+    # No scrub may run before the bit flips, because the next pass would be a day later.
     cluster = await clusters.start(3, storage={"scrub_bytes_per_s": "0B"})
     await fill(cluster)
     await cluster.caught_up("n2")
@@ -63,7 +63,7 @@ async def test_a_damaged_block_is_found_fetched_anew_and_replaced(clusters: Clus
     assert whole.returncode == 0, whole.stdout
 
 
-async def test_a_store_that_cannot_be_opened_is_replaced_as_its_node_says(clusters: Clusters) -> None:
+async def test_a_store_that_cannot_be_opened_is_replaced_as_the_error_advises(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     await fill(cluster)
     assert await end(cluster, "n2") == 0

@@ -1,4 +1,4 @@
-"""A cluster is lost, and its checkpoints become another one."""
+"""A cluster is lost, and a new one is restored from its checkpoints."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SEED = 20261218
 
 
 async def logs_of(cluster: ClusterProcess) -> list[list[dict[str, Any]]]:
-    """All events of a cluster, by partition, in the words of its first node."""
+    """All events of a cluster, by partition, as its first node returns them."""
     found = []
     for partition in range(cluster.settings.partitions):
         status, page = await ask(cluster, "n1", f"/v1/partitions/{partition}/events?limit=10000")
@@ -29,7 +29,7 @@ async def logs_of(cluster: ClusterProcess) -> list[list[dict[str, Any]]]:
     return found
 
 
-async def test_checkpoints_become_a_cluster_with_every_event_in_its_place(clusters: Clusters) -> None:
+async def test_a_restored_cluster_has_every_event_at_its_position(clusters: Clusters) -> None:
     old = await clusters.start(3, "old")
     assert (await ask(old, "n1", "/v1/streams/kept/events", greeting()))[0] == 201
     async with written_to(old, SEED):

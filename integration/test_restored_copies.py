@@ -1,8 +1,8 @@
-"""An older copy of a data directory must not vote: it has forgotten what it acknowledged (rule 33).
+"""An older copy of a data directory must not vote, because it lacks entries that it acknowledged (rule 33).
 
-In the first story an acknowledged event was lost before peers remembered each other's starts: the copy
-counts up to the very incarnation that the original had, votes with the node that never had the event, and
-the one that has it comes back to a log that contradicts its own.
+The first test guards against this loss of an acknowledged event: the copy counts up to the original's
+incarnation and votes with the node that never had the event. The node that has the event then returns to a
+log that contradicts its own. Peers prevent this by remembering each other's starts.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ STREAM = "/v1/streams/s/events"
 
 
 async def put_back(cluster: ClusterProcess, node_id: str, copy: Path) -> Path:
-    """Swap a node's directory for a copy of another one; where the newest one is kept."""
+    """Replace a node's directory with a copy of another. Return where the original was moved."""
     store = cluster.settings.node(node_id).data_dir
     newest = store.with_name(f"{node_id}-newest")
     store.rename(newest)
@@ -51,11 +51,11 @@ async def _has_ended(cluster: ClusterProcess, node_id: str) -> bool:
 
 
 @pytest.mark.parametrize("alone", [0, 2], ids=["started once", "started before, by itself"])
-async def test_a_restored_directory_does_not_vote_an_acknowledged_event_away(
+async def test_a_restored_directory_cannot_vote_to_lose_an_acknowledged_event(
     clusters: Clusters, tmp_path: Path, alone: int
 ) -> None:
-    """`alone`: how often the copy is started before its peers are there. Its number is then higher than
-    any that they have met, and it is the same copy."""
+    """`alone` is the number of times that the copy starts before its peers are up. Its incarnation is then
+    higher than any that they have seen, although its data is as stale as before."""
     cluster = await clusters.start(3)
     assert (await ask(cluster, "n1", STREAM, greeting("before")))[0] == 201
     await cluster.caught_up("n3")
@@ -82,7 +82,7 @@ async def test_a_restored_directory_does_not_vote_an_acknowledged_event_away(
     await cluster.ready("n1", "n2")
     assert await texts(cluster, "n1") == ["before", "acknowledged by n2 and n3"]
 
-    cluster.start("n3")  # again: now it knows that it is doubted, and does not even begin
+    cluster.start("n3")  # second start: the node has recorded the rejection, and exits at once
     await wait_for(cluster, lambda: _serves_http(cluster, "n3"), "n3 to say why it waits")
     status, answer = await ask(cluster, "n3", "/health/ready")
     assert status == 503
@@ -102,11 +102,10 @@ async def _serves_http(cluster: ClusterProcess, node_id: str) -> bool:
     return await cluster.get(node_id, "/health/live") is not None
 
 
-async def test_a_leader_remembers_what_a_copy_from_within_one_start_has_forgotten(
+async def test_a_leader_detects_a_stale_copy_from_the_same_incarnation(
     clusters: Clusters, tmp_path: Path
 ) -> None:
-    """The copy is of the newest start: only the owner, which lives on, knows what was acknowledged
-    since."""
+    """The copy is from the latest start, so only the surviving leader knows what was acknowledged since."""
     cluster = await clusters.start(3)
     assert (await ask(cluster, "n1", STREAM, greeting("before")))[0] == 201
     await cluster.caught_up("n3")
@@ -115,13 +114,13 @@ async def test_a_leader_remembers_what_a_copy_from_within_one_start_has_forgotte
     shutil.copytree(cluster.settings.node("n3").data_dir, copy)
     cluster.start("n3")
     await cluster.ready("n3")
-    for number in range(40):  # of every owner
+    for number in range(40):  # covers every leader
         path = f"/v1/streams/on-{number}/events"
         assert (await ask(cluster, "n1", path, greeting("acknowledged")))[0] == 201
     await cluster.caught_up("n3")
     cluster.kill("n3")
-    # The copy would be known by its starts. Give it the start that the original had, as a copy of a running
-    # node's files would have it, and nothing of what was appended since.
+    # Its recorded starts would give the copy away. Give it the original's start, as a copy of a running
+    # node's files would have, but none of the events appended since.
     await put_back(cluster, "n3", copy)
     await adopt_start(cluster, "n3")
     cluster.start("n3")
@@ -130,7 +129,7 @@ async def test_a_leader_remembers_what_a_copy_from_within_one_start_has_forgotte
 
 
 async def adopt_start(cluster: ClusterProcess, node_id: str) -> None:
-    """Put the newest start of the directory that was set aside into the one that took its place."""
+    """Copy the latest start record from the original directory into its replacement."""
     from allsource.storage.files.directory import claim_existing
     from allsource.storage.rocksdb import keys
     from allsource.storage.rocksdb.storage import RocksStorage

@@ -59,7 +59,7 @@ async def test_a_cluster_of_the_release_is_upgraded_node_by_node_under_load(clus
             assert await end(cluster, node_id) == 0
             upgrade(cluster, node_id)
             await start(node_id)
-            if node_id == "n2":  # the last old node crashes, and opens what new leaders have sent it
+            if node_id == "n2":  # the last old node crashes, then reopens data sent by new leaders
                 cluster.kill("n3")
                 await progress()
                 await start("n3")

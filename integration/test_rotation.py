@@ -1,4 +1,4 @@
-"""What is changed on one node after the other while the cluster is written to: its key, and its version."""
+"""Rolling changes under write load: rotating the cluster secret, and upgrading the version."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ROOT = Path(__file__).parent.parent
 
 
 async def start_each_again(cluster: ClusterProcess) -> None:
-    """End one node after the other in order, and start it again; the next one when all is well."""
+    """Gracefully restart each node in turn, waiting for a healthy cluster in between."""
     for node_id in cluster.ids:
         assert await end(cluster, node_id) == 0
         cluster.start(node_id)
@@ -24,12 +24,12 @@ async def start_each_again(cluster: ClusterProcess) -> None:
 
 
 def rewrite(config: Path, **keys: str) -> None:
-    """Change keys of a cluster's file; empty ones are taken out."""
+    """Change keys in a config file. Keys with empty values are removed."""
     values = {**yaml.safe_load(config.read_text()), **keys}
     config.write_text(yaml.safe_dump({key: value for key, value in values.items() if value != ""}))
 
 
-async def test_the_nodes_key_is_changed_without_a_failed_append(clusters: Clusters) -> None:
+async def test_the_cluster_secret_is_rotated_without_a_failed_append(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     async with written_to(cluster) as writers:
         rewrite(cluster.config, secret="a fresh secret", previous_secret=SECRET)
@@ -53,11 +53,12 @@ LATER = (
     ),
     ("node/http/app.py", '"version": 1', '"version": 2'),
 )
-"""What the next version may change: its number, and one element more at the end of each heartbeat."""
+"""What the next version may change: its version number, and an extra element at the end of each
+heartbeat."""
 
 
 def next_version(directory: Path) -> Path:
-    """A copy of this version that is changed as the next one may be; what to put on PYTHONPATH."""
+    """Copy the source and modify it as the next version might. Return the entry for PYTHONPATH."""
     package = directory / "later" / "allsource"
     for folder in ("client", "cluster", "config", "node", "storage"):
         shutil.copytree(ROOT / folder, package / folder, ignore=shutil.ignore_patterns("__pycache__"))
@@ -71,7 +72,7 @@ def next_version(directory: Path) -> Path:
 async def test_a_cluster_is_upgraded_node_by_node(
     clusters: Clusters, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This version is the one before here: nodes of both are one cluster for a while, whoever leads."""
+    """The current code plays the old version. Both versions run in one cluster, whichever leads."""
     cluster = await clusters.start(3)
     async with written_to(cluster) as writers:
         monkeypatch.setenv("PYTHONPATH", str(next_version(tmp_path)))

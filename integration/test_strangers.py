@@ -1,5 +1,5 @@
-"""Strangers at the doors of a real node, with TLS and without it: it goes on, with few files, little memory
-and few lines of log."""
+"""Unauthenticated connections to a real node, with and without TLS: the node keeps serving, and its file
+descriptors, memory and log output stay bounded."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ JSON = {"Content-Type": "application/json"}
 
 
 class FewFiles:
-    """A node of its own that may open so few files, whatever it asks for."""
+    """A single node with a hard limit on open files."""
 
     def __init__(
         self, node: NodeSettings, process: subprocess.Popen[bytes], log: Path, tls: ssl.SSLContext | None
@@ -42,9 +42,9 @@ class FewFiles:
         self.url = f"http{'s' if tls else ''}://{node.host}:{node.http_port}"
 
     async def append(self, http: aiohttp.ClientSession, stream: str) -> None:
-        """Append an event. A door that is short of places closes whichever connection waits longest, and
-        that may be the one that was kept for this request: then it is sent again, as clients do, with the
-        same event id. An answer other than "it is there" is a fault."""
+        """Append an event. A listener at its connection limit closes the longest-idle connection, which may
+        be the one kept for this request. The request is then retried with the same event id, as clients do.
+        Any response that does not confirm the event is a failure."""
         url, body = f"{self.url}/v1/streams/{stream}/events", greeting(id=str(uuid.uuid4()))
         async with asyncio.timeout(PATIENCE_S):
             while True:
@@ -70,7 +70,7 @@ class FewFiles:
         return len(list(Path(f"/proc/{self.process.pid}/fd").iterdir()))
 
     def peak_memory(self) -> int:
-        """The most memory that the process has had, in bytes."""
+        """The peak memory use of the process, in bytes."""
         status = Path(f"/proc/{self.process.pid}/status").read_text()
         return int(status.partition("VmHWM:")[2].split()[0]) * 1024
 
@@ -94,7 +94,7 @@ def _spawn(config: Path, log: Path) -> subprocess.Popen[bytes]:
 async def node_with_few_files(
     clusters: Clusters, tmp_path: Path, *, encrypted: bool
 ) -> AsyncIterator[FewFiles]:
-    # It is alone: to suspect itself of a slow disk would try something else.
+    # A single node must not suspect itself because of a slow disk: that is not under test here.
     config, log = clusters.config(1, suspicion_timeout="60s"), tmp_path / "node.log"
     if encrypted:
         await certified(config)
@@ -108,10 +108,10 @@ async def node_with_few_files(
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
-async def test_more_idle_connections_than_files_end_nothing(
+async def test_a_node_survives_more_idle_connections_than_file_descriptors(
     clusters: Clusters, tmp_path: Path, http: aiohttp.ClientSession, encrypted: bool
 ) -> None:
-    """Over TLS, those that have not even said hello."""
+    """With TLS, the idle connections have not started their handshake."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))  # this process has the other ends of them
     async with node_with_few_files(clusters, tmp_path, encrypted=encrypted) as few:
@@ -119,7 +119,9 @@ async def test_more_idle_connections_than_files_end_nothing(
         for port in (few.node.http_port, few.node.port):
             writers = []
             for _ in range(IDLE):
-                with suppress(ConnectionError, TimeoutError):  # the door may close it at once, or be slow
+                with suppress(
+                    ConnectionError, TimeoutError
+                ):  # the listener may close it at once, or be slow
                     writers.append((await asyncio.open_connection(few.node.host, port))[1])
             for number in range(20):
                 await few.append(http, f"s-{port}-{number}")
@@ -132,7 +134,7 @@ async def test_more_idle_connections_than_files_end_nothing(
 
 
 @pytest.mark.parametrize("encrypted", [False, True])
-async def test_broken_bodies_and_bombs_cost_little_memory_and_few_lines(
+async def test_malformed_bodies_and_bombs_cost_little_memory_and_log_output(
     clusters: Clusters, tmp_path: Path, http: aiohttp.ClientSession, encrypted: bool
 ) -> None:
     async with node_with_few_files(clusters, tmp_path, encrypted=encrypted) as few:

@@ -1,4 +1,4 @@
-"""Clusters that speak TLS and know their users: what protects them is changed while they are written to."""
+"""Clusters with TLS and users: certificates, CAs and tokens are rotated under write load."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ async def encrypted(clusters: Clusters, **settings: object) -> ClusterProcess:
 
 
 async def certificate_of(cluster: ClusterProcess, node_id: str) -> str:
-    """The number of the certificate that a node shows to who connects now and trusts today's
-    authorities."""
+    """The serial number of the certificate that a node presents to a new client that trusts the current
+    CAs."""
     node = cluster.settings.node(node_id)
     _, writer = await asyncio.open_connection(node.host, node.port, ssl=trust_of(cluster.settings))
     number: str = writer.get_extra_info("peercert")["serialNumber"]
@@ -49,13 +49,13 @@ async def certificate_of(cluster: ClusterProcess, node_id: str) -> str:
     return number
 
 
-async def test_certificates_and_authorities_are_changed_without_a_failed_append(clusters: Clusters) -> None:
+async def test_certificates_and_cas_are_rotated_without_a_failed_append(clusters: Clusters) -> None:
     cluster = await encrypted(clusters)
     await cluster.start_all()
     file, taken_up = cluster.config.name, 0
 
     async def certs(command: str) -> None:
-        """Run a command, and wait until every node goes by what it has made."""
+        """Run a command, and wait until every node uses the files that it created."""
         nonlocal taken_up
         await shell(f"allsource certs {command}", cluster.config.parent)
         taken_up += 1
@@ -75,7 +75,7 @@ async def test_certificates_and_authorities_are_changed_without_a_failed_append(
         assert set(second).isdisjoint(first)
         await certs(f"drop-authority {file} nodes --yes")
         await certs(f"new-authority {file} clients")
-        for node_id in cluster.ids:  # everybody has to connect to everybody anew
+        for node_id in cluster.ids:  # forces all connections to be re-established
             assert await end(cluster, node_id) == 0
             cluster.start(node_id)
             await cluster.settled()
@@ -85,7 +85,7 @@ async def test_certificates_and_authorities_are_changed_without_a_failed_append(
 
 @asynccontextmanager
 async def appending(cluster: ClusterProcess, token: str, answered: list[int]) -> AsyncIterator[None]:
-    """An application that appends all the time, and fails with its first append that does."""
+    """An application that appends continuously, and fails if any append fails."""
     running = True
 
     async def run(client: Client) -> None:
@@ -104,8 +104,8 @@ async def appending(cluster: ClusterProcess, token: str, answered: list[int]) ->
             await task
 
 
-async def test_a_token_is_changed_without_a_failed_append(clusters: Clusters) -> None:
-    """Two tokens count while an application goes from one to the other; then the first is worth nothing."""
+async def test_a_token_is_rotated_without_a_failed_append(clusters: Clusters) -> None:
+    """Both tokens are valid while an application switches over. Then the old one is rejected."""
     cluster = await encrypted(clusters, auth={"users_file": "users.yaml"})
     users, may = cluster.config.parent / "users.yaml", [grant("append", "read", streams="order-*")]
     one, other = (token_of("orders", number).text for number in (1, 2))
@@ -114,7 +114,7 @@ async def test_a_token_is_changed_without_a_failed_append(clusters: Clusters) ->
     answered: list[int] = []
 
     async def accepts(token: str) -> bool:
-        """Whether every node lets somebody in with this token."""
+        """Whether every node accepts this token."""
         for address in cluster.addresses:
             try:
                 async with Client([address], secret=token, tls=trust_of(cluster.settings)):
@@ -146,7 +146,7 @@ async def _more(answered: list[int], than: int) -> bool:
 
 @needs_curl
 async def test_the_example_takes_two_commands(tmp_path: Path, clusters: Clusters) -> None:
-    """As `docs/operating/tls.md` has it: certificates, launch, and a first request."""
+    """Follows `docs/operating/tls.md`: certificates, launch, and a first request."""
     (tmp_path / "config").mkdir()
     file = tmp_path / "config" / EXAMPLE.name
     shutil.copy(EXAMPLE, file)

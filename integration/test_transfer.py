@@ -1,4 +1,4 @@
-"""`allsource tail`, `export` and `import` as people use them: interrupted, repeated, over dead nodes."""
+"""`allsource tail`, `export` and `import` when they are interrupted or repeated, and when nodes die."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from integration.test_command_line import ALLSOURCE, allsource
 
 @asynccontextmanager
 async def running(*arguments: str | Path, **pipes: Any) -> AsyncIterator[asyncio.subprocess.Process]:
-    """A command at work; it is gone at the end."""
+    """A running command, which is stopped on exit."""
     process = await asyncio.create_subprocess_exec(
         *ALLSOURCE,
         *arguments,
@@ -42,26 +42,26 @@ def client_of(cluster: ClusterProcess) -> Client:
 
 
 async def append(client: Client, first: int, count: int) -> None:
-    """One event after the other, into seven streams."""
+    """Append events sequentially to seven streams."""
     for number in range(first, first + count):
         event = NewEvent(f"T{number % 3}", b'{"n" : %d}' % number, b'{"by":"test"}')
         await client.append(f"s{number % 7}", event)
 
 
 async def everything(cluster: ClusterProcess) -> list[Event]:
-    """All events in their places, without their times."""
+    """All events with their positions, without timestamps."""
     async with client_of(cluster) as client:
         return sorted([event._replace(timestamp_us=0) async for event in client.scan()])
 
 
 async def lines(process: asyncio.subprocess.Process, count: int) -> list[dict[str, Any]]:
-    """The next so many lines of JSON that it prints."""
+    """The next JSON lines that the command prints."""
     assert process.stdout is not None
     async with asyncio.timeout(PATIENCE_S):
         return [json.loads(await process.stdout.readline()) for _ in range(count)]
 
 
-async def test_tail_goes_on_over_a_killed_node_and_behind_its_cursor(clusters: Clusters) -> None:
+async def test_tail_survives_a_killed_node_and_resumes_after_its_cursor(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     config = ("--config", cluster.config)
     async with client_of(cluster) as client:
@@ -85,8 +85,8 @@ async def test_tail_goes_on_over_a_killed_node_and_behind_its_cursor(clusters: C
     assert sorted(json.loads(line)["data"]["n"] for line in again.stdout.splitlines()) == [220, 221, 222]
 
 
-async def test_tail_ends_with_its_reader(clusters: Clusters) -> None:
-    """Also while nothing comes: `head` has had enough after a line."""
+async def test_tail_exits_when_its_reader_does(clusters: Clusters) -> None:
+    """It exits even while no events arrive, as when `head` stops after one line."""
     cluster = await clusters.start(1)
     async with client_of(cluster) as client:
         await append(client, 0, 3)
@@ -98,7 +98,7 @@ async def test_tail_ends_with_its_reader(clusters: Clusters) -> None:
     assert b"Traceback" not in done.stderr
 
 
-async def test_an_import_that_was_killed_is_repeated(clusters: Clusters, tmp_path: Path) -> None:
+async def test_a_killed_import_can_be_repeated(clusters: Clusters, tmp_path: Path) -> None:
     source, target = await clusters.start(1, "source"), await clusters.start(1, "target")
     file = tmp_path / "all.jsonl.zst"
     sizes: list[int] = []

@@ -10,7 +10,9 @@ from integration.test_members import file_of
 from tests.releases.builds import FORMAT_2, build_of, upgrade
 
 
-async def test_it_is_refused_by_old_peers_and_replaced_with_its_one_node_file(clusters: Clusters) -> None:
+async def test_a_wiped_founder_is_rejected_by_old_peers_and_replaced_with_its_one_node_file(
+    clusters: Clusters,
+) -> None:
     cluster = await clusters.adopt(clusters.config(3, partitions=2))
     alone, directory = file_of(cluster, "n1"), cluster.config.parent
     build_of(FORMAT_2).put_into(cluster)
