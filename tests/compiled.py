@@ -1,7 +1,7 @@
-"""`pytest -p tests.compiled`: the tests' own process runs the compiled modules, as a node does.
+"""`pytest -p tests.compiled` runs the compiled modules in the test process, as a node does.
 
-Machine code takes no stand-ins. So tests that patch it are skipped, and those marked `pure`, which hand it
-a stand-in for one of its classes.
+Compiled code cannot be mocked. Tests that patch it are skipped, as are tests marked `pure`, which pass it a
+fake for one of its classes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 @pytest.fixture
 def monkeypatch() -> Iterator[pytest.MonkeyPatch]:
-    """pytest's own, which ends a test that would patch in vain."""
+    """pytest's fixture, except that it skips a test whose patch would have no effect."""
     with pytest.MonkeyPatch.context() as patch:
         patch_it = patch.setattr
 

@@ -1,4 +1,4 @@
-"""What all tests share: very little."""
+"""The few fixtures and settings that all tests share."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.patient import PatientLoop
 
 __all__ = ["_leaves_no_process", "_session_leaves_no_process"]
 
-# No deadline for one example: two cores are shared with whatever else runs, and a slow example is not
-# a wrong one (pytest-timeout ends a hanging test). The blob is the line that replays a failure.
+# No deadline per example: the machine may be busy, and a slow example is not a failure
+# (pytest-timeout ends a hanging test). The printed blob reproduces a failure.
 settings.register_profile("house", deadline=None, print_blob=True)
 settings.load_profile("house")
 
@@ -30,15 +30,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.fixture(autouse=True)
 def _log_as_it_was() -> Iterator[None]:
-    """Logging is configured for the whole process; a test that does so must not do so for the next."""
+    """Restore the process-wide logging configuration after each test."""
     yield
     structlog.reset_defaults()
 
 
 @pytest.fixture(autouse=True)
 def _signals_as_they_were() -> Iterator[None]:
-    """A node that ran in this process keeps its signals (a closed loop of uvloop's gives none back),
-    and a later test that interrupts a command would wait in vain."""
+    """Restore the signal handlers. An in-process node leaves its own installed (uvloop does not restore
+    them on close), so a later test that interrupts a command would hang."""
     numbers = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     before = [(number, signal.getsignal(number)) for number in numbers]
     yield
@@ -47,5 +47,5 @@ def _signals_as_they_were() -> Iterator[None]:
 
 
 def pytest_asyncio_loop_factories(config: pytest.Config, item: pytest.Item) -> dict[str, type[PatientLoop]]:
-    """All asynchronous tests here run on a clock that other processes cannot hurry (see `patient`)."""
+    """Run all asynchronous tests on a clock that ignores other processes' load (see `patient`)."""
     return {"patient": PatientLoop}

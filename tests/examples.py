@@ -1,4 +1,4 @@
-"""Examples out of documents: what is shown there is run as it stands."""
+"""Extracts examples from the documentation, so that tests can run them as written."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ def fenced(text: str, language: str) -> list[str]:
 
 
 def commands(lines: str) -> list[str]:
-    """The commands of a shell block: a line that is indented belongs to the one before."""
+    """The commands of a shell block. An indented line continues the previous command."""
     return re.findall(r"^\S.*(?:\n\s.*)*", lines, re.MULTILINE)
 
 
 def literal(docstring: str) -> list[str]:
-    """The indented blocks behind a paragraph that ends with `::`."""
+    """The indented blocks after a paragraph that ends with `::`."""
     found = re.findall(r"::\n\n((?:(?: {4}.*)?\n)+)", docstring)
     return [dedent(block).strip() + "\n" for block in found]
 
 
 def replaced(text: str, replacements: dict[str, str]) -> str:
-    """The text with placeholders replaced; each of them must be there."""
+    """The text with placeholders replaced. Each placeholder must occur."""
     for placeholder, value in replacements.items():
         assert placeholder in text, f"{placeholder!r} is not in the example any more"
         text = text.replace(placeholder, value)

@@ -1,4 +1,4 @@
-"""Events as a client of another make might send them: nothing of them was checked."""
+"""Unvalidated events, as a third-party client might send them."""
 
 from __future__ import annotations
 
@@ -12,5 +12,5 @@ def foreign_event(
     encoding: int = 0,
     id: bytes | None = None,
 ) -> NewEvent:
-    """What `NewEvent` itself would refuse to be."""
+    """An event that bypasses the validation in `NewEvent`."""
     return _made(type, data, metadata, encoding, new_event_id() if id is None else id)

@@ -1,4 +1,4 @@
-"""Any values of JSON, for hypothesis."""
+"""Hypothesis strategies for arbitrary JSON values."""
 
 from __future__ import annotations
 

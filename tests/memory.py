@@ -1,4 +1,4 @@
-"""How much Python allocates: a bound that does not depend on how busy the machine is."""
+"""Bounds on Python's memory allocation, which do not depend on the machine's load."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def at_most(limit_bytes: int) -> Iterator[None]:
-    """Python allocates no more than this inside."""
+    """Assert that the block allocates no more than the given amount."""
     tracemalloc.start()
     try:
         yield

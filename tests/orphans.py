@@ -1,8 +1,8 @@
-"""No test may leave a process behind: what is left is ended, and the test that left it fails.
+"""Detects leaked processes: the process is killed, and the test that leaked it fails.
 
-pytest's process makes itself the reaper of its descendants (Linux), so that a process whose parent has
-ended, also one that left its session to live on, becomes a child of ours. What is a child after a test and
-was none before it was left behind. The conftests import both fixtures.
+The pytest process becomes a child subreaper (Linux), so it adopts every orphaned descendant, even one that
+started its own session. Any child that exists after a test but did not before it was leaked. The conftest
+files import both fixtures.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ import pytest
 
 _PR_SET_CHILD_SUBREAPER = 36
 _ENDING_S = 20.0
-"""For a process that was told to end and has not got round to it on a busy machine."""
+"""How long a process may take to exit on a busy machine after it was told to."""
 _SHARED = ("postgres", "initdb")
-"""Programs of servers that all tests of a session share; who leaves one is found at the session's end."""
+"""Server programs that the whole session shares. A leak of these is detected when the session ends."""
 
 
 def adopt_orphans() -> None:
@@ -32,7 +32,7 @@ def adopt_orphans() -> None:
 
 
 def children() -> dict[int, str]:
-    """Our children that live, with their command lines; without multiprocessing's own helpers."""
+    """The live child processes and their command lines, excluding multiprocessing's helpers."""
     found: dict[int, str] = {}
     for listed in Path("/proc/self/task").glob("*/children"):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # a thread that has just ended
@@ -55,7 +55,7 @@ def _command(pid: int) -> str | None:
 
 
 def left_behind(before: dict[int, str], *, shared: bool = False) -> list[str]:
-    """End what was left since `before`, and what that leaves in turn; its command lines."""
+    """Kill the processes leaked since `before`, and their descendants. Return their command lines."""
 
     def new() -> dict[int, str]:
         return {
@@ -86,7 +86,7 @@ def _is_shared(command: str) -> bool:
 
 @pytest.fixture(autouse=True)
 def _leaves_no_process() -> Iterator[None]:
-    """See the module's page."""
+    """Fail a test that leaks a process."""
     before = children()
     yield
     left = left_behind(before)
@@ -95,7 +95,7 @@ def _leaves_no_process() -> Iterator[None]:
 
 @pytest.fixture(autouse=True, scope="session")
 def _session_leaves_no_process() -> Iterator[None]:
-    """The same for what a session shares."""
+    """Fail the session if it leaks a shared server."""
     adopt_orphans()
     before = children()
     yield

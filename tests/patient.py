@@ -1,11 +1,10 @@
-"""An event loop whose clock stands still while the machine does something else.
+"""An event loop whose clock stops while the machine runs other processes.
 
-A test with real timeouts and real sockets in one process says "within 0.2 s", and means "without waiting
-for a timer that it should not wait for". On a machine whose cores are busy that takes seconds of everybody
-else's time. So the clock of this loop counts what the loop itself did: the processor time of its thread,
-and the time that it waited for events, never more than it wanted to wait. A thread or process that the loop
-waits for is late on a busy machine, and that does count: bounds on them must be generous, or rest on
-something else than time.
+When a test with real timeouts and sockets asserts "within 0.2 s", it means "without waiting for the wrong
+timer". On a busy machine the same work can take seconds. So this loop's clock counts only the CPU time of
+its thread, plus the time that it waited for events, capped at the requested timeout. Waiting for another
+thread or process still counts, and takes longer under load. Bounds on such waits must be generous, or must
+not depend on time.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ class _Waiting(selectors.DefaultSelector):
 
 
 class PatientLoop(asyncio.SelectorEventLoop):
-    """See the module's page."""
+    """An event loop whose clock counts only its own CPU time and waits."""
 
     def __init__(self) -> None:
         self._waiting = _Waiting()
@@ -43,5 +42,5 @@ class PatientLoop(asyncio.SelectorEventLoop):
         super().__init__(self._waiting)
 
     def time(self) -> float:
-        """Seconds, of the thread that made the loop; any thread may ask."""
+        """The clock of the thread that created the loop, in seconds. Any thread may call this."""
         return self._begun + time.clock_gettime(self._processor) + self._waiting.waited_s

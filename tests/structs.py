@@ -1,4 +1,4 @@
-"""`msgspec.structs.replace`, also for what a `NativeStruct` is in compiled modules."""
+"""A `msgspec.structs.replace` that also works on a `NativeStruct` in compiled modules."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ PAGE = "".join(page(f"guides/{name}") for name in ("typed-events", "testing", "t
 
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
-    """The page's files, each by the name in its first line."""
+    """The page's files, keyed by the name in their first line."""
     for block in fenced(PAGE, "python"):
         ast.parse(block)
         if block.startswith("# "):
@@ -34,7 +34,7 @@ def run(project: Path, *arguments: str) -> str:
     return done.stdout
 
 
-def test_the_shop_says_what_is_shown(project: Path) -> None:
+def test_the_shop_prints_the_documented_output(project: Path) -> None:
     (shown,) = fenced(PAGE, "text")
     assert run(project, "shop.py", "memory://") == shown
 

@@ -228,7 +228,7 @@ def test_every_pure_package_exists() -> None:
     assert [name for name in PURE if name not in names()] == []
 
 
-def test_seeded_randomness_is_never_the_shared_one() -> None:
+def test_seeded_modules_never_use_the_global_random_generator() -> None:
     """Only `random.Random(seed)` is allowed, because a replay must draw the same numbers."""
     violations = []
     for module in modules():

@@ -1,4 +1,4 @@
-"""The map in `ARCHITECTURE.md` names every folder of the house, says which are pure, and names no other."""
+"""The map in `ARCHITECTURE.md` lists exactly the folders that exist, and says which are pure."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _NAME = re.compile(r"(?<![\w/])([a-z_]+)/")
 
 
 def drawn() -> Iterator[tuple[str, list[str]]]:
-    """Each room of the map with its lines."""
+    """Each package in the map, with its lines."""
     for block in re.split(r"^(?=\w)", MAP, flags=re.MULTILINE):
         if block:
             room, _, rest = block.partition("/")
@@ -31,7 +31,7 @@ def test_the_map_names_every_folder_and_no_other() -> None:
     assert {room: told[room] for room in TOP_FOLDERS} == there
 
 
-def test_the_map_names_every_room_and_no_other() -> None:
+def test_the_map_names_every_package_and_no_other() -> None:
     files = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     rooms = {name.partition("/")[0] for name in files.splitlines() if "/" in name}
     assert {room for room, _ in drawn()} == {room for room in rooms if not room.startswith(".")}

@@ -1,4 +1,4 @@
-"""scripts/bench_queue.py runs, in a moment, and says what it should: whatever the figures are."""
+"""scripts/bench_queue.py runs quickly and prints the expected output. The figures are not checked."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_every_candidate_is_measured_with_every_number_of_threads() -> None:
     assert len(report["verdicts"]) == 10
 
 
-def test_people_get_tables_and_verdicts() -> None:
+def test_text_output_has_tables_and_verdicts() -> None:
     text = bench()
     assert "LockFreeEventQueue" in text
     assert "push + pop, ns                      1 thread  ratio   2 threads  ratio" in text

@@ -1,4 +1,4 @@
-"""The bill of materials has every package that the lock installs, and no licence that nobody has read."""
+"""The bill of materials lists every package that the lock installs, and only allowed licences."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def run(monkeypatch: pytest.MonkeyPatch, out: Path) -> int:
 
 @pytest.fixture
 def components(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, Any]:
-    """Those of the bill that is written now, by name."""
+    """The components of a freshly generated bill, by name."""
     assert run(monkeypatch, tmp_path / "bom.json") == 0, (
         "a new licence? what to do is said on standard error"
     )
@@ -39,12 +39,12 @@ def test_each_package_has_its_version_and_its_hashes(components: dict[str, Any])
         assert all(f"--hash=sha256:{found['content']}" in lock for found in one["hashes"])
 
 
-def test_it_says_who_needs_a_package(components: dict[str, Any]) -> None:
+def test_each_package_has_its_scope(components: dict[str, Any]) -> None:
     packages = {"aiohttp": "required", "multidict": "required", "asyncpg": "optional", "pytest": "excluded"}
     assert {name: components[name]["scope"] for name in packages} == packages
 
 
-def test_a_licence_that_nobody_allowed_is_told_and_nothing_written(
+def test_a_disallowed_licence_is_reported_and_nothing_is_written(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(bill_of_materials, "ALLOWED", bill_of_materials.ALLOWED - {"MPL-2.0"})

@@ -1,4 +1,4 @@
-"""What code and pages cite exists: rules and checkers by number, files and documents by name."""
+"""Everything that code and docs cite exists: rules and checkers by number, files and documents by name."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _FILE = re.compile(
 
 @cache
 def texts() -> dict[Path, str]:
-    """Every text of ours that may cite something."""
+    """Every project file that may contain a citation."""
     names = subprocess.run(
         ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"],
         cwd=ROOT,
@@ -66,7 +66,7 @@ def test_every_rule_that_is_cited_exists() -> None:
 
 
 def test_no_rule_of_another_paper_is_cited() -> None:
-    """`RULES.md` alone is in the repository."""
+    """`RULES.md` is the only list of rules in the repository."""
     foreign = re.compile(r"\b([A-Z]{2,}) [Rr]ules? \d")
     wrong = [f"{where}: {what} rule" for where, what in cited(foreign)]
     assert not wrong, "\n".join(["", *wrong])
@@ -81,7 +81,8 @@ def test_every_checker_that_is_cited_exists() -> None:
 
 
 def test_every_document_and_file_that_is_mentioned_exists() -> None:
-    """A document by its name may be anywhere in the repository; a path is from its top, or beside."""
+    """A document name may match anywhere in the repository. A path is relative to the root or to the citing
+    file."""
     names = {path.name for path in texts()}
     wrong = []
     for where, what in [*cited(_DOCUMENT), *cited(_FILE)]:

@@ -20,7 +20,7 @@ from tests.examples import fenced, page, replaced
 
 @pytest.fixture
 async def names() -> AsyncIterator[dict[str, Any]]:
-    """What a snippet may take for granted: the client's exports, a node and a connected `client`."""
+    """The names that a snippet may assume: the client's exports, a node and a connected `client`."""
     with MemoryNode() as node:
         async with node.client(timeout_s=60) as client:
             exported = {name: getattr(allsource.client, name) for name in allsource.client.__all__}

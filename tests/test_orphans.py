@@ -1,4 +1,4 @@
-"""A process that a test leaves is found and ended, also one that fled."""
+"""A process that a test leaks is found and killed, even if it has daemonized."""
 
 from __future__ import annotations
 
@@ -14,21 +14,21 @@ SLEEPER = [sys.executable, "-c", "import time; print('up', flush=True); time.sle
 FLEES = f"import subprocess; subprocess.Popen({SLEEPER!r}, start_new_session=True)"
 
 
-def test_what_a_test_starts_and_forgets_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_leaked_child_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(orphans, "_ENDING_S", 0.0)
     before = children()
     forgotten = subprocess.Popen(SLEEPER, stdout=subprocess.PIPE)
     assert forgotten.stdout is not None
-    assert forgotten.stdout.readline() == b"up\n"  # before, /proc may not show its command line yet
+    assert forgotten.stdout.readline() == b"up\n"  # until then, /proc may not show its command line
     (told,) = left_behind(before)
     assert told.startswith(f"{forgotten.pid}: ")
     assert "time.sleep(600)" in told
     assert children() == before
-    assert forgotten.wait() == 0  # reaped by `left_behind` already, so that nobody knows how it ended
+    assert forgotten.wait() == 0  # `left_behind` has reaped it, so its exit status is unknown
     forgotten.stdout.close()
 
 
-def test_so_is_one_whose_parent_has_ended_and_that_left_the_session(
+def test_a_daemonized_descendant_is_killed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(orphans, "_ENDING_S", 0.0)
@@ -39,7 +39,7 @@ def test_so_is_one_whose_parent_has_ended_and_that_left_the_session(
     assert children() == before
 
 
-def test_one_that_is_ending_is_waited_for() -> None:
+def test_an_exiting_process_is_waited_for() -> None:
     before = children()
     ending = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(0.05)"])
     assert left_behind(before) == []

@@ -1,4 +1,4 @@
-"""The clock that other processes cannot hurry."""
+"""The test clock, which ignores the load of other processes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.patient import PatientLoop
 
 
 async def test_time_that_the_machine_gives_to_others_does_not_count() -> None:
-    """A sleeping thread is to the loop what a thread without a core is."""
+    """To the loop, a sleeping thread looks like a thread that is not scheduled."""
     loop = asyncio.get_running_loop()
     assert isinstance(loop, PatientLoop)
     begun = loop.time()
@@ -30,7 +30,7 @@ async def test_waiting_and_working_count() -> None:
     assert 0.05 <= loop.time() - begun < 0.1
 
 
-async def test_a_timeout_is_not_reached_by_standing_still() -> None:
+async def test_a_timeout_does_not_expire_while_the_thread_is_descheduled() -> None:
     async with asyncio.timeout(0.2):
         time.sleep(0.4)  # noqa: ASYNC251
         await asyncio.sleep(0.01)

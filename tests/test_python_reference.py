@@ -1,7 +1,8 @@
-"""`docs/reference/python.md` and `errors.md` against the code: every public call, name, field and error.
+"""Compares `docs/reference/python.md` and `errors.md` with the code: every public call, name, field and
+error.
 
-The page is written by hand, and held here: it can be read in the repository without making anything, and
-who changes a signature is shown the line to write.
+The page is not generated, so it can be read in the repository without a build. When a signature changes,
+the failing test shows the line to write.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ def section(title: str) -> str:
 
 
 def rows(text: str) -> list[tuple[str, str]]:
-    """The first two cells of each row whose first is code."""
+    """The first two cells of each row whose first cell is code."""
     lines = [re.split(r"(?<!\\)\|", line) for line in text.splitlines() if line.startswith("| `")]
     return [(cells[1].strip(" `"), cells[2].strip()) for cells in lines]
 
@@ -44,7 +45,7 @@ def public(cls: type) -> dict[str, Any]:
 
 
 def shown(name: str, call: Callable[..., Any]) -> tuple[str, str]:
-    """A call and its answer as the page shows them: without `self` and types."""
+    """A call and its return type as the page shows them, without `self` and parameter types."""
     signature = inspect.signature(call)
     parameters = [
         one.replace(annotation=one.empty)
@@ -107,7 +108,7 @@ def fields(cls: type) -> list[str]:
     return [*own, *properties]
 
 
-def test_the_page_has_every_field_of_what_is_answered() -> None:
+def test_the_page_has_every_field_of_the_results() -> None:
     for name, told in rows(section("Events and results")):
         assert re.findall(r"`(\w+)`", told) == fields(getattr(allsource.client, name)), name
 
@@ -126,16 +127,16 @@ def test_the_page_lists_exactly_the_exported_errors() -> None:
     assert {name for name, _ in rows(ERRORS)} == exported - general
 
 
-def test_every_error_that_a_caller_can_meet_is_exported() -> None:
+def test_every_error_that_a_caller_can_get_is_exported() -> None:
     modules = ("allsource.client.", "allsource.storage.model.errors", "allsource.storage.files.checkpoint")
     defined = {cls.__name__ for cls in family(AllsourceError) if cls.__module__.startswith(modules)}
-    internal = {"NotOwner", "MapChanged", "TooManyCheckpoints"}  # retried, or only of admin routes
+    internal = {"NotOwner", "MapChanged", "TooManyCheckpoints"}  # retried, or raised only by admin routes
     assert defined - set(allsource.__all__) == internal
 
 
 @pytest.mark.parametrize("cls", [EventTypes, Typed, Snapshots, MemoryNode])
 def test_the_page_has_every_call_of_the_classes_for_applications(cls: type) -> None:
-    """They stand in tables of their own, each behind a line that begins with the class's name."""
+    """Each class has its own table, after a line that starts with the class's name."""
     text = (
         section("Typed events, tests and tracing")
         .partition(f"\n**`{cls.__name__}`**")[2]

@@ -1,5 +1,5 @@
-"""One meaning of an argument: HTTP, the client and a repository accept and refuse the same values, and
-understand in the same way what they accept."""
+"""HTTP, the client and a repository accept and reject the same argument values, and interpret them
+alike."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ LEFT_OUT = object()
 
 
 class Doors(NamedTuple):
-    """The same three events behind each of them."""
+    """The three APIs, each with the same three events."""
 
     http: Callable[[str, Any], Awaitable[tuple[int, Any]]]
     client: Client
@@ -102,7 +102,7 @@ NO_NUMBERS = [
 
 
 @pytest.mark.parametrize("backward", [False, True])
-async def test_where_a_read_of_a_stream_begins(doors: Doors, backward: bool) -> None:
+async def test_stream_read_start(doors: Doors, backward: bool) -> None:
     direction = "backward" if backward else "forward"
     for value in NUMBERS + NO_NUMBERS:
         by_http = await over_http(
@@ -115,7 +115,7 @@ async def test_where_a_read_of_a_stream_begins(doors: Doors, backward: bool) -> 
         assert (by_http == "invalid") == (value in NO_NUMBERS and not is_one_of(value, NUMBERS)), value
 
 
-async def test_where_a_read_of_a_partition_begins(doors: Doors) -> None:
+async def test_partition_read_start(doors: Doors) -> None:
     for value in NUMBERS + NO_NUMBERS:
         path = f"/v1/partitions/{doors.partition}/events"
         by_http = await over_http(doors, path, **{"from": written(value)})
@@ -126,7 +126,7 @@ async def test_where_a_read_of_a_partition_begins(doors: Doors) -> None:
         assert by_http == by_client == by_repository, value
 
 
-async def test_how_much_is_read(doors: Doors) -> None:
+async def test_read_limit(doors: Doors) -> None:
     for value in NUMBERS + NO_NUMBERS:
         by_http = await over_http(doors, f"/v1/streams/{STREAM}/events", limit=written(value))
         by_client = await outcome(doors.client.read_stream(STREAM, **given(limit=value)))
@@ -138,7 +138,7 @@ async def test_how_much_is_read(doors: Doors) -> None:
     ("word", "flag"),
     [("forward", False), ("backward", True), ("Backward", "Backward"), ("", ""), ("1", 1), ("None", None)],
 )
-async def test_in_which_direction(doors: Doors, word: str, flag: Any) -> None:
+async def test_read_direction(doors: Doors, word: str, flag: Any) -> None:
     by_http = await over_http(doors, f"/v1/streams/{STREAM}/events", direction=word)
     by_client = await outcome(doors.client.read_stream(STREAM, backward=flag))
     by_repository = await outcome(doors.repository.read_stream(STREAM, backward=flag))
@@ -146,7 +146,7 @@ async def test_in_which_direction(doors: Doors, word: str, flag: Any) -> None:
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "local", "Local", "", "eventual", 1, None])
-async def test_how_consistent(doors: Doors, consistency: Any) -> None:
+async def test_read_consistency(doors: Doors, consistency: Any) -> None:
     by_http = await over_http(doors, f"/v1/streams/{STREAM}/events", consistency=consistency)
     assert await outcome(doors.client.read_stream(STREAM, consistency=consistency)) == by_http
     by_http = await over_http(doors, f"/v1/partitions/{doors.partition}/events", consistency=consistency)
@@ -154,7 +154,7 @@ async def test_how_consistent(doors: Doors, consistency: Any) -> None:
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "local"])
-async def test_with_which_token(doors: Doors, consistency: str) -> None:
+async def test_consistency_token(doors: Doors, consistency: str) -> None:
     mine = doors.partition
     tokens = ["", doors.token, "x", 5, "5", ":", f"{mine}", f"{mine}:", f"{mine}:-1", f"{mine}:1.0"]
     tokens += [
@@ -183,7 +183,7 @@ async def test_with_which_token(doors: Doors, consistency: str) -> None:
 
 
 @pytest.mark.parametrize("partition", [0, 7, 8, -1, 10**30, "x", "", 1.5, True])
-async def test_which_partition(doors: Doors, partition: Any) -> None:
+async def test_partition_number(doors: Doors, partition: Any) -> None:
     if partition == "":
         return  # over HTTP that is another path
     by_http = await over_http(doors, f"/v1/partitions/{quote(str(partition))}/events")
@@ -215,11 +215,11 @@ async def test_which_partition(doors: Doors, partition: Any) -> None:
         [],
     ],
 )
-async def test_which_version_is_expected(doors: Doors, expected: Any) -> None:
+async def test_expected_version(doors: Doors, expected: Any) -> None:
     body = {"expected_version": expected, "events": [{"type": "T", "data": 1}]}
     status, answer = await doors.http(f"/v1/streams/{STREAM}/events", body)
     by_http = answer["error"] if status >= 300 else "appended"
-    # The append over HTTP was one more event: the others count from there.
+    # The HTTP append added an event, so the other APIs continue from there.
     moved = expected + 1 if by_http == "appended" and type(expected) is int else expected
     outcomes = []
     for append in (
@@ -235,7 +235,7 @@ async def test_which_version_is_expected(doors: Doors, expected: Any) -> None:
 
 
 def written(value: Any) -> Any:
-    """The value in a URL; of a number that Python does not print, its digits."""
+    """The value as it appears in a URL, including integers too long for Python to print."""
     return "1" + "0" * 5000 if value == 10**5000 else value
 
 

@@ -1,4 +1,4 @@
-"""The scripts' set-up, on a checkout whose Python and pip only write down what they are asked."""
+"""The scripts' setup, tested on a checkout whose fake Python and pip only record their arguments."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class Checkout:
         )
 
     def calls(self) -> list[str]:
-        """What Python was asked since the last time."""
+        """The calls to Python since the last check."""
         lines = self.log.read_text().splitlines() if self.log.exists() else []
         self.log.unlink(missing_ok=True)
         return [line.replace(str(self.root), "ROOT") for line in lines if line != "-m pip --version"]
@@ -114,8 +114,8 @@ def test_what_changed_is_installed_again(checkout: Checkout, changed: str) -> No
     assert checkout.calls() == INSTALL
 
 
-def test_a_checkout_that_was_moved_is_set_up_anew(checkout: Checkout) -> None:
-    """Programs in a virtual environment name its interpreter by the path that it had."""
+def test_a_moved_checkout_is_set_up_again(checkout: Checkout) -> None:
+    """Scripts in a virtual environment refer to its interpreter by the original path."""
     checkout.launch(checkout.python())
     checkout.calls()
     checkout.root = checkout.root.rename(checkout.root.with_name("moved"))
@@ -123,7 +123,7 @@ def test_a_checkout_that_was_moved_is_set_up_anew(checkout: Checkout) -> None:
     assert checkout.calls() == MAKE
 
 
-def test_another_python_that_is_asked_for_makes_it_anew(checkout: Checkout) -> None:
+def test_requesting_another_python_recreates_the_venv(checkout: Checkout) -> None:
     python = checkout.python()
     version = python.with_name("python.version")
     version.write_text("3.11.7")
@@ -196,7 +196,7 @@ def test_a_test_that_fails_fails_the_command(
 @pytest.mark.parametrize(
     ("built", "status", "last"), [(3, 0, [f"pytest -m {ANY} integration"]), (1, 1, [])]
 )
-def test_no_compiler_is_no_fault_and_a_failed_build_is(
+def test_a_missing_compiler_is_not_an_error_but_a_failed_build_is(
     checkout: Checkout, built: int, status: int, last: list[str]
 ) -> None:
     (checkout.root / "scripts/compile").write_text(f"#!/bin/sh\nexit {built}\n")
@@ -220,7 +220,7 @@ def test_each_pattern_of_the_tiers_names_a_test(pattern: str) -> None:
     assert any(f"def {name.partition('[')[0] or 'test_'}" in file.read_text() for file in files)
 
 
-def test_the_hooks_of_a_commit_check_the_same() -> None:
+def test_the_commit_hooks_run_the_same_checks() -> None:
     (hooks,) = [
         repo["hooks"] for repo in yaml.safe_load((ROOT / ".pre-commit-config.yaml").read_text())["repos"]
     ]
@@ -242,7 +242,7 @@ def test_scripts_can_be_run(name: str) -> None:
 
 
 def locked() -> dict[str, tuple[str, int]]:
-    """The lock: of each package its version and how many hashes it has."""
+    """The version and the number of hashes of each package in the lock."""
     text = (ROOT / "scripts" / "requirements.lock").read_text().replace("\\\n", " ")
     lines = [line for line in text.splitlines() if line and not line.startswith("#")]
     requirements = [Requirement(line.split(" --hash=")[0]) for line in lines]
@@ -253,14 +253,14 @@ def locked() -> dict[str, tuple[str, int]]:
 
 
 def test_the_lock_pins_each_package_with_hashes() -> None:
-    """Otherwise a file that was swapped on its way is installed unseen."""
+    """Otherwise a tampered download would be installed unnoticed."""
     for name, (version, hashes) in locked().items():
         assert Version(version), name
         assert hashes, f"{name} has no hash: run scripts/lock"
 
 
 def test_the_lock_has_what_pyproject_asks_for() -> None:
-    """A dependency that is added or raised needs scripts/lock: the environment installs the lock alone."""
+    """Adding or raising a dependency requires scripts/lock, because only the lock is installed."""
     with (ROOT / "pyproject.toml").open("rb") as file:
         project = tomllib.load(file)
     wanted = [*project["build-system"]["requires"], *project["project"]["dependencies"]]
@@ -277,9 +277,9 @@ def test_the_lock_has_what_pyproject_asks_for() -> None:
 
 
 def test_aiohttp_is_not_older_than_its_last_security_fixes() -> None:
-    """A plain `pip install allsource` follows pyproject.toml, not the lock. 3.14.5 mends
-    GHSA-2g87-pp6c-29x5 (memory and processor without bound) and GHSA-5wr8-gcqf-gqf3 (no
-    timeout for a request's head)."""
+    """A plain `pip install allsource` follows pyproject.toml, not the lock. 3.14.5 fixes
+    GHSA-2g87-pp6c-29x5 (unbounded memory and CPU use) and GHSA-5wr8-gcqf-gqf3 (no timeout for request
+    headers)."""
     with (ROOT / "pyproject.toml").open("rb") as file:
         dependencies = map(Requirement, tomllib.load(file)["project"]["dependencies"])
     aiohttp = next(one for one in dependencies if one.name == "aiohttp")

@@ -1,9 +1,8 @@
-"""An event store in a few dictionaries that answers like the real service, for tests of the doors.
+"""An in-memory fake of the service, for tests of the listeners.
 
-One process, no disk, no replication: what it keeps of the contract is what a door or a client can
-see (versions, positions, expected versions, idempotency, pages). Several fake nodes may share one
-`ToyStore`, as replicas share a log; each has a `ToyService` of its own that may refuse, delay or
-swallow requests.
+It has no disk and no replication, and implements only what a listener or a client can observe: versions,
+positions, expected versions, idempotency and pagination. Several fake nodes may share one `ToyStore`, as
+replicas share a log. Each has its own `ToyService`, which can reject, delay or drop requests.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ class ToyStore:
         self.view: dict[str, Any] = {"nodes": [], "partitions": []}
 
     def answer(self, request: Request) -> Result:
-        """The result, or an `AllsourceError` raised."""
+        """Return the result, or raise an `AllsourceError`."""
         match request:
             case AppendRequest():
                 return self.append(request)
@@ -196,7 +195,7 @@ class ToyStore:
 
 
 def _page(newest: int, wanted: int, limit: int, forward: bool) -> tuple[list[int], int]:
-    """The numbers of a page in reading order, and where to read on."""
+    """The event numbers of a page in reading order, and where the next page starts."""
     if forward:
         numbers = list(range(max(1, wanted), newest + 1))[:limit]
     else:
@@ -212,10 +211,10 @@ def _single(runs: list[Run], number: int, field: int) -> Run:
 
 
 class ToyService:
-    """Answers at once from a `ToyStore`, unless `meet` does something else with a request.
+    """Responds immediately from a `ToyStore`, unless `meet` intercepts the request.
 
-    `meet(request, reply)` is called first with every request: it returns an answer (a result or an
-    error) to give instead, `PASS` to let the store answer, or `SWALLOW` when it replies later or never.
+    `meet(request, reply)` is called first for every request. It returns a response (a result or an error)
+    to send instead, `PASS` to let the store respond, or `SWALLOW` if it will reply later or never.
     """
 
     PASS = object()

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 DEADLINE_S = 60.0
-"""Far more than anything here takes; a test that reaches it fails."""
+"""Far longer than any step takes. A test that reaches this timeout fails."""
 
 
 async def until(condition: Callable[[], bool], what: str = "") -> None:
@@ -26,8 +26,8 @@ async def until(condition: Callable[[], bool], what: str = "") -> None:
 def held_up(
     monkeypatch: pytest.MonkeyPatch, owner: ModuleType | type, function: str
 ) -> tuple[threading.Event, threading.Event]:
-    """Hold up a function of a module or class in whatever thread calls it: the first event says that it was
-    called, and it goes on when the second one is set."""
+    """Block a function of a module or class in whichever thread calls it. The first event signals the call,
+    and the function continues when the second event is set."""
     begun, go_on = threading.Event(), threading.Event()
     original = getattr(owner, function)
 

@@ -1,4 +1,5 @@
-"""Traces: spans of calls, and the way from an append over the event's metadata to its handler."""
+"""Tracing: spans for calls, and context propagation from an append through event metadata to the
+handler."""
 
 from __future__ import annotations
 
@@ -35,7 +36,7 @@ class Traces:
         self.tracer = self.provider.get_tracer("program")
 
     def take(self) -> list[ReadableSpan]:
-        """The spans that have ended since, in that order."""
+        """The spans that have ended since the last call, in order."""
         spans = list(self._exporter.get_finished_spans())
         self._exporter.clear()
         return spans
@@ -78,7 +79,9 @@ async def test_a_client_makes_a_span_for_each_call(allsource_node: MemoryNode, t
     assert refused.attributes["error.type"] == "wrong_expected_version"
 
 
-async def test_an_append_of_values_says_where_it_goes(allsource_node: MemoryNode, traces: Traces) -> None:
+async def test_the_span_of_a_typed_append_names_the_stream(
+    allsource_node: MemoryNode, traces: Traces
+) -> None:
     address = f"allsource://{allsource_node.address}?secret={allsource_node.secret}"
     async with allsource_node.client() as client, open_repository(address) as repository:
         for base in (client, repository):
@@ -88,14 +91,14 @@ async def test_an_append_of_values_says_where_it_goes(allsource_node: MemoryNode
             assert (append.name, attributes(append)["name"]) == ("append", "order-1")
 
 
-def test_a_blocking_client_too(allsource_node: MemoryNode, traces: Traces) -> None:
+def test_a_blocking_client_makes_spans(allsource_node: MemoryNode, traces: Traces) -> None:
     with allsource_node.blocking_client() as client, traces.tracer.start_as_current_span("work") as work:
         instrument(client, tracer_provider=traces.provider).append("s", NewEvent.json("T"))
     append, _ = traces.take()
     assert append.parent == work.get_span_context()
 
 
-def test_a_blocking_repository_too(traces: Traces) -> None:
+def test_a_blocking_repository_makes_spans(traces: Traces) -> None:
     with BlockingRepository("memory://") as events:
         instrument(events, tracer_provider=traces.provider)
         events.append_to_stream("s", NewEvent.json("T"))
@@ -111,7 +114,7 @@ def test_a_blocking_repository_too(traces: Traces) -> None:
     ]
 
 
-async def test_a_handler_goes_on_in_the_trace_of_the_append(traces: Traces) -> None:
+async def test_a_handler_continues_the_trace_of_the_append(traces: Traces) -> None:
     async with open_repository("memory://") as repository:
         instrument(repository, tracer_provider=traces.provider)
         orders = Typed(repository, order_types(), metadata=trace_context)
@@ -119,7 +122,7 @@ async def test_a_handler_goes_on_in_the_trace_of_the_append(traces: Traces) -> N
             secret = context.attach(baggage.set_baggage("user", "ada"))
             await orders.append("order-1", OrderPaid(1), metadata={"a": 1})
             context.detach(secret)
-        await orders.append("order-1", OrderPaid(2))  # of no trace
+        await orders.append("order-1", OrderPaid(2))  # outside any trace
         first, second = await orders.read_stream("order-1")
         assert first.event.metadata_json().keys() == {"traceparent", "a"}
         assert second.event.metadata == b""
@@ -142,7 +145,7 @@ async def test_a_handler_goes_on_in_the_trace_of_the_append(traces: Traces) -> N
 
 
 @pytest.mark.parametrize("metadata", [b"traceparent", b'["traceparent"]', b'{"traceparent":"nonsense"}'])
-async def test_metadata_that_names_no_trace_begins_one(metadata: bytes, traces: Traces) -> None:
+async def test_metadata_without_a_trace_context_starts_a_new_trace(metadata: bytes, traces: Traces) -> None:
     async with open_repository("memory://") as repository:
         await repository.append_to_stream("s", NewEvent("T", b"1", metadata))
         (event,) = await repository.read_stream("s")
@@ -155,7 +158,7 @@ async def test_metadata_that_names_no_trace_begins_one(metadata: bytes, traces: 
 def test_an_append_is_repeated_in_another_span_with_the_same_content(
     allsource_node: MemoryNode, traces: Traces
 ) -> None:
-    """The event was given its trace when it was made."""
+    """The event gets its trace context when it is created."""
     with allsource_node.blocking_client() as plain:
         client = instrument(plain, tracer_provider=traces.provider)
         with traces.tracer.start_as_current_span("first"):
@@ -165,20 +168,20 @@ def test_an_append_is_repeated_in_another_span_with_the_same_content(
             assert client.append("s", event).duplicate
 
 
-def test_without_a_trace_there_is_nothing_to_say() -> None:
+def test_the_context_is_empty_outside_a_trace() -> None:
     assert trace_context() == {}
     assert not trace.get_current_span().get_span_context().is_valid
     with pytest.raises(InvalidRequest, match="can be instrumented, not a int"):
         instrument(5)
 
 
-def test_nothing_of_it_is_loaded_by_others() -> None:
+def test_other_modules_do_not_import_telemetry() -> None:
     line = "import sys, allsource.client, allsource.typed; print('opentelemetry' in sys.modules)"
     run = subprocess.run([sys.executable, "-c", line], capture_output=True, text=True, check=True)
     assert run.stdout.strip() == "False"
 
 
-def test_it_says_what_to_install() -> None:
+def test_a_missing_dependency_says_what_to_install() -> None:
     line = "import sys; sys.modules['opentelemetry'] = None; import allsource.telemetry"
     run = subprocess.run([sys.executable, "-c", line], capture_output=True, text=True, check=False)
     assert "pip install 'allsource[otel]'" in run.stderr

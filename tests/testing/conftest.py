@@ -1,4 +1,4 @@
-"""The fixtures, as a project has them that names the plugin."""
+"""The fixtures that a project gets by enabling the plugin."""
 
 from allsource.testing import allsource_client, allsource_node
 

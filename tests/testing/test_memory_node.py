@@ -1,4 +1,4 @@
-"""The node that users' tests are given, and each fault that can be ordered."""
+"""The in-memory node for users' tests, and each fault that it can inject."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from allsource.testing.faults import Unknown
 from allsource.testing.node import MemoryNode
 
 SHORT_S = 0.3
-"""For a call that is to run into its deadline."""
+"""The timeout for a call that is expected to reach its deadline."""
 PATIENT_S = 60.0
 
 
 _opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-"""Whatever proxy the environment names, the node is here."""
+"""Bypasses any proxy in the environment, because the node is local."""
 
 
 def post(url: str, body: Any) -> tuple[int, Any]:
@@ -50,28 +50,28 @@ async def test_it_serves_a_client_and_http(allsource_node: MemoryNode, allsource
     assert [event.json() for event in page.events] == [1, 2]
 
 
-def test_it_serves_a_test_that_blocks_and_begins_empty(allsource_node: MemoryNode) -> None:
+def test_it_serves_a_blocking_test_and_starts_empty(allsource_node: MemoryNode) -> None:
     with allsource_node.blocking_client() as client:
         assert list(client.scan()) == []
         client.append("s", NewEvent.json("T", 1), "no_stream")
 
 
 @pytest.mark.parametrize("stored", [True, False])
-async def test_an_unknown_outcome_is_found_out_by_the_same_events(
+async def test_an_unknown_outcome_is_resolved_by_retrying_the_same_events(
     allsource_node: MemoryNode, allsource_client: Client, stored: bool
 ) -> None:
     event = NewEvent.json("T", 1)
     allsource_node.leave_next_append_unknown(stored=stored)
     with pytest.raises(OutcomeUnknown):
         await allsource_client.append("s", event, timeout_s=SHORT_S)
-    await allsource_client.append("other", NewEvent.json("T"), timeout_s=PATIENT_S)  # meant was one alone
+    await allsource_client.append("other", NewEvent.json("T"), timeout_s=PATIENT_S)  # only one was affected
     result = await allsource_client.append("s", event, timeout_s=PATIENT_S)
     assert result.duplicate == stored
     assert (await allsource_client.stream_info("s")).current_version == 1
 
 
-def test_what_is_sent_again_for_the_same_call_is_not_answered_either() -> None:
-    """On another connection, before the deadline. Any other attempt belongs to a new call."""
+def test_a_resend_of_the_same_call_gets_no_response_either() -> None:
+    """A resend uses another connection, before the deadline. Any other attempt belongs to a new call."""
     one, other = Mock(), Mock()
     fault = Unknown(stored=True)
     assert fault.takes(b"id", one, 10.0, 1000)
@@ -90,7 +90,7 @@ async def test_an_outcome_is_unknown_over_http_too(allsource_node: MemoryNode) -
     assert (status, answer["error"], answer["definite"]) == (504, "outcome_unknown", False)
 
 
-async def test_a_client_waits_for_a_node_that_is_away(
+async def test_a_client_waits_for_an_unavailable_node(
     allsource_node: MemoryNode, allsource_client: Client
 ) -> None:
     await allsource_client.append("s", NewEvent.json("T", 1))
@@ -102,14 +102,12 @@ async def test_a_client_waits_for_a_node_that_is_away(
         waiting = asyncio.create_task(
             allsource_client.append("s", NewEvent.json("T", 2), 1, timeout_s=PATIENT_S)
         )
-        await asyncio.sleep(0)  # it is on its way
+        await asyncio.sleep(0)  # the append is in flight
         assert not waiting.done()
     assert (await waiting).streams[0].last_version == 2
 
 
-async def test_answers_come_later_from_a_slow_node(
-    allsource_node: MemoryNode, allsource_client: Client
-) -> None:
+async def test_a_slow_node_delays_responses(allsource_node: MemoryNode, allsource_client: Client) -> None:
     with allsource_node.slow(SHORT_S):
         begun = time.monotonic()
         await allsource_client.append("s", NewEvent.json("T"), timeout_s=PATIENT_S)
@@ -132,7 +130,7 @@ async def test_local_reads_lag_and_others_do_not(
     assert (await client.read_stream("{t}s", consistency="local")).current_version == 2
 
 
-async def test_subscriptions_stand_still_while_the_node_lags(
+async def test_subscriptions_stall_while_the_node_lags(
     allsource_node: MemoryNode, allsource_client: Client
 ) -> None:
     client = allsource_client
@@ -151,7 +149,7 @@ async def test_subscriptions_stand_still_while_the_node_lags(
 async def test_a_fault_lasts_until_the_outermost_block_ends(
     allsource_node: MemoryNode, allsource_client: Client
 ) -> None:
-    """A test's helper may order what the test has ordered already."""
+    """A test helper may inject a fault that the test has already injected."""
     node, client = allsource_node, allsource_client
     await client.append("s", NewEvent.json("T", 1))
     with node.lagging():
@@ -175,7 +173,7 @@ async def test_a_fault_lasts_until_the_outermost_block_ends(
 
 
 def test_the_plugin_in_a_project_of_its_own(tmp_path: Path) -> None:
-    """With pytest-asyncio as it is installed, without any setting."""
+    """Uses pytest-asyncio with its default settings."""
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["allsource.testing"]\n')
     (tmp_path / "test_shop.py").write_text(
         textwrap.dedent("""
