@@ -81,7 +81,7 @@ async def _read(http: aiohttp.ClientSession, urls: Mapping[str, str], *, hold: b
         elif response.ok:
             answered[node] = url
             for partition, index in enumerate(body["commit_indexes"]):
-                if index is not None:  # two nodes can be confirmed one after the other
+                if index is not None:  # after a leader change, two nodes may report it
                     indexes[partition] = max(index, indexes.get(partition, 0))
 
     await asyncio.gather(*[ask(node, url) for node, url in urls.items()])

@@ -40,7 +40,7 @@ class EndPositions:
         """A cursor after all events that existed then."""
         ends, self._lineages = read_cursor_and_lineages(cursor, tracks)
         self.ends: Cursor = ends
-        """For each track, the number that the next event would have had."""
+        """For each track (a partition, stream or tag), the number that the next event would have had."""
         self._tracks = tracks
 
     @classmethod
@@ -51,8 +51,8 @@ class EndPositions:
             return cls(selection.tracks(partitions), events.cursor)
 
     def missing(self, cursor: str) -> int:
-        """The distance from the cursor to this end; 0 if the cursor has reached it. A track in another
-        history has not reached it, whatever its number."""
+        """The distance from the cursor to this end; 0 if the cursor has reached it. A track whose history
+        differs, as after a restore, counts as at least 1."""
         at, lineages = read_cursor_and_lineages(cursor, self._tracks)
         return sum(
             max(end - at[track], lineages.get(track) != self._lineages.get(track))

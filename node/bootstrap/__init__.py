@@ -2,7 +2,7 @@
 
 join_state     the durable record of this node's membership and of its peers' identities
 incarnations   the handshake check that detects a stale data directory
-origins        tells two foundings of a cluster apart, and compares the founders' terms
-peer_events    handles the peer links' events, and starts serving once the node may
+origins        detects a second cluster with the same id, and founders whose settings or data differ
+peer_events    handles the peer links' events, and starts serving once the peers accept the node
 migrated       the founding map of a cluster that was migrated from log format 1
 """

@@ -59,7 +59,7 @@ class Dialler:
         await asyncio.gather(*[line.close() for line in self._lines.values()])
         self._lines.clear()
 
-    # -- called by lines
+    # -- called by `_Line`
 
     def failed(self, address: Address, why: Exception) -> None:
         """Record that an attempt failed or a connection closed."""

@@ -1,4 +1,4 @@
-"""One interface for `Typed` to a client or a repository."""
+"""Lets `Typed` append and read in the same way through a client or a repository (its `Base`)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PAGE = 1000
 
 def checked_base(events: Base) -> Base:
     """Return the store. Raises `InvalidRequest` unless it is a client or a repository."""
-    if is_async(getattr(events, "read_stream", None)):  # a blocking one would append, and then fail
+    if is_async(getattr(events, "read_stream", None)):  # a blocking store would append before failing
         return events
     raise InvalidRequest(f"events must be a Client or an EventStreamRepository, not {shown(events)}")
 

@@ -232,7 +232,7 @@ def _link_files(path: Path, without: Collection[Path]) -> TemporaryDirectory[str
 def open_recovered(
     path: Path, options: RocksOptions, mark: SyncedMark, *, read_only: bool = False
 ) -> Database:
-    """Open the database and make sure that everything that was synced is in it; else `Corrupt`."""
+    """Open the database. Raises `Corrupt` if a synced write is missing."""
     if not (path / "CURRENT").exists():
         return Database(path, options)
     replay = check_logs(path, mark.sequence)
@@ -271,7 +271,7 @@ def opens_without_indexes(path: Path, options: RocksOptions) -> bool:
 
 
 def _check_end(database: Database, mark: SyncedMark, logs: Path) -> None:
-    """Close the database and raise `Corrupt` if it ends before its mark."""
+    """If recovery ended before the last synced write, close the database and raise `Corrupt`."""
     recovered = database.db.latest_sequence_number()
     if recovered < mark.sequence:
         database.close()

@@ -1,7 +1,8 @@
 """Finds the state of a stream or tag as of a log index.
 
-Storage also exposes uncommitted entries, so a head can belong to an append that never commits. A read must
-use the newest committed slice instead.
+Storage also exposes uncommitted entries, so a stream's head (its newest version) can belong to an append
+that never commits. A read must use the newest committed slice instead. A slice is the range of events that
+one append added to a stream or tag, and an `Axis` looks slices up by version or tag number.
 """
 
 from __future__ import annotations
