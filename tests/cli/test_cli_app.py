@@ -1,4 +1,4 @@
-"""The command line's frame: every way to fail is a line and a status, never a traceback."""
+"""The command line's entry point: every failure is one line and an exit status, never a traceback."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_an_error_is_one_line_and_a_status(
     assert (said.out, said.err) == ("", line + "\n")
 
 
-def test_a_defect_is_one_line_too_and_says_how_to_see_more(
+def test_a_bug_is_one_line_and_says_how_to_get_details(
     failing: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     fails_with(failing, RuntimeError("a\nb"))
@@ -65,7 +65,7 @@ def test_a_defect_is_one_line_too_and_says_how_to_see_more(
     assert app.TRACEBACK_VARIABLE in line
 
 
-def test_the_traceback_of_a_defect_can_be_had(failing: pytest.MonkeyPatch) -> None:
+def test_the_traceback_of_a_bug_is_available(failing: pytest.MonkeyPatch) -> None:
     fails_with(failing, RuntimeError("boom"))
     failing.setenv(app.TRACEBACK_VARIABLE, "1")
     with pytest.raises(RuntimeError, match="boom"):
@@ -108,7 +108,9 @@ def test_config_check_prints_the_settings_in_force(capsys: pytest.CaptureFixture
     assert "heartbeat_interval: 100ms" in said
 
 
-def test_config_check_tells_all_faults_at_once(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_config_check_reports_all_errors_at_once(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     file = tmp_path / "faulty.yaml"
     file.write_text("cluster_name: x\nsecret: long-enough\nhartbeat: 3\npartitions: none\nnodes: []\n")
     assert app.run(["config", "check", str(file)]) == app.USAGE
@@ -122,9 +124,7 @@ def test_config_check_tells_all_faults_at_once(tmp_path: Path, capsys: pytest.Ca
     assert {3, 4} <= {fault["line"] for fault in found["faults"]}
 
 
-def test_config_check_refuses_a_dsn_that_is_none(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_config_check_rejects_an_invalid_dsn(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "c.yaml"
     head = (
         "cluster_name: x\nsecret: long-enough\nnodes: [{id: n1, host: 127.0.0.1, port: 1, http_port: 2}]\n"
@@ -141,7 +141,7 @@ def test_config_check_refuses_a_dsn_that_is_none(
         assert "hunter2" not in told
 
 
-def test_config_check_warns_of_what_is_allowed_and_rarely_meant(
+def test_config_check_warns_of_valid_but_unusual_settings(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "c.yaml"
@@ -188,13 +188,13 @@ def test_a_secret_can_be_made(tmp_path: Path, capsys: pytest.CaptureFixture[str]
     assert len(one) == 43
 
 
-def test_a_node_that_the_file_does_not_have_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_node_missing_from_the_file_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     assert app.run(["node", str(CONFIG), "--id", "n9"]) == app.USAGE
     assert "it has n1, n2, n3" in capsys.readouterr().err
 
 
-def test_the_clients_key_can_be_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """It is the one that the commands themselves take from a file: clients may not have the other."""
+def test_the_client_secret_can_be_shown(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """It is the secret that commands read from a config file. Clients must not get the cluster secret."""
     file = tmp_path / "derived.yaml"
     text = CONFIG.read_text()
     line = next(line for line in text.splitlines() if line.startswith("client_secret:"))
@@ -215,7 +215,7 @@ def test_a_file_gives_all_addresses_and_the_secret() -> None:
     assert target.timeout_s == 2.0
 
 
-def test_a_node_stands_in_for_the_addresses_of_a_file() -> None:
+def test_the_node_option_overrides_the_addresses_of_a_file() -> None:
     assert find_target(CONFIG, ("h:1",), None, 1.0).addresses == ("h:1",)
 
 
@@ -234,15 +234,15 @@ def test_the_secret_comes_from_a_file_or_the_environment(
 
 
 @pytest.mark.parametrize(("content", "why"), [(b"\n", "it is empty"), (b"\xff\xfe", "it is not UTF-8")])
-def test_a_file_without_a_secret_is_refused(tmp_path: Path, content: bytes, why: str) -> None:
-    """The key in the cluster's file would have spoken in its place, which may do more."""
+def test_a_file_without_a_secret_is_rejected(tmp_path: Path, content: bytes, why: str) -> None:
+    """Falling back to the secret in the config file could grant more rights."""
     file = tmp_path / "token"
     file.write_bytes(content)
     with pytest.raises(click.UsageError, match=why):
         find_target(CONFIG, (), file, 1.0)
 
 
-def test_a_wrong_file_of_earlier_figures_is_no_defect(
+def test_an_invalid_baseline_file_is_a_usage_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "before.json"
@@ -251,8 +251,8 @@ def test_a_wrong_file_of_earlier_figures_is_no_defect(
     assert "is not what `allsource bench --json` prints" in capsys.readouterr().err
 
 
-def test_what_is_advised_about_json_helps(capsys: pytest.CaptureFixture[str]) -> None:
-    """--binary is about DATA: with it, metadata that is no JSON is refused all the same."""
+def test_binary_is_suggested_only_where_it_helps(capsys: pytest.CaptureFixture[str]) -> None:
+    """--binary applies only to DATA. Metadata that is not JSON is rejected with it too."""
     for given, helps in ((["x"], True), (["1", "--metadata", "x"], False)):
         assert app.run(["append", "s", *given, "--config", str(CONFIG)]) == app.USAGE
         told = capsys.readouterr().err
@@ -260,7 +260,7 @@ def test_what_is_advised_about_json_helps(capsys: pytest.CaptureFixture[str]) ->
         assert ("--binary" in told) is helps
 
 
-def test_without_a_word_the_example_in_the_current_directory_is_meant(
+def test_the_default_config_is_the_example_in_the_current_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(CONFIG.parents[1])
@@ -271,7 +271,7 @@ def test_without_a_word_the_example_in_the_current_directory_is_meant(
 
 
 @pytest.mark.parametrize("option", ["drill kill-node --within", "bench --seconds", "status --timeout"])
-def test_nan_is_no_time(option: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_nan_is_rejected_as_a_time(option: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert app.run([*option.split(), "nan"]) == 2
     assert "nan is not a number" in capsys.readouterr().err
 

@@ -1,4 +1,4 @@
-"""The benchmark's clockwork, without a cluster."""
+"""The benchmark's measurement and reporting, without a cluster."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def test_a_closed_loop_never_has_more_in_flight_than_workers() -> None:
     assert measured.server_cpu is None
 
 
-async def test_the_warm_up_and_what_ends_too_late_are_not_counted() -> None:
+async def test_warm_up_and_late_operations_are_not_counted() -> None:
     begun: list[float] = []
 
     async def operation(worker: int) -> int:
@@ -100,9 +100,9 @@ async def test_what_began_in_the_warm_up_and_ends_in_time_is_counted() -> None:
     assert measured.per_second == 32
 
 
-def test_a_meter_reads_servers_and_client_apart() -> None:
+def test_a_meter_measures_servers_and_client_separately() -> None:
     class Busy:
-        """A node that is this very process."""
+        """A fake node that is the test process itself."""
 
         def cpu_seconds(self) -> float:
             return cpu_seconds(os.getpid())
@@ -178,16 +178,16 @@ def test_figures_are_compared_with_an_earlier_run() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"results": [1]}', '{"results": [{}]}'])
-def test_what_is_no_earlier_run_is_said(text: str) -> None:
+def test_an_invalid_baseline_is_reported(text: str) -> None:
     with pytest.raises(click.BadParameter, match=r"old\.json is not what"):
         earlier_figures("old.json", text)
 
 
-def test_every_workload_says_what_it_does() -> None:
+def test_every_workload_has_a_description() -> None:
     assert all((workload.__doc__ or "").strip() for workload in WORKLOADS.values())
 
 
-def test_sizes_to_grow_to_are_read() -> None:
+def test_growth_sizes_are_parsed() -> None:
     def read(text: str | None) -> list[int]:
         return sizes(click.Context(bench), bench.params[0], text)
 
@@ -198,7 +198,7 @@ def test_sizes_to_grow_to_are_read() -> None:
             read(wrong)
 
 
-def test_what_was_measured_at_a_size_is_a_row_and_an_object() -> None:
+def test_a_measurement_at_a_size_is_a_row_and_an_object() -> None:
     grown = Grown(1_000_000, MEASURED, MEASURED, MEASURED, 90, 1200, Killed(0.05, 1.5))
     assert len(grown.row()) == len(GROWTH)
     assert grown.row()[:2] == ["1,000,000", "10,000"]

@@ -1,4 +1,4 @@
-"""The drill's judge against histories that are right, and against each way in which they can be wrong."""
+"""The drill's checker, given correct histories and each kind of incorrect history."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PARTITION = 3
 
 
 class Story:
-    """A drill in one partition that went well, told step by step; tests then spoil it."""
+    """A correct drill history in one partition, built step by step. Tests then introduce faults."""
 
     def __init__(self) -> None:
         self.history = History()
@@ -54,7 +54,7 @@ class Story:
         return attempt
 
     def kinds(self) -> set[str]:
-        """The kinds of faults that the judge finds."""
+        """The kinds of faults that the checker finds."""
         return {fault.kind for fault in judge(self.history, {PARTITION: self.log})}
 
     def _attempt(self, streams: tuple[str, ...], expected: int | None, outcome: str) -> Attempt:
@@ -86,7 +86,8 @@ def stored(written: Written, place: Place) -> Event:
 
 @pytest.fixture
 def story() -> Story:
-    """Two plain appends, one to two streams, two compare-and-set writes, a loser, one of each other end."""
+    """Two plain appends, one to two streams, two compare-and-set writes, one conflict, and one append with
+    each other outcome."""
     told = Story()
     told.append("plain")
     told.append("plain", "plain", "plain")
@@ -123,7 +124,7 @@ def test_a_whole_partition_that_is_gone_is_missing(story: Story) -> None:
     assert story.kinds() == {"missing"}
 
 
-def test_an_event_at_another_place_than_acknowledged_has_moved(story: Story) -> None:
+def test_an_event_at_another_position_than_acknowledged_has_moved(story: Story) -> None:
     attempt = story.history.attempts[-1]
     attempt.places = (Place(3, 8),)
     assert story.kinds() == {"moved"}
@@ -141,7 +142,7 @@ def test_an_event_stored_twice_is_duplicated(story: Story) -> None:
 
 
 @pytest.mark.parametrize("outcome", [CONFLICT, REJECTED])
-def test_a_refused_event_that_is_stored_is_resurrected(story: Story, outcome: str) -> None:
+def test_a_rejected_event_that_is_stored_is_resurrected(story: Story, outcome: str) -> None:
     attempt = story.append("plain", expected=None, outcome=outcome)
     attempt.actual = 1
     assert "resurrected" in story.kinds()
@@ -159,20 +160,20 @@ def test_an_event_that_nobody_sent_is_invented(story: Story) -> None:
     assert story.kinds() == {"invented"}
 
 
-def test_events_of_other_streams_are_none_of_the_drill(story: Story) -> None:
+def test_events_of_other_streams_are_ignored(story: Story) -> None:
     stranger = story.log[-1]._replace(stream="x", id=b"\xff" * 16, version=1, position=len(story.log) + 1)
     story.log.append(stranger)
     assert story.kinds() == set()
 
 
-def test_an_append_of_which_half_is_stored_is_torn() -> None:
+def test_a_half_stored_append_is_torn() -> None:
     told = Story()
     told.append("one", "two", outcome=UNKNOWN)
     told.log.pop()
     assert told.kinds() == {"torn"}
 
 
-def test_an_append_whose_events_are_apart_is_torn() -> None:
+def test_an_append_whose_events_are_not_contiguous_is_torn() -> None:
     told = Story()
     first = told.append("one", "two", outcome=UNKNOWN)
     told.append("three", outcome=UNKNOWN)
@@ -212,7 +213,7 @@ def test_a_write_before_an_earlier_acknowledged_one_is_out_of_order() -> None:
     assert told.kinds() == {"out_of_order"}
 
 
-def test_writes_that_overlap_may_stand_in_either_order() -> None:
+def test_overlapping_writes_may_be_stored_in_either_order() -> None:
     told = Story()
     one, two = told.append("plain"), told.append("plain")
     one.started, one.ended, two.started, two.ended = 5.0, 8.0, 5.0, 6.0
@@ -222,7 +223,7 @@ def test_writes_that_overlap_may_stand_in_either_order() -> None:
 @pytest.mark.parametrize(
     ("actual", "why"), [(1, "expected"), (0, "acknowledged before"), (40, "nobody had written")]
 )
-def test_a_conflict_that_cannot_be_true_is_found(story: Story, actual: int, why: str) -> None:
+def test_an_impossible_conflict_is_found(story: Story, actual: int, why: str) -> None:
     story.refuse("cas", 1, CONFLICT, actual=actual)
     faults = judge(story.history, {PARTITION: story.log})
     assert [fault.kind for fault in faults] == ["false_conflict"]
@@ -246,7 +247,7 @@ def test_a_replica_with_one_other_byte_differs(story: Story) -> None:
     assert "n3" in fault.detail
 
 
-def test_the_longest_silence_starts_with_the_injury() -> None:
+def test_the_longest_silence_starts_at_the_injected_fault() -> None:
     assert longest_outage([1.0, 1.1, 1.9, 2.0], 1.0, 2.1) == pytest.approx(0.8)
     assert longest_outage([1.7, 1.8], 1.0, 2.0) == pytest.approx(0.7)
 

@@ -1,4 +1,4 @@
-"""The drill's writers against a store in memory, honest and lying, and what its report says."""
+"""The drill's writers against correct and faulty in-memory stores, and the drill's report."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TIMEOUT_S = 60.0
 
 
 class Store:
-    """An honest store of a few partitions; `trouble` makes every n-th append end otherwise."""
+    """A correct store with a few partitions. `trouble` gives every n-th append a different outcome."""
 
     def __init__(self, trouble: int = 0) -> None:
         self.logs: dict[int, list[Event]] = {partition: [] for partition in range(PARTITIONS)}
@@ -72,7 +72,7 @@ class Store:
 
 
 class ForgetfulStore(Store):
-    """Acknowledges what it does not keep: every 50th append."""
+    """Acknowledges every 50th append without storing it."""
 
     def _append(self, appends: Sequence[Part]) -> AppendResult:
         result = super()._append(appends)
@@ -83,7 +83,7 @@ class ForgetfulStore(Store):
 
 
 class GenerousStore(Store):
-    """Lets two writers win the same version, now and then."""
+    """Occasionally lets two writers win the same version."""
 
     def _append(self, appends: Sequence[Part]) -> AppendResult:
         try:
@@ -112,7 +112,7 @@ async def drilled(store: Store, attempts: int = 600) -> History:
     return writers.history
 
 
-async def test_an_honest_store_passes_and_all_kinds_of_writes_happen() -> None:
+async def test_a_correct_store_passes_and_all_kinds_of_writes_happen() -> None:
     store = Store()
     history = await drilled(store)
     assert judge(history, store.logs) == []
@@ -126,7 +126,7 @@ async def test_an_honest_store_passes_and_all_kinds_of_writes_happen() -> None:
     assert {attempt.partition for attempt in history.attempts} == set(range(PARTITIONS))
 
 
-async def test_refusals_and_unknown_outcomes_are_no_faults_of_an_honest_store() -> None:
+async def test_rejections_and_unknown_outcomes_are_not_faults() -> None:
     store = Store(trouble=7)
     history = await drilled(store)
     assert history.count(REJECTED) > 5
@@ -134,7 +134,7 @@ async def test_refusals_and_unknown_outcomes_are_no_faults_of_an_honest_store() 
     assert judge(history, store.logs) == []
 
 
-async def test_a_store_that_forgets_is_caught() -> None:
+async def test_a_store_that_loses_events_is_caught() -> None:
     store = ForgetfulStore()
     assert "missing" in {fault.kind for fault in judge(await drilled(store), store.logs)}
 
@@ -149,7 +149,7 @@ async def test_partitions_that_accept_nothing_are_named() -> None:
     assert await writers.all_accept(0.0, 0.02) == list(range(PARTITIONS))
 
 
-async def test_a_writer_that_breaks_ends_the_drill() -> None:
+async def test_a_writer_that_crashes_ends_the_drill() -> None:
     class Broken(Store):
         async def append_many(self, appends: Sequence[Part]) -> AppendResult:
             raise RuntimeError("a defect of the writer's")
@@ -183,7 +183,7 @@ def a_report(**changes: object) -> Report:
     return report
 
 
-def test_silences_are_told_apart_by_whose_owner_was_hurt() -> None:
+def test_silences_are_split_by_whether_the_leader_was_hit() -> None:
     report = a_report()
     assert report.takeovers() == [0.1, 0.1, 0.3]
     assert report.bystanders() == [0.01] * 5
@@ -224,7 +224,7 @@ def test_too_long_a_silence_fails_if_a_bound_was_set(within_ms: float | None, ok
     assert any(line.startswith("TOO SLOW: 300 ms") for line in verdict_lines(report)) is not ok
 
 
-def test_a_drill_without_healing_has_nothing_to_give_back_and_says_why() -> None:
+def test_a_drill_without_healing_measures_no_leader_return_and_says_why() -> None:
     round_ = replace(a_round(1, "n1", (0, 1), 0.1), return_={}, back_s=None)
     report = a_report(rounds=[round_], storage="memory", remark="1 of 5 rounds")
     lines = verdict_lines(report)

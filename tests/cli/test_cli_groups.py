@@ -1,4 +1,4 @@
-"""`allsource groups` against a node, and what a person is shown."""
+"""`allsource groups` against a node, and its output."""
 
 from __future__ import annotations
 
@@ -86,7 +86,7 @@ def test_a_group_from_its_first_event_to_its_end(node: MemoryNode, groups: Run) 
     assert groups("list", "--json") == "[]\n"
 
 
-def test_a_group_is_shown_that_works_on_after_it_was_deleted(node: MemoryNode, groups: Run) -> None:
+def test_a_deleted_group_that_is_still_running_is_shown(node: MemoryNode, groups: Run) -> None:
     with node.blocking_client() as client:
 
         @client.consumer("mailer")
@@ -106,7 +106,7 @@ def test_a_group_is_shown_that_works_on_after_it_was_deleted(node: MemoryNode, g
     assert groups("list", "--json") == "[]\n"
 
 
-def test_the_status_tells_how_far_groups_are(
+def test_the_status_shows_the_progress_of_groups(
     node: MemoryNode, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("ALLSOURCE_SECRET", node.secret)
@@ -144,19 +144,21 @@ def test_the_status_tells_how_far_groups_are(
 
 
 def _until(condition: Callable[[], bool]) -> bool:
-    """Whether it holds within a minute."""
+    """Whether the condition holds within a minute."""
     waiting = threading.Event()
     return any(condition() or waiting.wait(0.01) for _ in range(6000))
 
 
-def test_what_is_not_there_or_not_understood(groups: Run) -> None:
+def test_missing_groups_and_invalid_arguments(groups: Run) -> None:
     assert "no consumer group 'bilking'" in groups("show", "bilking", status=1)
     assert "2026-01-31T12:00:00Z" in groups("reset", "billing", "--to", "monday", status=2)
     assert "no slash" in groups("pause", "a/b", status=2)
 
 
-def test_nothing_is_changed_where_nobody_can_be_asked(groups: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A job without a terminal was ended with status 130 and without a word."""
+def test_nothing_is_changed_without_a_terminal_to_confirm(
+    groups: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Guards against a job without a terminal exiting silently with status 130."""
     monkeypatch.setattr("sys.stdin", StringIO())
     for change in ("reset", "delete"):
         assert "pass --yes" in groups(change, "any", status=2)

@@ -1,4 +1,4 @@
-"""Lines out of a file or a pipe, as they come."""
+"""Streaming lines from a file or a pipe."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def lines_of(source: Source) -> list[bytes]:
 
 
 class Dripping:
-    """A pipe that gives a few bytes at a time."""
+    """A pipe that returns a few bytes at a time."""
 
     def __init__(self, text: bytes, size: int) -> None:
         self._file = io.BytesIO(text)
@@ -40,18 +40,18 @@ class Dripping:
 
 @pytest.mark.parametrize("size", [1, 2, 3, 100])
 @pytest.mark.parametrize("text", [b"", b"a", b"a\n", b"a\nbc\n\nd", b"\n\n"])
-def test_lines_are_whole_however_they_come(text: bytes, size: int) -> None:
+def test_lines_are_complete_however_the_input_is_split(text: bytes, size: int) -> None:
     assert b"\n".join([*lines_of(Dripping(text, size)), b""]).removesuffix(b"\n") == text.removesuffix(
         b"\n"
     )
 
 
-def test_no_more_is_read_ahead_than_there_is_room(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_read_ahead_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inflow, "AHEAD_BYTES_MAX", 10)
     assert lines_of(Dripping(b"abc\n" * 1000, 8)) == [b"abc"] * 1000
 
 
-def test_compressed_text_is_known_by_its_beginning() -> None:
+def test_compression_is_detected_from_the_first_bytes() -> None:
     packer = zstandard.ZstdCompressor(write_checksum=True)
     packed = packer.compress(b"a\nb\n") + packer.compress(b"c\n")
     for text in (packed, b"a\nb\nc\n"):
@@ -61,7 +61,7 @@ def test_compressed_text_is_known_by_its_beginning() -> None:
         lines_of(unpacked(io.BufferedReader(io.BytesIO(broken))))
 
 
-def test_a_line_without_an_end_is_no_export(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_endless_line_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inflow, "LINE_BYTES_MAX", 100)
     with pytest.raises(InvalidRequest, match="not an export"):
         lines_of(Dripping(b"x" * 1000, 50))

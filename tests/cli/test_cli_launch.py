@@ -1,4 +1,4 @@
-"""The launch's supervisor with children that are small scripts, and what its displays show."""
+"""The supervisor of `allsource launch`, with small scripts as children, and its displays."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ BROKEN = "import sys; print('[info ] trying'); print('allsource: n1: the port is
 
 @dataclass
 class Witness:
-    """A display that remembers."""
+    """A display that records what it is shown."""
 
     seen: list[tuple[object, ...]] = field(default_factory=list)
 
@@ -77,7 +77,7 @@ def child(code: str, name: str = "n1") -> Child:
 async def while_running(
     supervisor: Supervisor, witness: Witness, seen: list[tuple[object, ...]], then: Callable[[], None]
 ) -> int:
-    """Run it until all of this was seen, do something then, and return its status."""
+    """Run the supervisor until all of this is seen, then perform an action, and return its status."""
     running = asyncio.create_task(supervisor.run())
     for one in seen:
         await until(lambda one=one: one in witness.seen or running.done(), TIMEOUT_S, f"not seen: {one}")
@@ -86,7 +86,7 @@ async def while_running(
         return await running
 
 
-async def test_what_children_say_is_passed_on_and_stop_ends_them_in_order() -> None:
+async def test_child_output_is_forwarded_and_stop_is_graceful() -> None:
     witness, children = Witness(), [child(GOOD, "n1"), child(GOOD, "n2")]
     supervisor = Supervisor(children, witness, restart=False)
     both = [("said", "n1", "up"), ("said", "n2", "up")]
@@ -96,7 +96,7 @@ async def test_what_children_say_is_passed_on_and_stop_ends_them_in_order() -> N
     assert not any(one.is_up for one in children)
 
 
-async def test_a_second_stop_waits_for_nobody() -> None:
+async def test_a_second_stop_does_not_wait() -> None:
     witness, deaf = Witness(), child(DEAF)
     supervisor = Supervisor([deaf], witness, restart=False)
 
@@ -108,7 +108,7 @@ async def test_a_second_stop_waits_for_nobody() -> None:
     assert deaf.exit_status == -9
 
 
-async def test_when_no_node_can_start_the_launch_is_over_and_tells_why() -> None:
+async def test_the_launch_exits_with_the_reason_when_no_node_can_start() -> None:
     witness, children = Witness(), [child(BROKEN, "n1"), child(BROKEN, "n2")]
     async with asyncio.timeout(TIMEOUT_S):
         assert await Supervisor(children, witness, restart=False).run() == 1
@@ -118,10 +118,10 @@ async def test_when_no_node_can_start_the_launch_is_over_and_tells_why() -> None
     assert all_exited_message(children) == "no node could be started"
 
 
-async def test_a_child_that_always_fails_is_given_up_after_growing_waits(
+async def test_a_child_that_always_fails_is_abandoned_after_backoff(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It was said to be started "again in 0.5 s", and then the launch was over."""
+    """Guards against announcing a restart ("again in 0.5 s") just before the launch exits."""
     monkeypatch.setattr(supervising, "_BACKOFF_FIRST_S", 0.01)
     monkeypatch.setattr(supervising, "_BACKOFF_MAX_S", 0.02)
     witness, broken = Witness(), child(BROKEN)
@@ -133,7 +133,7 @@ async def test_a_child_that_always_fails_is_given_up_after_growing_waits(
 
 
 @pytest.mark.parametrize("status", [EXIT_LEFT, EXIT_SYNC_FAILED])
-async def test_a_child_that_needs_a_person_is_given_up_at_once(
+async def test_a_child_that_needs_an_operator_is_abandoned_at_once(
     status: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     witness, gone = Witness(), child(f"raise SystemExit({status})")
@@ -144,7 +144,7 @@ async def test_a_child_that_needs_a_person_is_given_up_at_once(
     assert f"n1 ended with status {status}; it is not started again\n" in capsys.readouterr().err
 
 
-def test_who_was_killed_did_not_fail() -> None:
+def test_a_kill_does_not_count_as_a_failure() -> None:
     one = child(GOOD)
     for status, lived_s, failures in (
         (69, 1.0, 1),
@@ -158,7 +158,7 @@ def test_who_was_killed_did_not_fail() -> None:
         assert one.failures == failures
 
 
-async def test_a_child_that_is_killed_is_started_again_for_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_killed_child_is_always_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervising, "_BACKOFF_FIRST_S", 0.01)
     monkeypatch.setattr(supervising, "_BACKOFF_MAX_S", 0.02)
     witness, killed = Witness(), child("import os; os.kill(os.getpid(), 9)")
@@ -177,7 +177,7 @@ async def test_a_child_that_is_killed_is_started_again_for_ever(monkeypatch: pyt
     assert None not in waits
 
 
-async def test_others_go_on_when_one_ends_and_is_not_restarted() -> None:
+async def test_others_continue_when_one_exits_and_is_not_restarted() -> None:
     witness, children = Witness(), [child(BROKEN, "n1"), child(GOOD, "n2")]
     supervisor = Supervisor(children, witness, restart=False)
     alive: list[bool] = []
@@ -190,7 +190,7 @@ async def test_others_go_on_when_one_ends_and_is_not_restarted() -> None:
     assert alive == [True]
 
 
-async def test_complaints_are_kept_and_endless_lines_cut() -> None:
+async def test_warnings_are_kept_and_long_lines_are_split() -> None:
     code = (
         "print('2026-01-01T00:00:00Z [warning  ] disk is slow'); print('[info ] fine');"
         "print('x' * 200_000, flush=True); print('last')"
@@ -202,10 +202,10 @@ async def test_complaints_are_kept_and_endless_lines_cut() -> None:
     assert lines[:2] == ["2026-01-01T00:00:00Z [warning  ] disk is slow", "[info ] fine"]
     assert "".join(map(str, lines[2:-1])) == "x" * 200_000
     assert lines[-1] == "last"
-    assert talker.last_warning == "last"  # it ended by itself: its last words are the best guess
+    assert talker.last_warning == "last"  # it exited on its own: its last line is the likeliest cause
 
 
-async def test_of_a_killed_child_the_signal_is_told_not_what_it_said_long_before() -> None:
+async def test_a_killed_child_reports_the_signal_not_its_old_output() -> None:
     code = "import os; print('[warning ] long ago', flush=True); os.kill(os.getpid(), 9)"
     killed = child(code)
     async with asyncio.timeout(TIMEOUT_S):
@@ -215,7 +215,7 @@ async def test_of_a_killed_child_the_signal_is_told_not_what_it_said_long_before
 
 @contextlib.asynccontextmanager
 async def answering(node: str, pid: int, asked: list[str], founding_id: str = "") -> AsyncIterator[str]:
-    """A node's HTTP door that says that it is ready; its address. `asked` grows with each answer."""
+    """Serve a fake HTTP API that reports ready, and give its address. `asked` grows with each response."""
 
     async def ready(_: web.Request) -> web.Response:
         return web.json_response({"status": "ready"})
@@ -245,7 +245,8 @@ async def answering(node: str, pid: int, asked: list[str], founding_id: str = ""
 
 @pytest.mark.parametrize(("node", "is_by_hand"), [("n1", True), ("n2", False)])
 async def test_a_node_that_was_started_by_hand_is_seen(node: str, is_by_hand: bool) -> None:
-    """Only the launch's own children were asked. Who answers as another node is none of it."""
+    """The launch also polls nodes that are not its children. A response from a different node is
+    ignored."""
     one = child("pass")
     async with asyncio.timeout(TIMEOUT_S):
         await Supervisor([one], Witness(), restart=False).run()
@@ -263,7 +264,7 @@ async def test_a_node_that_was_started_by_hand_is_seen(node: str, is_by_hand: bo
     assert (one.state, one.was_live) == (ChildState.ENDED, False)
 
 
-async def test_a_launch_is_ready_without_the_nodes_that_were_taken_out() -> None:
+async def test_a_launch_is_ready_without_the_removed_nodes() -> None:
     witness, here, gone = Witness(), child(GOOD, "n1"), child(f"raise SystemExit({EXIT_LEFT})", "n2")
     running = asyncio.create_task(Supervisor([here, gone], witness, restart=True).run())
     await until(lambda: gone.has_left and here.is_up, TIMEOUT_S, "n2 to end")
@@ -318,22 +319,22 @@ def test_plain_lines_name_the_node_and_what_to_try(capsys: pytest.CaptureFixture
     ]
 
 
-def test_a_launch_says_what_memory_means() -> None:
+def test_a_launch_explains_in_memory_storage() -> None:
     settings = load_settings(CONFIG)
     in_memory = replace(settings, storage=StorageSettings(backend="memory"))
     assert welcome(in_memory, CONFIG, 1.0, IDS)[-1].startswith("memory: a node loses its data")
     assert not any("gone" in line for line in welcome(settings, CONFIG, 1.0, IDS))
 
 
-def test_who_has_users_is_told_to_say_who_asks() -> None:
+def test_suggested_requests_include_a_token_when_there_are_users() -> None:
     settings = load_settings(CONFIG)
     known = replace(settings, auth=AuthSettings("users.yaml"))
     for one, expected in ((settings, 0), (known, 3)):
         assert sum("authorization: Bearer" in line for line in welcome(one, CONFIG, 1.0, IDS)) == expected
 
 
-def test_what_to_try_can_be_typed_as_it_stands(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Who typed scripts/launch has no `allsource` on the PATH."""
+def test_suggested_commands_can_be_typed_as_shown(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """A user of scripts/launch has no `allsource` on the PATH."""
 
     def hint() -> str:
         (line,) = [one for one in welcome(load_settings(CONFIG), CONFIG, 1.0, IDS) if " status " in one]
@@ -351,8 +352,8 @@ def test_what_to_try_can_be_typed_as_it_stands(monkeypatch: pytest.MonkeyPatch, 
     assert hint() == "allsource"
 
 
-def test_what_to_do_about_members_names_the_file_they_belong_to() -> None:
-    """Without it, the command would be about the cluster of `config/three-nodes.yaml`."""
+def test_suggested_member_commands_name_the_config_file() -> None:
+    """Without the file, the command would apply to `config/three-nodes.yaml`."""
     file, here = Path("my clusters/one.yaml"), child("")
     nodes = [
         {"id": f"n{i}", "state": "up", "yields": False, "damaged": [], "incarnation": 1} for i in (1, 4)
@@ -367,7 +368,7 @@ def test_what_to_do_about_members_names_the_file_they_belong_to() -> None:
     assert hint.endswith("status --config 'my clusters/one.yaml'")
 
 
-def test_json_lines_tell_the_same_to_programs(capsys: pytest.CaptureFixture[str]) -> None:
+def test_json_lines_carry_the_same_information(capsys: pytest.CaptureFixture[str]) -> None:
     display = JsonDisplay(load_settings(CONFIG))
     one = child(BROKEN)
     one.exit_status, one.last_words = -9, "last"
@@ -380,7 +381,7 @@ def test_json_lines_tell_the_same_to_programs(capsys: pytest.CaptureFixture[str]
     assert (told[1]["node"], told[1]["status"], told[1]["again_in_s"]) == ("n1", -9, None)
 
 
-def test_endings_are_told_in_words() -> None:
+def test_exit_statuses_are_described_in_words() -> None:
     one = child(BROKEN)
     one.exit_status = -9
     assert exit_message(one) == "was killed by signal 9"

@@ -1,4 +1,4 @@
-"""Data below the current directory, where a relative `data_dir` used to be looked for."""
+"""Data under the current directory, which is the legacy location of a relative `data_dir`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ nodes:
 
 @pytest.fixture
 def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A configuration file in a folder of its own, beside the current directory."""
+    """A config file in its own folder, next to the current directory."""
     (tmp_path / "here").mkdir()
     (tmp_path / "etc").mkdir()
     monkeypatch.chdir(tmp_path / "here")
@@ -39,10 +39,10 @@ def put_data(directory: Path, cluster_id: str, node_id: str = "n1") -> None:
 
 
 @pytest.mark.parametrize("command", [["node", "--id", "n1"], ["launch"], ["verify", "--id", "n1"]])
-def test_nothing_begins_empty_while_its_events_are_here(
+def test_a_node_does_not_start_empty_while_legacy_data_exists(
     file: Path, tmp_path: Path, command: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The message has the commands that put it right, and they do."""
+    """The message gives the commands that fix the problem, and they work."""
     settings = load_settings(file)
     put_data(tmp_path / "here/data/shop/n1", settings.cluster_id)
     assert run([command[0], str(file), *command[1:]]) == 73
@@ -56,7 +56,7 @@ def test_nothing_begins_empty_while_its_events_are_here(
     assert (tmp_path / "etc/data/shop/n1/FORMAT").exists()
 
 
-def test_an_empty_directory_in_the_way_is_no_trap(
+def test_the_advice_handles_an_existing_empty_directory(
     file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """`mv` into a directory that exists would put the data one level too deep."""
@@ -68,14 +68,14 @@ def test_an_empty_directory_in_the_way_is_no_trap(
     assert (tmp_path / "etc/data/shop/n1/FORMAT").exists()
 
 
-def test_what_is_of_others_is_no_reason(file: Path, tmp_path: Path) -> None:
+def test_data_of_another_cluster_is_ignored(file: Path, tmp_path: Path) -> None:
     settings = load_settings(file)
     assert misplaced(settings, file, "n1", Path.cwd()) is None
     put_data(tmp_path / "here/data/shop/n1", "another cluster")
     assert misplaced(settings, file, "n1", Path.cwd()) is None
 
 
-def test_data_at_its_place_is_enough(file: Path, tmp_path: Path) -> None:
+def test_data_in_the_new_location_is_enough(file: Path, tmp_path: Path) -> None:
     settings = load_settings(file)
     put_data(tmp_path / "here/data/shop/n1", settings.cluster_id)
     put_data(tmp_path / "etc/data/shop/n1", settings.cluster_id)

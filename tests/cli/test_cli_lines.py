@@ -1,4 +1,4 @@
-"""An export's lines and file: the same event again; whatever is torn off, whole up to the last section."""
+"""The export format: events round-trip, and a truncated file is valid up to its last complete section."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_an_event_comes_back_byte_for_byte(data: bytes, metadata: bytes) -> None
         assert (found.stream, found.version, found.event) == ("{a}b", 3, NewEvent.again(event))
 
 
-def test_json_stands_in_a_line_as_it_was_written() -> None:
+def test_json_is_kept_verbatim_in_a_line() -> None:
     line = event_bytes(stored(b'{"a" : 1.50}', b"[1, 2]"))
     assert b'"data":{"a" : 1.50},"metadata":[1, 2]}' in line
     assert json.loads(line)["timestamp"] == "2023-11-14T22:13:20.000001Z"
@@ -77,13 +77,13 @@ def test_what_tail_and_read_show_can_be_imported() -> None:
         ({"encoding": "rot13"}, "rot13"),
     ],
 )
-def test_a_line_that_is_no_event_says_why(change: dict[str, object], says: str) -> None:
+def test_an_invalid_line_is_rejected_with_the_reason(change: dict[str, object], says: str) -> None:
     line = {**json.loads(event_bytes(stored(b"1"))), **change}
     with pytest.raises(InvalidRequest, match=says):
         event_in(json.dumps(line).encode())
 
 
-def test_a_later_format_is_refused() -> None:
+def test_a_later_format_is_rejected() -> None:
     with pytest.raises(InvalidRequest, match="reads only format 1"):
         header_in(other_bytes(header(2)))
 
@@ -95,7 +95,7 @@ def header(format_: int = 1) -> Header:
 
 
 @pytest.mark.parametrize("name", ["x.jsonl", "x.jsonl.zst"])
-def test_a_torn_file_is_whole_up_to_its_last_section(tmp_path: Path, name: str) -> None:
+def test_a_torn_file_is_valid_up_to_its_last_section(tmp_path: Path, name: str) -> None:
     path = tmp_path / name
     file = io.BytesIO()
     sink = sink_for(path, file)
@@ -121,7 +121,7 @@ def test_a_torn_file_is_whole_up_to_its_last_section(tmp_path: Path, name: str) 
 def test_the_last_section_is_found_however_long_it_was(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is looked for from the end, block by block; a mark may lie across two of them."""
+    """The search runs backwards block by block, and a section mark may span two blocks."""
     text = other_bytes(header()) + other_bytes(SectionEnd(cursor="c", count=0))
     for block in range(9, 60):
         monkeypatch.setattr("allsource.cli.transfer.sections._BLOCK", block)
@@ -131,13 +131,13 @@ def test_the_last_section_is_found_however_long_it_was(
 
 
 @pytest.mark.parametrize("name", ["x.jsonl", "x.jsonl.zst"])
-def test_nothing_else_is_written_over(tmp_path: Path, name: str) -> None:
+def test_other_files_are_not_overwritten(tmp_path: Path, name: str) -> None:
     for text in (b"notes", b'{"id": 1}\n', other_bytes(header())):
         with pytest.raises(InvalidRequest, match="not an export"):
             what_is_in(tmp_path / name, io.BytesIO(text))
 
 
-def test_marks_are_told_from_events() -> None:
+def test_marks_are_distinguished_from_events() -> None:
     lines = [other_bytes(header()), other_bytes(SectionEnd(cursor="c", count=1)), event_bytes(stored(b"1"))]
     assert [header_in(line) is not None for line in lines] == [True, False, False]
     assert [section_end_in(line) is not None for line in lines] == [False, True, False]

@@ -1,4 +1,4 @@
-"""`allsource cluster`: what an operator types and sees, against a door whose cluster moves by itself."""
+"""`allsource cluster` commands and their output, against a fake API whose cluster progresses on its own."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ EXAMPLE = Path(__file__).parents[2] / DEFAULT_CONFIG
 
 
 def yaml(port: int, nodes: Collection[int], name: str = "demo") -> str:
-    """A cluster's file in which n1 listens for HTTP on `port`, and the others nowhere."""
+    """A config file in which only n1's HTTP address, on `port`, has a listener."""
     lines = [
         f"  - {{id: n{i}, host: 127.0.0.1, port: {100 + i}, http_port: {port if i == 1 else 200 + i}}}"
         for i in nodes
@@ -51,7 +51,7 @@ def yaml(port: int, nodes: Collection[int], name: str = "demo") -> str:
 
 
 class ToyCluster:
-    """One node that answers for a cluster. A change is under way for two looks at the cluster."""
+    """One node that responds for a whole cluster. A change stays in progress for two status requests."""
 
     def __init__(self) -> None:
         self.service = ToyService()
@@ -64,7 +64,7 @@ class ToyCluster:
         return {member.id for member in self.map.members} - self.down
 
     async def do_without(self, node: str) -> None:
-        """Each partition has enough copies."""
+        """Each partition has enough replicas."""
 
     async def change(self, make: Change, expected: int | None = None) -> ClusterMap:
         if expected != self.map.version:
@@ -96,7 +96,8 @@ class ToyCluster:
 def describe(
     newest: ClusterMap, down: Collection[str] = (), *, node: str = "n1", is_moving: bool = False
 ) -> dict[str, Any]:
-    """What `GET /v1/cluster` says of this map, each partition with the first owner that is up."""
+    """The `GET /v1/cluster` response for this map. Each partition is led by its first candidate that is
+    up."""
     new = [p for p, row in enumerate(newest.replicas[:-1]) if any("@" in replica for replica in row)]
     return {
         "node": node,
@@ -160,7 +161,7 @@ def toy(monkeypatch: pytest.MonkeyPatch) -> Iterator[ToyCluster]:
 
 @pytest.fixture
 def file(toy: ToyCluster, tmp_path: Path) -> Iterator[Path]:
-    """The file of a cluster of three, whose first node serves in a thread of its own."""
+    """The config file of a three-node cluster whose first node serves in its own thread."""
     loop, started, ports = asyncio.new_event_loop(), threading.Event(), []
 
     async def serve() -> None:
@@ -196,14 +197,14 @@ def file(toy: ToyCluster, tmp_path: Path) -> Iterator[Path]:
 
 
 def grown(file: Path, *nodes: int) -> str:
-    """Another file beside it, with these nodes."""
+    """A second config file next to it, with these nodes."""
     port = load_settings(file).node("n1").http_port
     path = file.with_name(f"{len(nodes)}.yaml")
     path.write_text(yaml(port, nodes))
     return str(path)
 
 
-def test_the_plan_counts_with_the_files_rate(
+def test_the_plan_uses_the_configured_rate(
     toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     five = Path(grown(file, 1, 2, 3, 4, 5))
@@ -212,7 +213,7 @@ def test_the_plan_counts_with_the_files_rate(
     assert re.search(r"roughly 1\ds at up to 1(\.0)?M/s from each node", capsys.readouterr().out)
 
 
-def test_apply_shows_asks_waits_and_ends_when_all_is_moved(
+def test_apply_shows_the_plan_confirms_and_waits_for_all_moves(
     toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     five = grown(file, 1, 2, 3, 4, 5)
@@ -237,7 +238,7 @@ def test_apply_shows_asks_waits_and_ends_when_all_is_moved(
     assert "nothing to change" in capsys.readouterr().out
 
 
-def test_a_signal_at_the_question_ends_the_command_and_changes_nothing(
+def test_a_signal_at_the_prompt_ends_the_command_and_changes_nothing(
     toy: ToyCluster, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before, found = signal.getsignal(signal.SIGTERM), []
@@ -303,9 +304,7 @@ def test_a_lost_disk_is_replaced(toy: ToyCluster, file: Path, capsys: pytest.Cap
     assert toy.map.removed == {"disk of n2": 1}
 
 
-def test_status_for_people_and_programs(
-    toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_status_as_text_and_json(toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     toy.looks, toy.down = 10, {"n3"}
     assert run(["cluster", "status", "--config", str(file)]) == 0
     shown = capsys.readouterr().out
@@ -323,7 +322,7 @@ def test_status_for_people_and_programs(
 
 
 @pytest.mark.parametrize("what", ["apply FILE --yes", "remove n3 --yes", "replace n2 --yes", "status"])
-def test_the_file_of_another_cluster_is_refused(
+def test_the_file_of_another_cluster_is_rejected(
     toy: ToyCluster, file: Path, capsys: pytest.CaptureFixture[str], what: str
 ) -> None:
     other = file.with_name("other.yaml")
@@ -336,7 +335,7 @@ def test_the_file_of_another_cluster_is_refused(
     assert toy.map.version == 0
 
 
-def test_a_cluster_that_does_not_answer(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_cluster_that_does_not_respond(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "silent.yaml"
     file.write_text(yaml(201, (1, 2, 3)))
     assert run(["cluster", "status", "--config", str(file)]) == 1
@@ -346,7 +345,7 @@ def test_a_cluster_that_does_not_answer(tmp_path: Path, capsys: pytest.CaptureFi
 async def test_watching_outlasts_an_outage(
     three: ClusterMap, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Of one node that is started again, or of all after a power cut."""
+    """The outage of one restarting node, or of all nodes after a power cut."""
     monkeypatch.setattr(screen, "POLL_INTERVAL_S", 0.0)
     monkeypatch.setattr(screen, "LINE_EVERY_S", 0.0)
 
@@ -373,15 +372,15 @@ def three(tmp_path: Path) -> ClusterMap:
     return changes.founding_map(load_settings(path))
 
 
-def test_who_is_up_is_said_by_those_who_take_part(three: ClusterMap) -> None:
-    """A node with an empty directory answers too, and knows only itself."""
+def test_only_joined_nodes_determine_who_is_up(three: ClusterMap) -> None:
+    """A node with an empty directory also responds, but knows only itself."""
     wiped = describe(three, {"n1", "n3"}, node="n2")
     wiped["partitions"] = [{**one, "owner": None, "term": 0} for one in wiped["partitions"]]
     statuses = [ClusterStatus.read(one) for one in (wiped, describe(three, {"n2"}))]
     assert living(statuses) == {"n1", "n3"}
 
 
-def test_a_change_is_done_when_all_know_it_and_lead_as_planned(three: ClusterMap) -> None:
+def test_a_change_is_done_when_all_nodes_apply_it_and_lead_as_planned(three: ClusterMap) -> None:
     newer = changes.renew(three, 5, "n2", 0)
     statuses = [ClusterStatus.read(describe(newer)), ClusterStatus.read(describe(three, node="n2"))]
     assert progress(statuses, newer.version + 1) is None, "nobody knows that version"
@@ -396,7 +395,7 @@ def test_a_change_is_done_when_all_know_it_and_lead_as_planned(three: ClusterMap
     found = progress([ClusterStatus.read(off_preferred_leader)])
     assert found is not None
     assert progress_line(found, None) == "1 partitions are returning to their preferred leaders"
-    off_preferred_leader["nodes"][1]["state"] = "suspect"  # for a moment: it will lead
+    off_preferred_leader["nodes"][1]["state"] = "suspect"  # transient: it will lead
     found = progress([ClusterStatus.read(off_preferred_leader)])
     assert found is not None
     assert not found.is_done
@@ -406,10 +405,10 @@ def test_a_change_is_done_when_all_know_it_and_lead_as_planned(three: ClusterMap
     assert missing_replicas(found) == ["n2 has been down for 3m10s: 32 partitions (0-31) lack a replica"]
 
 
-def test_an_outage_comes_before_all_else(three: ClusterMap) -> None:
+def test_an_outage_is_reported_first(three: ClusterMap) -> None:
     lost = describe(three, {"n2", "n3"})
     for one in lost["partitions"]:
-        one["owner"] = None if one["partition"] < 30 else "n2"  # the last that was heard of
+        one["owner"] = None if one["partition"] < 30 else "n2"  # the last known leader
     lost["nodes"][0]["damaged"] = [4]
     found = progress([ClusterStatus.read(lost)])
     assert found is not None
@@ -437,7 +436,7 @@ def test_status_names_full_disks_and_the_partitions_that_reject_events(
     assert status_json(found)["settled"] is False
 
 
-def test_plain_status_counts_partitions_without_an_owner(
+def test_plain_status_counts_partitions_without_a_leader(
     three: ClusterMap, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     lost = describe(three, {"n1", "n2", "n3"})
@@ -450,13 +449,13 @@ def test_plain_status_counts_partitions_without_an_owner(
     assert "32 of 32 partitions have no owner" in capsys.readouterr().out
 
 
-def test_how_long_it_takes_is_told_from_what_was_done() -> None:
+def test_remaining_time_is_estimated_from_progress() -> None:
     estimate = TimeEstimate()
     estimate.add(0.0, 1000)
     assert estimate.left_s() is None
     estimate.add(2.0, 600)
     assert estimate.left_s() == 3.0
-    estimate.add(3.0, 5000)  # further copies have begun
+    estimate.add(3.0, 5000)  # more transfers started
     assert estimate.left_s() is None
 
 
@@ -469,7 +468,7 @@ def test_a_partition_is_as_large_as_its_share_of_the_events(three: ClusterMap) -
 
 
 @pytest.mark.parametrize("command", [["replace", "n2"], ["remove", "n2", "--dead"]])
-def test_a_dead_member_goes_if_the_real_voters_can_spare_it(
+def test_a_dead_member_can_be_removed_if_the_actual_voters_keep_a_quorum(
     toy: ToyCluster, file: Path, command: list[str]
 ) -> None:
     toy.down = {"n2", "n3"}
@@ -484,7 +483,7 @@ def test_a_dead_member_goes_if_the_real_voters_can_spare_it(
     assert toy.map.version == 1
 
 
-def test_a_partition_whose_replicas_are_all_new_and_leaderless_has_no_copy(three: ClusterMap) -> None:
+def test_a_leaderless_partition_with_only_new_replicas_has_no_data(three: ClusterMap) -> None:
     view = describe(changes.lose(changes.lose(three, "n2"), "n3"))
     view["partitions"][4].update(owner=None, wanted=["n2", "n3"])
     view["partitions"][5].update(owner=None)

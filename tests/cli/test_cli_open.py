@@ -1,4 +1,4 @@
-"""A cluster that others can reach is refused, and made safe by what the commands say."""
+"""An unprotected cluster that others can reach is rejected, and the suggested commands secure it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from allsource.cli import app
 
 
-def test_the_way_from_an_open_cluster_to_a_safe_one(
+def test_the_suggested_commands_secure_an_open_cluster(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = tmp_path / "shop.yaml"

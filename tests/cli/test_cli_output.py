@@ -1,4 +1,4 @@
-"""Numbers, tables and events as people and programs see them."""
+"""Formatting of numbers, tables and events, as text and as JSON."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_milliseconds_have_three_digits(seconds: float, text: str) -> None:
     assert show_ms(seconds) == text
 
 
-def test_rates_have_thousands() -> None:
+def test_rates_have_thousands_separators() -> None:
     assert show_rate(12345.6) == "12,346"
 
 
@@ -80,7 +80,7 @@ def test_without_a_terminal_a_table_is_plain(capsys: pytest.CaptureFixture[str])
 
 
 @pytest.mark.parametrize("width", [30, 60, 80, 200])
-def test_a_narrow_terminal_cuts_nothing(
+def test_a_narrow_terminal_truncates_nothing(
     width: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
@@ -92,15 +92,15 @@ def test_a_narrow_terminal_cuts_nothing(
     assert {address, path, *why.split()} <= set(said.split())
 
 
-def test_a_markdown_table_keeps_its_bars() -> None:
+def test_a_markdown_table_escapes_bars() -> None:
     assert markdown_table(("a", "b"), [["x|y", "1"]]) == "| a | b |\n| --- | --- |\n| x\\|y | 1 |"
 
 
-def test_the_owner_map_lists_all_partitions() -> None:
+def test_the_leader_map_lists_all_partitions() -> None:
     assert owner_map(["n1", None, "n10"], width=16) == ["  0 n1     1 -", "  2 n10"]
 
 
-def test_the_owner_map_is_no_wider_than_the_terminal() -> None:
+def test_the_leader_map_is_no_wider_than_the_terminal() -> None:
     owners = ["n1", "amsterdam"] * 16
     for width, lines in ((118, 4), (80, 8), (50, 16), (20, 32)):
         found = owner_map(owners, width)
@@ -137,13 +137,13 @@ SHOWN = "a\\u001b[2J\\u009b\\u007f\\u202e\\u200b\\u2066b"
 
 
 @pytest.mark.parametrize("show", [event_line, partition_line, tag_line])
-def test_a_line_does_nothing_to_a_terminal(show: Callable[[Event], str]) -> None:
+def test_an_event_line_escapes_control_characters(show: Callable[[Event], str]) -> None:
     evil = event(stream=EVIL, type=EVIL, data=f'"{EVIL[2:]}"'.encode())
     assert show(evil).replace("\t", "").isprintable()
     assert SHOWN in show(evil)
     half = event(data=b'{"half": "\\ud800"}')
     assert show(half).endswith('\t{"half":"\\ud800"}')
-    show(half).encode()  # can be written
+    show(half).encode()  # does not raise
 
 
 @pytest.mark.parametrize(
@@ -156,7 +156,7 @@ def test_data_is_shown_as_it_was_written(data: bytes) -> None:
     assert event_line(event(data=spread)).endswith("\t" + data.decode())
 
 
-def test_an_event_is_json_as_the_http_door_shows_it() -> None:
+def test_event_json_matches_the_http_api() -> None:
     assert json.loads(event_json(event())) == {
         "id": "01010101-0101-0101-0101-010101010101",
         "stream": "s",
@@ -195,13 +195,13 @@ def test_json_for_programs_is_exact_and_pure_ascii() -> None:
     )
 
 
-def test_a_time_behind_the_calendar_is_its_end() -> None:
+def test_a_timestamp_after_year_9999_is_clamped() -> None:
     late = event(timestamp_us=2**63 - 1)
     assert "\t9999-12-31T23:59:59." in event_line(late)
     assert json.loads(event_json(late))["timestamp"].startswith("9999-12-31T23:59:59.")
 
 
-def test_what_is_not_json_goes_as_base64_and_says_so() -> None:
+def test_non_json_data_is_labelled_base64() -> None:
     binary = json.loads(event_json(event(data=b"{}", encoding=BINARY, metadata=b"\xff")))
     assert (binary["data"], binary["encoding"]) == ("e30=", "base64")
     assert (binary["metadata"], binary["metadata_encoding"]) == ("/w==", "base64")
@@ -209,7 +209,7 @@ def test_what_is_not_json_goes_as_base64_and_says_so() -> None:
     assert broken["encoding"] == "base64"
 
 
-def test_tables_and_notes_do_nothing_to_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_tables_and_notes_escape_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     echo_table(EVIL, ("name",), [[EVIL]])
     say(EVIL)
     note(f"two\n{EVIL}")
@@ -223,7 +223,7 @@ def test_tables_and_notes_do_nothing_to_a_terminal(capsys: pytest.CaptureFixture
     assert console.file.getvalue().replace("\n", "").isprintable()  # type: ignore[attr-defined]
 
 
-def test_what_is_to_be_typed_survives_the_shell() -> None:
+def test_suggested_commands_are_shell_quoted() -> None:
     assert to_type("node", Path("my dir/é.yaml"), "--id", "n1") == "allsource node 'my dir/é.yaml' --id n1"
     breaches = [
         f"{path.name}:{node.lineno}"
@@ -235,7 +235,7 @@ def test_what_is_to_be_typed_survives_the_shell() -> None:
 
 
 def test_commands_print_through_one_place() -> None:
-    """So that whatever they print has been made printable."""
+    """This ensures that all output is escaped."""
     own = {"output.py"}
     breaches = [
         f"{path.name}:{node.lineno}"

@@ -1,4 +1,4 @@
-"""What the live table says of a cluster, at several widths, and how it gets onto a terminal."""
+"""The live table of a cluster: its content at several widths, and how it is rendered."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def status(
 
 
 def seen(number: int, **changed: Any) -> NodeSample:
-    """A node that is well, or changed."""
+    """A healthy node, with optional changes."""
     owners: list[str | None] = [f"n{p % 3 + 1}" for p in range(32)]
     well = NodeSample(
         id=f"n{number}",
@@ -99,8 +99,8 @@ def test_a_healthy_cluster() -> None:
     assert overview.alarms() == []
 
 
-def test_who_was_started_by_hand_and_serves_is_up_and_its_end_forgotten() -> None:
-    """It was called `ended ... killed` for ever."""
+def test_a_node_started_by_hand_is_up_and_its_earlier_exit_is_cleared() -> None:
+    """Guards against showing the node as `ended ... killed` forever."""
     n2 = seen(2, state=ChildState.ENDED, by_hand=True, exit_signal=9, warning="killed by signal 9")
     text = text_of(Overview([seen(1), n2, seen(3)]))
     assert row(Overview([seen(1), n2, seen(3)]), "n2").startswith("n2    ready (by hand)")
@@ -119,13 +119,13 @@ def test_who_was_started_by_hand_and_serves_is_up_and_its_end_forgotten() -> Non
         ({"state": ChildState.RUNNING}, "silent "),
     ],
 )
-def test_how_a_node_is_that_does_not_answer(changed: dict[str, Any], word: str) -> None:
+def test_the_state_of_an_unresponsive_node(changed: dict[str, Any], word: str) -> None:
     away = seen(2, status=None, is_ready=False, **changed)
     assert row(Overview([seen(1), away, seen(3)]), "n2").startswith(f"n2    {word}")
 
 
-def test_a_node_that_the_others_miss_is_not_called_well() -> None:
-    """It answers us and is cut off from them."""
+def test_a_node_that_its_peers_cannot_reach_is_not_healthy() -> None:
+    """It responds to the launch, but is cut off from its peers."""
     owners: list[str | None] = ["n1"] * 32
     others = [seen(n, status=status(f"n{n}", owners, states={"n2": "down"}, term=2)) for n in (1, 3)]
     overview = Overview([others[0], seen(2), others[1]])
@@ -142,7 +142,7 @@ def test_dead_nodes_among_the_replicas_are_marked() -> None:
     assert overview.alarms() == []
 
 
-def test_no_majority_is_an_alarm_that_names_whom_to_bring_back() -> None:
+def test_a_lost_quorum_is_an_alarm_that_names_the_nodes_to_restart() -> None:
     overview = Overview([seen(1), seen(2, status=None), seen(3, status=None)])
     (alarm,) = overview.alarms()
     assert alarm.startswith(
@@ -151,14 +151,14 @@ def test_no_majority_is_an_alarm_that_names_whom_to_bring_back() -> None:
     assert text_of(overview, 80)[0] == f"ALARM: {alarm}"
 
 
-def test_a_damaged_copy_is_an_alarm() -> None:
+def test_a_corrupt_replica_is_an_alarm() -> None:
     drawn = status("n1", ["n1"] * 4, damaged={"n2": (1, 2)})
     overview = Overview([seen(n, status=drawn) for n in (1, 2, 3)])
     assert "ready, damaged" in row(overview, "n2")
     assert overview.alarms() == ["DAMAGED on n2: its replicas of 2 partitions (1-2); see its log"]
 
 
-def test_no_owner_is_an_alarm() -> None:
+def test_a_missing_leader_is_an_alarm() -> None:
     owners: list[str | None] = ["n1", None, None, "n2"]
     (alarm,) = Overview([seen(n, status=status(f"n{n}", owners)) for n in (1, 2, 3)]).alarms()
     assert alarm.startswith("NO OWNER of 2 partitions (1-2)")
@@ -175,7 +175,7 @@ def test_errors_vanish_when_they_no_longer_hold() -> None:
     assert brief("[bold]as it is[/bold]", "n1") == "[bold]as it is[/bold]"
 
 
-def test_how_far_a_node_is_behind_the_others() -> None:
+def test_the_lag_of_a_node_is_shown() -> None:
     owners: list[str | None] = ["n1"] * 4
     ahead = seen(1, status=status("n1", owners, commit=100))
     late = seen(2, status=status("n2", owners, commit=90))
@@ -183,15 +183,15 @@ def test_how_far_a_node_is_behind_the_others() -> None:
     assert [overview.behind(node) for node in overview.nodes] == [0, 40, None]
 
 
-def test_the_newest_picture_counts() -> None:
-    """A node that was cut off has an old one."""
+def test_the_newest_status_wins() -> None:
+    """A node that was cut off has a stale status."""
     old, new = status("n1", ["n1"], term=1), status("n2", ["n2"], term=2)
     assert Overview([seen(1, status=old), seen(2, status=new)]).status == new
     assert Overview([seen(1, status=None)]).status is None
     assert not any("owners" in line for line in text_of(Overview([seen(1, status=None)])))
 
 
-def test_rates_are_of_the_last_seconds() -> None:
+def test_rates_cover_the_last_seconds() -> None:
     rates = Rates(window_s=3.0)
     assert rates.by_partition() == {}
     for now, position in enumerate((0, 100, 200, 300, 300, 300, 300)):
@@ -217,7 +217,7 @@ def eight() -> Overview:
 
 @pytest.mark.parametrize("width", [80, 120, 200])
 @pytest.mark.parametrize("overview", [Overview([seen(1), seen(2), seen(3)], {0: 1.0}), eight()])
-def test_nothing_is_cut_at_any_width(overview: Overview, width: int) -> None:
+def test_nothing_is_truncated_at_any_width(overview: Overview, width: int) -> None:
     text = text_of(overview, width)
     assert all(len(line) <= width for line in text)
     assert not any("\u2026" in line for line in text)
@@ -226,7 +226,7 @@ def test_nothing_is_cut_at_any_width(overview: Overview, width: int) -> None:
         assert node.http.removeprefix("http://") in line, "addresses are whole, or not there"
 
 
-def test_what_is_left_out_first() -> None:
+def test_columns_are_dropped_by_priority() -> None:
     def columns(width: int) -> set[str]:
         return set(text_of(eight(), width)[0].split())
 
@@ -262,7 +262,7 @@ def test_colours_on_a_terminal_and_none_without_one(monkeypatch: pytest.MonkeyPa
     assert "ready" in drawn(overview, terminal=True)
 
 
-def test_what_is_not_a_terminal_gets_plain_text(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_without_a_terminal_is_plain_text(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NO_COLOR", raising=False)
     file = io.StringIO()
     Console(file=file, width=120).print(draw(eight(), 120))
@@ -287,7 +287,7 @@ def test_times_and_sizes_are_short() -> None:
     assert sizes == ["0K", "640K", "12M", "1.5G", "120G", "999T"]
 
 
-def test_moves_and_who_joins_are_shown() -> None:
+def test_moves_and_joining_nodes_are_shown() -> None:
     old = status("n1", ["n1"] * 32)
     joining = (*old.nodes[:2], replace(old.nodes[2], membership="joining"))
     moves = (MoveStatus(3, ("n1", "n2"), ("n1", "n3"), {"n3": 1234}),)
@@ -298,8 +298,8 @@ def test_moves_and_who_joins_are_shown() -> None:
     assert any("; 1 moving, 1,234 entries missing" in line for line in text_of(overview))
 
 
-def test_copies_are_what_each_owner_says() -> None:
-    """Who keeps no copy knows only where they should be."""
+def test_replicas_are_taken_from_each_leader() -> None:
+    """A node without a replica knows only the intended placement."""
     stranger, owner = status("n3", ["n1"], term=2), status("n1", ["n1"])
     owner = replace(owner, partitions=(replace(owner.partitions[0], replicas=("n1", "n2")),))
     found = together([stranger, owner])

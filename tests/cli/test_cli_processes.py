@@ -1,4 +1,4 @@
-"""Children are started, hurt, counted and ended; none outlives its parent."""
+"""Child processes are started, killed, paused, measured and stopped. None outlives its parent."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ CHILD = f"from allsource.cli.control.processes import die_with_parent; die_with_
 
 
 async def started(code: str, tmp_path: Path, name: str = "n1") -> NodeProcess:
-    """A child that has said `up`."""
+    """A child that has printed `up`."""
     log = tmp_path / f"{name}.log"
     node = NodeProcess(name, [sys.executable, "-c", code], output=log)
     node.start()
@@ -71,7 +71,7 @@ async def test_a_child_is_killed_reaped_and_started_again(tmp_path: Path) -> Non
     kill_all([node])
 
 
-async def test_a_paused_child_exists_and_hears_sigterm(tmp_path: Path) -> None:
+async def test_a_paused_child_exists_and_receives_sigterm(tmp_path: Path) -> None:
     node = await started(SLEEPER, tmp_path)
     node.pause()
     await until(lambda: state_of(node.pid) == "T", TIMEOUT_S, "the child to stop")
@@ -83,7 +83,7 @@ async def test_a_paused_child_exists_and_hears_sigterm(tmp_path: Path) -> None:
     assert node.exit_status == -signal.SIGTERM
 
 
-async def test_who_does_not_stop_in_time_is_killed_and_named(tmp_path: Path) -> None:
+async def test_a_child_that_does_not_stop_in_time_is_killed_and_named(tmp_path: Path) -> None:
     deaf = await started(DEAF, tmp_path, "deaf")
     good = await started(SLEEPER, tmp_path, "good")
     assert await stop_all([deaf, good], 0.3) == ["deaf"]
@@ -103,7 +103,7 @@ async def test_a_child_dies_with_a_parent_that_is_killed() -> None:
     await until(lambda: state_of(child) in ("", "Z", "X"), TIMEOUT_S, "the child to die")
 
 
-def test_a_child_whose_parent_is_gone_already_does_not_begin(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_child_whose_parent_is_already_gone_does_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(PARENT_VARIABLE, str(os.getpid() + 1))
     done = subprocess.run(
         [sys.executable, "-c", CHILD], env=os.environ, capture_output=True, timeout=TIMEOUT_S, check=False
@@ -113,7 +113,7 @@ def test_a_child_whose_parent_is_gone_already_does_not_begin(monkeypatch: pytest
     assert done.stdout == b""
 
 
-def test_without_a_parent_that_asks_nothing_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_die_with_parent_does_nothing_without_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(PARENT_VARIABLE, raising=False)
     assert not die_with_parent()
 
@@ -126,7 +126,7 @@ def test_cpu_time_grows_with_work() -> None:
     assert 0.05 <= spent < 1.0
 
 
-async def test_waiting_in_vain_says_for_what() -> None:
+async def test_a_wait_that_times_out_names_its_condition() -> None:
     with pytest.raises(TimeoutError, match="for the moon to fall"):
         await until(lambda: False, 0.03, "the moon to fall")
 
@@ -167,7 +167,7 @@ def test_a_copied_config_is_the_same_cluster_elsewhere(tmp_path: Path) -> None:
     assert all(node.data_dir.is_relative_to(there) for node in two.nodes)
 
 
-async def test_a_running_node_is_found_by_its_port_and_hurt_alike(tmp_path: Path) -> None:
+async def test_a_running_node_is_found_by_its_port_and_can_be_signalled(tmp_path: Path) -> None:
     config = write_config(tmp_path, ["a"], cluster_name="c", secret="long-enough")
     settings = load_settings(config).nodes[0]
     with pytest.raises(LookupError, match="is a running here"):
@@ -200,11 +200,11 @@ for _ in range(2):
 """
 
 
-async def test_a_node_that_its_launch_starts_again_is_never_started_by_the_drill_too(
+async def test_the_drill_never_starts_a_node_that_its_launch_restarts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a busy machine the launch took longer than the drill's patience: both started the node, and the
-    drill's went on running when everything else had ended."""
+    """Guards against a leaked node: if the launch restarts it more slowly than the drill's timeout, both
+    could start it, and the drill's process would outlive everything else."""
     config = write_config(tmp_path, ["a"], cluster_name="c", secret="long-enough")
     settings = load_settings(config).nodes[0]
     began: list[object] = []

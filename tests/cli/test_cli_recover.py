@@ -1,4 +1,4 @@
-"""`allsource unsafe-recover`: what is here goes on, after it was said what may be lost."""
+"""`allsource unsafe-recover` reports what may be lost, then continues from this node's data."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ CONTROL = 4
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    """A cluster of three, whose second node keeps two partitions and the cluster map's."""
+    """A three-node cluster whose second node stores two partitions and the cluster map's partition."""
     path = tmp_path / "cluster.yaml"
     nodes = "".join(
         f"  - {{id: n{n}, host: 127.0.0.1, port: {7000 + n}, http_port: {8000 + n}}}\n" for n in (1, 2, 3)
@@ -63,7 +63,7 @@ def opened(file: Path, node: str = "n2") -> Storage:
 
 @pytest.fixture
 def voters(file: Path) -> Callable[[], dict[int, Any]]:
-    """Who votes in each partition, by the node's own log."""
+    """The voters of each partition, according to the node's own log."""
 
     def look() -> dict[int, Any]:
         storage = opened(file)
@@ -77,7 +77,7 @@ def voters(file: Path) -> Callable[[], dict[int, Any]]:
 ALL = ("n1", "n2", "n3")
 
 
-def test_it_says_what_may_be_lost_and_does_nothing_unasked(
+def test_it_reports_what_may_be_lost_and_needs_confirmation(
     file: Path,
     voters: Callable[[], dict[int, Any]],
     capsys: pytest.CaptureFixture[str],
@@ -97,7 +97,7 @@ def test_it_says_what_may_be_lost_and_does_nothing_unasked(
     assert voters() == dict.fromkeys((1, 2, CONTROL), ALL)
 
 
-def test_the_partitions_that_were_named_are_its_alone_and_the_logs_say_so(
+def test_the_node_becomes_sole_voter_of_the_named_partitions_and_logs_it(
     file: Path, voters: Callable[[], dict[int, Any]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert (
@@ -123,9 +123,9 @@ def test_the_partitions_that_were_named_are_its_alone_and_the_logs_say_so(
     storage.close()
 
 
-def test_a_lost_voter_that_comes_back_does_not_take_its_log_for_the_one_that_went_on(file: Path) -> None:
-    """It has an entry of the next term, of a leader whom the other node never heard. The forced one had
-    the same term and index: so both logs counted as equal up to there, and kept different events."""
+def test_the_log_of_a_returning_lost_voter_does_not_match_the_recovered_log(file: Path) -> None:
+    """The lost voter has an entry of the next term, from a leader that the recovered node never heard from.
+    If the forced entry had the same term and index, the logs would match while holding different events."""
     assert run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "2", "--yes"]) == 0
     storage = opened(file)
     went_on = storage.load(2)
@@ -139,7 +139,7 @@ def test_a_lost_voter_that_comes_back_does_not_take_its_log_for_the_one_that_wen
     assert not reply.accepted
 
 
-def test_who_is_lost_begins_anew_by_the_map(file: Path) -> None:
+def test_the_map_gives_a_lost_node_new_replicas(file: Path) -> None:
     storage = opened(file)
     founding = acquainted(founding_map(load_settings(file)), {"n1": "the old disk of n1"})
     storage.put_meta({"map": founding.encode()})
@@ -167,10 +167,10 @@ def test_who_is_lost_begins_anew_by_the_map(file: Path) -> None:
         storage.close()
 
 
-def test_where_a_copy_is_only_damaged_nobody_is_lost(
+def test_no_node_is_lost_when_a_replica_is_only_corrupt(
     file: Path, voters: Callable[[], dict[int, Any]]
 ) -> None:
-    """Whoever was named had to begin anew with all that it has."""
+    """A node that is named as lost would have to discard all its data."""
     assert (
         run(["unsafe-recover", str(file), "--id", "n2", "--partitions", "4", "--lost", "none", "--yes"])
         == 0
@@ -184,7 +184,7 @@ def test_where_a_copy_is_only_damaged_nobody_is_lost(
     storage.close()
 
 
-def test_whoever_is_asked_may_still_say_no(
+def test_the_prompt_can_be_declined(
     file: Path, voters: Callable[[], dict[int, Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers = iter(["n", "1 2", "y"])
@@ -197,7 +197,7 @@ def test_whoever_is_asked_may_still_say_no(
     assert voters() == {1: ("n2",), 2: ("n2",), CONTROL: ALL}
 
 
-def test_a_copy_that_began_later_goes_on_under_its_own_name(
+def test_a_replica_added_later_is_recovered_under_its_own_name(
     file: Path, voters: Callable[[], dict[int, Any]]
 ) -> None:
     storage = opened(file)
@@ -207,7 +207,7 @@ def test_a_copy_that_began_later_goes_on_under_its_own_name(
     assert voters()[1] == ("n2@17",)
 
 
-def test_what_cannot_be_is_refused(
+def test_impossible_requests_are_rejected(
     file: Path, voters: Callable[[], dict[int, Any]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     storage = opened(file)
@@ -227,7 +227,7 @@ def test_what_cannot_be_is_refused(
     assert voters() == dict.fromkeys((1, 2, CONTROL), ALL)
 
 
-def test_what_it_has_as_json(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_local_state_as_json(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["unsafe-recover", str(file), "--id", "n2", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)["partitions"]
     assert [(one["partition"], one["last_term"], one["last_index"]) for one in found] == [
@@ -237,7 +237,7 @@ def test_what_it_has_as_json(file: Path, capsys: pytest.CaptureFixture[str]) -> 
     ]
 
 
-def test_a_partition_without_a_copy_is_offered_and_restarts_empty_only_when_it_is_named(
+def test_a_partition_without_a_replica_is_offered_and_restarts_empty_only_when_named(
     file: Path, voters: Callable[[], dict[int, Any]], capsys: pytest.CaptureFixture[str]
 ) -> None:
     command = ["unsafe-recover", str(file), "--id", "n2", "--yes", "--partitions"]
@@ -292,7 +292,7 @@ def test_the_recovered_map_continues_one_that_the_node_knows_and_its_log_lacks(f
     assert "the old disk of n3" in newest.removed
 
 
-def test_a_replica_whose_committed_events_were_given_up_stands_still_and_can_be_recovered(
+def test_a_replica_whose_committed_events_were_discarded_halts_and_can_be_recovered(
     file: Path, voters: Callable[[], dict[int, Any]]
 ) -> None:
     def overwrite(term: int) -> None:

@@ -1,4 +1,4 @@
-"""`allsource restore`: what checkpoints hold becomes a new cluster, or nothing does."""
+"""`allsource restore` creates a new cluster from checkpoints, completely or not at all."""
 
 from __future__ import annotations
 
@@ -45,8 +45,8 @@ def log_of(partition: int, entries: int) -> LogModel:
 
 
 def checkpoint(path: Path, commits: Sequence[int], *, cluster: str = OLD, lost: int = 0) -> Path:
-    """A checkpoint of a node whose logs have eleven entries each and are committed up to there. `lost`: an
-    entry of each that is damaged."""
+    """A checkpoint of a node whose logs have eleven entries each, committed up to the given indexes. `lost`
+    names a corrupt entry in each log."""
     node = path.with_name(f"{path.name}-node")
     storage = open_rocks(node, cluster_id=cluster, partition_count=PARTITIONS)
     for partition, commit in enumerate(commits):
@@ -65,7 +65,7 @@ def checkpoint(path: Path, commits: Sequence[int], *, cluster: str = OLD, lost: 
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    """The file of the new cluster, of four nodes."""
+    """The config file of the new four-node cluster."""
     return write_file(tmp_path / "new")
 
 
@@ -96,7 +96,7 @@ def opened(file: Path, node: str) -> RocksStorage:
     )
 
 
-def test_of_each_partition_the_longest_committed_log_is_there(
+def test_each_partition_gets_its_longest_committed_log(
     tmp_path: Path, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     copies = [checkpoint(tmp_path / "a", (11, 5)), checkpoint(tmp_path / "b", (7, 8))]
@@ -130,7 +130,7 @@ def test_of_each_partition_the_longest_committed_log_is_there(
         storage.close()
 
 
-def test_a_damaged_record_is_taken_from_another_checkpoint(tmp_path: Path, file: Path) -> None:
+def test_a_corrupt_record_is_taken_from_another_checkpoint(tmp_path: Path, file: Path) -> None:
     copies = [checkpoint(tmp_path / "a", (11, 11), lost=4), checkpoint(tmp_path / "b", (9, 9), lost=6)]
     assert restore(file, *copies, more=["--id", "n1"]) == 0
     storage = opened(file, "n1")
@@ -141,7 +141,7 @@ def test_a_damaged_record_is_taken_from_another_checkpoint(tmp_path: Path, file:
     assert not (file.parent / "n2").exists()
 
 
-def test_one_that_is_damaged_everywhere_is_named_and_no_node_can_start(
+def test_a_record_corrupt_everywhere_is_named_and_no_node_can_start(
     tmp_path: Path, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     damaged = checkpoint(tmp_path / "a", (11, 11), lost=4)
@@ -159,14 +159,14 @@ def opened_unfinished(file: Path, node: str) -> None:
 
 
 @pytest.mark.parametrize("left", range(1, 5))
-def test_until_the_last_directory_is_whole_not_one_can_be_used(
+def test_no_directory_is_usable_until_all_are_complete(
     tmp_path: Path,
     file: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     left: int,
 ) -> None:
-    """A crash after the events, while the marks go: what can be used then is whole."""
+    """A crash after the events are written, while the markers are removed: any usable node is complete."""
     copy, finish = checkpoint(tmp_path / "a", (11, 11)), restoring.restored
     done: list[Path] = []
 
@@ -184,7 +184,7 @@ def test_until_the_last_directory_is_whole_not_one_can_be_used(
         for partition in range(PARTITIONS):
             assert storage.load(partition).last_index in (0, 12)
         storage.close()
-    # And the next attempt says how to go on.
+    # The next attempt says how to continue.
     monkeypatch.setattr(restoring, "restored", finish)
     capsys.readouterr()
     assert restore(file, copy) == (1 if done else 0)
@@ -198,7 +198,7 @@ def test_until_the_last_directory_is_whole_not_one_can_be_used(
         opened(file, node).close()
 
 
-def test_a_second_attempt_leaves_alone_what_the_first_one_is_writing(tmp_path: Path, file: Path) -> None:
+def test_a_second_attempt_does_not_touch_what_the_first_is_writing(tmp_path: Path, file: Path) -> None:
     first, second = checkpoint(tmp_path / "a", (11, 11)), checkpoint(tmp_path / "b", (11, 11))
     places, replicas = [Place("n1", file.parent / "n1")], [["n1"]] * PARTITIONS
     with Restoring([first]) as one, Restoring([second]) as other:
@@ -212,7 +212,7 @@ def test_a_second_attempt_leaves_alone_what_the_first_one_is_writing(tmp_path: P
     storage.close()
 
 
-def test_what_does_not_fit_is_refused_and_nothing_changes(
+def test_mismatched_input_is_rejected_and_nothing_changes(
     tmp_path: Path, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     good = checkpoint(tmp_path / "good", (11, 11))
@@ -239,7 +239,7 @@ def test_what_does_not_fit_is_refused_and_nothing_changes(
     assert "has no node 'n9'" in capsys.readouterr().err
 
 
-def test_the_checkpoints_stay_as_they_were(tmp_path: Path, file: Path) -> None:
+def test_the_checkpoints_are_unchanged(tmp_path: Path, file: Path) -> None:
     copy = checkpoint(tmp_path / "a", (11, 11))
     for into in (file, write_file(tmp_path / "again")):
         assert restore(into, copy) == 0
@@ -284,7 +284,9 @@ def test_certificates_of_another_name_and_a_missing_users_file_are_reported(
     assert obstacles("n2") == ""
 
 
-def test_all_events_go_past_the_cut(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_events_option_restores_events_after_the_cut(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     copy = checkpoint(tmp_path / "a", (11, 11))
     write_cut(copy, Cut("a", (4, 7)))
     assert restore(write_file(tmp_path / "cut"), copy, more=["--json"]) == 0
@@ -317,7 +319,7 @@ def test_founders_of_a_restored_cluster_have_names_that_its_logs_never_had(tmp_p
         storage.close()
 
 
-def test_checkpoints_of_two_foundings_are_refused(tmp_path: Path, file: Path) -> None:
+def test_checkpoints_of_two_foundings_are_rejected(tmp_path: Path, file: Path) -> None:
     checkpoints = []
     for name in ("first", "second"):
         checkpoint(tmp_path / name, (11, 11))
@@ -344,7 +346,7 @@ def recovered_checkpoint(path: Path) -> Path:
     return path
 
 
-def test_a_longer_replica_that_a_recovery_gave_up_is_not_restored(
+def test_a_longer_replica_that_a_recovery_discarded_is_not_restored(
     tmp_path: Path, file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stale, current = checkpoint(tmp_path / "a", (11, 11)), recovered_checkpoint(tmp_path / "b")

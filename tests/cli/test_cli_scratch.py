@@ -1,4 +1,4 @@
-"""A cluster's copy for one command: what is in it, and what is left of it."""
+"""The scratch copy of a cluster that one command uses: its content and its cleanup."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def on_postgres(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("backend", ["memory", "rocksdb"])
-def test_another_backend_leaves_the_server_of_the_file_alone(
+def test_another_backend_does_not_use_the_configured_server(
     on_postgres: Path, backend: str, tmp_path: Path
 ) -> None:
     with Scratch(on_postgres, "test", backend=backend, within=tmp_path) as scratch:
@@ -32,7 +32,7 @@ def test_another_backend_leaves_the_server_of_the_file_alone(
     assert not scratch.directory.exists()
 
 
-def test_what_is_kept_is_said_where(
+def test_the_location_of_kept_data_is_reported(
     on_postgres: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with Scratch(on_postgres, "test", backend="memory", within=tmp_path) as scratch:
@@ -57,7 +57,7 @@ def test_schemas_that_cannot_be_dropped_are_named(
     ("variable", "value", "backend"),
     [("ALLSOURCE__STORAGE__DSN", DSN, None), ("ALLSOURCE__STORAGE__BACKEND", "postgres", "memory")],
 )
-def test_an_environment_that_would_beat_the_copy_is_refused(
+def test_an_environment_that_would_override_the_copy_is_rejected(
     on_postgres: Path,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,

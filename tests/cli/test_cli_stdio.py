@@ -14,7 +14,7 @@ ALLSOURCE = f"{sys.executable} -m allsource"
 
 
 def status_of(command: str, **environment: str) -> int:
-    """Run a line of the shell to its end."""
+    """Run a shell command to completion."""
     return subprocess.run(
         ["sh", "-c", command], env={**os.environ, **environment}, timeout=120, check=False
     ).returncode
@@ -22,7 +22,7 @@ def status_of(command: str, **environment: str) -> int:
 
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&-", "<&- >&- 2>&-"])
 def test_a_command_needs_none_of_its_standard_streams(closed: str) -> None:
-    """The event loop got the number of one that was closed, and ended the process: status 134, after the
+    """Guards against the event loop reusing a closed descriptor and aborting (status 134) after the
     append."""
     with MemoryNode(partitions=1) as node:
         asked = f"{ALLSOURCE} append s 1 --node {node.address}"

@@ -1,4 +1,4 @@
-"""What an import stores: everything once and in order, whatever the cluster had and however it is cut."""
+"""An import stores every event once and in order, whatever the existing data and the batch size."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def mixed(*streams: Sequence[Stored], seed: int = 1) -> list[Stored]:
 async def store(
     client: Client, given: Sequence[Stored], *, whole: bool = True, behind: bool = False, cut: int = 7
 ) -> tuple[int, int]:
-    """A new import of these events, so many at a time: how many it has stored, and how many were there."""
+    """Import these events in batches of the given size. Return the counts of new and existing events."""
     storing = Storing(client, 32, whole=whole, behind=behind)
     for at in range(0, len(given), cut):
         await storing.store(given[at : at + cut])
@@ -77,7 +77,7 @@ def test_appends_keep_the_order_of_the_partition() -> None:
 async def test_whole_streams_get_their_versions_and_are_stored_once(client: Client) -> None:
     given = mixed(events("{t}a", 20), events("{t}b", 20), events("c", 20))
     assert await store(client, given[:40]) == (40, 0)
-    for cut in (7, 5, 60):  # in other appends than before
+    for cut in (7, 5, 60):  # batched differently than before
         new, known = await store(client, given, cut=cut)
         assert new + known == 60
     for stream in ("{t}a", "{t}b", "c"):
@@ -86,7 +86,7 @@ async def test_whole_streams_get_their_versions_and_are_stored_once(client: Clie
     assert [event.id for event in page.events] == ids_of([one for one in given if one.stream != "c"])
 
 
-async def test_a_stream_with_other_events_ends_the_import_or_gets_them_behind(client: Client) -> None:
+async def test_a_stream_with_other_events_stops_the_import_or_is_appended_to(client: Client) -> None:
     own = NewEvent.json("Own", None)
     await client.append("s", own)
     given = events("s", 12)
@@ -107,7 +107,7 @@ async def test_a_gap_in_whole_streams_is_noticed(client: Client) -> None:
     assert len(await ids(client, "s")) == 2
 
 
-async def test_some_events_of_a_stream_are_stored_once_too(client: Client) -> None:
+async def test_a_partial_stream_is_stored_once_too(client: Client) -> None:
     own = NewEvent.json("Own", None)
     await client.append("s", own)
     given = events("s", 30)[::3]
@@ -117,14 +117,14 @@ async def test_some_events_of_a_stream_are_stored_once_too(client: Client) -> No
     assert await ids(client, "s") == [own.id, *ids_of(given)]
 
 
-async def test_ids_that_are_in_another_stream_are_refused(client: Client) -> None:
+async def test_ids_that_are_in_another_stream_are_rejected(client: Client) -> None:
     given = events("{t}a", 3)
     await store(client, given)
     with pytest.raises(EventIdConflict):
         await store(client, [one._replace(stream="{t}b") for one in given])
 
 
-async def test_more_than_the_cluster_takes_at_once_is_split(client: Client) -> None:
+async def test_an_oversized_batch_is_split(client: Client) -> None:
     given = [Stored("s", version, NewEvent.json("T", "x" * 900_000)) for version in range(1, 13)]
     assert await store(client, given, cut=12) == (12, 0)
     assert await ids(client, "s") == ids_of(given)

@@ -1,4 +1,4 @@
-"""`allsource tail`, `export` and `import` at work on a node in this process."""
+"""`allsource tail`, `export` and `import` against an in-process node."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def append(target: Target, first: int, count: int) -> None:
 
 
 async def everything(target: Target) -> list[Event]:
-    """All events in their places, without their times."""
+    """All events with their positions, without timestamps."""
     async with target.connect() as client:
         return sorted([event._replace(timestamp_us=0) async for event in client.scan()])
 
@@ -73,7 +73,7 @@ async def shown(
     return capsys.readouterr().out.splitlines()
 
 
-async def test_tail_shows_the_last_events_or_all_from_somewhere(
+async def test_tail_shows_the_last_events_or_all_from_a_start(
     target: Target, capsys: pytest.CaptureFixture[str]
 ) -> None:
     await append(target, 0, 10)
@@ -97,7 +97,7 @@ async def test_tail_shows_the_last_events_or_all_from_somewhere(
         await shown(target, capsys, last, stream="s9")
 
 
-def test_where_to_begin_is_a_word_or_a_time_with_its_zone() -> None:
+def test_the_start_is_a_keyword_or_a_time_with_a_zone() -> None:
     assert [start_of(None), start_of("start"), start_of("end")] == ["beginning", "beginning", "end"]
     assert start_of("2026-01-31T12:00:00Z") == datetime(2026, 1, 31, 12, tzinfo=UTC)
     for text in ("yesterday", "2026-01-31T12:00:00", ""):
@@ -109,10 +109,10 @@ def test_where_to_begin_is_a_word_or_a_time_with_its_zone() -> None:
 
 
 async def exported(target: Target, path: Path, **what: Any) -> int:
-    """Export into a file, as the command does: how many events that were."""
+    """Export to a file as the command does, and return the number of events."""
     selection = selection_of(None, None, None, None, what.get("type", ()), ())
     command = Export(selection, "beginning", what)
-    with path.open("a+b"):  # it may be new
+    with path.open("a+b"):  # create it if missing
         pass
     with path.open("r+b") as file:
         await command.run(target, path, file)
@@ -120,7 +120,7 @@ async def exported(target: Target, path: Path, **what: Any) -> int:
 
 
 async def imported(target: Target, path: Path, *, behind: bool = False, again: bool = False) -> str:
-    """Import a file, as the command does: what it says."""
+    """Import a file as the command does, and return its message."""
     command = Import(behind=behind, again=again)
     with path.open("rb") as file:
         await command.run(target, file)
@@ -150,7 +150,7 @@ async def test_a_copy_is_the_same_and_grows(
     assert await everything(other) == await everything(target)
 
 
-async def test_an_import_notices_that_a_file_has_grown_anew(
+async def test_an_import_detects_a_file_that_was_rolled_back_and_extended(
     tmp_path: Path, target: Target, other: Target
 ) -> None:
     file = tmp_path / "all.jsonl"
@@ -162,7 +162,7 @@ async def test_an_import_notices_that_a_file_has_grown_anew(
         await exported(target, file)
     assert await imported(other, file) == "40 events imported"
 
-    file.write_bytes(copy)  # out of a backup
+    file.write_bytes(copy)  # restored from a backup
     for first in (40, 41):
         await append(target, first, 1)
         await exported(target, file)
@@ -184,7 +184,7 @@ def test_an_export_does_not_pretend_to_be_compressed(
     assert not file.exists()
 
 
-async def test_an_export_goes_on_only_as_it_was_begun(
+async def test_an_export_resumes_only_with_its_original_options(
     tmp_path: Path, target: Target, other: Target
 ) -> None:
     file = tmp_path / "some.jsonl"
@@ -214,7 +214,7 @@ async def test_a_line_that_cannot_be_read_is_named_and_those_before_it_are_store
     assert await imported(other, file) == "6 events imported, 4 were there already"
 
 
-async def test_lines_of_other_programs_are_taken_too(tmp_path: Path, target: Target) -> None:
+async def test_lines_of_other_programs_are_accepted(tmp_path: Path, target: Target) -> None:
     file = tmp_path / "hand-made"
     event = NewEvent.json("T", 1)
     file.write_text(json.dumps({"id": event.id.hex(), "stream": "s", "type": "T", "data": 1}))

@@ -1,4 +1,4 @@
-"""`allsource verify`: a whole data directory is said to be whole, a damaged one is not."""
+"""`allsource verify` passes an intact data directory and reports a corrupt one."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.storage.logs import new_append
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    """The file of a cluster of one node that has stored five events and stopped."""
+    """The config file of a one-node cluster that has stored five events and stopped."""
     path = tmp_path / "cluster.yaml"
     path.write_text(
         "cluster_name: t\nsecret: long enough\npartitions: 4\n"
@@ -49,7 +49,7 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def test_all_is_well(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_intact_directory_passes(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["verify", str(file), "--id", "n1"]) == 0
     assert capsys.readouterr().out == "n1: 4 partitions, 5 events: all is well\n"
 
@@ -84,7 +84,7 @@ def test_a_checkpoint(file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[
     assert contents(tmp_path / "copy") == before
 
 
-def test_a_damaged_checkpoint(file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_corrupt_checkpoint(file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     storage = open_node_storage(load_settings(file), "n1")
     assert isinstance(storage, RocksStorage)
     storage._database.events.delete(entry_key(2, 3))
@@ -109,7 +109,7 @@ async def test_a_repository(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
     assert capsys.readouterr().out == f"{path} (a repository): 32 partitions, 1 events: all is well\n"
 
 
-def test_a_directory_that_is_none_of_ours(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_foreign_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["verify", "--data-dir", str(tmp_path)]) == 1
     assert "is not a data directory of allsource" in capsys.readouterr().err
     assert list(tmp_path.iterdir()) == []
@@ -156,7 +156,7 @@ def test_a_node_that_is_not_in_the_file(file: Path, capsys: pytest.CaptureFixtur
 
 
 def damage_notes(file: Path, name: str) -> Path:
-    """Of what n1 has noted under this name, in a block of its own; the table that holds it."""
+    """Corrupt n1's metadata under this name, in its own block. Return the table file that holds it."""
     note = Random(1).randbytes(8000)
     storage = open_node_storage(load_settings(file), "n1")
     assert isinstance(storage, RocksStorage)
@@ -168,10 +168,8 @@ def damage_notes(file: Path, name: str) -> Path:
     return table
 
 
-def test_damage_to_what_a_node_noted_of_itself_is_found(
-    file: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """No partition leads there, and a node does not start without it."""
+def test_corrupt_node_metadata_is_found(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """The metadata belongs to no partition, but a node cannot start without it."""
     table = damage_notes(file, "b")
     assert run(["verify", str(file), "--id", "n1"]) == 1
     fault, verdict = capsys.readouterr().out.splitlines()
@@ -179,7 +177,7 @@ def test_damage_to_what_a_node_noted_of_itself_is_found(
     assert "5 events: 1 faults" in verdict
 
 
-def test_a_damaged_note_of_a_damaged_partition_does_not_end_the_report(
+def test_corrupt_metadata_of_a_corrupt_partition_does_not_end_the_report(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     storage = open_node_storage(load_settings(file), "n1")
@@ -192,7 +190,7 @@ def test_a_damaged_note_of_a_damaged_partition_does_not_end_the_report(
     assert [row["partition"] for row in report["partitions"] if row["faults"]] == [2]
 
 
-def test_only_a_node_with_peers_is_told_to_begin_anew(
+def test_only_a_node_with_peers_is_told_to_start_empty(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     damage_notes(file, "b")

@@ -1,4 +1,4 @@
-"""How the command line asks nodes."""
+"""The command line's HTTP client."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from allsource.cli.web import Web
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
 
 
-async def test_nobody_has_us_seal_what_we_did_not_ask() -> None:
-    """A redirect to its own address would give a stranger the seal of any request."""
+async def test_redirects_are_not_followed_or_signed() -> None:
+    """Following a same-origin redirect would let an impostor obtain the signature of any request."""
     seals: list[tuple[str, str]] = []
 
     async def anything(request: web.Request) -> web.Response:

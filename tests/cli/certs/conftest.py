@@ -1,4 +1,4 @@
-"""A cluster's file whose certificates are made and looked at, by the commands that a person would type."""
+"""A config file whose certificates are created and inspected with the commands that a user would type."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TLS = (
 
 
 class Cluster:
-    """A file, the commands about it, and what they name."""
+    """A config file, the commands that act on it, and the files that they name."""
 
     def __init__(self, file: Path, capsys: pytest.CaptureFixture[str]) -> None:
         file.parent.mkdir(exist_ok=True)
@@ -39,14 +39,14 @@ class Cluster:
         return places_of(self.file)
 
     def certs(self, command: str, *arguments: str, status: int = 0) -> str:
-        """What `allsource certs COMMAND FILE ...` says; it must end with this status."""
+        """The output of `allsource certs COMMAND FILE ...`, which must exit with this status."""
         ended = run(["certs", command, str(self.file), *arguments])
         said = self._capsys.readouterr()
         assert ended == status, said
         return said.out + said.err
 
     def files(self) -> dict[str, bytes]:
-        """Everything beside the file, by its path from there."""
+        """All files next to the config file, by relative path."""
         folder = self.file.parent
         return {str(p.relative_to(folder)): p.read_bytes() for p in folder.rglob("*") if p.is_file()}
 

@@ -1,4 +1,4 @@
-"""`allsource certs` costs nobody who does not ask for it."""
+"""`allsource certs` adds no import cost to other commands."""
 
 from __future__ import annotations
 

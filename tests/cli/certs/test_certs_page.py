@@ -48,7 +48,7 @@ def test_the_files_are_where_the_table_says(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_the_example_is_what_is_proposed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Whoever has a file without `tls` is told to write the lines of the example."""
+    """A user whose config file has no `tls` section is told to add the lines of the example."""
     bare = tmp_path / "bare.yaml"
     bare.write_text(re.sub(r"^tls:.*\n(?:  .*\n)+", "", (ROOT / EXAMPLE).read_text(), flags=re.MULTILINE))
     assert not load_settings(bare, {}).tls.is_on

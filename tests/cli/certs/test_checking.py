@@ -1,4 +1,4 @@
-"""`allsource certs check`: each thing that can be wrong is told, with what to do, and nothing else is."""
+"""`allsource certs check` reports each problem with its remedy, and nothing else."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ RENEW = "allsource certs node"
 
 
 def lasting(cluster: Cluster, begin: int, end: int, authority: Authority | None = None) -> None:
-    """Give n1 a certificate for the time between so many days from now."""
+    """Give n1 a certificate whose validity starts and ends the given numbers of days from now."""
     key, whom = new_key(), Certified("shop", "node", "n1")
     period = Period(NOW + timedelta(days=begin), NOW + timedelta(days=end))
     signer = authority or signer_of(cluster.places, "nodes")
@@ -35,13 +35,13 @@ def lasting(cluster: Cluster, begin: int, end: int, authority: Authority | None 
 
 
 def authority_lasting(days: int) -> Authority:
-    """One that expires in so many days."""
+    """A CA that expires in the given number of days."""
     period = Period(NOW - timedelta(days=100), NOW + timedelta(days=days))
     return create_authority(new_key(), "shop", "nodes", period)
 
 
 def with_authority(cluster: Cluster, authority: Authority) -> None:
-    """Let this one sign for nodes, and be trusted."""
+    """Make this CA the trusted signer for nodes."""
     write_authority(cluster.places.authority("nodes"), authority)
     cluster.places.trusted("nodes")[0].unlink(missing_ok=True)
     cluster.certs("init")
@@ -119,7 +119,7 @@ FAULTS: dict[str, tuple[Hurt, str, str]] = {
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_a_fault_is_told_with_what_to_do(cluster: Cluster, name: str) -> None:
+def test_a_problem_is_reported_with_its_remedy(cluster: Cluster, name: str) -> None:
     hurt, says, remedy = FAULTS[name]
     cluster.certs("init")
     hurt(cluster)
@@ -128,7 +128,7 @@ def test_a_fault_is_told_with_what_to_do(cluster: Cluster, name: str) -> None:
     assert remedy in line
 
 
-def test_whatever_is_wrong_with_a_node_is_gone_when_it_is_renewed(cluster: Cluster) -> None:
+def test_renewal_fixes_every_problem_of_a_node(cluster: Cluster) -> None:
     for hurt, _, remedy in FAULTS.values():
         if remedy == RENEW:
             cluster.write(*["127.0.0.1"] * 3)
@@ -138,7 +138,7 @@ def test_whatever_is_wrong_with_a_node_is_gone_when_it_is_renewed(cluster: Clust
             cluster.certs("check")
 
 
-def test_all_faults_are_told_at_once(cluster: Cluster) -> None:
+def test_all_problems_are_reported_at_once(cluster: Cluster) -> None:
     cluster.certs("init")
     swapped(cluster, "pem", "key")
     cluster.places.pair("n1").key.chmod(0o644)
@@ -152,7 +152,7 @@ def test_all_faults_are_told_at_once(cluster: Cluster) -> None:
     assert found["faults"][2]["remedy"].startswith("run: chmod 600")
 
 
-def test_without_a_fault_it_says_until_when(cluster: Cluster) -> None:
+def test_without_problems_it_reports_the_expiry_date(cluster: Cluster) -> None:
     cluster.certs("init", "--days", "100")
     table = cluster.certs("check").splitlines()
     assert len(table) == 6
@@ -173,7 +173,7 @@ def test_on_the_machine_of_a_node_its_files_are_enough(cluster: Cluster) -> None
     assert "there are n1, n2, n3" in cluster.certs("check", "--id", "n4", status=2)
 
 
-def test_an_authority_is_replaced_in_time(cluster: Cluster) -> None:
+def test_an_expiring_ca_can_be_replaced(cluster: Cluster) -> None:
     with_authority(cluster, authority_lasting(20))
     told = cluster.certs("check", status=1)
     assert "expires on" in told
@@ -186,7 +186,7 @@ def test_an_authority_is_replaced_in_time(cluster: Cluster) -> None:
     cluster.certs("check")
 
 
-def test_an_authority_that_has_expired_signs_nothing(cluster: Cluster) -> None:
+def test_an_expired_ca_signs_nothing(cluster: Cluster) -> None:
     cluster.certs("init")
     with_authority(cluster, authority_lasting(-1))
     before = cluster.files()

@@ -1,5 +1,4 @@
-"""`allsource certs check` of certificates that somebody else's authority has made: it needs nothing of
-ours."""
+"""`allsource certs check` works on certificates from an external CA, without any files of our own."""
 
 from __future__ import annotations
 
@@ -20,7 +19,7 @@ NOW = datetime.now(UTC)
 
 
 class Holder(NamedTuple):
-    """Somebody with a certificate."""
+    """The holder of a certificate."""
 
     key: rsa.RSAPrivateKey
     certificate: x509.Certificate
@@ -29,7 +28,7 @@ class Holder(NamedTuple):
 def holder(
     name: str, issuer: Holder | None, *extensions: x509.ExtensionType, linked: bool = True
 ) -> Holder:
-    """As a company's own tools may make one. `linked`: with identifiers of both keys."""
+    """A certificate as a company's own tools might issue it. `linked` adds both key identifiers."""
     key = rsa.generate_private_key(65537, 2048)
     subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
     signer = issuer.key if issuer else key
@@ -68,13 +67,13 @@ NODE = (
 
 @pytest.fixture(scope="module")
 def company() -> list[Holder]:
-    """An authority, and one below it that signs for nodes."""
+    """A root CA, and an intermediate CA that signs for nodes."""
     root = holder("Company", None, *SIGNS)
     return [root, holder("Company's event stores", root, *SIGNS)]
 
 
 def shows(cluster: Cluster, node: Holder, trusted: Holder, *between: Holder) -> None:
-    """Put the files of a cluster of one node, without clients' certificates, in place."""
+    """Install the files of a one-node cluster, without client certificates."""
     cluster.write("n1.example.org", tls=TLS.replace("  ca: certs/clients-ca.pem\n", ""))
     write_pair(
         *cluster.places.pair("n1"), [node.certificate, *(one.certificate for one in between)], node.key
@@ -85,27 +84,28 @@ def shows(cluster: Cluster, node: Holder, trusted: Holder, *between: Holder) -> 
 def test_it_is_accepted(cluster: Cluster, company: list[Holder]) -> None:
     root, below = company
     node = holder("n1", below, *NODE)
-    shows(cluster, node, below)  # the company's other authorities are not trusted
+    shows(cluster, node, below)  # the company's other CAs are not trusted
     assert "CN=Company's event stores" in cluster.certs("check")
     shows(cluster, node, root, below)
     cluster.certs("check")
     assert "unchanged" in cluster.certs("init")
 
 
-def test_what_lies_between_may_not_be_left_out(cluster: Cluster, company: list[Holder]) -> None:
+def test_the_intermediate_ca_is_required(cluster: Cluster, company: list[Holder]) -> None:
     root, below = company
     shows(cluster, holder("n1", below, *NODE), root)
     assert "not signed by any CA in" in cluster.certs("check", status=1)
 
 
-def test_python_refuses_what_rfc_5280_does_not_allow(cluster: Cluster, company: list[Holder]) -> None:
-    """Since 3.13; earlier versions would let it pass, until a client is upgraded."""
+def test_python_rejects_what_rfc_5280_does_not_allow(cluster: Cluster, company: list[Holder]) -> None:
+    """Python 3.13 and later reject it. Earlier versions accept it, so it would fail once a client
+    upgrades."""
     _, below = company
     shows(cluster, holder("n1", below, *NODE, linked=False), below)
     assert "is rejected: Missing Authority Key Identifier" in cluster.certs("check", status=1)
 
 
-def test_a_star_stands_for_one_name(cluster: Cluster, company: list[Holder]) -> None:
+def test_a_wildcard_matches_one_label(cluster: Cluster, company: list[Holder]) -> None:
     _, below = company
     shows(cluster, holder("n1", below, *NODE), below)
     text = cluster.file.read_text()

@@ -1,4 +1,4 @@
-"""Certificates that nodes show: accepted over a real connection, by the strictest rules that Python has."""
+"""Node certificates are accepted over a real connection, under Python's strictest verification."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from tests.cli.certs.conftest import Cluster
 
 
 def strict(purpose: ssl.Purpose, cluster: Cluster, shown: Pair) -> ssl.SSLContext:
-    """What `create_default_context` gives since Python 3.13, for one that shows a certificate and wants
-    one."""
+    """The settings of `create_default_context` since Python 3.13, for mutual TLS."""
     context = ssl.create_default_context(purpose, cafile=str(cluster.places.trusted("nodes")[0]))
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     context.verify_mode = ssl.CERT_REQUIRED
@@ -22,7 +21,7 @@ def strict(purpose: ssl.Purpose, cluster: Cluster, shown: Pair) -> ssl.SSLContex
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
-async def test_two_nodes_know_each_other(cluster: Cluster, host: str) -> None:
+async def test_two_nodes_authenticate_each_other(cluster: Cluster, host: str) -> None:
     cluster.certs("init")
     seen = asyncio.get_running_loop().create_future()
 

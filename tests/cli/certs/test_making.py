@@ -1,4 +1,5 @@
-"""`allsource certs init`, `node` and `client`: what is made, where, for whom, and what is left alone."""
+"""`allsource certs init`, `node` and `client`: the files that they create, and those that they leave
+alone."""
 
 from __future__ import annotations
 
@@ -25,7 +26,7 @@ def certificate(cluster: Cluster, name: str) -> x509.Certificate:
     return read_certificates(cluster.file.parent / name)[0]
 
 
-def test_all_is_put_where_the_file_names_it(cluster: Cluster) -> None:
+def test_files_are_created_at_the_configured_paths(cluster: Cluster) -> None:
     said = cluster.certs("init")
     assert cluster.files().keys() == {"cluster.yaml"} | AUTHORITIES | PUBLIC | KEYS
     assert "authority/shop off the machines that run nodes" in said
@@ -33,7 +34,9 @@ def test_all_is_put_where_the_file_names_it(cluster: Cluster) -> None:
     assert cluster.certs("check").count("authority of nodes") == 4  # its own and three certificates
 
 
-def test_private_keys_are_for_one_user_alone(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_private_keys_are_readable_only_by_their_owner(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Also while they are written, and whatever the umask."""
     seen: dict[str, int] = {}
     replace = os.replace
@@ -56,8 +59,10 @@ def test_private_keys_are_for_one_user_alone(cluster: Cluster, monkeypatch: pyte
     assert stat.S_IMODE((cluster.file.parent / "authority" / "shop").stat().st_mode) == 0o700
 
 
-def test_a_key_is_never_open_on_its_way(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When its file has the first byte, nobody else can open it."""
+def test_a_key_is_never_exposed_while_it_is_written(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The file is private before its first byte is written."""
     modes = []
     fill = put._fill
 
@@ -94,7 +99,7 @@ def test_a_second_run_makes_what_is_missing(cluster: Cluster) -> None:
     cluster.certs("check")
 
 
-def test_half_a_pair_is_nothing_to_guess_about(cluster: Cluster) -> None:
+def test_an_incomplete_pair_is_an_error(cluster: Cluster) -> None:
     cluster.certs("init")
     (cluster.file.parent / "certs/n2.key").unlink()
     before = cluster.files()
@@ -105,7 +110,7 @@ def test_half_a_pair_is_nothing_to_guess_about(cluster: Cluster) -> None:
     cluster.certs("check")
 
 
-def test_without_a_section_tls_it_says_what_to_write(cluster: Cluster) -> None:
+def test_without_a_tls_section_it_says_what_to_write(cluster: Cluster) -> None:
     cluster.write("127.0.0.1", tls="")
     for command, *arguments in (["node", "n1"], ["client", "orders"], ["check"]):
         assert f"allsource certs init {cluster.file}" in cluster.certs(command, *arguments, status=2)
@@ -123,8 +128,8 @@ def test_each_node_needs_files_of_its_own(cluster: Cluster) -> None:
     assert cluster.files().keys() == {"cluster.yaml"}
 
 
-def test_without_its_authority_nothing_can_be_signed(cluster: Cluster, tmp_path: Path) -> None:
-    """It is kept elsewhere; another one would not be trusted."""
+def test_nothing_can_be_signed_without_the_ca(cluster: Cluster, tmp_path: Path) -> None:
+    """The CA is stored elsewhere, and a new one would not be trusted."""
     cluster.certs("init")
     (tmp_path / "authority" / "shop").rename(tmp_path / "stick")
     cluster.write(*["127.0.0.1"] * 4)
@@ -136,8 +141,8 @@ def test_without_its_authority_nothing_can_be_signed(cluster: Cluster, tmp_path:
     cluster.certs("check")
 
 
-def test_the_authority_of_another_cluster_signs_nothing(cluster: Cluster, tmp_path: Path) -> None:
-    """The wrong stick: whatever it signed would be refused."""
+def test_the_ca_of_another_cluster_signs_nothing(cluster: Cluster, tmp_path: Path) -> None:
+    """Anything that the wrong CA signed would be rejected."""
     cluster.certs("init")
     other = Cluster(tmp_path / "other" / "cluster.yaml", cluster._capsys)
     other.certs("init")
@@ -161,13 +166,13 @@ def test_the_authority_of_another_cluster_signs_nothing(cluster: Cluster, tmp_pa
         ("n1.example.org.", ["n1.example.org"]),
     ],
 )
-def test_a_node_is_named_as_it_is_reached(cluster: Cluster, host: str, names: list[str]) -> None:
+def test_a_node_certificate_names_its_host(cluster: Cluster, host: str, names: list[str]) -> None:
     cluster.write(host)
     cluster.certs("init")
     assert hosts_in(certificate(cluster, "certs/n1.pem")) == names
 
 
-def test_a_node_at_all_addresses_has_to_be_given_a_name(cluster: Cluster) -> None:
+def test_a_node_on_a_wildcard_address_needs_a_name(cluster: Cluster) -> None:
     cluster.write("0.0.0.0")
     assert "--name" in cluster.certs("init", status=2)
     assert cluster.files().keys() == {"cluster.yaml"}
@@ -203,7 +208,7 @@ def test_a_renewed_node_has_a_new_key(cluster: Cluster) -> None:
     assert cluster.files() == after
 
 
-def test_a_pair_changes_at_once_or_not_at_all(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_pair_changes_atomically(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.certs("init")
     before = cluster.files()
     replaced: list[str] = []
@@ -216,7 +221,7 @@ def test_a_pair_changes_at_once_or_not_at_all(cluster: Cluster, monkeypatch: pyt
 
     monkeypatch.setattr(put.os, "replace", watched)
     assert "No space left" in cluster.certs("node", "n1", status=1)
-    assert (replaced, written) == (["n1.key"], [2])  # the key first, and the certificate was ready too
+    assert (replaced, written) == (["n1.key"], [2])  # key first; the certificate was ready too
     assert cluster.files() == before
 
 
@@ -229,7 +234,7 @@ def test_a_renewed_key_still_belongs_to_the_user_of_the_node(cluster: Cluster) -
     assert {path.stat().st_uid for path in cluster.places.pair("n1")} == {12345}
 
 
-def test_no_certificate_outlives_its_authority(cluster: Cluster) -> None:
+def test_no_certificate_outlives_its_ca(cluster: Cluster) -> None:
     cluster.certs("init")
     cluster.certs("node", "n1", "--days", "3650")
     authority = certificate(cluster, "certs/nodes-ca.pem")
@@ -239,7 +244,7 @@ def test_no_certificate_outlives_its_authority(cluster: Cluster) -> None:
 # -- clients
 
 
-def test_a_client_is_a_user_and_no_host(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_client_certificate_names_a_user_and_no_host(cluster: Cluster, tmp_path: Path) -> None:
     cluster.certs("init")
     said = cluster.certs("client", "orders", "--out", str(tmp_path / "for-orders"))
     assert "nodes-ca.pem" in said
@@ -252,7 +257,7 @@ def test_a_client_is_a_user_and_no_host(cluster: Cluster, tmp_path: Path) -> Non
     assert read_key(tmp_path / "for-orders/orders.key").public_key() == made.public_key()
 
 
-def test_a_client_takes_nobody_elses_place(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_client_does_not_overwrite_the_files_of_others(cluster: Cluster, tmp_path: Path) -> None:
     cluster.certs("init")
     before = cluster.files()
     assert "--out" in cluster.certs("client", "n1", "--out", str(tmp_path / "certs"), status=1)

@@ -1,5 +1,4 @@
-"""From one authority to the next: at each step, and with the files of any two steps mixed, nodes accept
-each other."""
+"""CA rotation: nodes accept each other at each step, and with the files of any two steps mixed."""
 
 from __future__ import annotations
 
@@ -25,7 +24,7 @@ class Step(NamedTuple):
     folder: Path
 
     def speaks(self, node_id: str, *, trusting: Step) -> Peer:
-        """A node that shows what it had at this step, and trusts whom it did at another."""
+        """A node that presents its certificate from this step, and trusts the CAs from another step."""
         certs = self.folder / "certs"
         return Peer(
             certs / f"{node_id}.pem", certs / f"{node_id}.key", trusting.folder / "certs" / "nodes-ca.pem"
@@ -41,7 +40,7 @@ def steps(tmp_path: Path) -> Path:
 
 
 def after(cluster: Cluster, steps: Path, command: str, *arguments: str) -> Step:
-    """Run a command, and keep what there is then."""
+    """Run a command, and save a copy of the resulting files."""
     cluster.certs(command, *arguments)
     cluster.certs("check")
     folder = steps / str(len(list(steps.iterdir())))
@@ -50,7 +49,7 @@ def after(cluster: Cluster, steps: Path, command: str, *arguments: str) -> Step:
 
 
 def all_accept_each_other(shown: list[Step], trusted: list[Step]) -> None:
-    """Any two nodes, whatever each shows and trusts of these steps."""
+    """Check any two nodes, with any combination of certificates and trusted CAs from these steps."""
     sides = [
         step.speaks(node, trusting=other) for step, other, node in product(shown, trusted, ("n1", "n2"))
     ]
@@ -58,13 +57,13 @@ def all_accept_each_other(shown: list[Step], trusted: list[Step]) -> None:
         mutual_handshake(server, client)
 
 
-def test_at_no_step_does_a_node_refuse_another(cluster: Cluster, steps: Path) -> None:
+def test_at_no_step_does_a_node_reject_another(cluster: Cluster, steps: Path) -> None:
     begin = after(cluster, steps, "init")
     both = after(cluster, steps, "new-authority", "nodes")
     some = after(cluster, steps, "node", "n1")
     assert "n2, n3 would be rejected" in cluster.certs("drop-authority", "nodes", "--yes", status=1)
     renewed = after(cluster, steps, "node", "n2", "n3")
-    # Whatever reached which machine so far, certificates before lists of authorities included.
+    # Files may reach the machines in any order, even certificates before the CA bundles.
     all_accept_each_other([begin, both, some, renewed], [begin, both])
     end = after(cluster, steps, "drop-authority", "nodes", "--yes")
     all_accept_each_other([renewed, end], [begin, both, end])
@@ -73,8 +72,8 @@ def test_at_no_step_does_a_node_refuse_another(cluster: Cluster, steps: Path) ->
         mutual_handshake(begin.speaks("n1", trusting=end), end.speaks("n2", trusting=end))
 
 
-def test_who_has_missed_a_whole_change_is_still_reached(cluster: Cluster, steps: Path) -> None:
-    """A client that has the list of authorities of long ago."""
+def test_a_client_that_missed_a_whole_rotation_still_connects(cluster: Cluster, steps: Path) -> None:
+    """The client's CA bundle is from before the rotations."""
     begin = after(cluster, steps, "init")
     for _ in range(2):
         cluster.certs("new-authority", "nodes")
@@ -84,7 +83,7 @@ def test_who_has_missed_a_whole_change_is_still_reached(cluster: Cluster, steps:
     all_accept_each_other([end], [begin, end])
 
 
-def test_clients_change_their_authority_too(cluster: Cluster) -> None:
+def test_the_client_ca_can_be_rotated_too(cluster: Cluster) -> None:
     cluster.certs("init")
     folder = cluster.file.parent
     before = cluster.files()
@@ -110,8 +109,8 @@ def test_clients_change_their_authority_too(cluster: Cluster) -> None:
     assert cluster.files()["certs/nodes-ca.pem"] == before["certs/nodes-ca.pem"]
 
 
-def test_a_lost_authority_cannot_vouch(cluster: Cluster, steps: Path) -> None:
-    """Then the order counts, and the command says so."""
+def test_a_lost_ca_cannot_cross_sign(cluster: Cluster, steps: Path) -> None:
+    """Without cross-signing, the order of the steps matters, and the command says so."""
     begin = after(cluster, steps, "init")
     cluster.places.authority("nodes").unlink()
     assert "cannot cross-sign" in cluster.certs("new-authority", "nodes")
@@ -121,7 +120,7 @@ def test_a_lost_authority_cannot_vouch(cluster: Cluster, steps: Path) -> None:
         mutual_handshake(renewed.speaks("n1", trusting=renewed), begin.speaks("n2", trusting=begin))
 
 
-def test_nothing_is_dropped_unasked(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_is_dropped_without_confirmation(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster.certs("init")
     assert "Nothing to drop" in cluster.certs("drop-authority", "nodes")
     cluster.certs("new-authority", "nodes")

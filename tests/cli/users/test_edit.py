@@ -1,4 +1,4 @@
-"""What people wrote in a file of users stays as they wrote it, whatever a command changes."""
+"""Commands that edit a users file preserve the rest of its text."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def document(text: str) -> UsersDocument:
 
 
 def says(changed: UsersDocument) -> bool:
-    """Whether the text of a changed book says what the book says."""
+    """Whether the text of an edited document parses to the document's users."""
     return document(changed.text).users == changed.users
 
 
@@ -80,7 +80,7 @@ CHANGES: dict[str, tuple[Callable[[UsersDocument], UsersDocument], str]] = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_only_what_is_meant_changes(change: str) -> None:
+def test_only_the_intended_text_changes(change: str) -> None:
     act, expected = CHANGES[change]
     changed = act(document(BLOCK))
     assert changed.text == expected
@@ -99,7 +99,7 @@ def test_only_what_is_meant_changes(change: str) -> None:
         '- "name": "a"\n  "tokens": []\n- name: z\n',
     ],
 )
-def test_however_it_is_written(text: str) -> None:
+def test_edits_work_with_any_formatting(text: str) -> None:
     more = document(text).with_user(
         User("null", (token_of("x").digest,), True, (grant("read", streams="ä-*"),))
     )
@@ -115,13 +115,13 @@ def test_however_it_is_written(text: str) -> None:
             assert says(changed)
 
 
-def test_who_was_added_can_be_removed_without_a_trace() -> None:
+def test_adding_and_removing_a_user_restores_the_text() -> None:
     more = document(BLOCK).with_user(User("new"))
     assert without("new")(more) == document(BLOCK)
 
 
 @pytest.mark.parametrize("text", ["[{name: a}]\n", "- name: a\n...\n"])
-def test_it_can_be_told_when_a_text_is_written_in_another_way(text: str) -> None:
+def test_unsupported_formatting_is_detected(text: str) -> None:
     more = document(text).with_user(User("b"))
     faults: list[Fault] = []
     assert tuple(users_in(more.text, faults)) != more.users or faults

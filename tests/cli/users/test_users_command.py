@@ -1,4 +1,4 @@
-"""`allsource users`: what people type, and what becomes of the file."""
+"""`allsource users` commands and their effect on the users file."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NODES = "nodes:\n" + "".join(
 
 
 class Shop:
-    """A cluster's file, and the commands about its users."""
+    """A config file, and the commands that manage its users."""
 
     def __init__(self, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
         self.file = folder / "cluster.yaml"
@@ -32,12 +32,12 @@ class Shop:
         self.name("users.yaml")
 
     def name(self, users_file: str) -> None:
-        """Name the file of users."""
+        """Set the path of the users file."""
         auth = f"auth: {{users_file: '{users_file}'}}\n" if users_file else ""
         self.file.write_text(f"{HEAD}{auth}{NODES}")
 
     def users(self, command: str, *arguments: str, status: int = 0) -> tuple[str, str]:
-        """What `allsource users COMMAND FILE ...` prints, and what it tells besides."""
+        """The standard output and standard error of `allsource users COMMAND FILE ...`."""
         ended = run(["users", command, str(self.file), *arguments])
         said = self._capsys.readouterr()
         assert ended == status, said
@@ -66,7 +66,7 @@ def test_a_user_is_added_and_its_token_shown(shop: Shop) -> None:
     assert stat.S_IMODE((shop.folder / "users.yaml").stat().st_mode) == 0o600
 
 
-def test_roles_on_different_things_are_grants_of_their_own(shop: Shop) -> None:
+def test_roles_on_different_resources_are_separate_grants(shop: Shop) -> None:
     roles = ["--role", "read", "--role", "consume", "--role", "ops"]
     shop.users("add", "billing", *roles, "--tag", "order-*", "--group", "billing")
     assert shop.known()[0].grants == (
@@ -86,12 +86,12 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("options", REFUSED)
-def test_a_grant_that_nobody_means_is_refused(shop: Shop, options: str) -> None:
+def test_a_meaningless_grant_is_rejected(shop: Shop, options: str) -> None:
     assert REFUSED[options] in shop.users("add", "x", *options.split(), status=2)[1]
     assert not (shop.folder / "users.yaml").exists()
 
 
-def test_a_name_is_a_name_and_given_once(shop: Shop) -> None:
+def test_a_name_must_be_valid_and_unique(shop: Shop) -> None:
     assert "allowed: 1 to 64 letters" in shop.users("add", "a b", status=2)[1]
     shop.users("add", "a")
     before = shop.known()
@@ -118,7 +118,7 @@ def test_a_token_is_rotated(shop: Shop) -> None:
     assert shop.known()[0].tokens == digests[1:]
 
 
-def test_users_are_removed_all_or_none(shop: Shop) -> None:
+def test_removing_users_is_atomic(shop: Shop) -> None:
     for name in "abc":
         shop.users("add", name)
     assert "has no user 'x'; it has b, c" in shop.users("remove", "a", "x", status=2)[1]
@@ -127,7 +127,7 @@ def test_users_are_removed_all_or_none(shop: Shop) -> None:
     assert [user.name for user in shop.known()] == ["b"]
 
 
-def test_who_there_is(shop: Shop) -> None:
+def test_users_are_listed(shop: Shop) -> None:
     assert "`allsource users add`" in shop.users("list", status=2)[1]
     shop.users("add", "orders", "--role", "append", "--stream", "order-*")
     shop.users("add", "watch", "--role", "ops", "--certificate")
@@ -146,7 +146,7 @@ def test_who_there_is(shop: Shop) -> None:
     ]
 
 
-def test_all_faults_are_told_at_once(shop: Shop) -> None:
+def test_all_errors_are_reported_at_once(shop: Shop) -> None:
     file = shop.folder / "users.yaml"
     file.write_text("- name: a b\n- {name: b, grants: [{roles: [write]}]}\n")
     file.chmod(0o640)
@@ -160,7 +160,7 @@ def test_all_faults_are_told_at_once(shop: Shop) -> None:
         assert "2 errors" in shop.users(command, *["c"] * (command == "add"), status=2)[1]
 
 
-def test_what_is_allowed_and_rarely_meant_is_a_warning(shop: Shop) -> None:
+def test_valid_but_unusual_settings_are_warnings(shop: Shop) -> None:
     file = shop.folder / "users.yaml"
     file.write_text("- name: a\n")
     file.chmod(0o604)
@@ -173,7 +173,7 @@ def test_what_is_allowed_and_rarely_meant_is_a_warning(shop: Shop) -> None:
 
 
 def test_a_file_keeps_its_mode_and_its_link(shop: Shop) -> None:
-    """Perhaps the node reads it as a member of its group."""
+    """The node may read the file through its group permissions."""
     real = shop.folder / "real.yaml"
     real.write_text("# ours\n")
     real.chmod(0o640)
@@ -213,7 +213,7 @@ def test_a_text_that_cannot_be_changed_is_left_alone(shop: Shop) -> None:
     assert file.read_text() == "[{name: a}]\n"
 
 
-def test_commands_at_the_same_time_lose_nothing(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_commands_lose_nothing(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     """The second one reads what the first one has written."""
     from allsource.cli.users import files
 

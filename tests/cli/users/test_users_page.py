@@ -1,6 +1,6 @@
-"""What `docs/operating/users.md` says of users and tokens can be followed.
+"""The instructions in `docs/operating/users.md` work.
 
-Its commands are run in order, and a node that knows these users answers them.
+The page's commands run in order, against a node that has these users.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SECTION = page("operating/users").partition("\n## Migrate from the client secret
 
 
 def shell(lines: str, folder: Path) -> str:
-    """What commands print; each must end well."""
+    """The output of the commands. Each must succeed."""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
         ["bash", "-euc", lines],
