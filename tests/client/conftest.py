@@ -1,4 +1,4 @@
-"""A fake cluster of three, and a client of it."""
+"""Fixtures: a fake cluster of three nodes, and a client connected to it."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""A node in this process that speaks the real protocol and answers from a `ToyService`.
+"""An in-process node that speaks the real protocol and responds from a `ToyService`.
 
-Real sockets, real handshake, real codec: what is fake is what stands behind them. Several nodes may
-share one `ToyStore`. A test can make a node refuse, swallow or delay requests (`service.meet`), go
-away without a word (`kill`), or stay connected and read nothing (`freeze`).
+The sockets, handshake and codec are real; only the service is fake. Several nodes can share one `ToyStore`.
+A test can make a node reject, drop or delay requests (`service.meet`), crash (`kill`), or stay connected
+and read nothing (`freeze`).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ CLUSTER = "a-cluster"
 
 
 class FakeNode:
-    """One node. `requests` are all that it was asked, `connections` those that are open."""
+    """One node. `requests` holds every request received, and `connections` the open connections."""
 
     def __init__(self, node_id: str, store: ToyStore, addresses: dict[str, tuple[str, int]]) -> None:
         self.node_id = node_id
@@ -37,9 +37,9 @@ class FakeNode:
         """How many requests came in each frame."""
         self.accepted = 0
         self.refusals: list[ProtocolError] = []
-        """Why connections ended: what a client said last, or what was wrong with what it said."""
+        """Why connections ended: the error that a client sent, or the protocol error that it caused."""
         self.garbage: bytes | None = None
-        """Sent instead of every answer."""
+        """If set, sent instead of every response."""
         self._addresses = addresses
         self._server: asyncio.Server | None = None
         self._port = 0
@@ -53,14 +53,14 @@ class FakeNode:
         return self.service.seen
 
     async def start(self) -> None:
-        """Listen; on the same port as before, if it was started before."""
+        """Start listening. A restarted node uses the same port."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(lambda: _Connection(self), "127.0.0.1", self._port)
         self._port = self._server.sockets[0].getsockname()[1]
         self._addresses[self.node_id] = ("127.0.0.1", self._port)
 
     async def kill(self) -> None:
-        """As kill -9: connections end, nobody listens."""
+        """Simulate kill -9: close all connections and stop listening."""
         if self._server is not None:
             await self._accept_no_more(self._server)
             self._server.close()
@@ -70,24 +70,25 @@ class FakeNode:
             self._server = None
 
     async def _accept_no_more(self, server: asyncio.Server) -> None:
-        """A connection that asyncio accepts in the very turn in which its server closes is never closed."""
+        """Stop accepting. asyncio leaks a connection accepted in the loop iteration that closes the
+        server."""
         for listening in server.sockets:
             asyncio.get_running_loop().remove_reader(listening.fileno())
-        await asyncio.sleep(0)  # its transport is made
-        await asyncio.sleep(0)  # its protocol is told
+        await asyncio.sleep(0)  # asyncio creates the transport
+        await asyncio.sleep(0)  # asyncio notifies the protocol
 
     def freeze(self) -> None:
-        """As SIGSTOP: connections stay, nothing is read any more."""
+        """Simulate SIGSTOP: keep the connections open, but stop reading."""
         for connection in self.connections:
             connection.transport.pause_reading()
 
     def thaw(self) -> None:
-        """As SIGCONT."""
+        """Simulate SIGCONT."""
         for connection in self.connections:
             connection.transport.resume_reading()
 
     def hang_up(self) -> None:
-        """End every connection, and go on listening."""
+        """Close every connection, but keep listening."""
         for connection in list(self.connections):
             connection.transport.abort()
 
@@ -144,7 +145,7 @@ class _Connection(asyncio.Protocol):
 
 
 class FakeCluster:
-    """Some nodes that share one store. `own` says which node leads which partition."""
+    """Nodes that share one store. `own` sets the leader of each partition."""
 
     def __init__(self, *node_ids: str) -> None:
         self.store = ToyStore()
@@ -155,7 +156,7 @@ class FakeCluster:
         self.own(lambda partition: node_ids[partition % len(node_ids)])
 
     def own(self, owner_of: Any) -> None:
-        """Change the owners: `owner_of(partition)` is a node id or None."""
+        """Change the leaders: `owner_of(partition)` is a node id or None."""
         self.term += 1
         self.owners = [owner_of(partition) for partition in range(self.store.partitions)]
         self.store.view = {

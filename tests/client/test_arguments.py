@@ -1,4 +1,4 @@
-"""A wrong argument costs its own call a clear error, at once, and nobody else anything."""
+"""An invalid argument fails its own call immediately with a clear error, and affects no other call."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ NO_STREAM = NO_NAME
 
 
 class Wrong(NamedTuple):
-    """A call, one of its arguments by the name in the message, and values that it may not have."""
+    """A call, one of its arguments (named as in the error message), and invalid values for it."""
 
     call: Callable[[Any, Any], Any]
     """`call(client, value)`."""
@@ -317,7 +317,7 @@ async def end_of(call: Any) -> None:
 
 
 @pytest.mark.parametrize("name", WRONG)
-async def test_a_wrong_argument_is_refused_by_name_and_nothing_is_sent(
+async def test_an_invalid_argument_is_rejected_by_name_and_nothing_is_sent(
     client: Client, cluster: FakeCluster, name: str
 ) -> None:
     wrong = WRONG[name]
@@ -330,8 +330,8 @@ async def test_a_wrong_argument_is_refused_by_name_and_nothing_is_sent(
     assert not any(node.refusals for node in cluster.nodes.values())
 
 
-def test_the_table_knows_every_argument_of_every_call() -> None:
-    """A new argument is checked too, or this fails."""
+def test_the_table_covers_every_argument_of_every_call() -> None:
+    """Fails if a new argument is missing from the table."""
     written = {
         "stream": "stream",
         "events": "append events",
@@ -352,13 +352,15 @@ def test_the_table_knows_every_argument_of_every_call() -> None:
 
 
 def public(cls: type) -> dict[str, Any]:
-    """The calls to the cluster."""
+    """The methods that call the cluster."""
     own = {"open", "close", "connect"}
     found = {name: getattr(cls, name) for name in dir(cls) if not name.startswith("_")}
     return {name: call for name, call in found.items() if callable(call) and name not in own}
 
 
-async def test_innocent_calls_of_the_same_connection_go_on(client: Client, cluster: FakeCluster) -> None:
+async def test_valid_calls_on_the_same_connection_are_unaffected(
+    client: Client, cluster: FakeCluster
+) -> None:
     held: list[Any] = []
     for node in cluster.nodes.values():
         node.service.meet = lambda request, reply: (
@@ -379,8 +381,10 @@ async def test_innocent_calls_of_the_same_connection_go_on(client: Client, clust
 
 
 @pytest.mark.parametrize("odd", [object(), 2**64, "\ud800"])
-async def test_what_cannot_be_encoded_fails_alone(client: Client, cluster: FakeCluster, odd: Any) -> None:
-    """Should a value ever slip through, what else is in the same turn of the loop is sent."""
+async def test_a_request_that_cannot_be_encoded_fails_alone(
+    client: Client, cluster: FakeCluster, odd: Any
+) -> None:
+    """If a value escapes validation, the other requests of the same loop iteration are still sent."""
     dispatcher = client._dispatcher
     assert dispatcher is not None
     await until(dispatcher.routes.all_owners_are_connected)
@@ -440,7 +444,7 @@ def test_addresses(addresses: Any, read: tuple[str, int]) -> None:
         *("a/b:1", "host:-1", "host:1:2", 7101, None, b"host:7101", ["host"], [7101], [None], [b"host:1"]),
     ],
 )
-def test_addresses_that_are_none(address: Any) -> None:
+def test_invalid_addresses(address: Any) -> None:
     with pytest.raises(InvalidRequest, match=r"host:port"):
         Client(address, secret=SECRET)
     with pytest.raises(InvalidRequest, match=r"host:port"):
@@ -464,7 +468,7 @@ def test_no_address() -> None:
         ("inflight_bytes_max", NO_NUMBER),
     ],
 )
-def test_wrong_options(argument: str, values: list[Any]) -> None:
+def test_invalid_options(argument: str, values: list[Any]) -> None:
     for value in values:
         options = {"secret": SECRET, argument: value}
         with pytest.raises(InvalidRequest, match=argument) as caught:
@@ -476,7 +480,7 @@ def test_wrong_options(argument: str, values: list[Any]) -> None:
 
 
 def test_the_blocking_client_has_the_same_calls_and_arguments() -> None:
-    """And each with its type: nothing hides a typo from mypy."""
+    """Each argument has a type annotation, so that mypy catches typos."""
     calls, blocking = public(Client), public(BlockingClient)
     assert calls.keys() == blocking.keys()
     for name in [*calls, "__init__", "connect"]:
@@ -489,7 +493,7 @@ def test_the_blocking_client_has_the_same_calls_and_arguments() -> None:
 # -- the life of a client
 
 
-async def test_a_client_has_one_life(cluster: FakeCluster) -> None:
+async def test_a_client_cannot_be_reopened(cluster: FakeCluster) -> None:
     client = Client(cluster["n1"].address, secret=SECRET)
     with pytest.raises(Unavailable, match="not open"):
         await client.append("s", GOOD)
@@ -511,7 +515,7 @@ async def test_a_client_has_one_life(cluster: FakeCluster) -> None:
         await client.open()
 
 
-async def test_a_client_of_another_event_loop_says_so(client: Client) -> None:
+async def test_using_a_client_from_another_event_loop_is_an_error(client: Client) -> None:
     def elsewhere() -> None:
         asyncio.run(client.append("s", GOOD))
 
@@ -520,7 +524,7 @@ async def test_a_client_of_another_event_loop_says_so(client: Client) -> None:
     assert not (await client.append("s", GOOD)).duplicate
 
 
-async def test_an_opening_that_is_given_up_leaves_nothing_behind(cluster: FakeCluster) -> None:
+async def test_an_abandoned_open_leaks_nothing(cluster: FakeCluster) -> None:
     before = asyncio.all_tasks()
     address = cluster["n1"].address
     await cluster.stop()
@@ -533,7 +537,7 @@ async def test_an_opening_that_is_given_up_leaves_nothing_behind(cluster: FakeCl
     assert asyncio.all_tasks() == before
 
 
-async def test_a_cancelled_call_that_was_not_sent_is_not_sent(client: Client, cluster: FakeCluster) -> None:
+async def test_a_call_cancelled_before_sending_is_never_sent(client: Client, cluster: FakeCluster) -> None:
     await until(lambda: all(len(node.connections) == 1 for node in cluster.nodes.values()))
     call = asyncio.create_task(client.append("s", GOOD))
     await asyncio.sleep(0)

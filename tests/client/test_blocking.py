@@ -1,4 +1,4 @@
-"""The blocking face: the same answers, from plain code and from many threads."""
+"""The blocking client returns the same results, from synchronous code and from many threads."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.client.fake_node import SECRET, FakeCluster
 
 @pytest.fixture
 def fake() -> Iterator[FakeCluster]:
-    """A cluster that runs in a thread of its own, as far away from the caller as a real one."""
+    """A cluster that runs in its own thread, independent of the caller like a real one."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
@@ -71,7 +71,7 @@ def test_every_call(fake: FakeCluster) -> None:
             list(client.stream("nobody"))
 
 
-def test_a_long_stream_in_handfuls_and_leaving_it_early(fake: FakeCluster) -> None:
+def test_a_long_stream_is_read_in_batches_and_can_be_left_early(fake: FakeCluster) -> None:
     with BlockingClient(fake["n1"].address, secret=SECRET) as client:
         for first in range(0, 2500, 500):
             client.append("s", [NewEvent.json("T", n) for n in range(first, first + 500)])
@@ -94,7 +94,7 @@ def test_an_iterator_may_be_collected_in_the_clients_own_thread(fake: FakeCluste
         assert client.stream_info("s").current_version == 3
 
 
-def test_in_a_forked_process_a_client_says_that_it_is_the_parents(
+def test_using_the_parents_client_in_a_forked_process_is_an_error(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with BlockingClient(fake["n1"].address, secret=SECRET) as client:
@@ -107,10 +107,10 @@ def test_in_a_forked_process_a_client_says_that_it_is_the_parents(
         client.append("s", NewEvent.json("T"), "no_stream")
 
 
-def test_a_consumer_that_is_interrupted_finishes_what_it_has_begun_and_leaves(
+def test_an_interrupted_consumer_finishes_its_running_handlers_and_leaves(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Ctrl-C is raised where `run` waits; a real signal would reach whoever runs the tests."""
+    """KeyboardInterrupt is raised where `run` waits; a real signal would reach the test runner."""
     handled: list[int] = []
     begun, waits = threading.Event(), LoopThread.wait
 
@@ -151,7 +151,7 @@ def test_many_threads_share_one_client(fake: FakeCluster) -> None:
     assert fake["n1"].accepted == 1
 
 
-def test_life(fake: FakeCluster) -> None:
+def test_lifecycle(fake: FakeCluster) -> None:
     before = threading.active_count()
     client = BlockingClient(fake["n1"].address, secret=SECRET)
     with pytest.raises(Unavailable, match="not open"):
@@ -166,8 +166,8 @@ def test_life(fake: FakeCluster) -> None:
     assert threading.active_count() == before
 
 
-def test_a_client_that_is_closed_while_others_use_it_leaves_nobody_waiting(fake: FakeCluster) -> None:
-    """Whoever comes late is told so; whoever has been heard gets an end. Many rounds: it is a race."""
+def test_closing_a_client_that_is_in_use_leaves_no_caller_waiting(fake: FakeCluster) -> None:
+    """Late calls get an error, and accepted calls complete. The test repeats because this is a race."""
     for _ in range(20):
         client = BlockingClient(fake["n1"].address, secret=SECRET)
         client.open()
@@ -179,7 +179,7 @@ def test_a_client_that_is_closed_while_others_use_it_leaves_nobody_waiting(fake:
                 try:
                     client.append("s", NewEvent.json("T"))
                     list(client.stream("s", page=1))
-                except (Unavailable, OutcomeUnknown):  # of the first there are several kinds
+                except (Unavailable, OutcomeUnknown):  # Unavailable has several subclasses
                     return
 
         with ThreadPoolExecutor(8) as pool:
@@ -190,8 +190,10 @@ def test_a_client_that_is_closed_while_others_use_it_leaves_nobody_waiting(fake:
                 end.result(30)
 
 
-def test_a_consumer_runs_as_many_handlers_in_threads_as_it_may(monkeypatch: pytest.MonkeyPatch) -> None:
-    """More than the threads that an event loop has; and they end when there is nothing to do."""
+def test_a_consumer_runs_handlers_in_threads_up_to_its_concurrency_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The limit exceeds an event loop's default thread pool. Idle threads exit."""
     monkeypatch.setattr(blocking_groups, "IDLE_S", 0.01)
     together = threading.Barrier(40)
     with MemoryNode(partitions=1) as node, node.blocking_client(timeout_s=60) as client:
@@ -229,7 +231,7 @@ threading.Thread(target=work).start()
 """
 
 
-def test_a_consumer_works_on_when_the_main_thread_has_ended() -> None:
+def test_a_consumer_keeps_running_after_the_main_thread_ends() -> None:
     with MemoryNode(partitions=1) as node:
         command = (sys.executable, "-c", LATE, node.address, node.secret)
         run = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -239,7 +241,7 @@ def test_a_consumer_works_on_when_the_main_thread_has_ended() -> None:
 @pytest.mark.parametrize(
     ("act", "error"), [(sys.exit, "SystemExit"), (lambda: next(iter(())), "StopIteration")]
 )
-def test_a_handler_has_failed_whatever_it_raises(act: Callable[[], Any], error: str) -> None:
+def test_any_exception_from_a_handler_is_a_failure(act: Callable[[], Any], error: str) -> None:
     with MemoryNode(partitions=1) as node, node.blocking_client(timeout_s=60) as client:
 
         @client.consumer("g", retry=Backoff(1))

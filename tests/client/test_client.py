@@ -1,4 +1,4 @@
-"""What a client does when all goes well: append, read, page, scan, and go straight to the owner."""
+"""The client without failures: append, read, paginate, scan, and route directly to the leader."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_binary_data_comes_back_as_it_was(client: Client) -> None:
     assert (event.data, event.metadata, event.encoding) == (raw, b"\xff\x00", BINARY)
 
 
-async def test_a_conflict_says_what_the_version_is(client: Client) -> None:
+async def test_a_conflict_reports_the_current_version(client: Client) -> None:
     await client.append("s", numbered(3))
     with pytest.raises(WrongExpectedVersion) as caught:
         await client.append("s", numbered(1), 7)
@@ -68,7 +68,7 @@ async def test_a_conflict_says_what_the_version_is(client: Client) -> None:
     assert caught.value.definite
 
 
-async def test_appending_the_same_events_again_is_one_append(client: Client) -> None:
+async def test_appending_the_same_events_again_is_idempotent(client: Client) -> None:
     events = numbered(2)
     first = await client.append("s", events, "no_stream")
     again = await client.append("s", events, "no_stream")
@@ -90,7 +90,7 @@ async def test_append_many_is_one_append(client: Client, cluster: FakeCluster) -
         await client.stream_info("{t}new")
 
 
-async def test_an_append_that_no_frame_can_hold_is_refused_here(cluster: FakeCluster) -> None:
+async def test_an_append_too_large_for_a_frame_is_rejected_by_the_client(cluster: FakeCluster) -> None:
     for node in cluster.nodes.values():
         node.limits = WireLimits(frame_bytes_max=10_000)
     async with Client(cluster["n1"].address, secret=SECRET) as client:
@@ -99,7 +99,7 @@ async def test_an_append_that_no_frame_can_hold_is_refused_here(cluster: FakeClu
         await client.append("s", incompressible(9_000))
 
 
-async def test_calls_go_straight_to_the_owner(client: Client, cluster: FakeCluster) -> None:
+async def test_calls_go_directly_to_the_leader(client: Client, cluster: FakeCluster) -> None:
     assert client._dispatcher is not None
     await until(client._dispatcher.routes.all_owners_are_connected)
     for n in range(64):
@@ -112,7 +112,7 @@ async def test_calls_go_straight_to_the_owner(client: Client, cluster: FakeClust
         assert len(asked) == 2 * len(streams)
 
 
-async def test_the_other_nodes_are_learned_from_one(cluster: FakeCluster) -> None:
+async def test_the_other_nodes_are_discovered_from_one(cluster: FakeCluster) -> None:
     async with Client(f"localhost:{cluster.addresses['n2'][1]}", secret=SECRET):
         await until(lambda: all(len(node.connections) == 1 for node in cluster.nodes.values()))
     assert cluster["n2"].accepted == 1, "the name it was given and the address it was told are one node"
@@ -135,7 +135,7 @@ async def test_many_calls_in_flight_share_frames(client: Client, cluster: FakeCl
     assert max(batches) > 100
 
 
-async def test_what_a_slow_node_does_not_read_is_not_piled_up_behind_the_socket(
+async def test_a_slow_node_causes_backpressure_instead_of_unbounded_buffering(
     client: Client, cluster: FakeCluster
 ) -> None:
     await until(lambda: all(len(node.connections) == 1 for node in cluster.nodes.values()))
@@ -157,7 +157,7 @@ async def test_what_a_slow_node_does_not_read_is_not_piled_up_behind_the_socket(
     assert cluster.store.version("s") == 101
 
 
-async def test_no_more_calls_are_on_their_way_than_allowed(cluster: FakeCluster) -> None:
+async def test_calls_in_flight_stay_within_the_limit(cluster: FakeCluster) -> None:
     held = []
     for node in cluster.nodes.values():
         node.service.meet = lambda request, reply: (
@@ -168,7 +168,7 @@ async def test_no_more_calls_are_on_their_way_than_allowed(cluster: FakeCluster)
     async with Client(cluster["n1"].address, secret=SECRET, inflight_max=10) as client:
         calls = [asyncio.create_task(client.append(f"s{n}", numbered(1))) for n in range(25)]
         await until(lambda: len(held) == 10)
-        calls[24].cancel()  # one that waits
+        calls[24].cancel()  # a waiting call
         while not all(call.done() for call in calls):
             assert len([call for call in calls if not call.done()]) > 0
             await until(lambda: bool(held) or all(call.done() for call in calls))
@@ -180,7 +180,7 @@ async def test_no_more_calls_are_on_their_way_than_allowed(cluster: FakeCluster)
     assert calls[24].cancelled()
 
 
-async def test_who_waits_for_room_until_the_deadline_was_never_sent(cluster: FakeCluster) -> None:
+async def test_a_call_that_waits_for_a_slot_until_its_deadline_is_never_sent(cluster: FakeCluster) -> None:
     for node in cluster.nodes.values():
         node.service.meet = lambda request, reply: ToyService.SWALLOW
     async with Client(cluster["n1"].address, secret=SECRET, inflight_max=1) as client:
@@ -214,7 +214,7 @@ async def test_a_whole_stream_over_its_pages(client: Client, backward: bool, pag
     assert found == (list(range(11, -1, -1)) if backward else list(range(12)))
 
 
-async def test_an_iterator_that_is_left_early_leaves_nothing_behind(client: Client) -> None:
+async def test_an_iterator_that_is_left_early_leaks_nothing(client: Client) -> None:
     await client.append("s", numbered(10))
     stream = client.stream("s", page=2)
     assert (await anext(stream)).version == 1
@@ -284,11 +284,11 @@ async def test_local_reads_are_spread_over_the_replicas(client: Client, cluster:
         ) in range(15, 26)
 
 
-async def test_cluster_is_what_a_node_says(client: Client, cluster: FakeCluster) -> None:
+async def test_cluster_returns_the_status_that_a_node_reports(client: Client, cluster: FakeCluster) -> None:
     assert await client.cluster() == cluster.store.view
 
 
-async def test_a_client_that_is_not_open_says_so(cluster: FakeCluster) -> None:
+async def test_using_a_client_that_is_not_open_is_an_error(cluster: FakeCluster) -> None:
     client = Client(cluster["n1"].address, secret=SECRET)
     with pytest.raises(Unavailable, match="not open"):
         await client.append("s", numbered(1))

@@ -1,4 +1,4 @@
-"""What keeps connections open: how it lets go of them."""
+"""How the dialler, which keeps connections open, releases them."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.waiting import until
 
 
 class Nobody:
-    """A listener that is told nothing."""
+    """A listener that ignores all notifications."""
 
 
-async def test_closing_does_not_wait_for_a_connection_that_was_made_in_vain(
+async def test_closing_does_not_wait_for_a_connection_whose_dial_was_cancelled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """uvloop does not tell a connection of its end if its dialling is cancelled as it is made."""
+    """uvloop does not report the loss of a connection whose dial is cancelled just as it connects."""
     made: list[NodeConnection] = []
 
     async def connect(_loop: Any, make: Callable[[], NodeConnection], *_: Any) -> None:

@@ -1,4 +1,4 @@
-"""What a client does when nodes refuse, move, stop or vanish; and what it tells its caller then."""
+"""What the client does, and reports to its caller, when nodes reject calls, move, stop or crash."""
 
 from __future__ import annotations
 
@@ -49,12 +49,12 @@ def event() -> NewEvent:
 
 
 def refuse_with(error: Any) -> Any:
-    """A behaviour that answers appends with an error, and tells the map as usual."""
+    """A behaviour that responds to appends with an error, and serves the map as usual."""
     return lambda request, reply: ToyService.PASS if isinstance(request, DescribeCluster) else error
 
 
 def swallow(held: list[Any]) -> Any:
-    """A behaviour that keeps requests (not those for the map) unanswered in `held`."""
+    """A behaviour that stores requests in `held` without responding, except requests for the map."""
 
     def meet(request: Any, reply: Any) -> Any:
         if isinstance(request, DescribeCluster):
@@ -75,7 +75,7 @@ def first_ids(request: AppendRequest) -> list[bytes]:
 
 @pytest.fixture
 async def ready(client: Client, cluster: FakeCluster) -> Client:
-    """The client, once it is connected to all nodes and knows the owners."""
+    """The client, once it is connected to all nodes and knows the leaders."""
     await until(lambda: all(len(node.connections) == 1 for node in cluster.nodes.values()))
     assert client._dispatcher is not None
     routes = client._dispatcher.routes
@@ -91,7 +91,7 @@ async def test_not_owner_with_a_hint_goes_to_the_hinted_node(ready: Client, clus
     old, new = cluster.owner_of(partition), cluster[f"n{(partition + 1) % 3 + 1}"]
     assert old is not new
     old.service.meet = refuse_with(NotOwner("moved", owner=new.node_id))
-    cluster.store.view = {"nodes": [], "partitions": []}  # the hint is all that there is to go by
+    cluster.store.view = {"nodes": [], "partitions": []}  # the client can use only the hint
     result = await ready.append("s", event())
     assert not result.duplicate
     assert appends(old) == appends(new)
@@ -99,7 +99,7 @@ async def test_not_owner_with_a_hint_goes_to_the_hinted_node(ready: Client, clus
     assert (len(appends(old)), len(appends(new))) == (1, 2)
 
 
-async def test_a_node_that_names_a_wait_is_asked_again_after_it(
+async def test_a_call_is_retried_after_the_delay_that_the_node_requests(
     ready: Client, cluster: FakeCluster
 ) -> None:
     owner, asked_at = cluster.owner_of(partition_of("s")), []
@@ -131,7 +131,7 @@ async def test_nodes_that_point_at_each_other_do_not_trap_a_call(
     order = ["n1", "n2", "n3", "n1"]
     for here, there in pairwise(order):
         cluster[here].service.meet = refuse_with(NotOwner("not me", owner=there))
-    # As on a busy machine, which gives its time to others just now.
+    # Simulate a busy machine that is running other processes.
     asyncio.get_running_loop().call_soon(time.sleep, 0.5)
     with pytest.raises(NoOwner) as caught:
         await ready.append("s", event(), timeout_s=0.3)
@@ -140,7 +140,7 @@ async def test_nodes_that_point_at_each_other_do_not_trap_a_call(
     assert 4 < asked < 100
 
 
-async def test_no_owner_is_tried_again_until_there_is_one(ready: Client, cluster: FakeCluster) -> None:
+async def test_no_owner_is_retried_until_there_is_a_leader(ready: Client, cluster: FakeCluster) -> None:
     tries = 0
 
     def meet(request: Any, reply: Any) -> Any:
@@ -158,7 +158,7 @@ async def test_no_owner_is_tried_again_until_there_is_one(ready: Client, cluster
 
 
 @pytest.mark.parametrize("error", [NoOwner("m", partition=1), Overloaded("m"), ShuttingDown("m")])
-async def test_what_stays_unavailable_is_a_definite_no_at_the_deadline(
+async def test_lasting_unavailability_is_a_definite_error_at_the_deadline(
     ready: Client, cluster: FakeCluster, error: Unavailable
 ) -> None:
     for node in cluster.nodes.values():
@@ -170,7 +170,7 @@ async def test_what_stays_unavailable_is_a_definite_no_at_the_deadline(
     assert 0.25 < asyncio.get_running_loop().time() - started < 2
 
 
-async def test_a_node_that_leaves_hands_its_calls_on(ready: Client, cluster: FakeCluster) -> None:
+async def test_calls_to_a_leaving_node_go_to_another_node(ready: Client, cluster: FakeCluster) -> None:
     owner = cluster.owner_of(partition_of("s"))
     owner.service.meet = refuse_with(ShuttingDown("leaving"))
     started = asyncio.get_running_loop().time()
@@ -179,7 +179,9 @@ async def test_a_node_that_leaves_hands_its_calls_on(ready: Client, cluster: Fak
     assert len(appends(owner)) == 1
 
 
-async def test_no_majority_is_told_once_every_node_says_so(ready: Client, cluster: FakeCluster) -> None:
+async def test_no_majority_is_raised_once_every_node_reports_it(
+    ready: Client, cluster: FakeCluster
+) -> None:
     for node in cluster.nodes.values():
         node.service.meet = refuse_with(NoMajority("two of three are down"))
     started = asyncio.get_running_loop().time()
@@ -190,7 +192,9 @@ async def test_no_majority_is_told_once_every_node_says_so(ready: Client, cluste
     assert [len(appends(node)) for node in cluster.nodes.values()] == [1, 1, 1]
 
 
-async def test_no_majority_after_a_lost_attempt_proves_nothing(ready: Client, cluster: FakeCluster) -> None:
+async def test_no_majority_after_a_lost_attempt_is_an_unknown_outcome(
+    ready: Client, cluster: FakeCluster
+) -> None:
     owner = cluster.owner_of(partition_of("s"))
     held: list[Any] = []
     for node in cluster.nodes.values():
@@ -203,7 +207,9 @@ async def test_no_majority_after_a_lost_attempt_proves_nothing(ready: Client, cl
         await call
 
 
-async def test_one_node_without_a_majority_is_not_the_cluster(ready: Client, cluster: FakeCluster) -> None:
+async def test_no_majority_from_one_node_does_not_fail_the_call(
+    ready: Client, cluster: FakeCluster
+) -> None:
     cluster.owner_of(partition_of("s")).service.meet = refuse_with(NoMajority("cut off"))
     assert not (await ready.append("s", event())).duplicate
 
@@ -211,7 +217,7 @@ async def test_one_node_without_a_majority_is_not_the_cluster(ready: Client, clu
 # -- connections that end
 
 
-async def test_connection_lost_in_flight_is_sent_elsewhere_with_the_same_ids(
+async def test_a_call_lost_in_flight_is_sent_elsewhere_with_the_same_ids(
     ready: Client, cluster: FakeCluster
 ) -> None:
     owner = cluster.owner_of(partition_of("s"))
@@ -227,7 +233,7 @@ async def test_connection_lost_in_flight_is_sent_elsewhere_with_the_same_ids(
     assert first_ids(again[0]) == first_ids(appends(owner)[0])
 
 
-async def test_an_append_that_was_committed_before_its_answer_was_lost_is_a_success(
+async def test_a_committed_append_whose_response_was_lost_succeeds(
     ready: Client, cluster: FakeCluster
 ) -> None:
     owner = cluster.owner_of(partition_of("s"))
@@ -243,7 +249,9 @@ async def test_an_append_that_was_committed_before_its_answer_was_lost_is_a_succ
     assert cluster.store.version("s") == 1
 
 
-async def test_a_thousand_calls_in_flight_survive_their_owner(ready: Client, cluster: FakeCluster) -> None:
+async def test_a_thousand_calls_in_flight_survive_the_loss_of_their_leader(
+    ready: Client, cluster: FakeCluster
+) -> None:
     held: list[Any] = []
     cluster["n2"].service.meet = swallow(held)
     calls = [asyncio.create_task(ready.append(f"s{n}", event())) for n in range(1000)]
@@ -256,7 +264,7 @@ async def test_a_thousand_calls_in_flight_survive_their_owner(ready: Client, clu
     assert cluster.store.event_count() == 1000
 
 
-async def test_calls_wait_while_no_node_is_there_and_go_on_when_one_is_back(
+async def test_calls_wait_while_all_nodes_are_down_and_resume_when_one_returns(
     ready: Client, cluster: FakeCluster
 ) -> None:
     await cluster.stop()
@@ -264,16 +272,18 @@ async def test_calls_wait_while_no_node_is_there_and_go_on_when_one_is_back(
     dispatcher = ready._dispatcher
     assert dispatcher is not None
     await until(lambda: not dispatcher.connected.is_set() and len(dispatcher._waiting) == 1)
-    dispatcher._waiting[0].retry_at += 100  # it must not need its turn: a node that is back is enough
+    dispatcher._waiting[0].retry_at += 100  # the node's return, not this timer, must trigger the retry
     await cluster["n3"].start()
     assert not (await call).duplicate
 
 
-async def test_the_new_owners_are_learned_soon_after_a_loss(ready: Client, cluster: FakeCluster) -> None:
+async def test_the_new_leaders_are_discovered_soon_after_a_loss(
+    ready: Client, cluster: FakeCluster
+) -> None:
     stream = next(f"s{n}" for n in range(100) if cluster.owner_of(partition_of(f"s{n}")) is cluster["n1"])
     dispatcher = ready._dispatcher
     assert dispatcher is not None
-    dispatcher._watch._look_at += 1e9  # it must not need its turn: the loss is enough
+    dispatcher._watch._look_at += 1e9  # the lost connection, not this timer, must trigger the refresh
     await cluster["n1"].kill()
     cluster.own(lambda partition: "n3")
     started = asyncio.get_running_loop().time()
@@ -285,7 +295,7 @@ async def test_the_new_owners_are_learned_soon_after_a_loss(ready: Client, clust
     assert len(cluster["n3"].requests) > before
 
 
-async def test_a_node_that_was_away_for_long_is_dialled_as_quickly_as_any(
+async def test_a_node_that_was_down_for_long_is_redialled_as_quickly_as_any(
     ready: Client, cluster: FakeCluster
 ) -> None:
     node, loop = cluster["n1"], asyncio.get_running_loop()
@@ -303,7 +313,7 @@ async def test_a_node_that_was_away_for_long_is_dialled_as_quickly_as_any(
     await node.start()
     assert ready._dispatcher is not None
     open_now = ready._dispatcher.routes.open
-    await until(lambda: "n1" in open_now)  # not before the handshake: cut off in it, it was not met again
+    await until(lambda: "n1" in open_now)  # an interrupted handshake would not count as a reconnect
     node.hang_up()
     started, accepted = loop.time(), node.accepted
     await until(lambda: node.accepted > accepted)
@@ -325,7 +335,9 @@ async def test_a_lost_node_is_dialled_again(ready: Client, cluster: FakeCluster)
 # -- what callers are told at the deadline
 
 
-async def test_sent_and_not_answered_is_unknown(ready: Client, cluster: FakeCluster) -> None:
+async def test_a_call_without_a_response_has_an_unknown_outcome(
+    ready: Client, cluster: FakeCluster
+) -> None:
     held: list[Any] = []
     cluster.owner_of(partition_of("s")).service.meet = swallow(held)
     with pytest.raises(OutcomeUnknown, match="same ids") as caught:
@@ -334,13 +346,15 @@ async def test_sent_and_not_answered_is_unknown(ready: Client, cluster: FakeClus
     assert ready._inflight.calls == 0
 
 
-async def test_the_node_is_told_to_answer_before_we_give_up(ready: Client, cluster: FakeCluster) -> None:
+async def test_the_node_gets_an_earlier_deadline_than_the_client(
+    ready: Client, cluster: FakeCluster
+) -> None:
     owner = cluster.owner_of(partition_of("s"))
     await ready.append("s", event(), timeout_s=2.0)
     assert 1_800 < owner.service.timeouts_ms[owner.requests.index(appends(owner)[0])] <= 1_950
 
 
-async def test_a_late_answer_is_dropped(ready: Client, cluster: FakeCluster) -> None:
+async def test_a_late_response_is_dropped(ready: Client, cluster: FakeCluster) -> None:
     owner = cluster.owner_of(partition_of("s"))
     held: list[Any] = []
     owner.service.meet = swallow(held)
@@ -353,7 +367,9 @@ async def test_a_late_answer_is_dropped(ready: Client, cluster: FakeCluster) -> 
     assert len(owner.connections) == 1
 
 
-async def test_never_sent_is_a_definite_no(ready: Client, cluster: FakeCluster) -> None:
+async def test_a_call_that_was_never_sent_fails_with_a_definite_error(
+    ready: Client, cluster: FakeCluster
+) -> None:
     await cluster.stop()
     await until(lambda: not ready._dispatcher.connected.is_set())  # type: ignore[union-attr]
     with pytest.raises(NoOwner) as caught:
@@ -362,8 +378,10 @@ async def test_never_sent_is_a_definite_no(ready: Client, cluster: FakeCluster) 
     assert caught.value.details == {"partition": partition_of("s")}
 
 
-async def test_lost_once_and_refused_later_stays_unknown(ready: Client, cluster: FakeCluster) -> None:
-    """The first attempt may have happened, whatever the other nodes say of the second."""
+async def test_a_call_lost_once_and_rejected_later_stays_unknown(
+    ready: Client, cluster: FakeCluster
+) -> None:
+    """The first attempt may have taken effect, whatever other nodes respond to the second."""
     owner = cluster.owner_of(partition_of("s"))
     held: list[Any] = []
     for node in cluster.nodes.values():
@@ -380,10 +398,10 @@ async def test_lost_once_and_refused_later_stays_unknown(ready: Client, cluster:
     ("expected", "stored", "error"),
     [(3, 5, WrongExpectedVersion), ("no_stream", 1, WrongExpectedVersion), (7, 5, OutcomeUnknown)],
 )
-async def test_a_conflict_after_a_lost_attempt_counts_only_if_it_is_for_ever(
+async def test_a_conflict_after_a_lost_attempt_counts_only_if_it_is_permanent(
     ready: Client, cluster: FakeCluster, expected: Any, stored: int, error: type[Exception]
 ) -> None:
-    """A stream that has passed the expected version proves it; one that is not there yet does not."""
+    """A conflict is permanent if the stream is past the expected version, but not if it is before it."""
     await ready.append("s", [event() for _ in range(stored)])
     owner = cluster.owner_of(partition_of("s"))
     held: list[Any] = []
@@ -395,7 +413,7 @@ async def test_a_conflict_after_a_lost_attempt_counts_only_if_it_is_for_ever(
         await call
 
 
-async def test_a_read_never_ends_unknown(ready: Client, cluster: FakeCluster) -> None:
+async def test_a_read_never_has_an_unknown_outcome(ready: Client, cluster: FakeCluster) -> None:
     for node in cluster.nodes.values():
         node.service.meet = lambda request, reply: ToyService.SWALLOW
     for read in (ready.read_stream("s", timeout_s=0.05), ready.cluster(timeout_s=0.05)):
@@ -404,7 +422,7 @@ async def test_a_read_never_ends_unknown(ready: Client, cluster: FakeCluster) ->
         assert caught.value.definite
 
 
-async def test_closing_ends_what_is_under_way(ready: Client, cluster: FakeCluster) -> None:
+async def test_closing_ends_the_calls_in_flight(ready: Client, cluster: FakeCluster) -> None:
     held: list[Any] = []
     for node in cluster.nodes.values():
         node.service.meet = swallow(held)
@@ -434,7 +452,7 @@ async def test_a_cancelled_call_leaves_no_trace(ready: Client, cluster: FakeClus
 
 
 class PassedOn:
-    """An append that went to some node while nobody knew an owner; then another node turns out to lead."""
+    """An append sent to an arbitrary node while no leader was known; another node turns out to lead."""
 
     def __init__(self, client: Client, cluster: FakeCluster) -> None:
         self.client = client
@@ -465,8 +483,8 @@ async def passed_on(cluster: FakeCluster) -> AsyncIterator[PassedOn]:
         yield PassedOn(client, cluster)
 
 
-async def test_to_learn_of_an_owner_for_the_first_time_sends_nothing_twice(passed_on: PassedOn) -> None:
-    """The node that was asked passes the call on by itself."""
+async def test_first_discovering_a_leader_sends_nothing_twice(passed_on: PassedOn) -> None:
+    """The node that received the call forwards it."""
     call = await passed_on.start()
     await passed_on.learn_the_owner()
     [(request, reply)] = passed_on.held
@@ -475,7 +493,7 @@ async def test_to_learn_of_an_owner_for_the_first_time_sends_nothing_twice(passe
     assert appends(passed_on.owner) == []
 
 
-async def test_a_node_that_should_pass_a_call_on_and_falls_silent_is_left_for_the_owner(
+async def test_a_call_is_resent_to_the_leader_if_the_forwarding_node_goes_silent(
     passed_on: PassedOn,
 ) -> None:
     call = await passed_on.start()
@@ -491,7 +509,9 @@ async def test_a_node_that_should_pass_a_call_on_and_falls_silent_is_left_for_th
 # -- nodes that fall silent
 
 
-async def test_a_stopped_owner_is_left_when_another_one_leads(ready: Client, cluster: FakeCluster) -> None:
+async def test_a_call_leaves_a_stopped_leader_when_another_node_leads(
+    ready: Client, cluster: FakeCluster
+) -> None:
     partition = partition_of("s")
     owner = cluster.owner_of(partition)
     successor = next(node for node in cluster.nodes.values() if node is not owner)
@@ -530,11 +550,11 @@ async def test_a_connection_that_stays_silent_is_dialled_again(
     await until(lambda: node.accepted > accepted)
 
 
-async def test_a_node_is_not_silent_while_it_is_still_being_asked(
+async def test_a_node_is_not_silent_while_a_request_is_still_being_sent(
     ready: Client, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A large append over a slow line was begun anew every three seconds, and never got there."""
-    monkeypatch.setattr("allsource.client.monitor.Watch.tick", lambda watch, now: None)  # the test looks
+    """Guards against a large append on a slow link restarting every three seconds and never arriving."""
+    monkeypatch.setattr("allsource.client.monitor.Watch.tick", lambda watch, now: None)  # the test ticks
     node = cluster.owner_of(partition_of("s"))
     node.service.meet = swallow([])
     node.freeze()
@@ -546,7 +566,7 @@ async def test_a_node_is_not_silent_while_it_is_still_being_asked(
     later = count(asyncio.get_running_loop().time())
 
     def silence_s() -> float:
-        """As if a second had passed since the last look."""
+        """Simulate one second since the last check."""
         return connection.silence_s(next(later))
 
     await until(lambda: silence_s() > 20, "for the kernel to have all that it takes")
@@ -563,7 +583,7 @@ async def test_a_node_is_not_silent_while_it_is_still_being_asked(
 # -- hostile and foreign servers
 
 
-async def test_wrong_secret_is_told_at_once(cluster: FakeCluster) -> None:
+async def test_a_wrong_secret_is_reported_immediately(cluster: FakeCluster) -> None:
     started = asyncio.get_running_loop().time()
     with pytest.raises(ConnectionRefused, match="secret") as caught:
         async with Client(cluster["n1"].address, secret="guess"):
@@ -572,7 +592,9 @@ async def test_wrong_secret_is_told_at_once(cluster: FakeCluster) -> None:
     assert (caught.value.details, caught.value.definite) == ({"reason": "wrong_secret"}, True)
 
 
-async def test_wrong_secret_is_told_at_once_also_when_other_nodes_are_down(cluster: FakeCluster) -> None:
+async def test_a_wrong_secret_is_reported_immediately_even_if_other_nodes_are_down(
+    cluster: FakeCluster,
+) -> None:
     dead = cluster["n2"].address
     await cluster["n2"].kill()
     loop = asyncio.get_running_loop()
@@ -583,15 +605,15 @@ async def test_wrong_secret_is_told_at_once_also_when_other_nodes_are_down(clust
 
 
 async def test_one_node_with_another_secret_does_not_keep_a_client_out(cluster: FakeCluster) -> None:
-    """Secrets are changed one node after the other."""
+    """Secrets are rotated one node at a time."""
     cluster["n1"].secret = "new"
     async with Client([cluster["n1"].address, cluster["n2"].address], secret=SECRET) as client:
         assert client._dispatcher is not None
         assert "n2" in client._dispatcher.routes.open
 
 
-async def test_a_refusal_that_may_pass_is_waited_out(cluster: FakeCluster) -> None:
-    """Too many connections now is not too many for ever."""
+async def test_a_temporary_rejection_is_retried(cluster: FakeCluster) -> None:
+    """The connection limit is a temporary condition."""
     dialler = FullAtFirst()
     news, connected = asyncio.Event(), asyncio.Event()
     address = ("127.0.0.1", 1)
@@ -614,20 +636,20 @@ class FullAtFirst:
         self.dialled += addresses
 
 
-async def test_wrong_cluster_is_told_at_once(cluster: FakeCluster) -> None:
+async def test_a_wrong_cluster_is_reported_immediately(cluster: FakeCluster) -> None:
     with pytest.raises(ConnectionRefused) as caught:
         await Client(cluster["n1"].address, secret=SECRET, cluster_id="another").open()
     assert caught.value.details["reason"] == "wrong_cluster"
 
 
-async def test_a_cluster_without_partitions_is_none(cluster: FakeCluster) -> None:
+async def test_a_cluster_without_partitions_is_rejected(cluster: FakeCluster) -> None:
     cluster.store.partitions = 0
     with pytest.raises(ConnectionRefused, match="0 partitions") as caught:
         await Client(cluster["n1"].address, secret=SECRET).open()
     assert caught.value.details["reason"] == "malformed"
 
 
-async def test_nobody_there_says_which_address_and_why(cluster: FakeCluster) -> None:
+async def test_a_connection_failure_reports_the_address_and_the_reason(cluster: FakeCluster) -> None:
     address = cluster["n1"].address
     await cluster.stop()
     with pytest.raises(Unavailable, match=f"{address}.*refused|Connect call failed"):
@@ -672,9 +694,7 @@ async def test_garbage_closes_the_connection_and_the_call_goes_elsewhere(
     assert owner.refusals[0].by_peer, "the node is told what was wrong"
 
 
-async def test_an_answer_to_another_question_closes_the_connection(
-    ready: Client, cluster: FakeCluster
-) -> None:
+async def test_a_mismatched_response_closes_the_connection(ready: Client, cluster: FakeCluster) -> None:
     owner = cluster.owner_of(partition_of("s"))
     page = PartitionPage(0, 0, 1, True, ())
     owner.service.meet = refuse_with(page)
@@ -682,7 +702,7 @@ async def test_an_answer_to_another_question_closes_the_connection(
     await until(lambda: owner.accepted > 1)
 
 
-async def test_an_answer_that_nobody_waits_for_is_dropped(ready: Client, cluster: FakeCluster) -> None:
+async def test_a_response_that_no_call_waits_for_is_dropped(ready: Client, cluster: FakeCluster) -> None:
     owner = cluster.owner_of(partition_of("s"))
     [connection] = owner.connections
     connection._session.reply(10**15, AppendResult(0, 1, 1, 1, (), False))
@@ -690,7 +710,7 @@ async def test_an_answer_that_nobody_waits_for_is_dropped(ready: Client, cluster
     assert owner.connections == {connection}
 
 
-async def test_unreadable_events_are_an_error_of_the_family(ready: Client, cluster: FakeCluster) -> None:
+async def test_unreadable_events_raise_a_library_error(ready: Client, cluster: FakeCluster) -> None:
     partition = partition_of("s")
     owner = cluster.owner_of(partition)
     page = PartitionPage(partition, 1, 2, True, (Run("s", 1, 1, 0, 0, 0, 1, Chunk(1, 1, PLAIN, b"\xc1")),))
@@ -701,7 +721,7 @@ async def test_unreadable_events_are_an_error_of_the_family(ready: Client, clust
     await until(lambda: owner.accepted > 1)
 
 
-async def test_a_page_that_leads_nowhere_ends_a_scan(ready: Client, cluster: FakeCluster) -> None:
+async def test_a_page_that_makes_no_progress_ends_a_scan(ready: Client, cluster: FakeCluster) -> None:
     await ready.append("s", [event(), event()])
     partition = partition_of("s")
     run = cluster.store.runs[partition][0]
@@ -711,11 +731,11 @@ async def test_a_page_that_leads_nowhere_ends_a_scan(ready: Client, cluster: Fak
         _ = [event async for event in ready.scan([partition])]
 
 
-async def test_news_is_asked_of_the_owner_and_then_of_who_told_it_last(
+async def test_long_polls_go_to_the_leader_and_then_to_the_last_responding_replica(
     client: Client, cluster: FakeCluster
 ) -> None:
-    """The owner knows first what is committed. Without one, any other replica may be cut off, and would
-    have to notice that first."""
+    """The leader learns of commits first. Without a leader, any other replica may be disconnected, and
+    would need time to detect that."""
 
     def asked(node_id: str) -> int:
         return sum(isinstance(one, ReadStream) and one.waits for one in cluster[node_id].requests)
@@ -723,7 +743,7 @@ async def test_news_is_asked_of_the_owner_and_then_of_who_told_it_last(
     await client.append("s", NewEvent.json("T", 0))
     owner = cluster.owner_of(partition_of("s")).node_id
     others = cluster.nodes.keys() - {owner}
-    async with client.subscribe(stream="s") as subscription:  # these nodes answer at once, with nothing
+    async with client.subscribe(stream="s") as subscription:  # these nodes return empty pages at once
         await until(lambda: asked(owner) >= 20)
         assert sum(map(asked, others)) <= 1, "what is stored, anybody may tell"
         await cluster[owner].kill()

@@ -12,7 +12,7 @@ from allsource.client.addresses import members_in
 from tests.client.fake_node import SECRET, FakeCluster, FakeNode
 
 
-async def test_a_node_that_joins_is_connected_and_asked() -> None:
+async def test_a_joining_node_is_connected_and_receives_requests() -> None:
     cluster = await FakeCluster("n1").start()
     joins = FakeNode("n4", cluster.store, {})
     try:
@@ -21,7 +21,7 @@ async def test_a_node_that_joins_is_connected_and_asked() -> None:
             await joins.start()
             cluster.own(lambda partition: "n4")
             cluster.store.view["nodes"] = [{"id": "n4", "address": joins.address}]
-            while not joins.requests:  # the map is asked for while there is something to do
+            while not joins.requests:  # the client refreshes the map only while it has calls
                 await client.append("s", NewEvent.json("GoesOn"))
                 await asyncio.sleep(0.01)
     finally:
@@ -32,7 +32,7 @@ async def test_a_node_that_joins_is_connected_and_asked() -> None:
 @pytest.mark.parametrize(
     "nodes", [None, {}, [1, {}, {"id": 1, "address": "h:1"}, {"id": "n1"}, {"id": "n1", "address": "h"}]]
 )
-def test_nodes_that_are_not_understood_are_passed_over(nodes: Any) -> None:
+def test_malformed_node_entries_are_ignored(nodes: Any) -> None:
     assert members_in({"nodes": nodes}) == {}
     assert members_in({"nodes": [*(nodes or ()), {"id": "n2", "address": "[::1]:7101"}]}) == {
         "n2": ("::1", 7101)

@@ -1,4 +1,4 @@
-"""When the client asks who leads what, and which nodes it takes for silent; without a network."""
+"""When the client refreshes the cluster map, and which nodes it considers silent. Uses no network."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ class FakeConnection:
 
 
 class FakeDesk:
-    """Keeps what it is asked to do; the test answers."""
+    """A fake dispatcher that records requests; the test supplies the responses."""
 
     def __init__(self) -> None:
         self.asked: list[tuple[str, Call]] = []
         self.left = 0
-        """How often silent nodes were to be left."""
+        """How often the monitor asked to move calls away from silent nodes."""
         self.views: list[ClusterView] = []
 
     def ask(self, connection: Any, request: Request, timeout_s: float) -> Call:
@@ -74,7 +74,7 @@ class Scene:
         self.routes.relink()
 
     async def answer(self, *, error: bool = False) -> None:
-        """The last question is answered."""
+        """Respond to the last request."""
         _, call = self.desk.asked[-1]
         if error:
             call.future.set_exception(Unavailable("no"))
@@ -83,7 +83,7 @@ class Scene:
         await asyncio.sleep(0)
 
     def asks(self, now: float) -> int:
-        """How many questions a tick at `now` leads to."""
+        """The number of requests that a tick at `now` causes."""
         before = len(self.desk.asked)
         self.watch.tick(now)
         return len(self.desk.asked) - before
@@ -95,8 +95,8 @@ async def scene() -> Scene:
 
 
 @pytest.mark.parametrize("waits", [False, True])
-async def test_the_map_is_asked_for_every_two_seconds(scene: Scene, waits: bool) -> None:
-    """While calls are made, also such as are answered between two looks."""
+async def test_the_map_is_refreshed_every_two_seconds(scene: Scene, waits: bool) -> None:
+    """This applies while calls are made, including calls that complete between two ticks."""
     if waits:
         scene.nodes["n1"].pending[1] = call_of(DescribeCluster())
     assert scene.asks(100.0) == 1
@@ -108,14 +108,14 @@ async def test_the_map_is_asked_for_every_two_seconds(scene: Scene, waits: bool)
     assert scene.asks(102.1) == 1
 
 
-async def test_the_map_is_asked_for_seldom_while_only_news_is_waited_for(scene: Scene) -> None:
+async def test_the_map_is_refreshed_rarely_while_only_long_polls_are_in_flight(scene: Scene) -> None:
     assert scene.asks(100.0) == 1
     await scene.answer()
     assert [scene.asks(now) for now in (102.1, 110.0, 129.9)] == [0, 0, 0]
     assert scene.asks(130.1) == 1
 
 
-async def test_a_quiet_node_is_asked_for_a_sign_of_life(scene: Scene) -> None:
+async def test_a_quiet_node_is_probed(scene: Scene) -> None:
     scene.asks(100.0)
     await scene.answer()
     scene.nodes["n2"].quiet = QUIET_S - 0.1
@@ -133,7 +133,7 @@ async def test_a_quiet_node_is_asked_for_a_sign_of_life(scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("error", [False, True])
-async def test_it_is_asked_for_again_soon_while_something_is_missing(scene: Scene, error: bool) -> None:
+async def test_the_map_is_refreshed_sooner_while_it_is_incomplete(scene: Scene, error: bool) -> None:
     scene.own("n1" if error else None)
     assert scene.asks(100.0) == 1
     await scene.answer(error=error)
@@ -141,7 +141,7 @@ async def test_it_is_asked_for_again_soon_while_something_is_missing(scene: Scen
     assert scene.asks(100.1) == 1
 
 
-async def test_what_has_changed_is_asked_for_soon_and_not_all_the_time(scene: Scene) -> None:
+async def test_a_change_triggers_a_prompt_but_rate_limited_refresh(scene: Scene) -> None:
     scene.asks(100.0)
     await scene.answer()
     scene.watch.look_soon()
@@ -152,7 +152,7 @@ async def test_what_has_changed_is_asked_for_soon_and_not_all_the_time(scene: Sc
     assert scene.asks(100.2) == 0
 
 
-async def test_a_silent_node_is_asked_itself_and_the_others_about_it(scene: Scene) -> None:
+async def test_a_silent_node_is_probed_and_the_other_nodes_are_asked_about_it(scene: Scene) -> None:
     scene.asks(100.0)
     await scene.answer()
     scene.nodes["n1"].silence = SILENT_S + 0.01
@@ -166,8 +166,8 @@ async def test_a_silent_node_is_asked_itself_and_the_others_about_it(scene: Scen
     assert scene.desk.asked[-1][0] != "n1"
 
 
-async def test_a_silent_node_is_left_again_and_again_until_it_speaks(scene: Scene) -> None:
-    """What nobody else could do at first, because its owner was not connected, somebody can do later."""
+async def test_calls_are_moved_off_a_silent_node_on_every_tick_until_it_responds(scene: Scene) -> None:
+    """A call that cannot move at first, because its leader is not connected, can move later."""
     scene.watch.tick(99.9)
     assert scene.desk.left == 0
     scene.nodes["n1"].silence = SILENT_S + 0.01
@@ -179,7 +179,7 @@ async def test_a_silent_node_is_left_again_and_again_until_it_speaks(scene: Scen
     assert scene.desk.left == 2
 
 
-async def test_a_node_that_speaks_again_is_used_again(scene: Scene) -> None:
+async def test_a_node_that_responds_again_is_used_again(scene: Scene) -> None:
     scene.nodes["n1"].silence = SILENT_S + 0.01
     scene.watch.tick(100.0)
     scene.nodes["n1"].silence = 0.0
@@ -188,7 +188,7 @@ async def test_a_node_that_speaks_again_is_used_again(scene: Scene) -> None:
     assert scene.nodes["n1"] in scene.routes.replicas[0]
 
 
-async def test_a_node_that_stays_silent_is_given_up(scene: Scene) -> None:
+async def test_a_node_that_stays_silent_is_disconnected(scene: Scene) -> None:
     scene.nodes["n1"].silence = DEAD_S - 0.1
     scene.watch.tick(100.0)
     assert scene.nodes["n1"].closed_because is None
@@ -198,7 +198,7 @@ async def test_a_node_that_stays_silent_is_given_up(scene: Scene) -> None:
     assert scene.nodes["n2"].closed_because is None
 
 
-async def test_the_first_node_is_asked_at_once_and_once(scene: Scene) -> None:
+async def test_the_first_node_is_queried_immediately_and_only_once(scene: Scene) -> None:
     scene.watch.look_now()
     scene.watch.look_now()
     assert len(scene.desk.asked) == 1

@@ -1,4 +1,4 @@
-"""The pieces that decide without a network: the gate, the map, and what an error means for a call."""
+"""Client logic that needs no network: the in-flight limit, the cluster map and error classification."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ NOT_THERE = errors.WrongExpectedVersion("s", "exists", 0)
         (READ, False, errors.OutcomeUnknown("m"), Next.LATER),
     ],
 )
-def test_what_an_error_means(
+def test_error_classification(
     request_: Request, attempted: bool, error: AllsourceError, next_: Next
 ) -> None:
     assert judge(call_of(request_, attempted=attempted), error, "n1") is next_
@@ -87,7 +87,7 @@ def test_what_an_error_means(
         (READ, errors.NoMajority("m"), True, errors.NoMajority),
     ],
 )
-def test_what_is_told_at_the_deadline(
+def test_the_error_raised_at_the_deadline(
     request_: Request, told: AllsourceError | None, attempted: bool, answer: type[AllsourceError]
 ) -> None:
     call = call_of(request_, attempted=attempted)
@@ -96,14 +96,14 @@ def test_what_is_told_at_the_deadline(
     assert type(error_at_deadline(call)) is answer
 
 
-def test_an_append_that_is_still_on_its_way_is_unknown_at_the_deadline() -> None:
+def test_an_append_in_flight_at_the_deadline_has_an_unknown_outcome() -> None:
     call = call_of(APPEND)
     assert error_at_deadline(call).definite
     call.sent_at = 1.0
     assert not error_at_deadline(call).definite
 
 
-def test_waits_grow_and_are_bounded() -> None:
+def test_retry_delays_grow_and_are_bounded() -> None:
     call = call_of(APPEND)
     waits = []
     for attempts in (0, 1, 3, 8, 10_000):
@@ -120,7 +120,7 @@ def row(partition: Any = 0, owner: Any = "n1", term: Any = 1, **more: Any) -> di
     return {"partition": partition, "owner": owner, "term": term, "replicas": ["n1", "n2"], **more}
 
 
-def test_the_map_learns_owners_and_says_which_changed_and_from_whom() -> None:
+def test_the_map_learns_leaders_and_reports_changes_with_the_former_leader() -> None:
     map_ = ClusterMap()
     assert map_.learn_view(view(row(0, "n1"), row(1, "n2"), row(2, None))) == {
         0: None,
@@ -131,14 +131,14 @@ def test_the_map_learns_owners_and_says_which_changed_and_from_whom() -> None:
     assert map_.replicas[:2] == [("n1", "n2"), ("n1", "n2")]
 
 
-def test_the_map_passes_over_an_older_term() -> None:
+def test_the_map_ignores_an_older_term() -> None:
     map_ = ClusterMap()
     map_.learn_view(view(row(0, "n2", 7)))
     assert map_.learn_view(view(row(0, "n1", 6))) == {}
     assert map_.owners[0] == "n2"
 
 
-def test_the_map_takes_hints() -> None:
+def test_the_map_accepts_hints() -> None:
     map_ = ClusterMap()
     map_.learn_view(view(row(0, "n1"), row(1, "n2")))
     map_.learn_hint(0, "n3")
@@ -157,20 +157,20 @@ def test_the_map_takes_hints() -> None:
         view(row(99), row(-1), row("0"), row(0, 5), row(0, "n1", "1"), {"partition": 0}),
     ],
 )
-def test_the_map_passes_over_what_it_does_not_understand(value: dict[str, Any]) -> None:
+def test_the_map_ignores_malformed_entries(value: dict[str, Any]) -> None:
     map_ = ClusterMap()
     assert map_.learn_view(value) == {}
     assert map_.owners == [None] * 32
 
 
-def test_the_map_takes_replicas_only_as_a_list_of_names() -> None:
+def test_the_map_accepts_replicas_only_as_a_list_of_names() -> None:
     map_ = ClusterMap()
     for replicas in (None, "n1", [1], {}):
         map_.learn_view(view(row(replicas=replicas)))
     assert map_.replicas[0] == ()
 
 
-def test_another_number_of_partitions_starts_the_map_anew() -> None:
+def test_a_different_partition_count_resets_the_map() -> None:
     map_ = ClusterMap()
     map_.learn_view(view(row(0, "n1")))
     map_.learn_cluster(64, {"n1": ("127.0.0.1", 7101)})
@@ -178,7 +178,7 @@ def test_another_number_of_partitions_starts_the_map_anew() -> None:
     assert map_.learn_view(view(row(63, "n1"))) == {63: None}
 
 
-async def test_the_gate_counts_calls_and_bytes() -> None:
+async def test_the_inflight_limit_counts_calls_and_bytes() -> None:
     gate = InflightLimit(3, 100)
     assert gate.try_enter(60)
     assert not gate.try_enter(41)
@@ -201,7 +201,7 @@ async def test_a_small_call_does_not_overtake_a_large_one_that_waits() -> None:
     assert gate.try_enter(10)
 
 
-async def test_the_gate_lets_in_first_come_first_served() -> None:
+async def test_the_inflight_limit_admits_calls_in_arrival_order() -> None:
     gate = InflightLimit(1, 100)
     order: list[int] = []
 
@@ -224,7 +224,7 @@ async def test_the_gate_lets_in_first_come_first_served() -> None:
     assert gate.calls == 0
 
 
-async def test_who_is_let_in_and_cancelled_at_once_gives_the_room_back() -> None:
+async def test_a_call_cancelled_right_after_admission_releases_its_slot() -> None:
     gate = InflightLimit(1, 100)
     assert gate.try_enter(1)
     waiting = asyncio.create_task(gate.enter(1, 1e9))
@@ -236,7 +236,7 @@ async def test_who_is_let_in_and_cancelled_at_once_gives_the_room_back() -> None
     assert (gate.calls, gate.bytes) == (0, 0)
 
 
-async def test_the_gate_refuses_at_the_deadline() -> None:
+async def test_the_inflight_limit_rejects_a_call_at_its_deadline() -> None:
     gate = InflightLimit(1, 100)
     assert gate.try_enter(1)
     late = asyncio.create_task(gate.enter(1, 10.0))

@@ -1,4 +1,4 @@
-"""The client and real nodes: what it asks of them, counted where they hear it."""
+"""The client against real nodes, with its requests counted at the nodes."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ ROUNDS = 30
 
 @pytest.fixture
 async def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Nodes]:
-    """Nodes that nobody suspects, however busy the machine is: then there is a reason to ask twice."""
+    """Nodes that are never suspected, even on a busy machine: a failover would justify a second request."""
     monkeypatch.setattr("allsource.client.monitor.SILENT_S", 60.0)
     monkeypatch.setattr("allsource.client.monitor.DEAD_S", 60.0)
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     nodes = Nodes(settings_in(tmp_path, 3, suspicion_timeout_ms=30_000))
     await nodes.start()
     await nodes.ready()
-    for node_id in nodes.running:  # and every partition is where it belongs: none is handed over later
+    for node_id in nodes.running:  # and no leadership transfer is still to come
         await nodes.shows(node_id, is_as_placed)
     yield nodes
     await nodes.stop()
@@ -59,7 +59,7 @@ def is_as_placed(view: dict[str, Any]) -> bool:
 
 @pytest.fixture
 def asked(nodes: Nodes) -> Counter[bytes]:
-    """How often clients asked any node to append the event with this id."""
+    """How many append requests for this event id the nodes received from clients."""
     asked: Counter[bytes] = Counter()
 
     def counting(submit: Callable[..., None]) -> Callable[..., None]:
@@ -82,7 +82,8 @@ def by_address(ports: Sequence[int]) -> list[str]:
 
 
 def by_name(ports: Sequence[int]) -> list[str]:
-    """Other names than the nodes have for each other: each is dialled twice, and one connection kept."""
+    """Addresses that differ from those in the map: each node is dialled twice, and one connection is
+    kept."""
     return [f"localhost:{port}" for port in ports]
 
 
@@ -91,7 +92,7 @@ def one_node_twice(ports: Sequence[int]) -> list[str]:
 
 
 @pytest.mark.parametrize("seeds", [by_address, by_name, one_node_twice])
-async def test_a_new_client_that_appends_at_once_asks_once(
+async def test_a_new_client_that_appends_immediately_sends_one_request(
     nodes: Nodes, asked: Counter[bytes], seeds: Callable[[Sequence[int]], list[str]]
 ) -> None:
     addresses = seeds([node.port for node in nodes.settings.nodes])
@@ -99,7 +100,7 @@ async def test_a_new_client_that_appends_at_once_asks_once(
     for number in range(ROUNDS):
         event = NewEvent.json("T", number)
         async with Client(addresses, secret=nodes.settings.client_secret, timeout_s=60) as client:
-            # At once, and again while the other connections and the map come in.
+            # Append immediately, and again while the other connections open and the map arrives.
             events = [event, *(NewEvent.json("T", number) for _ in range(5))]
             calls = [client.append(f"{number}-{i}", one) for i, one in enumerate(events)]
             results = await asyncio.gather(*calls)
@@ -154,15 +155,15 @@ STRANGE = [
     [-1, Op.DESCRIBE_CLUSTER],
     ["soon", Op.DESCRIBE_CLUSTER],
 ]
-"""What this client never sends, but another one may: each without the id that is put before it."""
+"""Invalid requests that only another client could send, without the leading request id."""
 
 
 def is_refused(answer: object) -> bool:
     return isinstance(answer, InvalidRequest)
 
 
-async def test_a_node_refuses_a_strange_request_and_nothing_else(nodes: Nodes) -> None:
-    """On the wire as it is, beside requests that are right, in one frame and on one connection."""
+async def test_a_node_rejects_an_invalid_request_and_nothing_else(nodes: Nodes) -> None:
+    """The request is sent raw, in the same frame and on the same connection as valid requests."""
     config = DiallerConfig.client(nodes.settings.client_secret)
     caller = await Caller(config).connect(nodes.settings.nodes[0].port)
     good = AppendRequest((AppendPart("s", ANY, pack_events([NewEvent.json("T", 1)])),))
@@ -181,7 +182,7 @@ async def test_a_node_refuses_a_strange_request_and_nothing_else(nodes: Nodes) -
 
 
 async def test_tags_marks_and_chunks_of_real_nodes(nodes: Nodes) -> None:
-    """What the fake nodes of the other tests do, real ones do too."""
+    """Real nodes behave like the fake nodes of the other tests."""
     addresses = by_address([node.port for node in nodes.settings.nodes])
     partition = partition_of_tag("t", nodes.settings.partitions)
     async with Client(addresses, secret=nodes.settings.client_secret, timeout_s=60) as client:

@@ -1,4 +1,4 @@
-"""Which streams there are, figures over them, and reads by prefix, type and time, through the client."""
+"""Stream listings, stream statistics, and reads by prefix, type and time, through the client."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def test_streams_of_all_partitions_in_one_order(client: Client) -> None:
     assert listed[0] == await client.stream_info("a")
 
 
-async def test_figures_are_put_together_from_pages(client: Client) -> None:
+async def test_statistics_are_aggregated_from_pages(client: Client) -> None:
     for number in range(5):
         await client.append(f"{{t}}{number}", new(number + 1))
     stats = await client.partition_stats(partition_of("{t}0"))
@@ -48,7 +48,9 @@ async def test_figures_are_put_together_from_pages(client: Client) -> None:
     assert (await client.partition_stats(0))[1:] == (0, 0, 0.0, 0, None, None)
 
 
-async def test_what_is_wrong_is_said_before_anything_is_sent(client: Client, cluster: FakeCluster) -> None:
+async def test_invalid_arguments_are_rejected_before_anything_is_sent(
+    client: Client, cluster: FakeCluster
+) -> None:
     before = len(asked(cluster, object))
     for wrong in (
         {"partition": 32},
@@ -75,7 +77,7 @@ async def test_a_list_ends_at_its_deadline(client: Client, cluster: FakeCluster)
         await client.list_streams(timeout_s=0.05)
 
 
-async def test_a_page_that_leads_nowhere_ends_a_list(client: Client, cluster: FakeCluster) -> None:
+async def test_a_page_that_makes_no_progress_ends_a_list(client: Client, cluster: FakeCluster) -> None:
     partition = partition_of("a")
     for node in cluster.nodes.values():
         node.service.meet = refuse_with(StreamsPage(partition, (), "b"))
@@ -87,7 +89,7 @@ async def test_a_page_that_leads_nowhere_ends_a_list(client: Client, cluster: Fa
         await client.partition_stats(partition)
 
 
-async def test_filters_reach_the_nodes_and_what_pages_hold_besides_is_left_out(
+async def test_filters_reach_the_nodes_and_the_client_drops_non_matching_events(
     client: Client, cluster: FakeCluster
 ) -> None:
     await client.append("{t}a", [*new(3, "A"), *new(2, "B"), *new(1, "C")])
@@ -110,7 +112,7 @@ async def test_filters_reach_the_nodes_and_what_pages_hold_besides_is_left_out(
     assert asked(cluster, ReadTag)[-1].not_types == ("A",)
 
 
-async def test_iterators_go_on_behind_pages_that_show_nothing(client: Client) -> None:
+async def test_iterators_continue_after_empty_pages(client: Client) -> None:
     await client.append("{t}a", [*new(5, "A"), *new(1, "B"), *new(5, "A"), *new(1, "B")])
     partition = partition_of("{t}a")
     for backward, expected in ((False, [6, 12]), (True, [12, 6])):

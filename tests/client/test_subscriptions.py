@@ -1,4 +1,4 @@
-"""Subscriptions of a client to real nodes: every event once and in order, whatever happens to the nodes."""
+"""Subscriptions on real nodes deliver every event once and in order, even when nodes fail."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def numbered(first: int, count: int = 1) -> list[NewEvent]:
 
 
 async def take(subscription: Subscription, count: int) -> list[Event]:
-    """The next so many events."""
+    """Return the given number of events from the subscription."""
     found: list[Event] = []
     async with asyncio.timeout(PATIENCE_S):
         async for event in subscription:
@@ -50,7 +50,7 @@ async def take(subscription: Subscription, count: int) -> list[Event]:
     return found
 
 
-async def test_what_was_there_and_what_comes_are_one_sequence(client: Client) -> None:
+async def test_stored_and_live_events_form_one_sequence(client: Client) -> None:
     await client.append("s", numbered(0, 5))
     async with client.subscribe(stream="s") as events:
         first = await take(events, 5)
@@ -74,10 +74,10 @@ async def test_everything_in_order_within_each_partition(client: Client) -> None
 
 
 @pytest.mark.parametrize("wanted", [{}, {"start": "end"}, {"stream": "none"}, {"tag": "none"}])
-async def test_who_has_everything_hears_so_at_once(
+async def test_a_caught_up_subscriber_is_notified_immediately(
     client: Client, monkeypatch: pytest.MonkeyPatch, wanted: dict[str, Any]
 ) -> None:
-    """Not when something comes, or when a node has waited for that in vain."""
+    """The notification waits neither for a new event nor for a long poll to time out."""
     monkeypatch.setattr(following, "WAIT_S", 600.0)
     await client.append("s", numbered(0))
     async with client.subscribe(**wanted) as events, asyncio.timeout(PATIENCE_S):
@@ -86,7 +86,7 @@ async def test_who_has_everything_hears_so_at_once(
                 break
 
 
-async def test_events_go_on_while_nodes_are_killed(nodes: Nodes, client: Client) -> None:
+async def test_delivery_continues_while_nodes_are_killed(nodes: Nodes, client: Client) -> None:
     async def write() -> None:
         for number in range(300):
             await client.append(f"s{number % 7}", numbered(number))

@@ -1,4 +1,4 @@
-"""Tags and marks through the client: what it sends, what comes back, and how a refusal ends a call."""
+"""Tags and marks through the client: requests, responses, and how a rejection ends a call."""
 
 from __future__ import annotations
 
@@ -85,7 +85,7 @@ async def test_an_append_may_expect_the_tags_number(client: Client) -> None:
 
 
 async def test_an_append_that_was_lost_and_expected_a_tag(client: Client, cluster: FakeCluster) -> None:
-    """It was stored: its retry gets the first answer, though the tag has gone on."""
+    """The append was stored, so its retry gets the original response although the tag has advanced."""
     owner = cluster.owner_of(T)
     held: list[Any] = []
     await until(lambda: all(len(node.connections) == 1 for node in cluster.nodes.values()))
@@ -115,7 +115,7 @@ async def test_marks_move_with_events_and_alone(client: Client) -> None:
 
 
 @pytest.mark.parametrize(("position", "generation"), [(5, 2), (4, 2), (9, 1)])
-async def test_a_mark_that_lies_behind_refuses_the_whole_append(
+async def test_a_stale_mark_rejects_the_whole_append(
     client: Client, position: int, generation: int
 ) -> None:
     await client.append("{t}a", numbered(1), marks=[Mark("m", 5, 2)])
@@ -126,7 +126,7 @@ async def test_a_mark_that_lies_behind_refuses_the_whole_append(
     assert (await client.read_mark(T, "new")).index == 0
 
 
-async def test_marks_alone_that_were_refused_after_a_lost_attempt_may_have_moved(
+async def test_marks_alone_rejected_after_a_lost_attempt_may_have_moved(
     client: Client, cluster: FakeCluster
 ) -> None:
     owner = cluster.owner_of(T)
@@ -143,7 +143,7 @@ async def test_marks_alone_that_were_refused_after_a_lost_attempt_may_have_moved
         await call
 
 
-async def test_a_refused_mark_of_an_append_with_events_settles_it(
+async def test_a_rejected_mark_of_an_append_with_events_is_a_definite_error(
     client: Client, cluster: FakeCluster
 ) -> None:
     owner = cluster.owner_of(T)
@@ -168,7 +168,7 @@ _NUMBERS = st.integers(0, 2**63 - 1)
 
 @given(st.lists(st.tuples(_NAMES, _NUMBERS, _NUMBERS), min_size=1, max_size=5, unique_by=lambda m: m[0]))
 @settings(max_examples=40, suppress_health_check=[HealthCheck.function_scoped_fixture], deadline=None)
-async def test_any_marks_arrive_as_they_were(
+async def test_arbitrary_marks_arrive_unchanged(
     client: Client, cluster: FakeCluster, marks: list[tuple[str, int, int]]
 ) -> None:
     for log in cluster.store.logs:
@@ -183,7 +183,7 @@ async def test_any_marks_arrive_as_they_were(
 # -- what is sent
 
 
-async def test_events_are_compressed_where_it_pays_unless_told_otherwise(cluster: FakeCluster) -> None:
+async def test_events_are_compressed_by_default_where_it_saves_space(cluster: FakeCluster) -> None:
     large = NewEvent.json("T", "x" * 2000)
     plainly = Client(cluster["n1"].address, secret=SECRET, compression=False)
     async with Client(cluster["n1"].address, secret=SECRET) as client, plainly:
@@ -209,9 +209,7 @@ async def test_many_events_go_in_chunks_and_come_back_as_one_stream(client: Clie
     assert [(e.version, e.tag_number, e.json()) for e in found] == [(n + 1, n + 1, n) for n in range(1000)]
 
 
-async def test_what_the_store_keeps_for_itself_is_refused_here(
-    client: Client, cluster: FakeCluster
-) -> None:
+async def test_system_streams_are_rejected_by_the_client(client: Client, cluster: FakeCluster) -> None:
     for stream in ("$", "$s", "$s{t}"):
         with pytest.raises(InvalidRequest, match="are reserved"):
             await client.append(stream, numbered(1))

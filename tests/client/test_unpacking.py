@@ -1,5 +1,4 @@
-"""What a node sends as a page becomes the events that were stored, or a clear error, and never much more
-than it is."""
+"""A page from a node unpacks to the stored events or to a clear error, in bounded memory."""
 
 from __future__ import annotations
 
@@ -84,10 +83,11 @@ def numbered(count: int, size: int = 0) -> list[NewEvent]:
 
 
 @given(st.integers(1, 600), st.sampled_from((0, 10, 700)), st.booleans(), st.booleans(), st.data())
-def test_any_cut_of_any_append_comes_back(
+def test_any_slice_of_any_append_round_trips(
     count: int, size: int, compress: bool, forward: bool, data: st.DataObject
 ) -> None:
-    """A page of the events from `low` to `high`, as a node cuts it: the chunks that hold them, in order."""
+    """A page of the events from `low` to `high` as a node builds it: the chunks that hold them, in
+    order."""
     new = numbered(count, size)
     low = data.draw(st.integers(0, count - 1))
     high = data.draw(st.integers(low + 1, count))
@@ -119,7 +119,7 @@ def test_events_without_a_tag_have_no_number() -> None:
     assert [event.tag_number for event in events_of(page_of(run_of(chunk)), a_call())] == [0, 0, 0]
 
 
-def test_the_pages_say_what_they_said() -> None:
+def test_unpacked_pages_keep_their_metadata() -> None:
     (chunk,) = pack_events(numbered(3))
     run = run_of(chunk, first_tag_number=7)
     stream = stream_events(StreamPage("s", 3, 7, 1, 2, 6, True, (run,)), a_call())
@@ -131,7 +131,7 @@ def test_the_pages_say_what_they_said() -> None:
     assert [(event.tag_number, event.type) for event in tag.events] == [(8, "T1"), (7, "T0")]
 
 
-def test_a_page_that_stays_packed_is_looked_at_too() -> None:
+def test_a_page_that_stays_packed_is_validated_too() -> None:
     (chunk,) = pack_events(numbered(3))
     page = page_of(run_of(chunk))
     assert checked(page, a_call()) is page
@@ -140,7 +140,7 @@ def test_a_page_that_stays_packed_is_looked_at_too() -> None:
 
 
 def test_large_events_are_read() -> None:
-    """Compressed to almost nothing, or not at all; as large as a page may be in all."""
+    """The events are highly compressed or uncompressed, and together as large as a page may be."""
     for event in (
         NewEvent("T", b"x" * 40_000_000, encoding=BINARY),
         NewEvent("T", Random(1).randbytes(5_000_000), encoding=BINARY),
@@ -206,7 +206,7 @@ WRONG_CHUNKS = {
 
 
 @pytest.mark.parametrize("name", WRONG_CHUNKS)
-def test_a_chunk_that_is_none_ends_the_read_and_its_connection(name: str) -> None:
+def test_an_invalid_chunk_ends_the_read_and_its_connection(name: str) -> None:
     call = a_call()
     run = run_of(WRONG_CHUNKS[name])
     with at_most(1 << 20), pytest.raises(UnreadableAnswer, match="its connection is closed") as caught:
@@ -218,7 +218,7 @@ def test_a_chunk_that_is_none_ends_the_read_and_its_connection(name: str) -> Non
 
 
 @pytest.mark.parametrize("name", WRONG_CHUNKS)
-def test_its_owner_had_refused_it_too(name: str) -> None:
+def test_the_leader_rejects_an_invalid_chunk_too(name: str) -> None:
     with at_most(1 << 20), pytest.raises(InvalidRequest):
         check_chunks([WRONG_CHUNKS[name]], events_max=10_000, event_bytes_max=1 << 20)
 
@@ -230,8 +230,8 @@ def test_a_run_that_is_not_within_its_chunk_ends_the_read(skip: int, take: int) 
         events_of(page_of(run_of(chunk, skip=skip, take=take)), a_call())
 
 
-def test_a_page_of_small_chunks_does_not_become_a_large_one() -> None:
-    """Each chunk is right, and squeezed a thousandfold; a frame of 16 MiB could hold 10 GiB of them."""
+def test_a_page_of_small_chunks_cannot_expand_without_bound() -> None:
+    """Each chunk is valid and compressed 1000:1; a 16 MiB frame could expand to 10 GiB."""
     (chunk,) = pack_events([NewEvent("T", b"x" * 60_000, encoding=BINARY)])
     assert len(chunk.data) < 200
     fits = PAGE_RAW_MAX // chunk.raw_size
@@ -242,7 +242,7 @@ def test_a_page_of_small_chunks_does_not_become_a_large_one() -> None:
         checked(page_of(*[run_of(chunk)] * (fits + 1)), a_call())
 
 
-def test_a_page_may_become_as_large_as_a_frame_that_is_taken() -> None:
+def test_a_page_may_expand_to_the_maximum_frame_size() -> None:
     assert ClientSession.__init__.__kwdefaults__["frame_bytes_max"] == PAGE_RAW_MAX
 
 
@@ -253,7 +253,7 @@ _CHUNKS = st.builds(
 
 
 @given(st.lists(st.builds(run_of, _CHUNKS, skip=st.integers(0, 3), take=st.none() | st.integers(0, 3))))
-def test_whatever_a_page_says_it_ends_in_events_or_in_the_error(runs: list[Run]) -> None:
+def test_an_arbitrary_page_yields_events_or_the_expected_error(runs: list[Run]) -> None:
     try:
         found = events_of(page_of(*runs), a_call())
     except UnreadableAnswer:
@@ -262,7 +262,7 @@ def test_whatever_a_page_says_it_ends_in_events_or_in_the_error(runs: list[Run])
 
 
 @given(st.integers(0, len(SQUEEZED) - 1), st.integers(0, 255))
-def test_a_damaged_frame_ends_in_events_or_in_the_error(at: int, byte: int) -> None:
+def test_a_corrupt_frame_yields_events_or_the_expected_error(at: int, byte: int) -> None:
     data = SQUEEZED[:at] + bytes([byte]) + SQUEEZED[at + 1 :]
     try:
         found = events_of(page_of(run_of(Chunk(1, len(RAW), ZSTD, data))), a_call())

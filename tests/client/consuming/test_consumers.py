@@ -1,4 +1,5 @@
-"""Consumer groups on real nodes: each event handled, each stream in order, whoever comes, goes and dies."""
+"""Consumer groups on real nodes: every event is handled, in stream order, while members join, leave and
+crash."""
 
 from __future__ import annotations
 
@@ -63,7 +64,7 @@ async def client(nodes: Nodes) -> AsyncIterator[Client]:
 
 
 class Running:
-    """Consumers that run beside a test, and end with it."""
+    """Consumers that run in the background and stop when the test ends."""
 
     def __init__(self) -> None:
         self._stack = AsyncExitStack()
@@ -92,7 +93,7 @@ async def append(client: Client, numbers: range, streams: int = 5) -> None:
 
 
 def in_order(handled: list[Event]) -> bool:
-    """Whether each stream's events came in order, the first time that they came."""
+    """Whether the first deliveries of each stream's events were in order."""
     newest: Counter[str] = Counter()
     for event in handled:
         if event.version > newest[event.stream] + 1:
@@ -102,7 +103,7 @@ def in_order(handled: list[Event]) -> bool:
 
 
 async def until_parked(client: Client, *versions: int) -> list[ParkedEvent]:
-    """What the group has set aside, once it is just these versions."""
+    """Wait until exactly these versions are parked, and return the parked events."""
     async with asyncio.timeout(60):
         while True:
             parked = await client.group("g").parked()
@@ -128,7 +129,7 @@ async def test_every_event_is_handled_once_and_in_order(client: Client) -> None:
     assert in_order(handled)
 
 
-async def test_it_runs_as_many_handlers_as_it_may_and_begins_none_once_it_is_stopped(
+async def test_handlers_run_up_to_the_concurrency_limit_and_none_starts_after_stop(
     client: Client,
 ) -> None:
     begun: list[Event] = []
@@ -156,7 +157,7 @@ async def test_it_runs_as_many_handlers_as_it_may_and_begins_none_once_it_is_sto
     assert in_order(begun)
 
 
-async def test_all_partitions_together_fetch_no_more_ahead_than_one_subscription(
+async def test_all_partitions_together_prefetch_no_more_than_one_subscription(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made: list[Subscription] = []
@@ -179,7 +180,7 @@ async def test_all_partitions_together_fetch_no_more_ahead_than_one_subscription
         assert sum(one.held_bytes_max for one in made) == HELD_BYTES_MAX
 
 
-async def test_what_is_handled_is_not_handled_again(client: Client) -> None:
+async def test_handled_events_are_not_delivered_again(client: Client) -> None:
     handled: list[int] = []
 
     def consumer() -> Consumer[Any]:
@@ -237,7 +238,7 @@ async def test_a_member_that_dies_is_replaced(client: Client, monkeypatch: pytes
     handled: list[int] = []
 
     async def nobody(self: Any) -> None:
-        """A process that is killed says no last word."""
+        """A killed process sends no final message."""
 
     def member(*, dies: bool) -> Consumer[Any]:
         @client.consumer("g")
@@ -262,7 +263,7 @@ async def test_a_member_that_dies_is_replaced(client: Client, monkeypatch: pytes
     assert sorted(handled) == list(range(10))
 
 
-async def test_a_handler_that_fails_is_tried_again_and_then_stops_the_consumer(client: Client) -> None:
+async def test_a_failing_handler_is_retried_and_then_stops_the_consumer(client: Client) -> None:
     attempts: list[int] = []
 
     @client.consumer("g", retry=SOON)
@@ -283,7 +284,7 @@ async def test_a_handler_that_fails_is_tried_again_and_then_stops_the_consumer(c
     assert (await client.group("g").state()).partitions[where["partition"]].lag == 0
 
 
-async def test_a_failure_is_no_death(client: Client) -> None:
+async def test_a_handler_failure_does_not_count_as_a_crash(client: Client) -> None:
     """However often the consumer stops at an event, the next one calls the handler again."""
     calls = 0
 
@@ -300,7 +301,7 @@ async def test_a_failure_is_no_death(client: Client) -> None:
         assert calls == expected
 
 
-async def test_what_cannot_be_handled_is_set_aside_with_what_follows_and_replayed(client: Client) -> None:
+async def test_a_failing_event_is_parked_with_the_rest_of_its_stream_and_replayed(client: Client) -> None:
     handled: list[tuple[str, int]] = []
     broken = True
 
@@ -331,7 +332,7 @@ async def test_what_cannot_be_handled_is_set_aside_with_what_follows_and_replaye
     assert [version for stream, version in handled if stream == "s1"] == [1, 2, 3, 4, 5]
 
 
-async def test_a_replay_is_of_the_event_itself_whatever_the_consumer_asks_for_by_now(
+async def test_a_replay_delivers_the_parked_event_even_if_the_filter_has_changed(
     client: Client,
 ) -> None:
     handled: list[str] = []
@@ -357,10 +358,10 @@ async def test_a_replay_is_of_the_event_itself_whatever_the_consumer_asks_for_by
     assert (handled, left.stream) == (["{t}a"], "{t}b")
 
 
-async def test_a_replay_that_was_asked_for_while_nobody_was_there_is_done_by_the_next_member(
+async def test_a_replay_requested_without_members_is_done_by_the_next_member(
     client: Client,
 ) -> None:
-    """And what one has begun by the next one, unless it has ended the process."""
+    """The next member also finishes a partial replay, unless the replay crashed the process."""
     handled: list[int] = []
     died = asyncio.Event()
     how = "fails"
@@ -399,13 +400,13 @@ async def test_a_replay_that_was_asked_for_while_nobody_was_there_is_done_by_the
     assert (handled, await group.parked()) == ([0, 1, 2, 3], [])
 
 
-async def test_an_event_that_ends_its_process_is_found_and_set_aside(
+async def test_an_event_that_crashes_its_process_is_identified_and_parked(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each member ends in the middle of it, without a last word; its successor is careful."""
+    """Each member crashes on the event without saving its position; its successor isolates the event."""
 
     async def nothing(self: PartitionWorker) -> None:
-        """Killed."""
+        """Simulate a killed process."""
 
     monkeypatch.setattr(PartitionWorker, "_say_last", nothing)
     handled: list[int] = []
@@ -419,7 +420,7 @@ async def test_an_event_that_ends_its_process_is_found_and_set_aside(
         handled.append(event.json())
 
     await client.append("s", [NewEvent.json("T", number) for number in range(3)])
-    for _ in range(1 + SOON.attempts):  # at first it was begun behind the two that are handled
+    for _ in range(1 + SOON.attempts):  # the first attempt starts after the two handled events
         task = asyncio.create_task(handle.run())
         await died.wait()
         task.cancel()
@@ -436,7 +437,7 @@ async def test_an_event_that_ends_its_process_is_found_and_set_aside(
     assert handled == [0, 1, 0, 1, 3], "what the first one had not marked comes again, and no more"
 
 
-async def test_it_stops_though_all_its_room_is_taken_by_what_fails(client: Client) -> None:
+async def test_a_consumer_stops_although_failing_events_fill_its_capacity(client: Client) -> None:
     tried = asyncio.Event()
 
     @client.consumer("g", concurrency=2, retry=Backoff(attempts=1000, first_s=30, most_s=30))
@@ -456,8 +457,8 @@ async def test_it_stops_though_all_its_room_is_taken_by_what_fails(client: Clien
 
 
 @pytest.mark.parametrize("stage", ["before it runs", "before it is a member", "at work", "set aside"])
-async def test_it_stops_though_the_cluster_is_away(stage: str) -> None:
-    """What it could not write down is there for the next one."""
+async def test_a_consumer_stops_while_the_cluster_is_unreachable(stage: str) -> None:
+    """Events whose outcome it could not store are delivered to the next member."""
     begun, may_go_on, handled = asyncio.Event(), asyncio.Event(), list[int]()
     with MemoryNode() as node:
         async with node.client(timeout_s=60) as patient, node.client(timeout_s=0.5) as client:
@@ -489,16 +490,16 @@ async def test_it_stops_though_the_cluster_is_away(stage: str) -> None:
             running = asyncio.create_task(handle.run())
             async with asyncio.timeout(60):
                 while handled[-2:] != [0, 1]:
-                    await patient.group("g").replay()  # a last word may have got through
+                    await patient.group("g").replay()  # a final write may have succeeded
                     await asyncio.sleep(0.01)
             handle.stop()
             await running
 
 
-async def test_it_stops_in_the_middle_of_a_replay_though_the_cluster_is_away(
+async def test_a_consumer_stops_during_a_replay_while_the_cluster_is_unreachable(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """What is handled beside the replay is finished."""
+    """Handlers that run concurrently with the replay finish."""
     replaying, beside, may_go_on, replay_ended = [asyncio.Event() for _ in range(4)]
     finished: list[str] = []
     replayed = Parking.replayed
@@ -540,7 +541,7 @@ async def test_it_stops_in_the_middle_of_a_replay_though_the_cluster_is_away(
 
 
 @pytest.mark.parametrize("concurrency", [1, 4])
-async def test_something_cancelled_within_a_handler_is_a_failure_of_the_handler(
+async def test_a_cancellation_inside_a_handler_is_a_handler_failure(
     client: Client, concurrency: int
 ) -> None:
     handled: list[int] = []
@@ -559,7 +560,7 @@ async def test_something_cancelled_within_a_handler_is_a_failure_of_the_handler(
         await until(lambda: handled == [0, 1, 2, 3])
 
 
-async def test_a_new_group_begins_once_though_its_first_claim_is_in_doubt(
+async def test_a_new_group_starts_once_although_its_first_claim_has_an_unknown_outcome(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     handled: list[int] = []
@@ -588,8 +589,8 @@ async def test_a_new_group_begins_once_though_its_first_claim_is_in_doubt(
     assert sorted(handled) == list(range(5, 10))
 
 
-async def test_with_a_table_what_comes_between_two_members_is_not_passed_over(client: Client) -> None:
-    """The first one handles nothing: where it began is known all the same."""
+async def test_with_a_table_no_event_is_skipped_between_two_members(client: Client) -> None:
+    """The first member handles nothing, but its start position is still stored."""
     handled: list[int] = []
     db = sqlite3.connect(":memory:")
     table = SqliteTable(db)
@@ -615,7 +616,7 @@ async def test_with_a_table_what_comes_between_two_members_is_not_passed_over(cl
 
 
 @pytest.mark.parametrize("is_paused", [False, True])
-async def test_it_ends_with_its_client(nodes: Nodes, is_paused: bool) -> None:
+async def test_a_consumer_stops_when_its_client_closes(nodes: Nodes, is_paused: bool) -> None:
     began = asyncio.Event()
     async with nodes.client() as client:
 
@@ -634,7 +635,7 @@ async def test_it_ends_with_its_client(nodes: Nodes, is_paused: bool) -> None:
             await running
 
 
-async def test_only_what_is_there_is_skipped_and_nothing_comes_back(client: Client) -> None:
+async def test_skip_moves_neither_past_the_end_nor_backwards(client: Client) -> None:
     await append(client, range(5), streams=1)
     partition = partition_of("s0", client._feed.partition_count)
     group = client.group("g")
@@ -645,7 +646,7 @@ async def test_only_what_is_there_is_skipped_and_nothing_comes_back(client: Clie
         assert (await group.state()).partitions[partition].position == 4
 
 
-async def test_after_a_reset_only_what_is_set_aside_and_what_follows_is_held_up(client: Client) -> None:
+async def test_after_a_reset_only_parked_events_and_their_successors_are_blocked(client: Client) -> None:
     handled: list[int] = []
 
     @client.consumer("g", retry=SOON, poison="park")
@@ -688,7 +689,7 @@ async def test_pause_reset_and_delete(client: Client) -> None:
     assert Counter(handled) == dict.fromkeys(range(8), 3)
 
 
-async def test_effects_in_sqlite_are_there_exactly_once(client: Client, tmp_path: Path) -> None:
+async def test_effects_in_sqlite_are_applied_exactly_once(client: Client, tmp_path: Path) -> None:
     database = sqlite3.connect(tmp_path / "totals.db")
     database.execute("create table seen (number integer)")
     table = SqliteTable(database)
@@ -720,8 +721,8 @@ async def test_effects_in_sqlite_are_there_exactly_once(client: Client, tmp_path
     database.close()
 
 
-async def test_who_has_lost_a_partition_sets_nothing_aside(client: Client) -> None:
-    """It would hold up a stream that the next member handles."""
+async def test_a_member_that_lost_a_partition_parks_nothing(client: Client) -> None:
+    """Parking would block a stream that the next member is handling."""
 
     async def begin() -> int:
         return 0

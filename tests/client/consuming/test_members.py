@@ -1,4 +1,4 @@
-"""Members of a consumer group that meet: claims at the same moment, and who is to have what."""
+"""Races between members of a consumer group: concurrent claims and partition assignment."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def beginning() -> int:
 
 
 @pytest.mark.parametrize("is_new", [True, False])
-async def test_of_two_that_claim_a_partition_at_once_one_has_it(client: Client, is_new: bool) -> None:
+async def test_only_one_of_two_concurrent_claims_succeeds(client: Client, is_new: bool) -> None:
     if not is_new:
         await claim(client, "g", 3, None, beginning)
     both = [claim(client, "g", 3, None, beginning) for _ in range(2)]
@@ -83,8 +83,8 @@ if child:
 """
 
 
-async def test_processes_that_are_forked_share_the_partitions(node: MemoryNode, client: Client) -> None:
-    """Their consumer was made before."""
+async def test_forked_processes_share_the_partitions(node: MemoryNode, client: Client) -> None:
+    """The consumer is created before the fork."""
     command = (sys.executable, "-c", FORKS, node.address, node.secret)
     workers = await asyncio.create_subprocess_exec(*command, stdin=subprocess.PIPE)
     assert workers.stdin is not None
@@ -100,7 +100,7 @@ async def test_processes_that_are_forked_share_the_partitions(node: MemoryNode, 
         await workers.wait()
 
 
-async def test_who_stops_with_a_long_handler_keeps_no_other_partition(
+async def test_a_member_stopping_with_a_slow_handler_releases_its_other_partitions(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
@@ -125,10 +125,10 @@ async def test_who_stops_with_a_long_handler_keeps_no_other_partition(
         await asyncio.gather(*running)
 
 
-async def test_who_has_lost_a_partition_claims_it_only_when_it_is_told_to(
+async def test_a_member_reclaims_a_lost_partition_only_when_it_is_assigned_again(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It hears nothing of the coordinator, and another member has taken the partition over."""
+    """The member cannot reach the coordinator, and another member has taken over the partition."""
     monkeypatch.setattr(consumer, "BEAT_S", 0.01)
 
     @client.consumer("g")
@@ -144,7 +144,7 @@ async def test_who_has_lost_a_partition_claims_it_only_when_it_is_told_to(
     holding = handle._held[partition]
     await until(lambda: hasattr(holding, "_claim"))
     taken = await claim(client, "g", partition, None, beginning)
-    await client.append("s", NewEvent.json("T"))  # it cannot say that this is handled
+    await client.append("s", NewEvent.json("T"))  # the member cannot mark this event as handled
     await until(lambda: handle._held.get(partition) is not holding)
     assert partition not in handle.partitions
     assert (await client.read_mark(partition, mark_of_group("g"))).generation == taken.generation
@@ -152,7 +152,7 @@ async def test_who_has_lost_a_partition_claims_it_only_when_it_is_told_to(
     await running
 
 
-async def test_a_group_that_is_deleted_has_nothing_set_aside(
+async def test_a_deleted_group_has_no_parked_events(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
@@ -179,7 +179,7 @@ async def test_a_group_that_is_deleted_has_nothing_set_aside(
     await running
 
 
-async def test_a_reset_lets_no_group_go_on_that_is_paused_meanwhile(
+async def test_a_reset_does_not_resume_a_group_that_is_paused_concurrently(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group, other = client.group("g"), client.group("g")
@@ -195,7 +195,7 @@ async def test_a_reset_lets_no_group_go_on_that_is_paused_meanwhile(
     assert (await other.state()).paused
 
 
-async def test_what_fails_after_a_reset_before_what_was_set_aside_holds_up_its_stream_too(
+async def test_after_a_reset_a_failure_before_a_parked_event_also_blocks_its_stream(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
@@ -228,10 +228,10 @@ async def test_what_fails_after_a_reset_before_what_was_set_aside_holds_up_its_s
     await running
 
 
-async def test_nothing_is_set_aside_behind_what_was_replayed_meanwhile(
+async def test_nothing_is_parked_after_an_event_that_was_replayed_concurrently(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Of a batch, one event after the other is set aside; the replay comes in between."""
+    """The events of a batch are parked one at a time, and the replay runs between two of them."""
     handled: list[int] = []
     is_broken = True
     park = Parking.park
@@ -268,8 +268,8 @@ async def test_nothing_is_set_aside_behind_what_was_replayed_meanwhile(
 @pytest.mark.parametrize(
     "good", ["{bad}good", next(name for name in "abcdef" if partition_of(name, 8) != BAD)]
 )
-async def test_a_handler_that_fails_interrupts_no_other(client: Client, good: str) -> None:
-    """Beside it in the same partition, or in another one."""
+async def test_a_failing_handler_interrupts_no_other_handler(client: Client, good: str) -> None:
+    """This holds for handlers in the same partition and in other partitions."""
     begun, go_on, finished = asyncio.Event(), asyncio.Event(), list[str]()
 
     @client.consumer("g", concurrency=2, retry=Backoff(1))
@@ -295,8 +295,10 @@ async def test_a_handler_that_fails_interrupts_no_other(client: Client, good: st
     assert mark.position == appended.last_position
 
 
-async def test_a_reset_is_no_death_of_a_member(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nor is its last word, which the reset refuses."""
+async def test_a_reset_does_not_count_as_a_member_crash(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Neither does the member's final mark update, which is rejected because of the reset."""
     monkeypatch.setattr(consumer, "BEAT_S", 0.05)
     monkeypatch.setattr(holding_module, "MARK_EVERY_S", 3600)
     handled: list[int] = []
@@ -318,10 +320,10 @@ async def test_a_reset_is_no_death_of_a_member(client: Client, monkeypatch: pyte
 
 
 @pytest.mark.parametrize("act", ["reset", "delete", "skip"])
-async def test_a_claim_at_the_same_moment_undoes_nothing(
+async def test_a_concurrent_claim_undoes_no_reset_delete_or_skip(
     client: Client, monkeypatch: pytest.MonkeyPatch, act: str
 ) -> None:
-    """Who claims a partition has read its mark just before, and writes down what it has read."""
+    """A claim reads the partition's mark and then writes back the position that it read."""
     at = (await client.append("s", [NewEvent.json("T", number) for number in range(9)])).partition
     group, mark = client.group("g"), mark_of_group("g")
     first = await claim(client, "g", at, None, beginning)
@@ -339,7 +341,7 @@ async def test_a_claim_at_the_same_moment_undoes_nothing(
     assert (await client.read_mark(at, mark)).position == (8 if act == "skip" else 0)
 
 
-async def test_who_claims_a_partition_while_it_is_reset_is_told(
+async def test_a_member_that_claims_a_partition_during_a_reset_is_notified(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at = (await client.append("s", [NewEvent.json("T", number) for number in range(9)])).partition
@@ -375,7 +377,7 @@ async def test_a_consumer_may_ask_for_more_types_than_a_node_filters_by(client: 
     assert mark.position == appended.last_position
 
 
-async def test_a_claim_reads_what_is_set_aside_now_and_not_what_ever_was(
+async def test_a_claim_reads_only_the_currently_parked_events(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(parking_module, "STALE_LINKS_MAX", 10)

@@ -1,4 +1,4 @@
-"""What a batch handler appends is stored once, however its batches are cut."""
+"""Events that a batch handler appends are stored once, regardless of batch boundaries."""
 
 from __future__ import annotations
 

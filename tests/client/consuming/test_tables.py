@@ -1,4 +1,4 @@
-"""The place of a group beside the effects of its events: one rule, in SQLite and in PostgreSQL."""
+"""A group's position, stored in the same transaction as its effects, in SQLite and in PostgreSQL."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def at(position: int, generation: int, partition: int = 3) -> Context:
 
 
 class Sqlite:
-    """A table in SQLite, each change in a transaction of its own."""
+    """A SQLite table that makes each change in a separate transaction."""
 
     def __init__(self, path: Path) -> None:
         self.connection = sqlite3.connect(path)
@@ -49,7 +49,7 @@ class Sqlite:
 
 
 class Postgres:
-    """The same in PostgreSQL."""
+    """A PostgreSQL table that makes each change in a separate transaction."""
 
     def __init__(self, pool: Any, table: PostgresTable) -> None:
         self._pool = pool
@@ -79,7 +79,7 @@ async def kept(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
         yield Postgres(pool, await PostgresTable(pool).open())
 
 
-async def test_a_place_only_moves_on_and_only_for_the_newest_claim(kept: Sqlite | Postgres) -> None:
+async def test_a_position_only_advances_and_only_for_the_newest_claim(kept: Sqlite | Postgres) -> None:
     table = kept.table
     assert await table.claim("totals", 3, 5) is None
     with pytest.raises(PartitionLost, match="partition 3"):
@@ -100,8 +100,8 @@ async def test_a_place_only_moves_on_and_only_for_the_newest_claim(kept: Sqlite 
     assert await table.claim("totals", 4, 1) is None
 
 
-async def test_it_does_not_advance_outside_of_a_transaction(server: PostgresServer) -> None:
-    """The effects would be there without it, or twice."""
+async def test_a_table_does_not_advance_outside_a_transaction(server: PostgresServer) -> None:
+    """Otherwise the effects could be stored without the position, or twice."""
     db = sqlite3.connect(":memory:", isolation_level=None)
     sqlite = SqliteTable(db)
     await sqlite.claim("totals", 3, 1)
@@ -119,8 +119,8 @@ async def test_it_does_not_advance_outside_of_a_transaction(server: PostgresServ
             await PostgresTable(pool).advance(connection, at(1, 1))
 
 
-async def test_effects_in_postgres_are_there_exactly_once(server: PostgresServer) -> None:
-    """Handlers fail behind their transaction, so that every event comes again."""
+async def test_effects_in_postgres_are_applied_exactly_once(server: PostgresServer) -> None:
+    """Handlers fail after their transaction commits, so every event is redelivered."""
     with MemoryNode(partitions=4) as node:
         async with node.client() as client, asyncpg.create_pool(server.dsn, min_size=1, max_size=8) as pool:
             await pool.execute("DROP TABLE IF EXISTS allsource_marks")
@@ -155,7 +155,7 @@ async def test_effects_in_postgres_are_there_exactly_once(server: PostgresServer
 
 
 class BusyTable(SqliteTable):
-    """Its database is locked `left` times."""
+    """A table whose database is locked for the next `left` calls."""
 
     left = 0
 
@@ -166,7 +166,7 @@ class BusyTable(SqliteTable):
         return await super().claim(group, partition, generation)
 
 
-async def test_at_a_claim_the_database_may_fail_as_often_as_a_handler() -> None:
+async def test_a_claim_retries_database_errors_as_often_as_a_handler() -> None:
     db = sqlite3.connect(":memory:")
     table = BusyTable(db)
     handled = asyncio.Event()
@@ -188,8 +188,8 @@ async def test_at_a_claim_the_database_may_fail_as_often_as_a_handler() -> None:
     assert handled.is_set()
 
 
-async def test_a_table_that_is_ahead_of_the_store_passes_over_nothing() -> None:
-    """The store was made anew, and the database was kept."""
+async def test_a_table_that_is_ahead_of_the_store_skips_nothing() -> None:
+    """The store was re-created, and the database was kept."""
     db = sqlite3.connect(":memory:")
     table = SqliteTable(db)
     await table.claim("totals", 0, 1)
@@ -208,14 +208,14 @@ async def test_a_table_that_is_ahead_of_the_store_passes_over_nothing() -> None:
 
 
 class Killed(Exception):
-    """In place of the end of a process."""
+    """Simulates the death of a process."""
 
 
 @pytest.mark.parametrize("last_word", ["the marks", "the table"])
-async def test_a_group_that_begins_at_the_end_passes_over_nothing_if_its_first_member_dies(
+async def test_a_group_starting_at_the_end_skips_nothing_if_its_first_member_dies(
     last_word: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In the middle of its claim, when one of the two says where the group begins."""
+    """The member dies during its claim, when only the table or only the marks hold the start position."""
     db = sqlite3.connect(":memory:")
     table = SqliteTable(db)
     with MemoryNode(partitions=1) as node:
@@ -241,8 +241,8 @@ async def test_a_group_that_begins_at_the_end_passes_over_nothing_if_its_first_m
     db.close()
 
 
-async def test_a_handler_that_advances_twice_is_told_so() -> None:
-    """Its event came again and again."""
+async def test_a_handler_that_advances_twice_gets_an_error() -> None:
+    """Guards against endless redelivery of the event."""
     db = sqlite3.connect(":memory:")
     table = SqliteTable(db)
     with MemoryNode(partitions=1) as node:
@@ -261,7 +261,7 @@ async def test_a_handler_that_advances_twice_is_told_so() -> None:
     db.close()
 
 
-async def test_who_advances_twice_is_told_so_in_both_databases(kept: Sqlite | Postgres) -> None:
+async def test_advancing_twice_is_an_error_in_both_databases(kept: Sqlite | Postgres) -> None:
     await kept.table.claim("totals", 3, 1)
     first = at(10, 1)
     await kept.advance(first)
@@ -299,7 +299,7 @@ async def test_two_members_that_read_different_positions_cannot_claim_one_genera
 
     with MemoryNode() as node:
         async with node.client() as client:
-            for partition in range(20):  # a claim also draws a number, which refused half of the rivals
+            for partition in range(20):  # repeated: the claim's random number alone rejects half the rivals
                 former = await claim(client, "g", partition, None, begin)
                 one, other = Delayed(client), Delayed(client)
                 first = asyncio.create_task(claim(one, "g", partition, None, begin))
