@@ -1,4 +1,4 @@
-"""What is learned of peers is written down before it counts, or the process ends."""
+"""A node persists what it learns about its peers before acting on it, or exits."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ VERDICT = ProtocolError("regressed", "the data directory of node n1 is an older 
 
 
 class Disk(MemoryStorage):
-    """A storage whose small values cannot be written any more, from when `fails` is set."""
+    """A storage whose metadata writes fail once `fails` is set."""
 
     fails: Exception | None = None
 
@@ -42,7 +42,7 @@ class DeadLog:
 
 
 class Case:
-    """n1 of two nodes, formed, which remembers n2's third start."""
+    """Node n1 of a bootstrapped two-node cluster. It remembers the third start of n2."""
 
     def __init__(self, *, log: Any = None, acknowledged: list[LogEnd] | None = None) -> None:
         self.disk = Disk()
@@ -86,13 +86,13 @@ def test_a_new_start_is_remembered_durably(exits: list[int]) -> None:
     assert exits == []
 
 
-def test_a_start_that_is_known_is_not_written_again() -> None:
+def test_a_known_start_is_not_written_again() -> None:
     case = Case()
     case.disk.fails = StorageFault("no more")
     assert case.meet(OLD) == ""
 
 
-def test_a_new_start_that_lacks_what_was_acknowledged_is_refused_and_not_remembered() -> None:
+def test_a_start_that_lacks_acknowledged_data_is_rejected_and_not_remembered() -> None:
     case = Case(acknowledged=[LogEnd(0, 2, 10)])
     assert case.meet(NEW, LogEnd(0, 2, 9)) == "regressed"
     assert case.bootstrap.remembered() == {"n2": OLD}
@@ -100,15 +100,16 @@ def test_a_new_start_that_lacks_what_was_acknowledged_is_refused_and_not_remembe
     assert case.meet(NEW, LogEnd(0, 2, 9), asked=NEW) == "", "once met, what it shows may be old"
 
 
-def test_a_handshake_that_another_one_outpaced_is_refused() -> None:
+def test_a_superseded_handshake_is_rejected() -> None:
     case = Case()
     case.bootstrap.remember("n2", NEW)
     assert case.meet(Start("r2", 5, b"fifth of n2....."), asked=OLD) == "superseded"
     assert case.bootstrap.remembered() == {"n2": NEW}
 
 
-def test_what_cannot_be_written_down_ends_the_process(exits: list[int], log: Any) -> None:
-    """It once went on, as if it had been: a failed sync must never be forgotten (rule 16)."""
+def test_a_failed_write_ends_the_process(exits: list[int], log: Any) -> None:
+    """The node must not continue as if the write had succeeded: a failed sync is never ignored (rule
+    16)."""
     case = Case(log=log)
     case.disk.fails = StorageFault("the sync failed")
     with pytest.raises(StorageFault):
@@ -117,7 +118,7 @@ def test_what_cannot_be_written_down_ends_the_process(exits: list[int], log: Any
     assert case.bootstrap.remembered() == {"n2": OLD}
 
 
-def test_forming_that_cannot_be_written_down_ends_the_process(exits: list[int], log: Any) -> None:
+def test_a_failed_write_during_bootstrap_ends_the_process(exits: list[int], log: Any) -> None:
     case = Case(log=log)
     case.bootstrap.doubt("n2", "an older copy")
     case.disk.fails = StorageFault("the sync failed")
@@ -128,8 +129,10 @@ def test_forming_that_cannot_be_written_down_ends_the_process(exits: list[int], 
 
 
 @pytest.mark.parametrize("step", ["joins", "taken in"])
-def test_who_has_no_room_to_join_ends_with_the_reason(exits: list[int], log: Any, step: str) -> None:
-    """It ended its joining alone, and without a word: the node went on, and did nothing."""
+def test_a_node_without_disk_space_to_join_exits_with_the_reason(
+    exits: list[int], log: Any, step: str
+) -> None:
+    """Guards against only the join task ending, silently, and leaving the node running but idle."""
     disk = Disk()
     bootstrap = Bootstrap(disk, "n1", "r1", founded_by("n1", "n2"), incarnation=1)
     newcomer = IncarnationCheck(
@@ -142,7 +145,7 @@ def test_who_has_no_room_to_join_ends_with_the_reason(exits: list[int], log: Any
     assert bootstrap.standing is JoinState.FORMING
 
 
-def test_a_full_disk_puts_the_meeting_off(exits: list[int]) -> None:
+def test_a_full_disk_postpones_the_handshake(exits: list[int]) -> None:
     case = Case()
     case.disk.fails = DiskFull("no room")
     assert case.meet() == "disk_full"
@@ -151,7 +154,7 @@ def test_a_full_disk_puts_the_meeting_off(exits: list[int]) -> None:
     assert case.meet() == ""
 
 
-def test_who_is_taken_for_an_older_copy_writes_it_down_and_ends(exits: list[int], log: Any) -> None:
+def test_a_node_rejected_as_stale_records_that_and_exits(exits: list[int], log: Any) -> None:
     case = Case(log=log)
     case.incarnation_check.refused_by("n2", VERDICT)
     assert exits == [EXIT_STORAGE]
@@ -160,7 +163,7 @@ def test_who_is_taken_for_an_older_copy_writes_it_down_and_ends(exits: list[int]
     assert again.doubts() == {"n2": VERDICT.message}
 
 
-def test_it_ends_also_when_it_cannot_write_that_down(exits: list[int], log: Any) -> None:
+def test_a_stale_node_exits_even_if_it_cannot_record_that(exits: list[int], log: Any) -> None:
     case = Case(log=log)
     case.disk.fails = StorageFault("the sync failed")
     with pytest.raises(StorageFault):
@@ -168,7 +171,7 @@ def test_it_ends_also_when_it_cannot_write_that_down(exits: list[int], log: Any)
     assert exits == [EXIT_SYNC_FAILED]
 
 
-def test_a_full_disk_is_no_disk_that_failed(exits: list[int], log: Any) -> None:
+def test_a_full_disk_is_not_reported_as_a_failed_sync(exits: list[int], log: Any) -> None:
     case = Case(log=log)
     case.disk.fails = DiskFull("no room")
     with pytest.raises(DiskFull):
@@ -176,7 +179,7 @@ def test_a_full_disk_is_no_disk_that_failed(exits: list[int], log: Any) -> None:
     assert exits == [EXIT_STORAGE]
 
 
-def test_who_takes_no_part_breaks_no_promise_and_waits(exits: list[int]) -> None:
+def test_an_unjoined_node_that_is_rejected_as_stale_waits(exits: list[int]) -> None:
     case = Case()
     case.takes_part = False
     case.incarnation_check.refused_by("n2", VERDICT)
@@ -184,7 +187,7 @@ def test_who_takes_no_part_breaks_no_promise_and_waits(exits: list[int]) -> None
     assert case.bootstrap.standing is not JoinState.ADMITTED
 
 
-def test_other_refusals_are_no_judgement(exits: list[int]) -> None:
+def test_other_rejections_do_not_mark_the_node_as_stale(exits: list[int]) -> None:
     case = Case()
     case.incarnation_check.refused_by("n2", ProtocolError("superseded", "connected again", by_peer=True))
     assert exits == []

@@ -1,4 +1,4 @@
-"""A node that has forgotten may not vote: who may take part, and who is refused."""
+"""Which nodes may join and which are rejected. A node that has lost its Raft state must not vote."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ def of(replica_id: str, incarnation: int = 1) -> Start:
 
 
 def meet(bootstrap: Bootstrap, peer: str, start: Start) -> bool:
-    """A whole handshake that we began. True if it let us begin."""
+    """Run a complete outgoing handshake. Return True if it allows the node to start serving."""
     bootstrap.remember(peer, start)
     return bootstrap.greeted(peer)
 
 
-def test_a_sole_member_is_formed_at_once() -> None:
+def test_a_sole_member_is_bootstrapped_immediately() -> None:
     assert start(MemoryStorage(), members=("n1",)).standing is JoinState.ADMITTED
 
 
-def test_a_node_is_formed_when_it_has_met_everybody_and_stays_so() -> None:
+def test_a_node_is_bootstrapped_permanently_once_it_has_met_all_peers() -> None:
     storage = MemoryStorage()
     bootstrap = start(storage)
     assert bootstrap.missing() == ["n2", "n3"]
@@ -55,7 +55,7 @@ def test_a_node_is_formed_when_it_has_met_everybody_and_stays_so() -> None:
     assert again.missing() == []
 
 
-def test_meetings_are_remembered_over_a_restart() -> None:
+def test_handshakes_are_remembered_across_a_restart() -> None:
     storage = MemoryStorage()
     meet(start(storage), "n2", of("r2"))
     storage.crash()
@@ -72,13 +72,13 @@ def test_the_newest_start_of_a_peer_is_remembered() -> None:
     assert bootstrap.remembered() == start(storage).remembered() == {"n2": of("r2", 2)}
 
 
-def test_strangers_are_not_met() -> None:
+def test_unknown_peers_are_not_recorded() -> None:
     bootstrap = start(MemoryStorage())
     assert not meet(bootstrap, "n9", of("r9"))
     assert bootstrap.remembered() == {}
 
 
-def test_every_start_has_a_nonce_that_its_directory_knows_for_ever() -> None:
+def test_every_start_has_a_nonce_that_its_directory_keeps_permanently() -> None:
     storage = MemoryStorage()
     nonces = {}
     for incarnation in (1, 2, 3):
@@ -90,7 +90,7 @@ def test_every_start_has_a_nonce_that_its_directory_knows_for_ever() -> None:
     assert last.nonce_of(5) is None
 
 
-def test_who_is_taken_for_an_older_copy_waits_until_that_peer_accepts_it() -> None:
+def test_a_node_rejected_as_stale_waits_until_that_peer_accepts_it() -> None:
     storage = MemoryStorage()
     bootstrap = start(storage)
     meet(bootstrap, "n2", of("r2"))
@@ -106,14 +106,14 @@ def test_who_is_taken_for_an_older_copy_waits_until_that_peer_accepts_it() -> No
     assert start(storage).standing is JoinState.ADMITTED
 
 
-def test_strangers_cast_no_doubts() -> None:
+def test_an_unknown_peer_cannot_mark_the_node_as_stale() -> None:
     bootstrap = start(MemoryStorage(), members=("n1",))
     bootstrap.doubt("n9", "it is an older copy")
     assert bootstrap.standing is JoinState.ADMITTED
 
 
 def formed(storage: MemoryStorage) -> Bootstrap:
-    """n1, which has met the two others."""
+    """Node n1, after handshakes with the other two nodes."""
     bootstrap = start(storage)
     meet(bootstrap, "n2", of("r2"))
     meet(bootstrap, "n3", of("r3"))
@@ -121,7 +121,7 @@ def formed(storage: MemoryStorage) -> Bootstrap:
     return bootstrap
 
 
-def test_a_formed_node_goes_by_the_map_and_not_by_a_file_that_has_changed() -> None:
+def test_a_bootstrapped_node_uses_the_map_and_not_a_changed_config_file() -> None:
     storage = MemoryStorage()
     founded = formed(storage).map
     again = start(storage, members=("n1", "n2", "n3", "n4"))
@@ -130,14 +130,14 @@ def test_a_formed_node_goes_by_the_map_and_not_by_a_file_that_has_changed() -> N
     assert list(again.addresses) == ["n1", "n2", "n3"]
 
 
-def test_a_founder_keeps_what_the_founding_map_gives_it_and_the_map_itself() -> None:
+def test_a_founder_hosts_its_replicas_of_the_founding_map_and_the_control_partition() -> None:
     storage = MemoryStorage(node_id="n4")
     five = ("n1", "n2", "n3", "n4", "n5")
     bootstrap = start(storage, "n4", five)
     for peer in ("n1", "n2", "n3", "n5"):
         meet(bootstrap, peer, of(peer))
     given = {p: 0 for p, row in enumerate(founded_by(*five).replicas) if "n4" in row}
-    assert len(given) in (5, 6)  # of 24 copies, and the map's own
+    assert len(given) in (5, 6)  # of 24 replicas, plus the control partition
     assert LocalReplicas(storage, 9).kept == given
 
 
@@ -146,7 +146,7 @@ def without(map_: ClusterMap, node: str, replica_id: str) -> ClusterMap:
     return replace(map_, version=map_.version + 1, members=members, removed={replica_id: map_.version + 1})
 
 
-def test_a_directory_that_was_taken_out_is_refused_and_another_may_come() -> None:
+def test_a_removed_directory_is_rejected_and_another_may_join() -> None:
     storage = MemoryStorage()
     bootstrap = formed(storage)
     assert bootstrap.refusal_of("n2", "r2") is None
@@ -175,9 +175,9 @@ def test_a_directory_that_was_taken_out_is_refused_and_another_may_come() -> Non
     ],
     ids=["drained", "dead", "replaced"],
 )
-def test_a_founder_that_goes_with_the_first_change_is_told_so(change: Change) -> None:
-    """The map got the founders' directories a second after they had met. If a change came sooner it never
-    did: who was drained did not hear that it was out, and no new directory could replace a lost one."""
+def test_a_founder_removed_by_the_first_change_is_notified(change: Change) -> None:
+    """Guards against a first change that arrives before the map records the founders' directories. The
+    drained node would never learn of its removal, and no new directory could replace a lost one."""
     storage = MemoryStorage()
     bootstrap = formed(storage)
     storage.crash()
@@ -187,7 +187,7 @@ def test_a_founder_that_goes_with_the_first_change_is_told_so(change: Change) ->
     assert bootstrap.remembered() == {"n3": of("r3")}
 
 
-def test_a_founding_map_that_an_earlier_version_wrote_down_gets_the_directories() -> None:
+def test_a_founding_map_stored_by_an_earlier_version_gets_the_directories() -> None:
     storage = MemoryStorage()
     founded = formed(storage).map
     storage.put_meta({"map": founded_by(*MEMBERS).encode()})
@@ -203,9 +203,9 @@ def test_a_founding_map_that_an_earlier_version_wrote_down_gets_the_directories(
     ],
     ids=["written down", "replaced", "dead"],
 )
-def test_a_directory_that_the_map_does_not_mean_is_forgotten(change: Change) -> None:
-    """n2 was wiped while the founders met, so n3 knows another directory of it than this node does. Only
-    that one was ever taken out, and each successor was refused here."""
+def test_a_directory_that_the_map_does_not_name_is_forgotten(change: Change) -> None:
+    """n2 is wiped during bootstrap, so n3 and this node know different directories for it. Guards against
+    removing only the one that n3 knows, after which this node would reject every successor."""
     storage = MemoryStorage()
     bootstrap = formed(storage)
     theirs = changes.acquainted(bootstrap.map, {"n1": storage.identity.replica_id, "n2": "r2a", "n3": "r3"})
@@ -215,7 +215,7 @@ def test_a_directory_that_the_map_does_not_mean_is_forgotten(change: Change) -> 
     assert bootstrap.remembered() == {"n3": of("r3")}
 
 
-def test_the_founders_stay_who_they_were() -> None:
+def test_the_set_of_founders_never_changes() -> None:
     storage = MemoryStorage()
     bootstrap = formed(storage)
     bootstrap.adopt(without(bootstrap.map, "n2", "r2"))
@@ -227,14 +227,14 @@ def refused(bootstrap: Bootstrap, peer: str, replica_id: str) -> str:
     return refusal.code if refusal is not None else ""
 
 
-def test_a_node_that_was_taken_out_takes_no_part_any_more() -> None:
+def test_a_removed_node_no_longer_participates() -> None:
     storage = MemoryStorage()
     bootstrap = formed(storage)
     bootstrap.adopt(without(bootstrap.map, "n1", storage.identity.replica_id))
     assert bootstrap.standing is start(storage).standing is JoinState.REMOVED
 
 
-def test_a_node_that_was_taken_in_takes_part_without_having_met_anybody() -> None:
+def test_an_admitted_node_participates_without_any_handshake() -> None:
     storage = MemoryStorage(node_id="n4")
     bootstrap = start(storage, "n4", ("n1", "n4"))
     assert bootstrap.standing is JoinState.FORMING
@@ -245,7 +245,7 @@ def test_a_node_that_was_taken_in_takes_part_without_having_met_anybody() -> Non
     assert LocalReplicas(storage, 9).kept == {}, "it founded nothing"
 
 
-def test_who_was_told_to_join_founds_nothing() -> None:
+def test_a_node_configured_to_join_founds_no_cluster() -> None:
     storage = MemoryStorage()
     bootstrap = Bootstrap(
         storage, "n1", storage.identity.replica_id, founded_by("n1"), incarnation=1, joins=True
@@ -253,8 +253,8 @@ def test_who_was_told_to_join_founds_nothing() -> None:
     assert bootstrap.standing is JoinState.FORMING
 
 
-def test_who_has_asked_to_be_taken_in_founds_nothing_any_more() -> None:
-    """It may die before it hears that it was. Its peers know it then, and accept it like a founder."""
+def test_a_node_that_has_asked_to_join_never_founds_a_cluster() -> None:
+    """It may crash before it learns that it was admitted. Its peers then accept it like a founder."""
     storage = MemoryStorage()
     start(storage).join()
     storage.crash()
@@ -266,7 +266,7 @@ def test_who_has_asked_to_be_taken_in_founds_nothing_any_more() -> None:
 
 
 class Handshakes:
-    """All members, and the rule of the handshake: each side refuses an id that it does not remember."""
+    """All members, and the handshake rule: each side rejects an id other than the one it remembers."""
 
     def __init__(self) -> None:
         self.storages: dict[str, MemoryStorage] = {}
@@ -295,7 +295,7 @@ class Handshakes:
         return self.storages[node].identity.replica_id
 
 
-def test_a_wiped_node_never_forms_again() -> None:
+def test_a_wiped_node_never_bootstraps_again() -> None:
     cluster = Handshakes()
     cluster.dial_all()
     cluster.wipe("n2")
@@ -305,9 +305,9 @@ def test_a_wiped_node_never_forms_again() -> None:
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(itertools.permutations(MEMBERS, 2), 3))[::7])
-def test_whoever_may_have_voted_and_is_wiped_is_found_out(order: tuple[tuple[str, str], ...]) -> None:
-    """After any few handshakes: two formed nodes can make a majority. Wipe one of them: it cannot form
-    again, in whatever order they meet from then on."""
+def test_a_wiped_node_that_may_have_voted_is_detected(order: tuple[tuple[str, str], ...]) -> None:
+    """After any few handshakes, two bootstrapped nodes can form a quorum. If one of them is wiped, it
+    cannot bootstrap again, in any order of later handshakes."""
     cluster = Handshakes()
     for one, other in order:
         cluster.dial(one, other)

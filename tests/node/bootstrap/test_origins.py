@@ -1,4 +1,4 @@
-"""Wiped nodes and founders that disagree, with whole nodes in this process."""
+"""Wiped nodes and founders that disagree, tested with complete in-process nodes."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def until(condition):
 
 
 class Site(Nodes):
-    """Five nodes, each of which keeps the file that it was first started with."""
+    """Five nodes, each of which keeps the config file of its first start."""
 
     def __init__(self, directory):
         super().__init__(settings_in(directory, 5, partitions=2, replication_factor=3))
@@ -129,7 +129,7 @@ async def test_a_wiped_single_founder_is_refused_until_it_is_replaced(grown):
         await Client(address(grown, "n1"), secret=grown.settings.client_secret, timeout_s=1).open()
 
     await grown.stop()
-    await grown.boot("n1")  # no peer is left to tell it again
+    await grown.boot("n1")  # no peer is left to reject it again
     assert grown.member("n1") is None
     assert grown.is_told_to_replace("n1")
 
@@ -165,7 +165,7 @@ async def test_all_founders_wiped_are_refused_by_a_later_member(site):
         assert site.member(node_id) is None
 
 
-async def test_a_founder_that_learns_of_its_wipe_withdraws_from_the_founding(site):
+async def test_a_founder_that_learns_of_its_wipe_withdraws_from_bootstrap(site):
     """n4 finds only n1, after n1 and n2 have met."""
     await site.found("n1", "n2", "n3")
     await site.grow("n4")
@@ -241,7 +241,8 @@ async def test_a_quorum_of_forgotten_nodes_does_not_stop_a_cluster_that_is_as_la
 
 
 async def test_a_wiped_founder_does_not_stop_the_real_cluster(grown):
-    """The real cluster waits for a replacement of n1, whose second cluster is told to add n2 and n3."""
+    """The real cluster waits for a replacement of n1, while n1's second cluster is asked to add n2 and
+    n3."""
     await grown.wipe("n1")
     await grown.ready("n2", "n3")
     await grown.shows("n2", lambda view: view["nodes"][0]["state"] == "down")
@@ -322,7 +323,7 @@ async def test_founders_restored_differently_are_refused_and_can_start_over(site
 
 
 @pytest.mark.parametrize("name", ["replication_factor", "zones"])
-async def test_founders_with_different_files_are_refused_until_the_files_agree(site, name):
+async def test_founders_with_different_config_files_are_rejected_until_they_agree(site, name):
     file = site.file("n1", "n2")
     zoned = tuple(replace(node, zone="a") for node in file.nodes)
     await site.boot("n1", file)
@@ -347,7 +348,7 @@ async def test_a_restored_directory_does_not_join_a_running_cluster(site):
 
 @pytest.fixture
 async def two(site):
-    """n1 and n2 are a cluster each, with the same configured id and secrets."""
+    """n1 and n2 each form a separate cluster, with the same configured id and secrets."""
     await site.found("n1")
     await site.found("n2")
     return site
