@@ -1,4 +1,4 @@
-"""Which build a process uses, if any; and what is said where none can be made."""
+"""Which compiled build a process uses, if any, and the errors reported when compilation fails."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def python(root: Path, *arguments: str, **variables: str) -> subprocess.Complete
 
 
 @pytest.mark.skipif(not loading.is_used(), reason="for the run on machine code")
-def test_a_build_is_used_whole_and_by_its_own_source_only(root: Path) -> None:
+def test_a_build_is_used_only_if_complete_and_made_from_the_same_source(root: Path) -> None:
     assert python(root, "-c", USE).stdout == PURE
     shutil.copytree(loading.place(), loading.place(root))
     assert python(root, "-c", USE).stdout == COMPILED
@@ -45,14 +45,14 @@ def test_a_build_is_used_whole_and_by_its_own_source_only(root: Path) -> None:
     assert python(root, "-c", USE).stdout == PURE
 
 
-def test_data_and_an_editors_files_are_no_source(root: Path) -> None:
+def test_data_and_editor_files_do_not_count_as_source(root: Path) -> None:
     (root / "config/data").mkdir()
     (root / "config/data" / "notes.py").touch()
     (root / "node/.#daemon.py").symlink_to("nowhere")
     assert loading.place(root).name == loading.place().name
 
 
-def test_a_build_that_cannot_be_loaded_is_told_and_done_without(root: Path) -> None:
+def test_an_unloadable_build_is_reported_and_skipped(root: Path) -> None:
     build = loading.place(root)
     build.mkdir(parents=True)
     (build / loading.file_name(f"{LIBRARY}__mypyc")).write_text("no library")
@@ -68,7 +68,7 @@ def test_a_missing_compiler_is_named(root: Path) -> None:
 
 
 @pytest.mark.skipif(bool(building.missing_tool()), reason="nothing is built here")
-def test_a_build_that_fails_says_why_and_leaves_nothing(root: Path) -> None:
+def test_a_failed_build_reports_why_and_leaves_no_files(root: Path) -> None:
     with (root / "storage/model/entry.py").open("a") as source:
         source.write("class New(msgspec.Struct, tag=1): ...\n")
     done = python(root, *BUILD)

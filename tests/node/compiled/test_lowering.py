@@ -1,4 +1,4 @@
-"""What mypyc is given to read. The lowered text is Python still, so it is run here without a compiler."""
+"""The lowered source that mypyc compiles. It is still Python, so these tests run it without a compiler."""
 
 from __future__ import annotations
 
@@ -60,19 +60,20 @@ def test_a_native_struct_is_made_compared_copied_and_printed_as_before() -> None
 
 
 def test_options_that_mypyc_would_drop_are_refused() -> None:
-    """Without `array_like`, a compiled node wrote a log of maps, which no other node could read."""
+    """Without `array_like`, a compiled node would write log records as maps, which no other node can
+    read."""
     with pytest.raises(ValueError, match=r"m\.A: mypyc drops array_like=True"):
         lowered("m", HEAD + "class A(msgspec.Struct, array_like=True):\n    a: int\n")
 
 
 def test_a_union_in_a_decoded_struct_is_refused() -> None:
-    """A compiled node could not decode such a field, and quarantined every restored partition."""
+    """A compiled node cannot decode such a field, and would quarantine every restored partition."""
     with pytest.raises(ValueError, match=r"m\.A: mypyc turns a union"):
         lowered("m", HEAD + "class A(msgspec.Struct):\n    a: tuple[int, int] | None = None\n")
 
 
 def test_handlers_that_mypyc_would_confuse_are_refused() -> None:
-    """A driver whose turn had raised was not stopped, and acknowledged an append afterwards."""
+    """Guards against a driver that keeps running after an exception and then acknowledges an append."""
     text = (
         HEAD + "def f():\n    try: g()\n    except Ours as error: pass\n    except Exception as %s: pass\n"
     )

@@ -1,4 +1,4 @@
-"""Machine code beside the Python that it was made from, each in a process of its own."""
+"""Compares the compiled build with its Python source, each in a separate process."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ def told_by(*arguments: str) -> list[str]:
     return subprocess.check_output([sys.executable, *arguments], cwd=loading.ROOT, text=True).splitlines()
 
 
-def test_what_comes_from_outside_is_decoded_by_the_same_types_with_the_same_bounds() -> None:
+def test_external_input_is_decoded_with_the_same_types_and_bounds() -> None:
     pure = told_by("-c", DECODERS)
     assert any("ChunkHead" in line and "le=256" in line for line in pure)
     assert told_by("-c", "import tests.compiled" + DECODERS) == pure
 
 
 def test_no_attribute_is_declared_again_by_a_subclass() -> None:
-    """mypyc shows it to the garbage collector twice, which then never frees a cycle through it."""
+    """mypyc reports such an attribute twice to the garbage collector, which then never frees its cycles."""
     classes = {
         one for name in MODULES for one in vars(import_module(name)).values() if isinstance(one, type)
     }
@@ -42,7 +42,7 @@ def test_no_attribute_is_declared_again_by_a_subclass() -> None:
 
 
 @pytest.mark.parametrize("schedule", ["--seed 3", "--seed 60", "--seed 9 --theme consumed"])
-def test_a_schedule_takes_the_same_course_step_by_step(schedule: str) -> None:
+def test_a_schedule_runs_identically_step_by_step(schedule: str) -> None:
     pure = told_by("-m", "tests.simulation", "--trace", *schedule.split())
     assert len(pure) > 100
     assert told_by("-m", "tests.simulation.compiled", "--trace", *schedule.split()) == pure
