@@ -1,4 +1,4 @@
-"""Dealing partitions: equal shares, few moves, and the same for everybody who asks."""
+"""Partition assignment is balanced, deterministic, and moves few partitions."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ HOLDERS = st.dictionaries(st.integers(0, 31), st.sampled_from([f"m{number}" for 
 
 
 @given(MEMBERS, HOLDERS)
-def test_each_partition_is_dealt_and_shares_are_equal(members: set[str], holders: dict[int, str]) -> None:
+def test_every_partition_is_assigned_and_shares_are_equal(
+    members: set[str], holders: dict[int, str]
+) -> None:
     dealt = deal(members, holders, 32)
     assert sorted(dealt) == list(range(32))
     shares = Counter(dict.fromkeys(members, 0)) + Counter(dealt.values())
@@ -24,8 +26,10 @@ def test_each_partition_is_dealt_and_shares_are_equal(members: set[str], holders
 
 
 @given(MEMBERS, HOLDERS)
-def test_nobody_loses_what_its_share_has_room_for(members: set[str], holders: dict[int, str]) -> None:
-    """The fewest moves that equal shares allow: each member keeps all it holds, or as much as any share."""
+def test_a_member_keeps_the_partitions_that_fit_its_share(
+    members: set[str], holders: dict[int, str]
+) -> None:
+    """Moves are minimal: each member keeps all its partitions, or as many as the largest share."""
     dealt = deal(members, holders, 32)
     kept = sum(dealt[partition] == holder for partition, holder in holders.items())
     held = sorted((sum(h == member for h in holders.values()) for member in members), reverse=True)
@@ -33,7 +37,7 @@ def test_nobody_loses_what_its_share_has_room_for(members: set[str], holders: di
     assert kept == sum(min(has, low + (place < larger)) for place, has in enumerate(held))
 
 
-def test_nothing_moves_that_need_not() -> None:
+def test_no_partition_moves_unnecessarily() -> None:
     first = deal({"a", "b"}, {}, 32)
     assert deal({"b", "a"}, first, 32) == first
     third = deal({"a", "b", "c"}, first, 32)

@@ -1,4 +1,4 @@
-"""The coordinator and its members: nobody is given what another one may hold, and all is given in time."""
+"""The coordinator never assigns a partition that another member may hold, and eventually assigns all."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SECOND = 1_000_000
 
 
 class Member:
-    """A member as programs are: it claims what it is told to have, and gives up what it is not, in time."""
+    """A well-behaved member: it claims its assigned partitions and eventually releases the others."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -31,7 +31,7 @@ class Member:
         return share
 
     def finish(self) -> None:
-        """What it had begun in partitions that it gives up is done."""
+        """Finish the work in progress in the partitions that the member is releasing."""
         self.holds -= self.giving_up
         self.giving_up = set()
 
@@ -46,7 +46,7 @@ def test_the_first_member_gets_everything_at_once() -> None:
     assert one.holds == set(range(8))
 
 
-def test_a_newcomer_waits_for_what_is_given_up_and_the_rest_goes_on() -> None:
+def test_a_new_member_waits_for_released_partitions_while_the_rest_continue() -> None:
     group, a, b = GroupCoordinator(8, 0, is_new=True), Member("a"), Member("b")
     a.beat(group, 0)
     assert b.beat(group, SECOND).partitions == ()
@@ -61,7 +61,7 @@ def test_a_newcomer_waits_for_what_is_given_up_and_the_rest_goes_on() -> None:
     assert not a.holds & b.holds
 
 
-def test_who_is_silent_loses_its_partitions_and_who_leaves_at_once() -> None:
+def test_a_silent_member_loses_its_partitions_and_a_leaving_one_does_so_at_once() -> None:
     group, a, b = GroupCoordinator(8, 0, is_new=True), Member("a"), Member("b")
     a.beat(group, 0)
     for moment in range(0, SESSION_US + 1, SECOND):
@@ -97,8 +97,8 @@ def test_a_new_coordinator_moves_nothing() -> None:
     assert shares(a) == [8]
 
 
-def test_a_coordinator_that_heard_nobody_for_long_moves_nothing() -> None:
-    """It was paused, or had no majority: the members went on."""
+def test_a_coordinator_that_missed_heartbeats_for_long_moves_nothing() -> None:
+    """The coordinator was paused or had no quorum, while the members kept running."""
     group, a, b = GroupCoordinator(8, 0, is_new=True), Member("a"), Member("b")
     for moment in range(4):
         for member in (a, b):
@@ -128,7 +128,7 @@ def test_a_paused_group_holds_nothing() -> None:
     assert shares(a) == [8]
 
 
-def test_who_goes_holds_up_only_what_it_has_still_to_finish() -> None:
+def test_a_leaving_member_blocks_only_the_partitions_it_is_still_handling() -> None:
     group, a, b = GroupCoordinator(8, 0, is_new=True), Member("a"), Member("b")
     a.beat(group, 0)
     a.leaves = True
@@ -151,7 +151,7 @@ STEPS = st.lists(
 
 @example([("a", "finish"), ("b", "beat"), ("c", "die")])
 @given(STEPS)
-def test_no_two_that_live_hold_the_same_and_in_the_end_all_is_held(steps: list[tuple[str, str]]) -> None:
+def test_live_members_never_share_a_partition_and_eventually_hold_all(steps: list[tuple[str, str]]) -> None:
     group, now = GroupCoordinator(8, 0, is_new=True), 0
     members: dict[str, Member] = {}
     for name, step in steps:
@@ -167,7 +167,7 @@ def test_no_two_that_live_hold_the_same_and_in_the_end_all_is_held(steps: list[t
             if step == "leave":
                 group.beat(name, (), now, leaves=True)
             else:
-                for _ in range(SESSION_US // SECOND + 1):  # the others beat meanwhile
+                for _ in range(SESSION_US // SECOND + 1):  # the others keep sending heartbeats
                     now += SECOND
                     for other in members.values():
                         if other is not member:
@@ -190,7 +190,7 @@ def test_no_two_that_live_hold_the_same_and_in_the_end_all_is_held(steps: list[t
 
 
 class Desk:
-    """A node that has room for four groups. Each beat is that of the only member."""
+    """A node with capacity for four groups. Each heartbeat comes from a group's only member."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(desk_module, "GROUPS_MAX", 4)
@@ -201,7 +201,7 @@ class Desk:
         raise NotFound("nobody has been in the group")
 
     def beat(self, group: str, user: str, **more: bool) -> int:
-        """How many partitions the member has."""
+        """Send a heartbeat, and return the number of partitions that the member has."""
         return len(self.desk.beat(MemberBeat(group, "m", **more), 0, 0, user).partitions)
 
     @property
@@ -209,7 +209,7 @@ class Desk:
         return set(self.desk.figures())
 
 
-def test_who_invents_groups_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_made_up_groups_do_not_lock_out_other_groups(monkeypatch: pytest.MonkeyPatch) -> None:
     node = Desk(monkeypatch)
     node.beat("billing", "ada")
     for number in range(3):
@@ -222,7 +222,7 @@ def test_who_invents_groups_keeps_nobody_out(monkeypatch: pytest.MonkeyPatch) ->
     assert node.groups == {"billing", "x0", "x1", "orders"}
 
 
-def test_a_full_node_goes_on_with_its_groups_in_another_term(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_node_keeps_its_groups_in_a_new_term(monkeypatch: pytest.MonkeyPatch) -> None:
     node = Desk(monkeypatch)
     names = {f"g{number}" for number in range(4)}
     for name in names:
@@ -232,8 +232,8 @@ def test_a_full_node_goes_on_with_its_groups_in_another_term(monkeypatch: pytest
     assert node.groups == names
 
 
-def test_groups_of_which_nobody_is_heard_make_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whether their members left or not; and who only looks takes none."""
+def test_groups_without_heartbeats_free_their_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds whether or not their members left. A read-only query takes no slot."""
     node = Desk(monkeypatch)
     for number in range(4):
         node.beat(f"g{number}", "ada", leaves=number % 2 == 0)
