@@ -1,6 +1,6 @@
-"""A scrape, read as strictly as `promtool check metrics` and Prometheus' own parser would.
+"""Parses a scrape as strictly as `promtool check metrics` and Prometheus' own parser.
 
-`prometheus_client.parser` takes much that they refuse; `families_of` refuses what they do.
+`prometheus_client.parser` accepts much that they reject; `families_of` rejects what they reject.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _FOREIGN_UNITS = re.compile(r"_(ms|us|ns|milliseconds|microseconds|minutes|kb|mb
 
 
 def families_of(text: str) -> dict[str, Metric]:
-    """The metric families by name; an AssertionError names all that is wrong with the text."""
+    """The metric families by name. Raises an AssertionError that lists every problem in the text."""
     families = list(text_string_to_metric_families(text))
     faults = [*_of_text(text), *(fault for family in families for fault in _of_family(family))]
     assert not faults, "\n".join(["", *faults])

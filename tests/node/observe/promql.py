@@ -1,7 +1,7 @@
-"""As much of PromQL as it takes to say which metrics and labels an expression uses.
+"""Just enough PromQL analysis to find the metrics and labels that an expression uses.
 
-Not a parser: strings are blanked out, and what remains is told apart by its neighbours. The one rule for
-whoever writes an expression: grouping stands before its operand, `sum by (x) (...)`.
+This is not a parser: it blanks out strings and classifies the remaining tokens by their neighbours.
+Expressions must put the grouping before its operand: `sum by (x) (...)`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _WINDOW = re.compile(r"\[[^\]]*\]")
 
 
 class Use(NamedTuple):
-    """A label that something of an expression rests on, and the metrics that must have it."""
+    """A label that an expression depends on, and the metrics that must have it."""
 
     label: str
     metrics: frozenset[str]
@@ -42,13 +42,13 @@ def labels_in(expression: str) -> Iterator[Use]:
         word, labels = found.groups()
         operand = _operand(plain, found.end()) if word in ("by", "without") else plain
         for label in filter(None, map(str.strip, labels.split(","))):
-            # What a join leaves has the labels of one side.
+            # The result of a join has the labels of one side.
             of_one_side = word.startswith("group_") or (word == "by" and _JOIN.search(operand) is not None)
             yield Use(label, frozenset(metrics_in(operand)), of_one_side)
 
 
 def grouped_by(expression: str) -> set[str] | None:
-    """The labels that are left when the outermost operation is an aggregation `by`; None if it is not."""
+    """The labels that remain if the outermost operation is an aggregation with `by`; otherwise None."""
     found = re.match(r"\s*(?:histogram_quantile\([\d.]+,\s*)?\w+\s+by\s*\(([^)]*)\)", expression)
     return {label.strip() for label in found[1].split(",")} if found else None
 
@@ -58,7 +58,7 @@ def _blank(expression: str) -> str:
 
 
 def _selectors(expression: str) -> Iterator[tuple[str, str]]:
-    """Names of metrics and what their braces hold."""
+    """Metric names and the contents of their braces."""
     plain = _GROUPING.sub(" ", _blank(expression))
     for found in _SELECTOR.finditer(plain):
         name, braces = found.groups()
@@ -68,7 +68,7 @@ def _selectors(expression: str) -> Iterator[tuple[str, str]]:
 
 
 def _operand(plain: str, start: int) -> str:
-    """The bracketed expression that begins at or behind `start`."""
+    """The parenthesized expression that begins at or after `start`."""
     begin = plain.index("(", start)
     depth = 0
     for at in range(begin, len(plain)):

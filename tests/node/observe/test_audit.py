@@ -1,4 +1,4 @@
-"""What is written down of people, and how often: each line of the log is kept as a record as well."""
+"""Which user actions are audited, and how often. Each audit log line is also stored as a record."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ class Case:
         self.audit = Audit(logger, lambda kind, facts: self.kept.append((kind, facts)), lambda: self.now)
 
     def lines(self) -> list[dict[str, object]]:
-        """Of the log, as records have them."""
+        """The log lines, in the format of the records."""
         return [
             {k: v for k, v in one.items() if k not in ("event", "log_level")} for one in self.log.entries
         ]
 
 
-def test_an_act_is_a_line_and_a_record() -> None:
+def test_an_action_produces_a_log_line_and_a_record() -> None:
     case = Case()
     case.audit.acted("ada", "10.0.0.7", "remove n3", "done")
     case.audit.acted("", "", "reload users", "faulty", fault="line 1")
@@ -36,7 +36,7 @@ def test_an_act_is_a_line_and_a_record() -> None:
     assert case.lines() == [facts for _, facts in case.kept]
 
 
-def test_an_address_that_is_turned_away_has_a_line_now_and_then() -> None:
+def test_log_lines_about_a_rejected_address_are_rate_limited() -> None:
     case = Case()
     for _ in range(5):
         case.audit.on_rejected("eve", "10.6.6.6", "connect", "wrong key or token")

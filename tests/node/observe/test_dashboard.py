@@ -1,4 +1,4 @@
-"""The Grafana dashboard against what a node really shows, so that no renamed metric leaves it behind."""
+"""Checks the Grafana dashboard against a node's real metrics, so that renaming a metric cannot break it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OF_THE_TARGET = {"instance", "job"}
 """Labels that Prometheus itself gives each series."""
 
 Labels = dict[str, set[str]]
-"""By the names of series."""
+"""Label names by series name."""
 
 
 def targets() -> Iterator[tuple[str, dict[str, Any]]]:
@@ -39,7 +39,7 @@ def targets() -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def expressions() -> Iterator[tuple[str, str]]:
-    """All PromQL of the file, that of the variables included, and where it stands."""
+    """Every PromQL expression in the file, including those of variables, with its location."""
     yield from ((title, target["expr"]) for title, target in targets())
     for name, variable in VARIABLES.items():
         if variable["type"] == "query":
@@ -49,7 +49,7 @@ def expressions() -> Iterator[tuple[str, str]]:
 
 @pytest.fixture(scope="module")
 def shown(tmp_path_factory: pytest.TempPathFactory) -> Labels:
-    """The series of a node that leads, follows and has served, with their labels."""
+    """The series, with their labels, of a node that leads, follows and has served requests."""
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     found: Labels = {}
     for family in families_of(asyncio.run(page_of_a_node(tmp_path_factory.mktemp("nodes")))).values():
@@ -59,7 +59,7 @@ def shown(tmp_path_factory: pytest.TempPathFactory) -> Labels:
 
 
 async def page_of_a_node(directory: Path) -> str:
-    """`/metrics` of one of three that run, as Prometheus gets it."""
+    """`/metrics` of one of three running nodes, as Prometheus receives it."""
     nodes = Nodes(settings_in(directory, 3))
     await nodes.start()
     try:
@@ -78,7 +78,7 @@ async def page_of_a_node(directory: Path) -> str:
 
 
 def faults_of(where: str, expression: str, shown: Labels) -> Iterator[str]:
-    """What the expression asks for and no node shows."""
+    """The metrics and labels that the expression uses but no node exports."""
     for name in sorted(metrics_in(expression) - shown.keys()):
         yield f"{where}: no node shows {name}"
     for use in labels_in(expression):
@@ -87,7 +87,7 @@ def faults_of(where: str, expression: str, shown: Labels) -> Iterator[str]:
             yield f"{where}: no label {use.label} on {', '.join(sorted(use.metrics))}"
 
 
-def test_every_query_asks_for_what_a_node_shows(shown: Labels) -> None:
+def test_every_query_uses_metrics_that_a_node_exports(shown: Labels) -> None:
     faults = [fault for where, text in expressions() for fault in faults_of(where, text, shown)]
     for title, target in targets():
         left = grouped_by(target["expr"])
@@ -102,8 +102,8 @@ def test_every_query_asks_for_what_a_node_shows(shown: Labels) -> None:
     assert not faults, "\n".join(["", *faults])
 
 
-def test_everything_that_a_node_counts_is_on_the_dashboard(shown: Labels) -> None:
-    """But for what is there to be looked up, or is one figure of several that say the same."""
+def test_every_metric_is_on_the_dashboard(shown: Labels) -> None:
+    """Metrics that are only for reference, or that duplicate others, are exempt."""
     used = set().union(*(metrics_in(text) for _, text in expressions()))
     not_shown = {
         name
@@ -118,7 +118,7 @@ def test_everything_that_a_node_counts_is_on_the_dashboard(shown: Labels) -> Non
     }
 
 
-def test_the_reader_of_promql_finds_what_is_used() -> None:
+def test_the_promql_reader_finds_metrics_and_labels() -> None:
     text = (
         'histogram_quantile(0.5, sum by (le, node) (rate(a_bucket{x=~"$y,{b}", z!="or"}[$__range])))'
         " / on (k) group_left (v) (b - 1) or vector(0)"
@@ -134,7 +134,7 @@ def test_the_reader_of_promql_finds_what_is_used() -> None:
     assert grouped_by("rate(a[5m])") is None
 
 
-def test_faults_are_found() -> None:
+def test_invalid_queries_are_detected() -> None:
     shown = {"a_total": {"reason"}}
     assert list(faults_of("p", "rate(a_total[5m])", shown)) == []
     assert list(faults_of("p", "rate(b_total[5m])", shown)) == ["p: no node shows b_total"]
@@ -142,8 +142,8 @@ def test_faults_are_found() -> None:
     assert list(faults_of("p", 'a_total{why="x"}', shown)) == ["p: no label why on a_total"]
 
 
-def test_it_is_whole() -> None:
-    """Ids are unique, no panel covers another, and every variable that is used is there."""
+def test_the_dashboard_is_consistent() -> None:
+    """Ids are unique, no panels overlap, and every variable that is used is defined."""
     ids = [panel["id"] for panel in DASHBOARD["panels"]]
     assert len(ids) == len(set(ids))
     taken: dict[tuple[int, int], str] = {}
@@ -165,6 +165,6 @@ def test_no_query_names_a_data_source_or_a_machine() -> None:
     assert not re.search(r"localhost|127\.0\.0\.1|https?:", PATH.read_text())
 
 
-def test_it_is_shipped() -> None:
+def test_the_dashboard_is_shipped() -> None:
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
     assert any(fnmatch(PATH.name, pattern) for pattern in settings["package-data"]["allsource.config"])

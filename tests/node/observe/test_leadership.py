@@ -1,4 +1,4 @@
-"""Leaderships in the log: one line for many partitions, in the order of what happened."""
+"""Leadership changes are logged in order, with one line for many partitions."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.node.members import Cluster, until
 
 
 class Told:
-    """A log and a clock of the test's own."""
+    """A fake log and a fake clock."""
 
     def __init__(self) -> None:
         self.lines: list[tuple[str, list[int], str]] = []
@@ -43,7 +43,7 @@ def test_many_partitions_share_a_line() -> None:
     assert told.lines[1:] == [("leads 1 partition", [9], "7")]
 
 
-def test_what_was_gained_and_lost_is_told_in_that_order() -> None:
+def test_gains_and_losses_are_logged_in_order() -> None:
     told = Told()
     told.news.changed(1, 2, gained=True)
     told.news.changed(2, 4, gained=True)
@@ -55,7 +55,7 @@ def test_what_was_gained_and_lost_is_told_in_that_order() -> None:
     assert told.lines[1:] == [("no longer leads 1 partition", [1], "3")]
 
 
-def test_the_end_waits_for_no_window() -> None:
+def test_shutdown_logs_pending_changes_immediately() -> None:
     told = Told()
     told.news.changed(1, 2, gained=False)
     told.news.tell()
@@ -64,8 +64,8 @@ def test_the_end_waits_for_no_window() -> None:
     assert told.lines == [("no longer leads 1 partition", [1], "2")]
 
 
-async def test_a_node_that_starts_leads_in_a_few_lines() -> None:
-    """It was a line for each partition. On a busy machine they are won in several moments."""
+async def test_a_starting_node_logs_its_leaderships_in_a_few_lines() -> None:
+    """Guards against one line per partition. On a busy machine, the elections finish at different times."""
 
     def counts() -> list[int]:
         told = [re.match(r"leads (\d+) partition", one["event"]) for one in heard.entries]

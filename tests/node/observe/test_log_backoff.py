@@ -1,4 +1,4 @@
-"""A condition that lasts, or flutters, costs few lines."""
+"""A lasting or flapping condition produces few log lines."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Clock:
 
 
 def lines(reminder: LogBackoff, clock: Clock, seconds: int) -> list[int]:
-    """The seconds in which a condition that is met four times a second is worth a line."""
+    """The seconds at which a condition that occurs four times a second is logged."""
     found = []
     for quarter in range(4 * seconds):
         if reminder.holds():
@@ -24,14 +24,14 @@ def lines(reminder: LogBackoff, clock: Clock, seconds: int) -> list[int]:
     return found
 
 
-def test_at_once_and_then_ever_more_seldom() -> None:
+def test_a_condition_is_logged_immediately_and_then_at_growing_intervals() -> None:
     clock = Clock()
     reminder = LogBackoff(clock)
     assert lines(reminder, clock, 40) == [0, 1, 3, 7, 15, 31]
     assert len(lines(reminder, clock, 24 * 3600)) < 24 * 3600 * SECOND // LONGEST_US + 8
 
 
-def test_what_was_over_for_a_while_is_news_again() -> None:
+def test_the_backoff_resets_after_a_quiet_period() -> None:
     clock = Clock()
     reminder = LogBackoff(clock)
     lines(reminder, clock, 40)

@@ -1,4 +1,4 @@
-"""The node's log never raises and never waits, whatever becomes of standard error (rule 31)."""
+"""The node's log never raises and never blocks, whatever happens to standard error (rule 31)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PATIENCE_S = 60.0
 
 
 class Disk:
-    """An output that fails while told to."""
+    """An output that fails on demand."""
 
     def __init__(self) -> None:
         self.error: Exception | None = None
@@ -44,7 +44,7 @@ def note(lines: int) -> str:
 @pytest.mark.parametrize(
     "error", [BrokenPipeError(32, "EPIPE"), OSError(28, "ENOSPC"), ValueError("closed file")]
 )
-def test_what_cannot_be_written_is_counted_and_told_when_writing_works_again(error: Exception) -> None:
+def test_dropped_lines_are_counted_and_reported_when_writing_works_again(error: Exception) -> None:
     disk = Disk()
     sink = LogSink(disk, note)
     sink.write("one")
@@ -65,15 +65,15 @@ def test_what_cannot_be_written_is_counted_and_told_when_writing_works_again(err
 
 LINE = "x" * 1000
 TOO_MANY = 5 * QUEUED_BYTES_MAX // len(LINE)
-"""Lines that no pipe and no queue hold."""
+"""More lines than the pipe and the queue can hold."""
 
 
 def told(text: bytes) -> int:
-    """How many lines are missing, after what was written. It may have been told in several notes."""
+    """The number of dropped lines that the output reports, possibly in several notices."""
     return sum(int(line.split()[0]) for line in text.splitlines() if line.endswith(b" are missing"))
 
 
-def test_a_reader_that_reads_no_more_holds_nobody_up() -> None:
+def test_a_stalled_reader_does_not_block_logging() -> None:
     with a_pipe() as pipe:
         sink = LogSink(output_to(Descriptor(pipe.writing)), note)
         for _ in range(TOO_MANY):  # nobody reads the pipe
@@ -91,8 +91,8 @@ def test_a_reader_that_reads_no_more_holds_nobody_up() -> None:
     assert sink.drain(PATIENCE_S)
 
 
-def test_what_was_left_out_at_several_times_is_told_each_time() -> None:
-    """A line is left out, the writing goes on, another is left out: neither may be forgotten."""
+def test_every_episode_of_dropped_lines_is_reported() -> None:
+    """A line is dropped, writing resumes, and another is dropped. Both must be reported."""
     disk, begins, goes_on = Disk(), threading.Semaphore(0), threading.Semaphore(0)
 
     def when_it_goes_on(raw: bytes) -> None:
@@ -118,14 +118,14 @@ def test_what_was_left_out_at_several_times_is_told_each_time() -> None:
 
 
 class Pipe:
-    """A pipe that is read with patience: what does not come fails a test and does not hang it."""
+    """A pipe that is read with a timeout, so that missing output fails a test instead of hanging it."""
 
     def __init__(self, reading: int, writing: int) -> None:
         self._reading = reading
         self.writing = writing
 
     def read_until(self, condition: Callable[[bytes], bool]) -> bytes:
-        """Read until what was read fulfils the condition."""
+        """Read until the output satisfies the condition."""
         found = b""
         while not condition(found):
             assert select.select([self._reading], [], [], PATIENCE_S)[0], found[-200:]
@@ -133,7 +133,7 @@ class Pipe:
         return found
 
     def close_reading(self) -> None:
-        """Nobody will read it any more."""
+        """Close the read end."""
         if self._reading >= 0:
             os.close(self._reading)
             self._reading = -1
@@ -150,7 +150,7 @@ def a_pipe() -> Iterator[Pipe]:
 
 
 class Descriptor:
-    """A stream that is nothing but a descriptor."""
+    """A stream that has only a file descriptor."""
 
     def __init__(self, number: int) -> None:
         self._number = number
@@ -162,7 +162,7 @@ class Descriptor:
         raise AssertionError
 
 
-def test_a_descriptor_that_somebody_made_non_blocking_is_waited_for() -> None:
+def test_a_non_blocking_descriptor_is_waited_for() -> None:
     with a_pipe() as pipe:
         os.set_blocking(pipe.writing, False)
         sink = LogSink(output_to(Descriptor(pipe.writing)), note)
@@ -173,7 +173,7 @@ def test_a_descriptor_that_somebody_made_non_blocking_is_waited_for() -> None:
         assert sink.lost == 0
 
 
-def test_a_line_has_a_bound_and_any_characters() -> None:
+def test_a_line_has_a_length_limit_and_may_contain_any_characters() -> None:
     disk = Disk()
     sink = LogSink(disk, note)
     sink.write("x" * (LINE_BYTES_MAX + 1))
@@ -200,7 +200,7 @@ def test_many_threads_lose_no_line() -> None:
     assert sorted(disk.text.decode().split()) == sorted(f"{n}-{i}" for n in range(8) for i in range(200))
 
 
-def test_what_is_printed_arrives_by_lines() -> None:
+def test_printed_text_is_logged_line_by_line() -> None:
     disk = Disk()
     sink = LogSink(disk, note)
     stream: Any = SinkStream(sink, io.StringIO())
@@ -224,7 +224,7 @@ class Odd:
 
 
 @pytest.mark.parametrize("format", ["console", "json"])
-def test_an_object_that_cannot_be_rendered_costs_only_its_details(format: Any) -> None:
+def test_an_unrenderable_object_loses_only_its_details(format: Any) -> None:
     with redirect_stderr(io.StringIO()) as stderr, node_log(LogSettings(format, "info"), "n1") as log:
         log.info("odd one", what=Odd())
         log.info("next one")
@@ -252,7 +252,7 @@ def test_tracebacks_hold_no_values_of_variables(format: Any) -> None:
 
 
 @pytest.mark.parametrize("format", ["console", "json"])
-def test_a_peers_words_do_nothing_to_a_terminal(format: Any) -> None:
+def test_text_from_a_peer_cannot_control_a_terminal(format: Any) -> None:
     evil = "\x1b]0;owned\x07\x9b2J\u202e\u200b\nforged line"
     with redirect_stderr(io.StringIO()) as stderr, node_log(LogSettings(format, "info"), "n1") as log:
         log.warning(evil, reason=evil, several=[evil], odd=Odd(), peer=evil)
@@ -267,7 +267,7 @@ def test_a_peers_words_do_nothing_to_a_terminal(format: Any) -> None:
     assert [line for line in text.splitlines() if "well" in line and "forged line" in line]
 
 
-def test_what_libraries_say_and_print_goes_the_same_way() -> None:
+def test_library_logs_and_prints_go_to_the_same_log() -> None:
     with redirect_stderr(io.StringIO()) as stderr, node_log(LogSettings("json", "info"), "n1"):
         logging.getLogger("asyncio").error("Exception in callback %s", "f")
         (bridge,) = [one for one in logging.getLogger().handlers if type(one).__name__ == "_Bridge"]
@@ -283,7 +283,7 @@ def test_what_libraries_say_and_print_goes_the_same_way() -> None:
 
 
 def fill(pipe: int) -> None:
-    """Write to a pipe that nobody reads until it takes no more."""
+    """Write to an unread pipe until it is full."""
     os.set_blocking(pipe, False)
     with suppress(BlockingIOError):
         while True:
@@ -291,7 +291,7 @@ def fill(pipe: int) -> None:
     os.set_blocking(pipe, True)
 
 
-def test_a_last_word_waits_a_moment_and_no_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_critical_line_waits_only_briefly_to_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
     with a_pipe() as pipe, open(pipe.writing, "w", encoding="utf-8", closefd=False) as stream:
         monkeypatch.setattr(sys, "stderr", stream)
         with node_log(LogSettings("console", "info"), "n1") as log:

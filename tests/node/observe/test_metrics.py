@@ -1,4 +1,4 @@
-"""Metrics: the user's methods without the original's defects, exact under threads."""
+"""Metrics: the original API without its defects, with exact counts under concurrent threads."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from allsource.node.observe.metrics import LockFreeMetrics
 
 
 class Clock:
-    """A clock that moves when it is told to."""
+    """A clock that the test advances."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -80,7 +80,7 @@ def test_query_latencies(metrics: LockFreeMetrics) -> None:
 
 
 def test_a_query_of_no_time_has_a_minimum_and_a_maximum(metrics: LockFreeMetrics) -> None:
-    """The original took 0 for "none recorded" and lost the maximum."""
+    """Guards against treating 0 as "none recorded" and losing the maximum."""
     metrics.record_query(0.0)
     assert metrics.min_query_latency() == 0.0
     assert metrics.max_query_latency() == 0.0
@@ -105,7 +105,7 @@ def test_throughput_after_a_reset_does_not_count_the_time_before_it(
     assert metrics.uptime() == 1002.0
 
 
-def test_a_snapshot_tells_all_and_does_not_change(metrics: LockFreeMetrics, clock: Clock) -> None:
+def test_a_snapshot_is_complete_and_immutable(metrics: LockFreeMetrics, clock: Clock) -> None:
     metrics.record_ingest_batch(8)
     metrics.record_query(0.5)
     metrics.record_error()
@@ -145,7 +145,7 @@ def test_many_threads_lose_no_count() -> None:
 
 
 @pytest.mark.usefixtures("eager_switching")
-def test_readers_see_counts_that_only_grow_and_agree_with_themselves() -> None:
+def test_readers_see_monotonic_and_consistent_counts() -> None:
     metrics = LockFreeMetrics()
     done = threading.Event()
     problems: list[str] = []
@@ -176,8 +176,8 @@ def test_readers_see_counts_that_only_grow_and_agree_with_themselves() -> None:
 
 
 @pytest.mark.usefixtures("eager_switching")
-def test_a_reset_under_way_loses_and_doubles_nothing_that_comes_after() -> None:
-    """Whatever is recorded belongs to exactly one of the times between resets."""
+def test_a_concurrent_reset_neither_loses_nor_duplicates_later_counts() -> None:
+    """Every recorded value belongs to exactly one interval between resets."""
     metrics = LockFreeMetrics()
     told = []
     done = threading.Event()
@@ -194,7 +194,7 @@ def test_a_reset_under_way_loses_and_doubles_nothing_that_comes_after() -> None:
 
     def record() -> None:
         times = 0
-        while times < 3000 or len(told) < 5:  # so that resets surely meet records
+        while times < 3000 or len(told) < 5:  # so that resets overlap with recording
             metrics.record_ingest()
             times += 1
         recorded.append(times)
@@ -216,7 +216,7 @@ def test_cells_of_finished_threads_do_not_pile_up() -> None:
 
 
 class EndsWhenAsked(threading.Thread):
-    """A thread that ends right after it was asked whether it lives."""
+    """A thread that ends right after it is asked whether it is alive."""
 
     asked = 0
 
@@ -225,7 +225,7 @@ class EndsWhenAsked(threading.Thread):
         return self.asked == 1
 
 
-def test_a_thread_that_ends_while_another_one_comes_loses_no_count(metrics: LockFreeMetrics) -> None:
+def test_a_thread_that_ends_while_another_starts_loses_no_count(metrics: LockFreeMetrics) -> None:
     metrics.record_ingest_batch(3)
     metrics._cells._live[0].thread = EndsWhenAsked()
     for _ in range(3):
@@ -263,7 +263,7 @@ def test_quantiles_are_never_too_short_and_at_most_six_percent_too_long(
 
 @given(st.lists(st.integers(0, 1 << 43)), st.integers(6, 41))
 def test_recording_and_the_bucket_rule_agree(values: list[int], power: int) -> None:
-    """`record` has the rule written out; `cumulative` uses `bucket_of`."""
+    """`record` inlines the rule; `cumulative` uses `bucket_of`."""
     histogram = Histogram()
     for ns in values:
         histogram.record(ns / 1e9)
@@ -288,7 +288,7 @@ def test_adding_histograms_equals_recording_into_one() -> None:
     assert total.quantile(0.99) == whole.quantile(0.99)
 
 
-def test_what_no_clock_should_give_does_not_break_anything() -> None:
+def test_implausible_durations_break_nothing() -> None:
     histogram = Histogram()
     histogram.record(-1.0)
     histogram.record(1e7)

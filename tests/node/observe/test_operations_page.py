@@ -1,4 +1,4 @@
-"""The tables of the manual against the code: metrics, alerts, exit statuses."""
+"""Compares the manual's tables of metrics, alerts and exit statuses with the code."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 class WholeView(View):
-    """A node that has all that any node has."""
+    """A node status that has every metric that any node can have."""
 
     def storage_properties(self) -> dict[str, int]:
         return dict.fromkeys(prometheus._STORAGE, 1)
 
 
 def wanted() -> list[str]:
-    """The rows of the table of metrics: the page has the words that `/metrics` itself says."""
+    """The expected rows of the metrics table, which uses the help texts of `/metrics`."""
     body, _ = render(LockFreeMetrics(), cast(NodeView, WholeView()))
     found = []
     for family in families_of(body.decode()).values():
@@ -43,7 +43,7 @@ def test_the_page_has_every_metric_and_what_it_means() -> None:
     assert not lines, "\n".join(["docs/reference/metrics.md:", *lines])
 
 
-def test_what_to_alert_on_exists() -> None:
+def test_the_metrics_used_in_alerts_exist() -> None:
     names = {row.split("`")[1] for row in wanted()}
     rows = re.findall(r"^\| `([^`]*allsource_[^`]*)` \|", page("operating/monitoring"), re.MULTILINE)
     assert len(rows) > 6
@@ -55,7 +55,7 @@ def test_what_to_alert_on_exists() -> None:
 
 
 def statuses_in_the_code() -> set[int]:
-    """Every constant that names an exit status, wherever it stands."""
+    """Every constant that names an exit status, in any module."""
     found = {0}
     for path in [path for package in ("cli", "node", "cluster") for path in (ROOT / package).rglob("*.py")]:
         for node in ast.walk(ast.parse(path.read_text())):

@@ -1,4 +1,4 @@
-"""`/metrics`: what was recorded, what the node is, and in a form that Prometheus takes."""
+"""`/metrics` exposes the recorded metrics and the node's state in a format that Prometheus accepts."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def metrics() -> LockFreeMetrics:
 
 
 def scrape(metrics: LockFreeMetrics, view: NodeView | None = None) -> Series:
-    """What Prometheus itself would understand."""
+    """The series as Prometheus would parse them."""
     body, content_type = render(metrics, view or View())
     assert content_type.startswith("text/plain")
     return {
@@ -77,7 +77,7 @@ def scrape(metrics: LockFreeMetrics, view: NodeView | None = None) -> Series:
     }
 
 
-def test_the_exposition_says_what_was_recorded(metrics: LockFreeMetrics) -> None:
+def test_the_exposition_reports_what_was_recorded(metrics: LockFreeMetrics) -> None:
     metrics.record_ingest_batch(7)
     metrics.count(names.APPENDS, 2)
     metrics.count(names.REJECTIONS, 5, "queue_full")
@@ -152,7 +152,7 @@ def test_the_exposition_describes_the_partitions(metrics: LockFreeMetrics) -> No
     assert found["allsource_partitions_without_owner", ()] == 1
 
 
-def test_what_the_daemon_counts_is_there_before_it_happened(metrics: LockFreeMetrics) -> None:
+def test_daemon_counters_exist_before_their_first_increment(metrics: LockFreeMetrics) -> None:
     found = scrape(metrics)
     for name in (names.EVENTS, names.APPENDS, names.BYTES, names.CONFLICTS, names.ERRORS, names.FORWARDS):
         assert found[f"allsource_{name}_total", ()] == 0
@@ -183,7 +183,7 @@ def test_what_the_daemon_counts_is_there_before_it_happened(metrics: LockFreeMet
         '# HELP a A.\n# TYPE a gauge\na{p=""} 1.0\n',
     ],
 )
-def test_the_strict_reader_refuses(fault: str) -> None:
+def test_the_strict_parser_rejects_invalid_text(fault: str) -> None:
     with pytest.raises(AssertionError):
         families_of(fault)
 
@@ -192,7 +192,7 @@ def test_the_strict_reader_refuses(fault: str) -> None:
 
 
 def properties_of(backend: str, directory: Path) -> Mapping[str, int]:
-    """What a storage of this backend says of itself; of PostgreSQL's, that needs no server."""
+    """The properties that a storage of this backend reports. PostgreSQL's need no server."""
     if backend == "postgres":
         projection = SimpleNamespace(lag=1, failures=2)
         session = SimpleNamespace(flushes=3, reads=4, projection=projection)
@@ -207,7 +207,7 @@ def properties_of(backend: str, directory: Path) -> Mapping[str, int]:
 
 
 @pytest.mark.parametrize("backend", ["memory", "rocksdb", "postgres"])
-def test_a_backends_own_figures_are_explained(
+def test_backend_specific_metrics_have_help_texts(
     metrics: LockFreeMetrics, backend: str, tmp_path: Path
 ) -> None:
     figures = properties_of(backend, tmp_path / "data")
@@ -238,7 +238,7 @@ def scrape_member(cluster: Cluster, node_id: str) -> Series:
     return scrape(cluster.metrics[node_id], cluster.views[node_id])
 
 
-async def test_a_node_shows_how_far_its_followers_are_behind() -> None:
+async def test_a_node_reports_the_lag_of_its_followers() -> None:
     async with Cluster(3) as cluster:
         stream = streams_in(0, 1)[0]
         owner = cluster.leader(0)
@@ -277,7 +277,7 @@ async def test_a_node_shows_how_far_its_followers_are_behind() -> None:
         assert of_partition(behind, "commit_index") == of_partition(owner_id, "commit_index")
 
 
-async def test_a_node_alone_is_not_ready_and_knows_no_owners() -> None:
+async def test_an_isolated_node_is_not_ready_and_knows_no_leaders() -> None:
     async with Cluster(3) as cluster:
         assert scrape_member(cluster, "n1")["allsource_ready", ()] == 1
         assert scrape_member(cluster, "n1")["allsource_partitions_without_owner", ()] == 0
