@@ -1,4 +1,4 @@
-"""The stream of the cluster map: nodes append to it through any of them, and users only read it."""
+"""The stream of the cluster map: nodes append to it through any node, and users can only read it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.node.members import Cluster, until
 
 
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
-async def test_users_may_read_it_and_not_append_to_it(node: str) -> None:
+async def test_users_can_read_the_map_stream_but_not_append_to_it(node: str) -> None:
     async with Cluster(3) as cluster:
         refusal = await cluster.ask(node, append((CONTROL_STREAM, events())))
         assert isinstance(refusal, InvalidRequest)
@@ -26,7 +26,7 @@ async def test_users_may_read_it_and_not_append_to_it(node: str) -> None:
 
 
 @pytest.mark.parametrize("node", ["n1", "n2", "n3"])
-async def test_a_change_may_be_made_at_any_node_and_all_go_by_it(node: str) -> None:
+async def test_a_change_made_at_any_node_is_applied_by_all(node: str) -> None:
     async with Cluster(3) as cluster:
         newcomer = Member("n4", "127.0.0.1", 7999, 8999, replica_id="r4")
         made = await cluster.members[node].controller.change(lambda now: changes.join(now, newcomer, 3))
@@ -35,7 +35,7 @@ async def test_a_change_may_be_made_at_any_node_and_all_go_by_it(node: str) -> N
             assert [one.id for one in member.core.registry.all_nodes()] == ["n1", "n2", "n3", "n4"]
 
 
-async def test_it_is_in_no_partition_that_a_user_reads() -> None:
+async def test_the_map_stream_is_in_no_user_partition() -> None:
     async with Cluster(3) as cluster:
         await cluster.members["n1"].controller.change(lambda now: changes.leave(now, "n3"))
         for partition in range(cluster.settings.partitions):

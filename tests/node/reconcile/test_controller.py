@@ -1,4 +1,4 @@
-"""The cluster map is changed by appends that expect the version they were made from, and by due steps."""
+"""The cluster map changes through appends with optimistic concurrency, and through automatic steps."""
 
 from __future__ import annotations
 
@@ -38,21 +38,21 @@ NEWCOMER = Member("n4", "127.0.0.1", 7044, 8044, replica_id="r4")
 
 
 class Case:
-    """The steward of n1 of three, and the stream that it appends to: its own keeper and core."""
+    """The controller of n1 in a three-node cluster. This class fakes its stream, reconciler and core."""
 
     def __init__(self, highest_copy: int = 0) -> None:
         self.map = changes.acquainted(founded_by("n1", "n2", "n3"), {"n1": "r1", "n2": "r2", "n3": "r3"})
         self.versions: list[ClusterMap] = []
         self.asked: list[Any] = []
         self.rival: ClusterMap | None = None
-        """Is appended by somebody else just before the next append."""
+        """A competing map that is appended just before the controller's next append."""
         self.fails: Exception | None = None
         self.ownerless: set[int] = set()
         self.up = {"n1", "n2", "n3"}
         self.leads = True
         self.settled = True
         self.newest = self.map
-        """That the keeper was told of."""
+        """The newest map reported to the reconciler."""
         self.loop = asyncio.get_running_loop()
         self.controller = Controller(
             self.ask,
@@ -122,7 +122,7 @@ class Case:
         return self.settled
 
     async def look(self) -> None:
-        """Let the time for a look come, and what it begins end."""
+        """Advance to the next periodic check, and wait for the work that it starts."""
         self.controller._looked_at -= STEP_EVERY_S
         self.controller.look()
         step = self.controller._step
@@ -135,7 +135,7 @@ def joined(now: ClusterMap) -> ClusterMap:
     return changes.join(now, NEWCOMER)
 
 
-async def test_a_change_is_appended_behind_the_version_that_it_was_made_from() -> None:
+async def test_a_change_is_appended_after_the_version_it_was_based_on() -> None:
     case = Case()
     made = await case.controller.change(joined)
     assert (made.version, made.member("n4")) == (1, case.versions[0].member("n4"))
@@ -144,8 +144,8 @@ async def test_a_change_is_appended_behind_the_version_that_it_was_made_from() -
     assert len(case.versions) == 1
 
 
-async def test_the_keeper_hears_of_what_was_found_and_made() -> None:
-    """Its own copy of the control partition may be the damaged one."""
+async def test_the_reconciler_is_notified_of_maps_that_were_read_or_written() -> None:
+    """The node's own replica of the control partition may be the corrupt one."""
     case = Case()
     case.versions = [changes.join(case.map, NEWCOMER)]
     await case.controller.change(lambda now: now)
@@ -155,7 +155,7 @@ async def test_the_keeper_hears_of_what_was_found_and_made() -> None:
     assert made.version == 2
 
 
-async def test_of_two_changes_at_once_the_later_is_made_anew() -> None:
+async def test_the_later_of_two_concurrent_changes_is_recomputed() -> None:
     case = Case()
     other = replace(NEWCOMER, id="n5", port=7055, http_port=8055, replica_id="r5")
     case.rival = changes.join(case.map, other)
@@ -163,7 +163,7 @@ async def test_of_two_changes_at_once_the_later_is_made_anew() -> None:
     assert (made.version, [member.id for member in made.members]) == (2, ["n1", "n2", "n3", "n4", "n5"])
 
 
-async def test_a_change_that_was_planned_for_an_older_map_is_refused() -> None:
+async def test_a_change_planned_for_an_older_map_is_rejected() -> None:
     case = Case()
     await case.controller.change(joined)
     with pytest.raises(MapChanged) as caught:
@@ -172,8 +172,9 @@ async def test_a_change_that_was_planned_for_an_older_map_is_refused() -> None:
     assert len(case.versions) == 1
 
 
-async def test_to_write_the_founding_map_down_upsets_no_plan() -> None:
-    """It comes by itself, a second after the cluster has begun, when an operator may just say yes."""
+async def test_storing_the_founding_map_invalidates_no_plan() -> None:
+    """The map is stored automatically a second after bootstrap, when an operator may be confirming a
+    plan."""
     case = Case()
     await case.look()
     assert case.map.version == 1
@@ -191,8 +192,8 @@ async def test_to_write_the_founding_map_down_upsets_no_plan() -> None:
     ],
     ids=["a member is dead", "fewer replicas"],
 )
-async def test_a_first_change_upsets_a_plan_although_it_makes_no_copy(first: Change) -> None:
-    """It was taken for the founding map, and a second operator undid it without knowing."""
+async def test_a_first_change_invalidates_a_plan_even_if_it_adds_no_replica(first: Change) -> None:
+    """Guards against mistaking the change for the founding map, so that a second operator undoes it."""
     case = Case()
     await case.controller.change(first, expected=0)
     with pytest.raises(MapChanged):
@@ -210,7 +211,7 @@ async def test_addresses_that_cut_off_a_majority_are_not_appended() -> None:
     assert len(case.versions) == 1
 
 
-async def test_what_is_wrong_with_a_change_reaches_who_asked() -> None:
+async def test_an_invalid_change_is_reported_to_the_caller() -> None:
     case = Case()
     with pytest.raises(InvalidRequest, match="no member"):
         await case.controller.change(lambda now: changes.leave(now, "n9"))
@@ -219,9 +220,9 @@ async def test_what_is_wrong_with_a_change_reaches_who_asked() -> None:
         await case.controller.change(joined)
 
 
-async def test_a_member_is_given_up_only_while_each_partition_has_a_majority_without_it() -> None:
-    """One disk after the other was to be replaced, and the first new one had hardly begun to fetch. By the
-    map n2 had a copy, so n3 was given up: with it went the last majority that there was, for good."""
+async def test_a_member_is_dropped_only_if_every_partition_has_a_quorum_without_it() -> None:
+    """Disks are replaced one after another, and the first new one has barely begun to catch up. The map
+    already lists a replica on n2, but dropping n3 would lose the last quorum permanently."""
     case = Case()
     await case.controller.do_without("n3")
     assert case.asked == [], "it is up, and the change says so"
@@ -234,7 +235,7 @@ async def test_a_member_is_given_up_only_while_each_partition_has_a_majority_wit
     await case.controller.do_without("n3")
 
 
-async def test_the_leader_writes_the_founding_map_down_when_it_names_all_directories() -> None:
+async def test_the_leader_stores_the_founding_map_once_it_names_all_directories() -> None:
     case = Case()
     whole, case.map = case.map, founded_by("n1", "n2", "n3")
     await case.look()
@@ -247,7 +248,7 @@ async def test_the_leader_writes_the_founding_map_down_when_it_names_all_directo
     assert len(case.versions) == 1
 
 
-async def test_who_joined_is_a_member_and_who_leaves_is_out_when_all_is_settled() -> None:
+async def test_joins_and_leaves_complete_when_all_partitions_are_settled() -> None:
     case = Case()
     await case.look()
     await case.controller.change(joined)
@@ -266,9 +267,9 @@ async def test_who_joined_is_a_member_and_who_leaves_is_out_when_all_is_settled(
     assert case.map.removed == {"r2": case.map.version}
 
 
-async def test_what_was_settled_under_one_map_takes_nobody_out_under_the_next() -> None:
-    """Four members were to leave eight. The step that was due before, when all was settled, began just
-    after the new map had come: it took them out at once, with the only majority of seventeen partitions."""
+async def test_being_settled_under_one_map_removes_no_member_under_the_next() -> None:
+    """A step becomes due while all is settled, but starts just after a new map in which members leave.
+    Guards against removing them immediately, which can lose the only quorum of a partition."""
     case = Case()
     await case.look()
     await case.controller.change(joined)
@@ -284,7 +285,7 @@ async def test_what_was_settled_under_one_map_takes_nobody_out_under_the_next() 
     assert case.map.member("n2") is not None
 
 
-async def test_only_the_leader_of_the_map_takes_its_steps() -> None:
+async def test_only_the_leader_of_the_control_partition_takes_automatic_steps() -> None:
     case = Case()
     case.leads = False
     await case.look()

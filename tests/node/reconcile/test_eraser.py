@@ -1,4 +1,4 @@
-"""A copy is erased only after an intact one is known to exist."""
+"""A replica is erased only after an intact one is known to exist."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ EVENTS = 2 * PAGE_EVENTS + 1
 
 
 class Node(Case):
-    """n1 with a real keeper and eraser. It has copy 0 of `partition`, whose row in the map is `row`."""
+    """n1 with a real reconciler and eraser. It has replica 0 of `partition`, whose row in the map is
+    `row`."""
 
     def __init__(self, partition, *row, leader="n2"):
         super().__init__()
@@ -27,7 +28,7 @@ class Node(Case):
         self.damaged = {}
         self.up = {"n1", "n2", "n3", "n4", "n5"}
         self.readable = EVENTS
-        """So many events can be read from the other copies."""
+        """The number of events that can be read from the other replicas."""
         self.reads = []
         self.on_read = lambda: None
         log = structlog.wrap_logger(None, processors=[lambda *_: ""])
@@ -72,7 +73,7 @@ class Node(Case):
         return self.reconciler.map
 
     async def copy(self):
-        """The number of the copy that is on the disk after a look; None if there is none."""
+        """The number of the replica that is on disk after a check, or None if there is none."""
         self.eraser.look()
         if self.eraser.reading is not None:
             await self.eraser.reading
@@ -92,7 +93,7 @@ ROWS = {
 
 @pytest.mark.parametrize("partition", [3, CONTROL], ids=["of events", "of the map"])
 @pytest.mark.parametrize(("row", "successor"), ROWS.values(), ids=ROWS)
-async def test_a_damaged_copy_stays_until_every_event_was_read_elsewhere(partition, row, successor):
+async def test_a_corrupt_replica_stays_until_every_event_was_read_elsewhere(partition, row, successor):
     node = Node(partition, *row).damage()
     for node.leader in (None, "n1"):
         assert await node.copy() == 0
@@ -114,7 +115,7 @@ async def test_a_damaged_copy_stays_until_every_event_was_read_elsewhere(partiti
     assert node.found == {}
 
 
-async def test_the_only_copy_stays_whoever_seems_to_lead():
+async def test_the_only_replica_stays_whichever_node_seems_to_lead():
     assert await Node(3, "n1").damage().copy() == 0
 
 
@@ -128,7 +129,7 @@ async def test_a_replica_is_renewed_only_while_all_others_are_up():
     assert await node.copy() == node.reconciler.map.copy_at(3, "n1") == 6
 
 
-async def test_a_second_damaged_copy_does_not_block_the_repair_while_the_rest_can_be_read():
+async def test_a_second_corrupt_replica_does_not_block_repair_while_the_rest_are_readable():
     node = Node(3, "n1", "n2", "n3", "n4", "n5").damage()
     node.damaged["n3"], node.readable = (3,), EVENTS - 1
     assert await node.copy() == 0
@@ -136,13 +137,13 @@ async def test_a_second_damaged_copy_does_not_block_the_repair_while_the_rest_ca
     assert await node.copy() == 6
 
 
-async def test_a_copy_stays_while_its_new_name_cannot_be_written_down():
+async def test_a_replica_stays_while_its_new_name_cannot_be_stored():
     node = Node(3, "n1", "n2", "n3").damage()
     node.is_full = True
     assert await node.copy() == 0
 
 
-async def test_a_released_copy_with_two_successors_goes_without_a_read():
+async def test_a_released_replica_with_two_successors_is_erased_without_a_read():
     node = Node(3, "n2", "n3", "n4@3").release()
     node.leader = None
     assert await node.copy() == 0
@@ -154,11 +155,11 @@ async def test_a_released_copy_with_two_successors_goes_without_a_read():
 @pytest.mark.parametrize(
     ("row", "damaged"), [(("n2",), {}), (("n2", "n3"), {"n3": (3,)})], ids=["one replica", "one is damaged"]
 )
-async def test_a_released_copy_stays_until_its_only_successor_was_read(row, damaged):
-    """With fewer replicas, the one that stays may have damage that nobody has found yet."""
+async def test_a_released_replica_stays_until_its_only_successor_was_read(row, damaged):
+    """With fewer replicas, the remaining one may have undetected corruption."""
     node = Node(3, *row).release()
     node.damaged, node.readable = damaged, EVENTS - 1
-    node.deal("n2", "n4@5", "n5@5")  # copies that do not exist yet
+    node.deal("n2", "n4@5", "n5@5")  # replicas that do not exist yet
     assert await node.copy() == 0
     node.readable = EVENTS
     assert await node.copy() is None

@@ -1,4 +1,4 @@
-"""How a node that asks to be taken in reads the answer."""
+"""How a joining node reads the response to its join request."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from tests.node.maps import founded_by
 from tests.waiting import until
 
 
-async def test_what_each_door_says_is_told_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of two that gave different reasons, both were told each second, for ever."""
+async def test_the_reason_from_each_node_is_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Guards against logging two nodes' different reasons every second, indefinitely."""
     monkeypatch.setattr(joining_module, "PAUSE_S", 0.0)
     asked: list[str] = []
 
@@ -40,8 +40,9 @@ async def test_what_each_door_says_is_told_once(monkeypatch: pytest.MonkeyPatch)
     assert [line["asked"] for line in lines if "asked" in line] == doors
 
 
-async def test_a_map_that_arrives_in_pieces_is_taken_whole() -> None:
-    """Only what had arrived first was read: a node never learned that a large cluster had taken it in."""
+async def test_a_map_that_arrives_in_pieces_is_read_completely() -> None:
+    """Guards against reading only the first piece, so that a node never learns that a large cluster
+    admitted it."""
     newest = replace(founded_by("n1", "n2"), removed={f"{number:032x}": 1 for number in range(20_000)})
 
     async def join(_: web.Request) -> web.Response:

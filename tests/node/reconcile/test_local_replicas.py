@@ -1,4 +1,4 @@
-"""A copy and its number change together, wherever the process dies in between."""
+"""A replica and its number change atomically, wherever the process crashes."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from allsource.node.reconcile.local_replicas import LocalReplicas, founding_copi
 
 
 class Disk:
-    """Small values, and for each partition what its log holds."""
+    """A fake storage: metadata, and the log contents of each partition."""
 
     def __init__(self) -> None:
         self.meta: dict[str, bytes] = {}
@@ -32,7 +32,7 @@ def founder() -> Disk:
     return disk
 
 
-def test_a_first_copy_needs_nothing_erased() -> None:
+def test_a_first_replica_needs_nothing_erased() -> None:
     disk = founder()
     copies = LocalReplicas(disk, 4)
     copies.begin({2: 5, 3: 5})
@@ -40,7 +40,7 @@ def test_a_first_copy_needs_nothing_erased() -> None:
     assert LocalReplicas(disk, 4).kept == copies.kept
 
 
-def test_what_is_given_up_is_erased_and_may_begin_again() -> None:
+def test_a_released_replica_is_erased_and_can_be_created_again() -> None:
     disk = founder()
     copies = LocalReplicas(disk, 4)
     copies.give_up([0, 3])
@@ -49,8 +49,8 @@ def test_what_is_given_up_is_erased_and_may_begin_again() -> None:
     assert LocalReplicas(disk, 4).kept == {0: 9, 1: 0}
 
 
-def test_many_copies_take_one_step() -> None:
-    """It is a sync, for which the whole node waits; and no old log ever has a new number."""
+def test_many_replicas_change_in_one_step() -> None:
+    """Each step is a sync that blocks the whole node. An old log never gets a new number."""
     disk = founder()
     copies = LocalReplicas(disk, 4)
     copies.begin({0: 7, 1: 7})
@@ -62,7 +62,7 @@ def test_many_copies_take_one_step() -> None:
     assert disk.steps == 2, "there is nothing to do"
 
 
-def test_a_new_copy_takes_the_damage_of_the_old_one_away() -> None:
+def test_a_new_replica_clears_the_corruption_of_the_old_one() -> None:
     disk = founder()
     disk.meta["damaged/0"] = b"a bad record"
     LocalReplicas(disk, 4).begin({0: 7})

@@ -1,4 +1,4 @@
-"""Whole nodes keep a copy that may be the last one, and replace it where an intact one exists."""
+"""Complete nodes keep a replica that may be the last one, and replace it if an intact one exists."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def find_damage(nodes, node, partition):
     await until(lambda: partition in member(nodes, node).damage.found)
 
 
-async def test_the_only_copy_stays_although_the_map_has_a_new_number_for_it(tmp_path):
+async def test_the_only_replica_stays_although_the_map_has_a_new_number_for_it(tmp_path):
     async with running(tmp_path, 1) as nodes:
         n1, alone = member(nodes, "n1"), changes.members_of(nodes.settings)
         for wanted in ([*alone, Member("n2", "127.0.0.1", *free_ports(2))], alone):
@@ -70,7 +70,7 @@ async def test_the_only_copy_stays_although_the_map_has_a_new_number_for_it(tmp_
         assert partition in n1.damage.found
 
 
-async def test_a_damaged_copy_stays_where_the_others_have_damage_that_nobody_has_found(tmp_path):
+async def test_a_corrupt_replica_stays_if_the_others_have_undetected_corruption(tmp_path):
     async with running(tmp_path, 3) as nodes:
         partition = next(
             p for p in range(CONTROL) if member(nodes, "n1").reconciler.map.nodes_of(p)[0] == "n2"
@@ -92,7 +92,7 @@ async def test_a_damaged_copy_stays_where_the_others_have_damage_that_nobody_has
             assert entries_on_disk(nodes, node, partition) > 0
 
 
-async def test_damaged_copies_of_the_map_are_replaced_at_a_voter_and_at_a_follower(tmp_path):
+async def test_corrupt_replicas_of_the_map_are_replaced_at_a_voter_and_a_non_voter(tmp_path):
     async with running(tmp_path, 4) as nodes:
         voters = member(nodes, "n1").reconciler.map.nodes_of(CONTROL)
         for node in (*(nodes.running.keys() - voters), voters[0]):
@@ -104,7 +104,7 @@ async def test_damaged_copies_of_the_map_are_replaced_at_a_voter_and_at_a_follow
             assert one.damage.found == {}
 
 
-async def test_two_damaged_copies_of_five_are_both_replaced(tmp_path):
+async def test_two_corrupt_replicas_of_five_are_both_replaced(tmp_path):
     async with running(tmp_path, 5) as nodes:
         n1 = member(nodes, "n1")
         wanted = changes.members_of(nodes.settings)
@@ -122,7 +122,7 @@ async def test_two_damaged_copies_of_five_are_both_replaced(tmp_path):
         await until(lambda: all(one.core.votes(0) and not one.damage.found for one in damaged))
 
 
-async def test_surplus_copies_are_erased_when_one_replica_is_left(tmp_path):
+async def test_surplus_replicas_are_erased_when_one_replica_is_left(tmp_path):
     async with running(tmp_path, 2) as nodes:
         wanted = changes.members_of(nodes.settings)
         await member(nodes, "n1").controller.change(

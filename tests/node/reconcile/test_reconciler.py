@@ -19,7 +19,7 @@ from tests.node.maps import founded_by
 
 
 class Case:
-    """n1 of four, with eight partitions; what it tells others is in `told`."""
+    """n1 in a four-node cluster with eight partitions. `told` records the reconciler's calls."""
 
     def __init__(self) -> None:
         self.founding = founded_by("n1", "n2", "n3", "n4")
@@ -99,7 +99,7 @@ class Case:
         return StreamPage("$cluster", 8, self.newest.version, 1, 1, 0, False, (run,))
 
     def commit(self, newest: ClusterMap | None) -> list[Any]:
-        """What it does when the control partition commits this."""
+        """Return the reconciler's actions when the control partition commits this map."""
         self.newest = newest
         self.told.clear()
         self.reconciler.committed(1)
@@ -118,14 +118,14 @@ def test_without_a_newer_map_nothing_happens() -> None:
     assert case.commit(case.founding) == []
 
 
-def test_a_map_that_cannot_be_read_costs_its_partition_and_not_the_node() -> None:
-    """The node ended with the first commit after each start, for as long as nobody replaced it."""
+def test_an_unreadable_map_fails_its_partition_and_not_the_node() -> None:
+    """Guards against the node exiting at the first commit after every start, until the map is replaced."""
     case = Case()
     case.fault = Corrupt("a bad record")
     assert case.commit(case.founding) == [("quarantine", 8, case.fault)]
 
 
-def test_a_partition_that_it_is_given_begins_empty_under_the_number_of_the_map() -> None:
+def test_an_assigned_partition_starts_empty_with_the_number_from_the_map() -> None:
     case = Case()
     [partition] = [p for p in range(8) if p not in case.kept][:1]
     newest = dealt(case.founding, partition, "n1", "n2", "n3")
@@ -138,7 +138,7 @@ def test_a_partition_that_it_is_given_begins_empty_under_the_number_of_the_map()
     assert case.commit(newest) == []
 
 
-def test_a_partition_that_others_are_given_stays_until_it_is_released() -> None:
+def test_a_reassigned_partition_stays_until_it_is_released() -> None:
     case = Case()
     [partition] = [p for p in case.kept if p != 8][:1]
     newest = dealt(case.founding, partition, "n2", "n3", "n4")
@@ -155,8 +155,8 @@ def test_a_partition_that_others_are_given_stays_until_it_is_released() -> None:
     ]
 
 
-def test_released_copies_stay_until_they_are_erased_together() -> None:
-    """Members come and go: each time the node would wait for its disk."""
+def test_released_replicas_stay_until_they_are_erased_together() -> None:
+    """Otherwise the node would wait for its disk at every membership change."""
     case = Case()
     one, other = [p for p in case.kept if p != 8][:2]
     case.commit(dealt(dealt(case.founding, one, "n2", "n3", "n4"), other, "n2", "n3", "n4"))
@@ -171,7 +171,7 @@ def test_released_copies_stay_until_they_are_erased_together() -> None:
     assert case.reconciler.unused() == {}
 
 
-def test_a_new_number_in_the_map_does_not_erase_a_damaged_copy() -> None:
+def test_a_new_number_in_the_map_does_not_erase_a_corrupt_replica() -> None:
     case = Case()
     case.found[0] = "a bad record"
     newest = replace(case.founding, version=1, replicas=(("n1@1", "n2", "n3"), *case.founding.replicas[1:]))
@@ -184,8 +184,8 @@ def test_a_new_number_in_the_map_does_not_erase_a_damaged_copy() -> None:
     assert case.found == {}
 
 
-def test_a_damaged_copy_that_is_given_up_is_no_damage_any_more() -> None:
-    """Else the node says for ever that it is not ready."""
+def test_a_released_replica_no_longer_counts_as_corrupt() -> None:
+    """Otherwise the node would never report that it is ready."""
     case = Case()
     [partition] = [p for p in case.kept if p != 8][:1]
     case.commit(dealt(case.founding, partition, "n2", "n3", "n4"))
@@ -196,13 +196,13 @@ def test_a_damaged_copy_that_is_given_up_is_no_damage_any_more() -> None:
     assert case.found == {}
 
 
-def test_who_is_in_the_map_no_more_stops() -> None:
+def test_a_node_removed_from_the_map_stops() -> None:
     case = Case()
     newest = replace(case.founding, version=1, members=case.founding.members[1:])
     assert case.commit(newest) == [("remember", 1), "left"]
 
 
-def test_a_map_that_cannot_be_written_down_is_taken_up_later() -> None:
+def test_a_map_that_cannot_be_stored_is_applied_later() -> None:
     case = Case()
     case.is_full = True
     newest = dealt(case.founding, 0, "n1", "n2", "n4")
@@ -214,7 +214,7 @@ def test_a_map_that_cannot_be_written_down_is_taken_up_later() -> None:
     assert case.told == [("remember", 1), ("adopt", 1)]
 
 
-def test_copies_that_find_no_room_begin_later() -> None:
+def test_replicas_without_disk_space_are_created_later() -> None:
     case = Case()
     [partition] = [p for p in range(8) if p not in case.kept][:1]
     case.reconciler.map = dealt(case.founding, partition, "n1", "n2", "n3")  # as after a start
@@ -228,7 +228,7 @@ def test_copies_that_find_no_room_begin_later() -> None:
     assert len(case.told) == 2, "once"
 
 
-def test_who_does_not_vote_about_the_map_follows_it_and_who_is_to_vote_has_the_copy_that_is_named() -> None:
+def test_a_non_voter_follows_the_map_and_a_voter_gets_the_named_replica() -> None:
     case = Case()
     del case.kept[8]
     follows = dealt(case.founding, 8, "n2", "n3", "n4")
@@ -239,7 +239,7 @@ def test_who_does_not_vote_about_the_map_follows_it_and_who_is_to_vote_has_the_c
     assert case.commit(votes)[2:] == [("begin", {8: 3}), ("host", "state of 8", 3)]
 
 
-def test_who_missed_too_much_asks_a_peer_for_the_map() -> None:
+def test_a_node_that_missed_too_much_asks_a_peer_for_the_map() -> None:
     case = Case()
     case.newest = dealt(case.founding, 0, "n1", "n2", "n3")
     for _ in range(LOOKS_BEHIND - 1):
@@ -252,7 +252,7 @@ def test_who_missed_too_much_asks_a_peer_for_the_map() -> None:
     assert [one for one in case.told if one[0] == "ask"] == [("ask", "n2")]
 
 
-def test_a_damaged_copy_of_the_map_begins_anew_at_who_does_not_vote_about_it() -> None:
+def test_a_non_voter_recreates_its_corrupt_replica_of_the_map() -> None:
     case = Case()
     follows = dealt(case.founding, 8, "n2", "n3", "n4")
     case.commit(follows)
@@ -266,7 +266,7 @@ def test_a_damaged_copy_of_the_map_begins_anew_at_who_does_not_vote_about_it() -
     assert len(case.told) == 2
 
 
-def test_after_a_recovery_a_copy_that_was_dropped_does_not_begin_under_its_old_name() -> None:
+def test_after_a_recovery_a_dropped_replica_does_not_restart_under_its_old_name() -> None:
     case = Case()
     partition = min(case.kept)
     del case.kept[partition]  # under a version of the map that was lost
@@ -276,7 +276,7 @@ def test_after_a_recovery_a_copy_that_was_dropped_does_not_begin_under_its_old_n
     assert case.kept[partition] > newest.copy_offset
 
 
-def test_events_that_a_recovery_gave_up_are_not_offered_for_erasing_but_maps_are() -> None:
+def test_events_that_a_recovery_discarded_are_not_offered_for_erasing_but_maps_are() -> None:
     case = Case()
     surplus, damaged, *_, control = sorted(case.kept)
     case.found.update({surplus: SURPLUS, damaged: "a bad record", control: SURPLUS})
