@@ -1,4 +1,4 @@
-"""Turns: orders in their order, outcomes acted on, and no word after something raised."""
+"""The driver executes each `Ready` in order, acts on the outcomes, and sends nothing after an exception."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ BEAT = Beat(1, [])
 
 
 class Core:
-    """A core that gives the orders which a test put into it."""
+    """A fake core that returns the `Ready` values that a test supplies."""
 
     def __init__(self) -> None:
         self.orders: list[Ready] = []
@@ -75,7 +75,7 @@ class Core:
 
 
 class World:
-    """Storage, links and work in one, writing down what is done to them."""
+    """A fake of the storage, the links and the request handling that records every call."""
 
     def __init__(self) -> None:
         self.story: list[Any] = []
@@ -87,7 +87,7 @@ class World:
         self.full = False
         self.driver: Driver[World] | None = None
         self.raises: dict[str, Exception] = {}
-        """What the work raises, by the kind of outcome that it acts on."""
+        """The exception that the request handling raises, by kind of outcome."""
 
     def told(self, name: str, words: str) -> None:
         self.story.append(words)
@@ -142,7 +142,7 @@ class World:
 
     def broken(self, error: Exception) -> None:
         assert self.driver is not None
-        self.driver.schedule()  # nothing may come of it
+        self.driver.schedule()  # must have no effect
         self.driver.beat("n2", BEAT)
         self.told("broken", f"broken: {error}")
 
@@ -198,7 +198,7 @@ def full_ready(number: int = 1) -> Ready:
     )
 
 
-async def test_orders_are_carried_out_in_their_order(shell: Shell) -> None:
+async def test_a_ready_is_executed_in_order(shell: Shell) -> None:
     assert shell.driver.commit_index(0) == 7
     shell.order(full_ready())
     await until(lambda: shell.core.done)
@@ -218,7 +218,7 @@ async def test_orders_are_carried_out_in_their_order(shell: Shell) -> None:
 async def test_a_deadline_less_than_a_millisecond_ahead_is_slept_for(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """uvloop makes `call_soon` of less than half a millisecond: the node would spin until it is due."""
+    """uvloop turns a delay under half a millisecond into `call_soon`, so the node would busy-wait."""
     loop = mock.Mock()
     monkeypatch.setattr(shell.driver, "_loop", loop)
     monkeypatch.setattr(shell.driver, "_clock", lambda: shell.core.deadline - 300)
@@ -226,22 +226,22 @@ async def test_a_deadline_less_than_a_millisecond_ahead_is_slept_for(
     loop.call_later.assert_called_once_with(0.001, mock.ANY)
 
 
-async def test_many_reasons_make_one_turn(shell: Shell) -> None:
+async def test_many_wakeups_cause_one_iteration(shell: Shell) -> None:
     for _ in range(10):
         shell.driver.schedule()
     await asyncio.sleep(0.005)
     assert shell.world.story == ["pump"]
 
 
-async def test_what_one_turn_cannot_do_another_does(shell: Shell) -> None:
+async def test_work_left_by_one_iteration_is_done_by_the_next(shell: Shell) -> None:
     shell.world.more = 3
     shell.driver.schedule()
     await until(lambda: len(shell.world.story) == 3)
     assert shell.world.story == ["pump"] * 3
 
 
-async def test_between_two_pumps_the_loop_does_what_came_to_it_meanwhile(shell: Shell) -> None:
-    """Else a request waits for all that a flood has queued."""
+async def test_the_loop_runs_other_callbacks_between_two_batcher_runs(shell: Shell) -> None:
+    """Otherwise a request would wait for everything that a flood has queued."""
     loop, story = asyncio.get_running_loop(), shell.world.story
     shell.world.more = 3
     shell.driver.schedule()
@@ -250,7 +250,7 @@ async def test_between_two_pumps_the_loop_does_what_came_to_it_meanwhile(shell: 
     assert story == ["pump", "request", "pump", "pump"]
 
 
-async def test_a_read_is_confirmed_and_answered_between_two_pumps(
+async def test_a_read_is_confirmed_and_served_between_two_batcher_runs(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("allsource.node.replica.driver.REST_US", 60_000_000)
@@ -265,7 +265,7 @@ async def test_a_read_is_confirmed_and_answered_between_two_pumps(
     await until(lambda: story == ["pump", "read", "pump"])
 
 
-async def test_the_pump_rests_no_longer_than_its_time(
+async def test_the_batcher_pauses_no_longer_than_its_limit(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("allsource.node.replica.driver.REST_ITERATIONS", 1 << 60)
@@ -274,8 +274,8 @@ async def test_the_pump_rests_no_longer_than_its_time(
     await until(lambda: shell.world.story == ["pump", "pump"])
 
 
-async def test_a_question_of_a_peer_does_not_bring_the_next_pump_forward(shell: Shell) -> None:
-    """With reads and appends at once, it did with each question, and several times in one iteration."""
+async def test_a_peer_request_does_not_make_the_batcher_run_earlier(shell: Shell) -> None:
+    """Guards against a batcher run for each request, several per loop iteration, under mixed load."""
     shell.core.receive = lambda *_: None  # type: ignore[method-assign]
     shell.world.more = 3
     shell.driver.schedule()
@@ -318,7 +318,7 @@ async def test_a_node_whose_disk_stalls_does_not_look_alive(shell: Shell) -> Non
     await until(lambda: "beat n2" in shell.world.story)
 
 
-async def test_a_full_disk_stops_everything_until_there_is_room(
+async def test_a_full_disk_stops_everything_until_space_is_free(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("allsource.cluster.shell.replica.DISK_FULL_RETRY_US", 1000)
@@ -335,8 +335,8 @@ async def test_a_full_disk_stops_everything_until_there_is_room(
     assert shell.driver.replica.stuck is None
 
 
-async def test_a_full_disk_is_tried_four_times_a_second_whatever_happens(shell: Shell) -> None:
-    """It was tried with every turn: 900 times a second under load."""
+async def test_a_full_disk_is_retried_four_times_a_second_regardless_of_load(shell: Shell) -> None:
+    """Guards against a retry in every loop iteration."""
     tries: list[int] = []
 
     def full(writes: list[PartitionWrite]) -> None:
@@ -368,8 +368,8 @@ async def test_a_short_sync_needs_no_thread() -> None:
     shell.driver.stop()
 
 
-async def test_a_peers_nonsense_is_for_its_connection_and_ends_nothing() -> None:
-    """Rule 38: what came before it is carried out, and the next message is heard as ever."""
+async def test_a_protocol_violation_affects_only_the_peers_connection() -> None:
+    """Rule 38: earlier messages take effect, and the next message is processed normally."""
     shell = Shell()
 
     def senseless(_peer: str, _said: Any, _now: int) -> None:
@@ -385,8 +385,8 @@ async def test_a_peers_nonsense_is_for_its_connection_and_ends_nothing() -> None
         assert shell.world.story == ["pump", "committed 7, told 7"]
 
 
-async def test_broken_rules_end_the_process() -> None:
-    """In the test the work does not end it, so the error goes on."""
+async def test_a_violated_invariant_ends_the_process() -> None:
+    """The fake does not exit, so the error propagates."""
     shell = Shell()
     found: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: found.append(context))
@@ -397,7 +397,7 @@ async def test_broken_rules_end_the_process() -> None:
     shell.world.write = write  # type: ignore[method-assign]
     shell.order(full_ready())
     await until(lambda: bool(found))
-    shell.driver.messages("n2", [])  # nothing is fed to what is broken
+    shell.driver.messages("n2", [])  # the failed core receives no more input
     assert shell.world.story == ["pump", "send n2", "broken: record 7 fails its CRC"]
     assert len(found) == 1
 
@@ -408,8 +408,8 @@ async def test_broken_rules_end_the_process() -> None:
 
 
 @pytest.mark.parametrize("name", ["changes", "committed", "reads", "beats"])
-async def test_work_that_raises_stops_the_driver_before_anybody_is_told(shell: Shell, name: str) -> None:
-    """Half of a Ready was carried out: no later turn may confirm what this one dropped (rules 31, 32)."""
+async def test_an_exception_stops_the_driver_before_anything_is_sent(shell: Shell, name: str) -> None:
+    """Half of a Ready was executed. No later iteration may confirm what this one dropped (rules 31, 32)."""
     quiet(asyncio.get_running_loop())
     shell.world.raises = {name: OSError(32, "Broken pipe"), "broken": OSError(32, "Broken pipe")}
     shell.order(full_ready(), Ready(committed=[(0, 10)]))
@@ -426,8 +426,8 @@ async def test_work_that_raises_stops_the_driver_before_anybody_is_told(shell: S
 
 
 @pytest.mark.parametrize("sync_inline", [False, True])
-async def test_a_failed_sync_stops_the_driver_though_its_teller_fails(sync_inline: bool) -> None:
-    """Rule 16 with a dead standard error: the sync thread was the only thing that ended."""
+async def test_a_failed_sync_stops_the_driver_even_if_reporting_it_fails(sync_inline: bool) -> None:
+    """Rule 16 with a broken standard error. Guards against only the sync thread ending."""
     shell = Shell(sync_inline=sync_inline)
     quiet(asyncio.get_running_loop())
     with pytest.MonkeyPatch.context() as patch:
@@ -446,7 +446,7 @@ async def test_a_failed_sync_stops_the_driver_though_its_teller_fails(sync_inlin
         shell.driver.stop()
 
 
-async def test_metrics_come_behind_the_consequences(shell: Shell) -> None:
+async def test_metrics_are_recorded_after_the_outcomes_are_applied(shell: Shell) -> None:
     quiet(asyncio.get_running_loop())
     shell.world.raises = {"synced": RuntimeError("no more memory for counters")}
     shell.order(full_ready())
@@ -455,7 +455,7 @@ async def test_metrics_come_behind_the_consequences(shell: Shell) -> None:
 
 
 def quiet(loop: asyncio.AbstractEventLoop) -> None:
-    """What the replica raises ends the process of a real node; here the loop would print it."""
+    """Silence the loop's report of a replica exception, which would end the process of a real node."""
     loop.set_exception_handler(lambda *_: None)
 
 
@@ -464,5 +464,5 @@ async def test_time_passes_at_the_deadline(shell: Shell) -> None:
     shell.driver.schedule()
     await until(lambda: shell.core.ticks == 1)
     shell.core.deadline = clock() + 2000
-    shell.driver.schedule()  # earlier than the timer that is set: it is set anew
+    shell.driver.schedule()  # earlier than the current timer, which is rescheduled
     await until(lambda: shell.core.ticks == 2)

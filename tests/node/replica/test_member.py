@@ -1,4 +1,4 @@
-"""What a member says of its peers."""
+"""How a serving node reports its peers and reacts to failures."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.node.appends import append, events
 from tests.node.members import Cluster, Link, streams_in, until, wall_us
 
 
-async def test_a_peer_that_was_never_heard_of_is_no_news_until_it_is_down() -> None:
+async def test_a_peer_that_never_connected_is_not_reported_until_it_is_down() -> None:
     heard, cluster = LogCapture(), Cluster(3)
     cluster.log = structlog.wrap_logger(None, processors=[heard])
     cluster.found("n1")
@@ -41,7 +41,7 @@ async def test_a_peer_that_was_never_heard_of_is_no_news_until_it_is_down() -> N
     ]
 
 
-async def test_peers_catch_up_at_the_rate_of_the_settings() -> None:
+async def test_peers_catch_up_at_the_configured_rate() -> None:
     cluster = Cluster(1)
     storage = replace(cluster.settings.storage, catch_up_bytes_per_s=2 << 20)
     cluster.settings = replace(cluster.settings, storage=storage)
@@ -49,7 +49,7 @@ async def test_peers_catch_up_at_the_rate_of_the_settings() -> None:
         assert cluster.members["n1"].core.config.catch_up_bytes_per_s == 2 << 20
 
 
-async def test_a_peer_that_falls_silent_is_dialled_afresh() -> None:
+async def test_a_silent_peer_is_redialled() -> None:
     async with Cluster(3) as cluster:
         assert cluster.renewed == []
         cluster.cut("n1", "n3")
@@ -58,8 +58,7 @@ async def test_a_peer_that_falls_silent_is_dialled_afresh() -> None:
 
 
 class MortalLog:
-    """A log that from when `dead` is set cannot be written and says so by raising, as structlog's does when
-    its reader is gone."""
+    """A log that raises once `dead` is set, as structlog's does when its reader is gone."""
 
     dead = False
 
@@ -72,7 +71,7 @@ class MortalLog:
 
 
 async def test_a_log_that_raises_loses_no_append(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An owner is cut off with an append under way and deposed; the others go on past its index."""
+    """A leader with an append in flight is disconnected and deposed; the others advance past its index."""
     exits: list[int] = []
     monkeypatch.setattr(ending.os, "_exit", exits.append)
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
@@ -96,13 +95,13 @@ async def test_a_log_that_raises_loses_no_append(monkeypatch: pytest.MonkeyPatch
             assert isinstance(await cluster.ask(new, append((other_stream, events()))), AppendResult)
         cluster.cuts.clear()
         await until(lambda: bool(answers or exits), "an answer, or the end")
-        for _ in range(20):  # were it not stopped, it would hear of this
+        for _ in range(20):  # a driver that was still running would receive this
             assert isinstance(await cluster.ask(new, append((other_stream, events()))), AppendResult)
         assert not any(isinstance(answer, AppendResult) for answer in answers)
 
 
 @pytest.mark.pure
-def test_a_node_that_must_end_does_so_whatever_its_log_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_fatal_error_ends_the_node_even_if_logging_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     exits: list[int] = []
     monkeypatch.setattr(ending.os, "_exit", exits.append)
     member = object.__new__(ServingNode)
@@ -117,8 +116,8 @@ def test_a_node_that_must_end_does_so_whatever_its_log_does(monkeypatch: pytest.
 
 
 @pytest.mark.pure
-def test_a_server_that_was_restarted_is_no_disk_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody starts a node again whose disk is not to be trusted: a restart of the server ended all."""
+def test_a_database_server_restart_is_not_a_disk_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node with a failed disk is not restarted, so a server restart would stop every node permanently."""
     exits: list[int] = []
     monkeypatch.setattr(ending.os, "_exit", exits.append)
     member = object.__new__(ServingNode)
@@ -131,7 +130,7 @@ def test_a_server_that_was_restarted_is_no_disk_that_failed(monkeypatch: pytest.
     assert exits == [EXIT_UNAVAILABLE] * 3
 
 
-async def test_a_look_at_the_disk_that_fails_is_not_the_last(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_disk_checks_continue_after_one_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
     async with Cluster(1) as cluster:
         looks: list[int] = []
@@ -145,11 +144,11 @@ async def test_a_look_at_the_disk_that_fails_is_not_the_last(monkeypatch: pytest
 
 
 async def test_nothing_of_a_killed_member_arrives_after_its_end() -> None:
-    """Of these tests' own network: a beat that came behind the refusal made the dead one look up again."""
+    """Tests the simulated network: a heartbeat after the refused connection would make the node seem up."""
     async with Cluster(3) as cluster:
         Link(cluster, "n1").send_beat("n2", Beat(1_000_000, []))
         cluster.kill("n1")
-        for _ in range(3):  # turns of the loop, in which it would have come
+        for _ in range(3):  # loop iterations in which it would have arrived
             await asyncio.sleep(0)
         assert cluster.members["n2"].core.detector.state("n1") == "down"
 
@@ -157,8 +156,8 @@ async def test_nothing_of_a_killed_member_arrives_after_its_end() -> None:
 YEAR_US = 365 * 86_400 * 1_000_000
 
 
-async def test_a_clock_that_jumps_ahead_dates_no_event_of_the_future() -> None:
-    """One such event pinned the dates of all later ones of its partition."""
+async def test_a_clock_that_jumps_ahead_gives_no_event_a_future_timestamp() -> None:
+    """One such event would pin the timestamps of all later events in its partition."""
     heard, cluster = LogCapture(), Cluster(3)
     cluster.log = structlog.wrap_logger(
         None, processors=[heard], wrapper_class=structlog.make_filtering_bound_logger(0)

@@ -1,4 +1,4 @@
-"""A damaged record costs its partition at one node, and nobody else anything (RULES.md rule 17)."""
+"""A corrupt record disables only its own partition, and only on one node (RULES.md rule 17)."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ from tests.node.members import Cluster, ServingNode, streams_in, until
 from tests.node.test_daemon import Nodes, settings_in
 
 P = 0
-"""The partition that is damaged in these tests."""
+"""The partition that these tests corrupt."""
 
 
 @pytest.fixture(autouse=True)
 def exits(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[int]]:
-    """No process may end for this."""
+    """Corruption must not end any process."""
     statuses: list[int] = []
     monkeypatch.setattr(ending.os, "_exit", statuses.append)
     yield statuses
@@ -45,7 +45,7 @@ def exits(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[int]]:
 
 
 def damage(cluster: Cluster, node_id: str, partition: int = P) -> None:
-    """From now on no record of the partition can be read at this node, and none is at hand."""
+    """Make every record of the partition unreadable on this node, with none left in a cache."""
     storage = cluster.storages[node_id]
     cluster.members[node_id].pages._entries._recent.clear()
     real_at, real = storage.entries_at, storage.entries
@@ -65,7 +65,7 @@ def damage(cluster: Cluster, node_id: str, partition: int = P) -> None:
 
 
 async def cluster_with_an_event(cluster: Cluster) -> tuple[str, ServingNode, list[str]]:
-    """A stream of the partition that has an event, its leader, and the other members."""
+    """Return a stream of the partition that has an event, its leader, and the other members."""
     stream = streams_in(P, 1)[0]
     leader = cluster.leader(P)
     result = await cluster.ask(leader.core.node_id, append((stream, events())))
@@ -74,7 +74,7 @@ async def cluster_with_an_event(cluster: Cluster) -> tuple[str, ServingNode, lis
     return stream, leader, [one for one in cluster.members if one != leader.core.node_id]
 
 
-async def test_a_read_at_the_leader_is_answered_by_another_replica_and_the_leader_gives_up() -> None:
+async def test_a_read_at_the_leader_is_served_by_another_replica_and_the_leader_steps_down() -> None:
     async with Cluster(3) as cluster:
         stream, leader, others = await cluster_with_an_event(cluster)
         leader_id = leader.core.node_id
@@ -85,13 +85,13 @@ async def test_a_read_at_the_leader_is_answered_by_another_replica_and_the_leade
         assert page.current_version == 1
         await until(lambda: cluster.leaders(P) and cluster.leaders(P)[0] in others)
         assert not leader.replica.hosts(P)
-        for node in cluster.members:  # every door goes on
+        for node in cluster.members:  # every node keeps serving
             assert isinstance(await cluster.ask(node, append((stream, events()))), AppendResult)
             assert isinstance(await cluster.ask(node, ReadStream(stream, local=True)), StreamPage)
         assert [p for p in range(8) if leader.replica.is_leader(p)] == [p for p in led_before if p != P]
 
 
-async def test_it_says_so_everywhere() -> None:
+async def test_the_quarantine_is_reported_everywhere() -> None:
     async with Cluster(3) as cluster:
         _, leader, others = await cluster_with_an_event(cluster)
         leader_id = leader.core.node_id
@@ -137,7 +137,7 @@ async def test_a_local_read_that_waits_for_a_token_is_served_elsewhere() -> None
         assert isinstance(await asked, StreamPage)
 
 
-async def test_a_write_that_meets_damage_costs_only_its_own_partition() -> None:
+async def test_a_write_that_meets_corruption_affects_only_its_own_partition() -> None:
     async with Cluster(3) as cluster:
         stream, leader, (follower, _) = await cluster_with_an_event(cluster)
         storage = cluster.storages[follower]
@@ -177,7 +177,7 @@ async def test_a_leader_that_cannot_read_what_a_follower_needs_leaves_it_to_anot
         assert cluster.members[other].replica.hosts(P)
 
 
-async def test_a_retry_whose_first_attempt_cannot_be_read_is_answered_elsewhere() -> None:
+async def test_a_retry_whose_first_attempt_is_unreadable_is_served_elsewhere() -> None:
     async with Cluster(3) as cluster:
         stream, leader, _ = await cluster_with_an_event(cluster)
         request = append((stream, events()))
@@ -188,7 +188,7 @@ async def test_a_retry_whose_first_attempt_cannot_be_read_is_answered_elsewhere(
         assert (again.index, again.duplicate) == (first.index, True)
 
 
-async def test_a_restart_remembers_it_until_all_of_it_is_whole() -> None:
+async def test_the_quarantine_survives_restarts_until_the_partition_verifies() -> None:
     async with Cluster(3) as cluster:
         stream, leader, _ = await cluster_with_an_event(cluster)
         leader_id = leader.core.node_id
@@ -196,7 +196,7 @@ async def test_a_restart_remembers_it_until_all_of_it_is_whole() -> None:
         damage(cluster, leader_id)
         await cluster.ask(leader_id, ReadStream(stream))
         cluster.kill(leader_id)
-        del storage.entries_at, storage.entries  # readable again; but who knows what else is damaged
+        del storage.entries_at, storage.entries  # readable again, but other records may be corrupt
         member = cluster.start(leader_id)
         assert not member.replica.hosts(P)
         assert isinstance(await cluster.ask(leader_id, ReadStream(stream)), StreamPage)
@@ -227,11 +227,11 @@ async def test_a_partition_that_cannot_be_loaded_does_not_keep_the_node_from_sta
         assert isinstance(await cluster.ask(leader_id, append((stream, events()))), AppendResult)
 
 
-async def test_it_neither_votes_nor_acknowledges_nor_confirms_reads() -> None:
+async def test_a_quarantined_replica_neither_votes_nor_acknowledges_nor_confirms_reads() -> None:
     async with Cluster(3) as cluster:
         await cluster_with_an_event(cluster)
         follower = next(m for m in cluster.members.values() if not m.replica.is_leader(P))
-        follower.driver.stop()  # its core alone, from here on
+        follower.driver.stop()  # from here on, only its core runs
         core = follower.core
         group = core.groups[P]
         now = follower._clock()
@@ -254,7 +254,7 @@ async def test_it_neither_votes_nor_acknowledges_nor_confirms_reads() -> None:
         assert not any(isinstance(one, AppendReply | VoteReply | RequestVote) for one in ours), ours
 
 
-async def test_a_leader_names_its_successor_before_it_is_silent() -> None:
+async def test_a_leader_names_its_successor_before_it_goes_silent() -> None:
     async with Cluster(3) as cluster:
         _, leader, _ = await cluster_with_an_event(cluster)
         leader.driver.stop()
@@ -270,7 +270,7 @@ async def test_a_leader_names_its_successor_before_it_is_silent() -> None:
 # -- on a disk
 
 
-async def test_a_damaged_record_on_a_disk(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_a_corrupt_record_on_disk(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     nodes = Nodes(settings_in(tmp_path, 3))
     stream = streams_in(P, 1)[0]
@@ -305,7 +305,7 @@ async def test_a_damaged_record_on_a_disk(tmp_path: Path, capsys: pytest.Capture
 
 
 def flip_a_bit(data_dir: Path, stream: str) -> int:
-    """In the record of the stream's first event; its index."""
+    """Flip a bit in the record of the stream's first event, and return the record's index."""
     storage = RocksStorage(claim_existing(data_dir))
     (first,) = storage.slices(P, stream, 1, forward=True, slices_max=1)
     key = keys.entry_key(P, first.index)

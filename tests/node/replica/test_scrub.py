@@ -1,4 +1,4 @@
-"""The scrub reads everything, within its budget, and has what is damaged replaced."""
+"""The scrub reads all data within its rate limit, and has corrupt data replaced."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ RATE = 1 << 20
 
 
 class Bench:
-    """A scrub whose pauses end when the test says so."""
+    """A scrub whose pauses are ended by the test."""
 
     def __init__(self, storage: Store, partitions: int = 4, rate: int = RATE) -> None:
         self.now_s = 1_700_000_000.0
@@ -65,7 +65,7 @@ class Bench:
         self.hosted.remove(partition)
 
     def cancel(self) -> None:
-        """It is its own timer."""
+        """The bench acts as its own timer handle."""
 
     def _call_later(self, pause_s: float, turn: Callable[[], None]) -> Bench:
         self.pause_s, self._due = pause_s, turn
@@ -94,7 +94,7 @@ def filled(partitions: int = 4) -> tuple[MemoryStorage, int]:
     return storage, size
 
 
-def test_a_pass_reads_all_of_it_within_the_budget_and_then_rests_for_a_day() -> None:
+def test_a_pass_reads_everything_within_the_budget_and_then_pauses_for_a_day() -> None:
     storage, size = filled()
     bench = Bench(storage)
     began_s = bench.now_s
@@ -106,7 +106,7 @@ def test_a_pass_reads_all_of_it_within_the_budget_and_then_rests_for_a_day() -> 
     assert bench.scrub.figures()["scrub_last_pass_timestamp_seconds"] == int(began_s + size / RATE + 1)
 
 
-def test_a_clock_that_was_ahead_does_not_end_it_for_a_year() -> None:
+def test_a_clock_that_was_ahead_does_not_suspend_the_scrub_for_a_year() -> None:
     storage, size = filled()
     bench = Bench(storage)
     bench.now_s += 365 * PASS_EVERY_S
@@ -117,7 +117,7 @@ def test_a_clock_that_was_ahead_does_not_end_it_for_a_year() -> None:
     assert bench.now_s - began_s < PASS_EVERY_S
 
 
-def test_a_turn_is_short() -> None:
+def test_a_time_slice_is_short() -> None:
     storage, _ = filled()
     bench = Bench(storage)
     before, most = 0, 0
@@ -127,7 +127,7 @@ def test_a_turn_is_short() -> None:
     assert 0 < most <= TURN_BYTES
 
 
-def test_a_restart_goes_on_where_it_was() -> None:
+def test_the_scrub_resumes_its_position_after_a_restart() -> None:
     storage, size = filled()
     first = Bench(storage)
     first.run_until(lambda: first.scrub.bytes > size / 2 + TURN_BYTES)
@@ -142,7 +142,7 @@ def test_a_restart_goes_on_where_it_was() -> None:
     )
 
 
-def test_damage_is_reported_once_and_the_others_are_read() -> None:
+def test_corruption_is_reported_once_and_the_other_partitions_are_read() -> None:
     storage, size = filled()
     record = storage.entries(2, 50, 50, 0)[0]
     record.record = record.record[:-1] + b"?"
@@ -152,7 +152,7 @@ def test_damage_is_reported_once_and_the_others_are_read() -> None:
     assert size / 2 < bench.scrub.bytes < size
 
 
-def test_it_can_be_switched_off() -> None:
+def test_the_scrub_can_be_disabled() -> None:
     storage, _ = filled()
     bench = Bench(storage, rate=0)
     for _ in range(100):
@@ -161,13 +161,13 @@ def test_it_can_be_switched_off() -> None:
 
 
 @pytest.mark.parametrize("rate", [0, RATE])
-def test_a_damaged_block_is_found_and_replaced(tmp_path: Path, rate: int) -> None:
+def test_a_corrupt_block_is_found_and_replaced(tmp_path: Path, rate: int) -> None:
     with_a_damaged_block(tmp_path)
     storage = open_rocks(tmp_path)
     assert isinstance(storage, Suspect)
     bench = Bench(storage, rate=rate)
     if not rate:
-        assert damaged_partitions(storage)  # somebody has read it
+        assert damaged_partitions(storage)  # a read has detected it
     bench.run_until(lambda: bench.found)
     assert storage.is_suspect
     for _ in range(100):
@@ -185,7 +185,7 @@ def test_a_damaged_block_is_found_and_replaced(tmp_path: Path, rate: int) -> Non
     storage.close()
 
 
-def test_a_storage_that_fails_is_asked_again_later() -> None:
+def test_a_failing_storage_is_retried_later() -> None:
     class Failing(MemoryStorage):
         def check(self, partition: int, first: int, bytes_max: int) -> Checked:
             self._check_open()
@@ -317,7 +317,7 @@ def test_the_rebuild_of_an_index_skips_no_corrupt_record_of_the_write_ahead_log(
     assert {file: file.read_bytes() for file in path.glob("db/[0-9M]*")} == before
 
 
-def test_a_pass_reads_each_index_row_once_in_short_turns(tmp_path: Path) -> None:
+def test_a_pass_reads_each_index_row_once_in_short_time_slices(tmp_path: Path) -> None:
     with_indexes(tmp_path)
     with closing(open_rocks(tmp_path)) as storage:
         rows = [row for name in keys.COLUMN_FAMILIES[1:] for row in storage._database.scan(name, b"")]
