@@ -1,4 +1,4 @@
-"""Appends for tests of a node, as its doors make them."""
+"""Append requests for node tests, as the HTTP and native APIs build them."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ def append(
     marks: Sequence[Mark] = (),
     compress: bool = False,
 ) -> AppendRequest:
-    """An append to one or several streams; a part may bring its own expected version. Not compressed, so
-    that it is as large as its events."""
+    """An append to one or more streams; each part may have its own expected version. It is not compressed,
+    so it is as large as its events."""
     return AppendRequest(
         tuple(
             AppendPart(p[0], p[2] if len(p) > 2 else expected, pack_events(p[1], compress=compress))

@@ -1,4 +1,4 @@
-"""What tests of the node share without asking for it by import."""
+"""Fixtures shared by the node tests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 @pytest.fixture
 def eager_switching() -> Iterator[None]:
-    """Make threads change places as often as the interpreter can, so that races show."""
+    """Make the interpreter switch threads as often as possible, to expose races."""
     before = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     yield

@@ -1,4 +1,4 @@
-"""An HTTP door over real sockets in this process, for tests that do to it what no client library does."""
+"""An in-process HTTP listener on real sockets, for tests that send what no client library would."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.toy_service import ToyService
 
 
 class Door:
-    """An HTTP door in this process, and what it said: statuses of its answers, lines of its log."""
+    """An in-process HTTP listener that records its response statuses and log lines."""
 
     def __init__(
         self,
@@ -43,7 +43,8 @@ class Door:
         return reader, writer
 
     async def answer(self, raw: bytes) -> tuple[int, dict[str, str], bytes]:
-        """Status, headers and body of the one answer, after which the door must close the connection."""
+        """The status, headers and body of the only response, after which the listener must close the
+        connection."""
         reader, writer = await self.send(raw)
         found = await reader.read()
         writer.close()

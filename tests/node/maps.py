@@ -7,7 +7,7 @@ from allsource.cluster.membership.placement import replica_sets
 
 
 def founded_by(*nodes: str, partitions: int = 8, factor: int = 3) -> ClusterMap:
-    """The founding map of these nodes, each at a port of its own."""
+    """The founding map of these nodes, each on a different port."""
     members = tuple(
         Member(node, "127.0.0.1", 7000 + number, 8000 + number) for number, node in enumerate(nodes)
     )

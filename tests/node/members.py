@@ -1,8 +1,8 @@
-"""A cluster of members inside one test: the real node, over memory and links of the test's own.
+"""An in-process cluster for tests: real node code over in-memory storage and a simulated network.
 
-The network delivers on the next turn of the loop, in order, and can be cut; a member can be killed
-(it stops without a word, and the others hear EOF and then a refusal) and started again over the
-storage that it left.
+The network delivers messages in order, on the next loop iteration, and can be partitioned. A member can be
+killed (it stops silently, and its peers see EOF and then refused connections) and restarted on the storage
+that it left.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ def streams_in(partition: int, count: int, partitions: int = 8, prefix: str = "s
 
 
 async def until(condition: Callable[[], object], what: str = "the condition") -> None:
-    """Wait, turn by turn, for something to become true."""
+    """Wait for a condition to become true, yielding to the event loop between checks."""
     loop = asyncio.get_running_loop()
     end = loop.time() + DEADLINE_S
     while not condition():
@@ -95,8 +95,8 @@ async def until(condition: Callable[[], object], what: str = "the condition") ->
 
 
 class Link:
-    """One member's side of the network: what `PeerLinks` is in a real node. What it sends is encoded and
-    decoded as on the wire, so that what does not travel does not arrive."""
+    """One member's side of the network, in place of `PeerLinks`. Messages are encoded and decoded as on the
+    wire, so anything that is not serialized does not arrive."""
 
     def __init__(self, cluster: Cluster, node_id: str) -> None:
         self.cluster = cluster
@@ -142,7 +142,7 @@ class Link:
 
         def arrive() -> None:
             if self.cluster.members.get(self.node_id) is not sender:
-                return  # it was killed: what it had sent comes before the EOF, or not at all
+                return  # killed: its messages arrive before the EOF or not at all
             member = self.cluster.members.get(peer)
             if member is not None and not self._is_cut(peer):
                 action(member)
@@ -151,7 +151,7 @@ class Link:
 
 
 class _Call:
-    """A forwarded request on its way; dies with the peer that has it."""
+    """A forwarded request in flight. It is lost if the peer that holds it dies."""
 
     def __init__(self, peer: str, reply: Callable[[Result | AllsourceError], None]) -> None:
         self.peer = peer
@@ -164,7 +164,7 @@ class _Call:
 
 
 class Cluster:
-    """Use as an async context manager; `members` are those that run."""
+    """Use as an async context manager. `members` holds the running members."""
 
     def __init__(self, nodes: int, *, limits: Limits | None = None, **others: Any) -> None:
         self.settings = settings_for(nodes, limits=limits, **others)
@@ -177,12 +177,12 @@ class Cluster:
         self.cuts: set[frozenset[str]] = set()
         self.calls: list[_Call] = []
         self.ahead_us: dict[str, int] = {}
-        """How wrong the clock of a member's machine is."""
+        """The clock skew of each member."""
         self.renewed: list[tuple[str, str]] = []
-        """Who dialled whom afresh."""
+        """Which member redialled which peer."""
         self.log = structlog.get_logger()
         self.logs: dict[str, Any] = {}
-        """Of members that have one of their own."""
+        """The loggers of members that have their own."""
 
     async def __aenter__(self) -> Cluster:
         structlog.configure(
@@ -199,7 +199,7 @@ class Cluster:
             self.members.pop(node_id).stop()
 
     def found(self, node_id: str) -> None:
-        """Give a member the storage of a founder whose cluster has just begun."""
+        """Give a member the storage of a founder of a newly bootstrapped cluster."""
         self.storages[node_id] = storage = MemoryStorage(
             cluster_id="test", node_id=node_id, partition_count=self.settings.partitions
         )
@@ -207,7 +207,7 @@ class Cluster:
         storage.put_meta(founding_copies(kept))
 
     def start(self, node_id: str) -> ServingNode:
-        """Start a member, and connect it with those that run."""
+        """Start a member, and connect it to the running members."""
         self.metrics[node_id] = LockFreeMetrics()
         queue = self.queues[node_id] = LockFreeEventQueue(self.settings.limits.queue_capacity)
         storage = self.storages[node_id]
@@ -215,7 +215,7 @@ class Cluster:
         self.views[node_id] = view
         loop = asyncio.get_running_loop()
         clocks = Clocks(
-            lambda: int(loop.time() * 1_000_000),  # a busy machine is no reason to suspect anybody
+            lambda: int(loop.time() * 1_000_000),  # a busy machine must not cause suspicion
             lambda: wall_us() + self.ahead_us.get(node_id, 0),
         )
         member = build_member(
@@ -225,7 +225,7 @@ class Cluster:
                 storage,
                 Link(self, node_id),
                 MapStore(
-                    lambda: self.map,  # it names no directories, so nothing is appended unasked
+                    lambda: self.map,  # names no directories, so the controller appends nothing
                     remember=lambda newest: None,
                     left=lambda reason: None,
                 ),
@@ -247,7 +247,7 @@ class Cluster:
         return member
 
     def kill(self, node_id: str) -> None:
-        """Stop it without a word: EOF for the others at once, then refused connections."""
+        """Simulate a crash: peers see EOF immediately, then refused connections."""
         member = self.members.pop(node_id)
         member.driver.stop()
         for other in self.members.values():
@@ -258,11 +258,11 @@ class Cluster:
             call.answer(OutcomeUnknown(f"the connection with {node_id} was lost"))
 
     def cut(self, one: str, other: str) -> None:
-        """Let nothing through between two members, in either direction."""
+        """Block all traffic between two members, in both directions."""
         self.cuts.add(frozenset((one, other)))
 
     def leaders(self, partition: int) -> list[str]:
-        """Who believes to lead a partition."""
+        """The members that believe they lead a partition."""
         return [node for node, member in self.members.items() if member.replica.is_leader(partition)]
 
     def leader(self, partition: int) -> ServingNode:
@@ -270,7 +270,7 @@ class Cluster:
         return self.members[node_id]
 
     async def settled(self) -> None:
-        """Wait until every partition has one leader that everybody knows, the one of the placement."""
+        """Wait until every partition is led by its preferred leader, and all members know that."""
 
         def is_settled() -> bool:
             for partition in range(self.settings.partitions):
@@ -291,7 +291,7 @@ class Cluster:
         forwarded: bool = False,
         user: str = "",
     ) -> Any:
-        """Put a request to a member; the answer, or the error as a value."""
+        """Send a request to a member. Return the response, or the error as a value."""
         future: asyncio.Future[Result | AllsourceError] = asyncio.get_running_loop().create_future()
         self.members[node_id].submit(
             request, timeout_ms=timeout_ms, forwarded=forwarded, reply=future.set_result, user=user

@@ -1,4 +1,4 @@
-"""`/v1/checkpoints`: what a node copies, what it refuses, and what it says."""
+"""`/v1/checkpoints`: what a node copies, which requests it rejects, and how it responds."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.waiting import held_up, until
 
 @pytest.fixture(autouse=True)
 def _quiet() -> None:
-    """These nodes log to nowhere: pytest closes what it captures before the last of them is gone."""
+    """Discard the nodes' logs: pytest closes its capture before the last node stops."""
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
 
 
@@ -43,7 +43,7 @@ async def started(directory: Path, **others: Any) -> Nodes:
 
 @pytest.fixture
 async def one(tmp_path: Path) -> AsyncIterator[Nodes]:
-    """A node that tells its storage what is committed once a minute, as far as beats go."""
+    """A node whose heartbeats store the commit indexes only once a minute."""
     nodes = await started(tmp_path, heartbeat_interval_ms=60_000, suspicion_timeout_ms=300_000)
     yield nodes
     await nodes.stop()
@@ -63,7 +63,7 @@ async def count(path: Path, stream: str = "s") -> int:
         return len(await events.read_stream(stream))
 
 
-async def test_it_holds_all_that_was_acknowledged(one: Nodes, tmp_path: Path) -> None:
+async def test_a_checkpoint_holds_every_acknowledged_event(one: Nodes, tmp_path: Path) -> None:
     for _ in range(5):
         await append(one)
     status, facts = await make(one, "first")
@@ -76,10 +76,10 @@ async def test_it_holds_all_that_was_acknowledged(one: Nodes, tmp_path: Path) ->
     assert (await make(one, "second"))[0] == 201
     assert await count(place) == 5
     assert await count(place.with_name("second")) == 6
-    await append(one)  # and the node goes on
+    await append(one)  # the node keeps serving
 
 
-async def test_the_list(one: Nodes, tmp_path: Path) -> None:
+async def test_checkpoints_are_listed(one: Nodes, tmp_path: Path) -> None:
     assert await one.http("n1", "/v1/checkpoints") == (200, {"node": "n1", "checkpoints": []})
     await append(one)
     made = [(await make(one, name))[1] for name in ("b", "a")]
@@ -90,7 +90,7 @@ async def test_the_list(one: Nodes, tmp_path: Path) -> None:
     assert [(info["name"], info["taken"] is None) for info in listed] == [("a", True), ("b", False)]
 
 
-async def test_a_name_is_taken_once(one: Nodes) -> None:
+async def test_a_name_can_be_used_only_once(one: Nodes) -> None:
     assert (await make(one, "x"))[0] == 201
     status, refusal = await make(one, "x")
     assert (status, refusal["error"], refusal["definite"]) == (409, "checkpoint_exists", True)
@@ -105,11 +105,11 @@ async def test_bad_names(one: Nodes, tmp_path: Path, name: Any) -> None:
 
 
 @pytest.mark.parametrize("body", [{"path": "/tmp/x"}, {"name": "x", "path": "/tmp/x"}, ["x"], "x"])
-async def test_bodies_that_say_something_else(one: Nodes, body: Any) -> None:
+async def test_invalid_request_bodies(one: Nodes, body: Any) -> None:
     assert (await one.http("n1", "/v1/checkpoints", body))[0] == 400
 
 
-async def test_one_at_a_time(one: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_one_checkpoint_runs_at_a_time(one: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     begun, go_on = held_up(monkeypatch, rocksdb_checkpoint, "sync_files")
     first = asyncio.create_task(make(one, "first"))
     await until(begun.is_set)
@@ -128,7 +128,7 @@ async def test_a_disk_that_is_nearly_full(one: Nodes, monkeypatch: pytest.Monkey
 
 
 async def test_a_log_that_cannot_be_written(one: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Then the commit indexes cannot be stored either, and the copy would hold less than it must."""
+    """The commit indexes cannot be stored either, so the checkpoint would be incomplete."""
     await append(one)
     node = one.running["n1"]
     storage, member = node.parts.storage, node.parts.part.member
@@ -146,7 +146,7 @@ async def test_a_log_that_cannot_be_written(one: Nodes, monkeypatch: pytest.Monk
     assert (await make(one, "x"))[0] == 201
 
 
-async def test_a_fault_says_what_to_do(one: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_error_says_what_to_do(one: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise PermissionError(13, "Permission denied")
 
@@ -156,7 +156,7 @@ async def test_a_fault_says_what_to_do(one: Nodes, monkeypatch: pytest.MonkeyPat
     assert "Permission denied; choose a directory" in refusal["message"]
 
 
-async def test_another_backend_has_none(tmp_path: Path) -> None:
+async def test_another_backend_has_no_checkpoints(tmp_path: Path) -> None:
     nodes = Nodes(replace(settings_in(tmp_path, 1), storage=StorageSettings(backend="memory")))
     await nodes.start()
     try:
@@ -167,7 +167,7 @@ async def test_another_backend_has_none(tmp_path: Path) -> None:
         await nodes.stop()
 
 
-async def test_postgres_has_its_own_means(tmp_path: Path) -> None:
+async def test_postgres_uses_its_own_backup_tools(tmp_path: Path) -> None:
     class Server(MemoryStorage):
         no_checkpoints = NO_CHECKPOINTS
 
@@ -176,7 +176,7 @@ async def test_postgres_has_its_own_means(tmp_path: Path) -> None:
         await checkpoints.make("x")
 
 
-async def test_a_node_is_not_started_from_one(one: Nodes, tmp_path: Path) -> None:
+async def test_a_node_does_not_start_from_a_checkpoint(one: Nodes, tmp_path: Path) -> None:
     await append(one)
     assert (await make(one, "x"))[0] == 201
     await one.stop("n1")
@@ -198,7 +198,9 @@ async def test_before_the_cluster_has_formed(tmp_path: Path) -> None:
         await nodes.stop()
 
 
-async def test_a_caller_that_goes_away_stops_nothing(one: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_caller_that_disconnects_does_not_abort_the_checkpoint(
+    one: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     begun, go_on = held_up(monkeypatch, rocksdb_checkpoint, "sync_files")
     node = one.settings.node("n1")
     async with aiohttp.ClientSession() as session:
@@ -234,7 +236,7 @@ async def test_checkpoints_are_bounded_in_number_and_removable(tmp_path: Path) -
         await nodes.stop()
 
 
-async def test_what_is_used_or_no_checkpoint_is_not_removed(one: Nodes, tmp_path: Path) -> None:
+async def test_a_used_checkpoint_or_another_directory_is_not_removed(one: Nodes, tmp_path: Path) -> None:
     await append(one)
     await make(one, "copy")
     place = tmp_path / "n1" / CHECKPOINTS / "copy"

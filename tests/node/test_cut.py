@@ -113,7 +113,7 @@ async def test_an_invalid_cut_makes_no_checkpoint(one, given):
 
 
 class Scripted:
-    """An HTTP session whose nodes answer with the next of their readings; a number is an HTTP status."""
+    """A fake HTTP session: each node responds with its next scripted reading, or with an HTTP status."""
 
     def __init__(self, **readings):
         self.readings = readings
@@ -204,7 +204,7 @@ def billing(client):
 
 @asynccontextmanager
 async def trading(nodes):
-    """Orders, each after the one before, and their invoices. Gives the acknowledged orders."""
+    """Append orders sequentially, and their invoices. Provides the acknowledged orders."""
     acknowledged, is_running = [], True
 
     async def order():

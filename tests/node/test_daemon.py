@@ -1,4 +1,4 @@
-"""Real nodes on loopback: boot, first start, service over both doors, and every refusal to start."""
+"""Real nodes on loopback: startup, bootstrap, serving both APIs, and every reason to refuse to start."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ from tests.node.members import settings_for, streams_in, until
 from tests.node.users import write_users
 
 DEADLINE_S = 60.0
-"""Of the wall clock, for three whole nodes in this process on a busy machine."""
+"""Wall-clock time limit, enough for three complete in-process nodes on a busy machine."""
 
 
 def settings_in(directory: Path, nodes: int, **others: Any) -> Settings:
@@ -98,7 +98,7 @@ class Nodes:
                 await asyncio.sleep(0.01)
 
     async def shows(self, node_id: str, condition: Callable[[dict[str, Any]], bool]) -> None:
-        """Wait until the node's picture of the cluster meets the condition."""
+        """Wait until the node's cluster status meets the condition."""
         end = time.monotonic() + DEADLINE_S
         while not condition(view := (await self.http(node_id, "/v1/cluster"))[1]):
             assert time.monotonic() < end, view
@@ -115,7 +115,7 @@ class Nodes:
 
 @pytest.fixture(autouse=True)
 def _quiet() -> None:
-    """These nodes log to nowhere: pytest closes what it captures before the last of them is gone."""
+    """Discard the nodes' logs: pytest closes its capture before the last node stops."""
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
 
 
@@ -128,7 +128,7 @@ async def three(tmp_path: Path) -> AsyncIterator[Nodes]:
     await nodes.stop()
 
 
-async def test_three_nodes_serve_both_doors(three: Nodes) -> None:
+async def test_three_nodes_serve_both_apis(three: Nodes) -> None:
     status, answer = await three.http(
         "n2",
         "/v1/streams/a/events",
@@ -163,7 +163,7 @@ async def test_everything_acknowledged_is_there_after_a_restart(three: Nodes) ->
     await three.shows("n1", lambda view: [node["incarnation"] for node in view["nodes"]] == [2] * 3)
 
 
-async def test_a_node_goes_and_comes_back(three: Nodes) -> None:
+async def test_a_node_stops_and_rejoins(three: Nodes) -> None:
     async with three.client("n1", "n2") as client:
         await three.running["n3"].leave(2.0)
         await three.stop("n3")
@@ -176,8 +176,8 @@ async def test_a_node_goes_and_comes_back(three: Nodes) -> None:
             assert result.streams[0][2] == 2
 
 
-async def test_a_data_connection_that_hangs_beside_living_beats_is_dialled_afresh(tmp_path: Path) -> None:
-    """n1 reaches n2 and n3 over routes: its data connections fall silent for ever, and none ends."""
+async def test_a_hung_data_connection_is_redialled_although_heartbeats_arrive(tmp_path: Path) -> None:
+    """n1 reaches n2 and n3 through proxies. Its data connections go permanently silent but stay open."""
     settings = settings_in(tmp_path, 3)
     routes = {node.id: await Route(node.port).open() for node in settings.nodes[1:]}
     nodes = Nodes(settings)
@@ -204,7 +204,7 @@ async def test_a_data_connection_that_hangs_beside_living_beats_is_dialled_afres
             await route.close()
 
 
-async def test_a_node_that_stops_does_not_suspect_those_on_whom_it_hangs_up(tmp_path: Path) -> None:
+async def test_a_stopping_node_does_not_suspect_the_peers_it_disconnects(tmp_path: Path) -> None:
     nodes, heard = Nodes(settings_in(tmp_path, 3, suspicion_timeout_ms=5000)), LogCapture()
     await nodes.start("n2", "n3")
     log = structlog.wrap_logger(None, processors=[heard])
@@ -235,7 +235,7 @@ async def test_a_first_start_waits_for_all_members(tmp_path: Path) -> None:
         await nodes.stop()
 
 
-async def test_a_wiped_node_takes_no_part(three: Nodes, tmp_path: Path) -> None:
+async def test_a_wiped_node_does_not_participate(three: Nodes, tmp_path: Path) -> None:
     await three.stop("n3")
     wiped = replace(
         three.settings,
@@ -257,7 +257,7 @@ async def test_a_wiped_node_takes_no_part(three: Nodes, tmp_path: Path) -> None:
     assert (await three.http("n1", "/v1/streams/a/events", body))[0] == 201
 
 
-async def test_another_secret_is_not_let_in(three: Nodes, tmp_path: Path) -> None:
+async def test_a_node_with_another_secret_is_rejected(three: Nodes, tmp_path: Path) -> None:
     await three.stop("n3")
     settings = replace(three.settings, secret="another secret")
     stranger = three.running["n3"] = await start_node(settings, "n3", structlog.get_logger())
@@ -289,7 +289,7 @@ async def test_a_port_in_use(tmp_path: Path, which: str) -> None:
 
 
 async def refused_to_be_refused(settings: Settings) -> None:
-    """Nothing was left behind by the failed start: the next one succeeds."""
+    """Check that the failed start left nothing behind: the next start succeeds."""
     node = await start_node(settings, "n1", structlog.get_logger())
     await node.stop()
 
@@ -305,7 +305,7 @@ async def test_a_directory_in_use(tmp_path: Path) -> None:
     assert str(os.getpid()) in error.message
 
 
-async def test_a_file_with_more_nodes_changes_no_cluster_that_exists(tmp_path: Path) -> None:
+async def test_a_config_file_with_more_nodes_does_not_change_an_existing_cluster(tmp_path: Path) -> None:
     settings = settings_in(tmp_path, 1)
     node = await start_node(settings, "n1", structlog.get_logger())
     await node.stop()
@@ -316,11 +316,11 @@ async def test_a_file_with_more_nodes_changes_no_cluster_that_exists(tmp_path: P
     await node.stop()
 
 
-async def test_a_founder_that_comes_late_begins_as_the_others_did(
+async def test_a_late_founder_starts_with_the_same_voters_as_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They had changed the members meanwhile. It was told to name those in its file: with them it would
-    have begun each log with other voters than its peers had."""
+    """The others have changed the membership meanwhile. If the late founder listed the new members in its
+    config file, it would start each log with different voters than its peers did."""
     nodes = Nodes(settings := settings_in(tmp_path, 3))
     n1, n2, n3 = settings.nodes
     nobody, port, http_port = free_ports(3)
@@ -348,9 +348,7 @@ async def test_a_founder_that_comes_late_begins_as_the_others_did(
     await nodes.stop()
 
 
-def test_a_node_that_was_taken_out_does_not_start_again(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_removed_node_does_not_start_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     settings = settings_in(tmp_path, 1)
 
     async def take_out() -> None:
@@ -373,7 +371,7 @@ def test_a_node_that_does_not_exist(tmp_path: Path, capsys: pytest.CaptureFixtur
 @pytest.mark.parametrize(
     "named", ["auth: {users_file: none}", "tls: {cert: none, key: none, peer_ca: none}"]
 )
-def test_files_that_the_configuration_names_are_part_of_it(
+def test_files_named_by_the_configuration_are_validated_with_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], named: str
 ) -> None:
     config = tmp_path / "alone.yaml"
@@ -382,7 +380,9 @@ def test_files_that_the_configuration_names_are_part_of_it(
     assert "none cannot be read" in capsys.readouterr().err.replace(":", "")
 
 
-def test_a_foreign_directory_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_foreign_directory_gives_a_one_line_error(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     settings = settings_in(tmp_path, 1)
     settings.nodes[0].data_dir.mkdir()
     (settings.nodes[0].data_dir / "thesis.txt").write_text("not yours")
@@ -398,14 +398,14 @@ main()
 """
 
 
-def test_a_start_without_room_is_one_line_and_its_own_status(tmp_path: Path) -> None:
-    """No file may grow at all, which is as good as a full disk."""
+def test_a_start_on_a_full_disk_gives_a_one_line_error_and_its_own_status(tmp_path: Path) -> None:
+    """No file may grow, which simulates a full disk."""
     config = tmp_path / "alone.yaml"
     text = alone()
     config.write_text(text)
     config.chmod(0o600)
     command = [sys.executable, "-c", RUN_WITHOUT_ROOM, "node", str(config), "--id", "n1"]
-    # scripts/test --coverage would have it write a file too.
+    # Under scripts/test --coverage, the process would also write a coverage file.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("COVERAGE")}
     ran = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False, env=environment)
     assert ran.returncode == EXIT_STORAGE, ran.stderr
@@ -414,7 +414,7 @@ def test_a_start_without_room_is_one_line_and_its_own_status(tmp_path: Path) -> 
     assert "Traceback" not in ran.stderr
 
 
-def test_a_taken_port_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_port_in_use_gives_a_one_line_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     settings = settings_in(tmp_path, 1)
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", settings.nodes[0].port))
@@ -434,14 +434,14 @@ nodes:
 
 
 def alone() -> str:
-    """The file of a cluster of one, whose data is beside it."""
+    """The config file of a single-node cluster, with the data directory next to it."""
     port, http_port = free_ports(2)
     return CONFIG.format(port=port, http_port=http_port)
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_a_signal_stops_a_node_in_order(tmp_path: Path, number: signal.Signals) -> None:
-    signal.signal(number, signal.SIG_DFL)  # else a child has it ignored where `nohup` or a shell has
+def test_a_signal_stops_a_node_gracefully(tmp_path: Path, number: signal.Signals) -> None:
+    signal.signal(number, signal.SIG_DFL)  # a child inherits an ignored signal from `nohup` or a shell
     port, http_port = free_ports(2)
     config = tmp_path / "alone.yaml"
     config.write_text(CONFIG.format(port=port, http_port=http_port))
@@ -479,7 +479,7 @@ main()
 """
 
 
-def test_a_hangup_lets_a_node_look_at_its_users_at_once(tmp_path: Path) -> None:
+def test_sighup_reloads_the_users_immediately(tmp_path: Path) -> None:
     config, users = tmp_path / "alone.yaml", tmp_path / "users.yaml"
     text = alone()
     config.write_text(f"{text}auth: {{users_file: users.yaml}}\n")
@@ -508,8 +508,8 @@ def test_a_hangup_lets_a_node_look_at_its_users_at_once(tmp_path: Path) -> None:
         process.stderr.close()
 
 
-def test_a_hangup_lets_a_node_look_at_its_certificates(tmp_path: Path) -> None:
-    """It ended a node that knows no users. Nobody connects here, which has them looked at too."""
+def test_sighup_reloads_the_certificates(tmp_path: Path) -> None:
+    """SIGHUP must not end a node without users. No client connects, since that also triggers a reload."""
     office, config = Office(tmp_path), tmp_path / "alone.yaml"
     office.files("n1")
     text = alone().replace("alone", CLUSTER)
@@ -529,7 +529,7 @@ def test_a_hangup_lets_a_node_look_at_its_certificates(tmp_path: Path) -> None:
             process.kill()
 
 
-async def test_a_hangup_stops_no_node_that_nohup_has_started() -> None:
+async def test_sighup_does_not_stop_a_node_started_with_nohup() -> None:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     _Signals(asyncio.get_running_loop())
     assert signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
@@ -545,7 +545,7 @@ main()
 """
 
 
-def test_a_hangup_ends_no_node_that_is_about_to_know_its_users(tmp_path: Path) -> None:
+def test_sighup_does_not_end_a_node_that_is_about_to_load_its_users(tmp_path: Path) -> None:
     config = tmp_path / "alone.yaml"
     text = alone()
     config.write_text(f"{text}auth: {{users_file: users.yaml}}\n")
@@ -559,8 +559,8 @@ def test_a_hangup_ends_no_node_that_is_about_to_know_its_users(tmp_path: Path) -
             process.kill()
 
 
-async def test_a_node_that_has_moved_says_how_the_others_find_it(tmp_path: Path) -> None:
-    """They went on looking for it at its old address, and nothing said so."""
+async def test_a_moved_node_logs_how_to_update_its_address(tmp_path: Path) -> None:
+    """Guards against peers dialling the old address without any warning."""
     settings = settings_in(tmp_path, 1)
     await (await start_node(settings, "n1", structlog.get_logger())).stop()
     moved = replace(settings, nodes=(replace(settings.nodes[0], port=free_ports(1)[0]),))
@@ -572,7 +572,8 @@ async def test_a_node_that_has_moved_says_how_the_others_find_it(tmp_path: Path)
 
 
 async def test_nodes_at_ipv6_addresses_are_found_by_all(tmp_path: Path) -> None:
-    """No command found them by the cluster's file, nor a client the others by what one of them tells."""
+    """Commands must find them through the config file, and clients through the map that one node
+    returns."""
     settings = settings_in(tmp_path, 1)
     settings = replace(settings, nodes=(replace(settings.nodes[0], host="::1"),))
     node = await start_node(settings, "n1", structlog.get_logger())
@@ -588,7 +589,7 @@ async def test_nodes_at_ipv6_addresses_are_found_by_all(tmp_path: Path) -> None:
         await node.stop()
 
 
-async def test_a_directory_that_others_can_enter_is_warned_of(tmp_path: Path) -> None:
+async def test_a_directory_accessible_to_other_users_causes_a_warning(tmp_path: Path) -> None:
     settings = settings_in(tmp_path, 1)
     settings.nodes[0].data_dir.mkdir()
     settings.nodes[0].data_dir.chmod(0o755)
@@ -599,6 +600,6 @@ async def test_a_directory_that_others_can_enter_is_warned_of(tmp_path: Path) ->
     assert warning["run"] == f"chmod -R go-rwx {settings.nodes[0].data_dir}"
 
 
-def test_a_sync_that_is_done_insists_on_the_interpreter_within_the_shortest_turn() -> None:
-    # Else each turn has it wait anew, for as long as the node is busy.
+def test_a_finished_sync_requests_the_gil_within_the_shortest_time_slice() -> None:
+    # Otherwise each loop iteration restarts the sync thread's wait, for as long as the node is busy.
     assert 4 * SWITCH_INTERVAL_S * 1_000_000 <= SHARED_US

@@ -1,7 +1,7 @@
-"""Callers with the client's key who ask for as much as they can: the node's loop goes round all the same.
+"""The node's event loop keeps running while callers with the client secret flood it with requests.
 
-What counts is the processor time that one turn of the loop takes, which does not depend on how busy the
-machine is otherwise. The flood comes from a thread with blocking sockets, whose work does not count.
+The tests measure the CPU time of one loop iteration, which does not depend on other load on the machine.
+The flood comes from a thread with blocking sockets, whose CPU time is not counted.
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from allsource.storage.model.partition import partition_of_tag
 from tests.node.test_daemon import settings_in
 
 TURN_S_MAX = 0.25
-"""A node may be silent for twice this (the suspicion time) before others take over."""
+"""A node may be silent for twice this long (the suspicion timeout) before failover."""
 
 
 class Turns:
-    """How much processor time of this thread each turn of the loop takes."""
+    """Measures this thread's CPU time for each loop iteration."""
 
     def __init__(self) -> None:
         self.longest_s = 0.0
@@ -64,7 +64,7 @@ class Turns:
 
 
 class Flood:
-    """A client in a thread: sends requests in as few frames as possible, reads, and counts answers."""
+    """A client in a thread that sends requests in as few frames as possible and counts the responses."""
 
     def __init__(self, settings: Settings, requests: list[Request], timeout_ms: int = 60_000) -> None:
         self._settings = settings
@@ -109,11 +109,11 @@ class Flood:
 
 @pytest.fixture
 async def settings(tmp_path: Path) -> AsyncIterator[Settings]:
-    """A node of one that holds a page of 4 MiB in large events, and one of 10,000 small ones."""
+    """A single node that holds one 4 MiB page of large events and one page of 10,000 small events."""
     found = settings_in(tmp_path, 1)
     node = await start_node(found, "n1", structlog.get_logger())
     gc.collect()
-    gc.freeze()  # as a node's process does; what other tests left is not this node's work
+    gc.freeze()  # as a node process does; objects left by other tests must not count
     address = f"{found.nodes[0].host}:{found.nodes[0].port}"
     async with Client([address], secret=found.client_secret) as client:
         for _ in range(8):
@@ -145,7 +145,7 @@ async def until(condition: Callable[[], bool]) -> None:
     ],
     ids=str,
 )
-async def test_a_frame_of_thousands_of_page_reads_does_not_hold_up_the_loop(
+async def test_a_frame_of_thousands_of_page_reads_does_not_block_the_loop(
     settings: Settings, request_: Request
 ) -> None:
     turns = Turns()
@@ -157,10 +157,11 @@ async def test_a_frame_of_thousands_of_page_reads_does_not_hold_up_the_loop(
     print(f"longest turn {turns.longest_s * 1000:.0f} ms of {turns.count}")
 
 
-async def test_far_too_many_appends_at_once_are_refused_not_held_until_nobody_knows(
+async def test_excess_appends_are_rejected_instead_of_timing_out_as_unknown(
     settings: Settings,
 ) -> None:
-    """68,000 with a second each, from twenty connections: all are answered, hardly one as unknown."""
+    """68,000 appends with 1 s timeouts, on 20 connections: all get a response, and almost none is
+    unknown."""
     chunks = pack_events([NewEvent("T", b'"' + b"x" * 100 + b'"')])
     asked: list[list[Request]] = [
         [AppendRequest((AppendPart(f"s-{flood}-{number}", -1, chunks),)) for number in range(3400)]

@@ -1,4 +1,4 @@
-"""A node whose disk is nearly full (RULES.md rule 24): others lead for it, and it goes on storing."""
+"""A node whose disk is nearly full transfers its leaderships and keeps replicating (RULES.md rule 24)."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def commits(cluster: Cluster, node: str) -> list[int]:
     return [cluster.members[node].replica.commit_index(p) for p in range(8)]
 
 
-async def test_its_partitions_take_appends_elsewhere_and_come_home() -> None:
+async def test_leadership_moves_off_a_full_node_and_returns_later() -> None:
     async with Cluster(3) as cluster:
         home = led_by(cluster, "n2")
         assert home
@@ -67,7 +67,7 @@ async def test_its_partitions_take_appends_elsewhere_and_come_home() -> None:
         await cluster.settled()
 
 
-async def test_it_follows_neither_a_slow_disk_nor_every_moment_of_room(
+async def test_leadership_moves_neither_for_a_slow_disk_nor_for_briefly_free_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(watch, "_RESUME_AFTER_US", 60_000_000)
@@ -82,7 +82,7 @@ async def test_it_follows_neither_a_slow_disk_nor_every_moment_of_room(
         assert led_by(cluster, "n1"), "slowness passes by itself, and would only move on"
 
 
-async def test_a_single_node_says_it_too() -> None:
+async def test_a_single_node_also_reports_a_full_disk() -> None:
     async with Cluster(1) as cluster:
         press(cluster, FULL, "n1")
         await until(
@@ -94,8 +94,9 @@ async def test_a_single_node_says_it_too() -> None:
         assert isinstance(await cluster.ask("n1", append(("a", events()))), AppendResult)
 
 
-async def test_a_log_that_cannot_be_written_is_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The time that a node must have had room begins when it can write again, not with its last beat."""
+async def test_an_unwritable_log_counts_as_a_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The required period with free space starts when the node can write again, not at its last
+    heartbeat."""
     monkeypatch.setattr(watch, "_RESUME_AFTER_US", 60_000_000)
     async with Cluster(3) as cluster:
         press(cluster, FULL, "n2")
@@ -114,7 +115,7 @@ async def test_a_log_that_cannot_be_written_is_no_room(monkeypatch: pytest.Monke
         await until(lambda: len(looks) >= 2, "n2 to look at its disk")
 
 
-async def test_where_all_are_full_somebody_leads_and_reads_go_on() -> None:
+async def test_if_all_disks_are_full_a_node_still_leads_and_reads_continue() -> None:
     async with Cluster(3) as cluster:
         assert isinstance(await cluster.ask("n1", append(("a", events()))), AppendResult)
         press(cluster, FULL, "n1", "n2", "n3")
@@ -144,7 +145,7 @@ async def map_changes(cluster: Cluster) -> bool:
 
 
 @pytest.mark.parametrize("refused", list(Priority))
-async def test_where_all_are_full_only_appends_of_a_higher_priority_pass(refused: Priority) -> None:
+async def test_if_all_disks_are_full_only_higher_priority_appends_succeed(refused: Priority) -> None:
     async with Cluster(3) as cluster:
         press(cluster, FULL._replace(up_to=refused), "n1", "n2", "n3")
         own, beside = stream_of_group("g"), streams_in(partition_of(stream_of_group("g"), 8), 1)[0]
@@ -165,7 +166,7 @@ async def test_where_all_are_full_only_appends_of_a_higher_priority_pass(refused
 
 
 def fill(cluster: Cluster, node: str) -> list[int]:
-    """From now on nothing can be written there; the list grows with each try."""
+    """Make every write on the node fail. The returned list grows with each attempt."""
     tries: list[int] = []
 
     def full(_: object) -> None:
@@ -176,7 +177,7 @@ def fill(cluster: Cluster, node: str) -> list[int]:
     return tries
 
 
-async def test_a_follower_without_room_is_patient_quiet_and_grows_nothing() -> None:
+async def test_a_follower_with_a_full_disk_waits_quietly_and_grows_no_buffers() -> None:
     async with Cluster(3) as cluster:
         leader_id = cluster.leader(0).core.node_id
         node = next(one for one in cluster.members if one != leader_id)
@@ -189,14 +190,14 @@ async def test_a_follower_without_room_is_patient_quiet_and_grows_nothing() -> N
         while len(tries) < 3:
             assert isinstance(await cluster.ask(leader_id, append((stream, events()))), AppendResult)
             assert isinstance(await cluster.ask(leader_id, ReadStream(stream, limit=1)), StreamPage)
-        # Once when the disk filled, and then not more often than four times a second.
+        # Once when the disk filled, and then at most four times a second.
         assert len(tries) <= 2 + (clock() - begun) // DISK_FULL_RETRY_US
         stuck = [one for one in heard.entries if one["event"].startswith("the log cannot be written")]
         assert len(stuck) == 1
         assert sum(map(len, member.core._out.values())) == 0
         assert len(member.core._syncs.in_flight()) <= 1, "what waits for the write that found no room"
         assert not any(group.durable_out for group in member.core.groups.values())
-        # Nor do the others write to it in vain: it is down.
+        # The peers consider it down, so they do not send it entries that it cannot store.
         await until(
             lambda: cluster.members[leader_id].core.detector.state(node) == "down", "it to look dead"
         )
@@ -206,7 +207,7 @@ async def test_a_follower_without_room_is_patient_quiet_and_grows_nothing() -> N
         assert "the log can be written again" in [one["event"] for one in heard.entries]
 
 
-async def test_the_doors_of_a_leader_without_room_pass_on() -> None:
+async def test_a_leader_with_a_full_disk_forwards_requests() -> None:
     async with Cluster(3) as cluster:
         node = cluster.leader(0).core.node_id
         stream = streams_in(0, 1)[0]
@@ -214,17 +215,17 @@ async def test_the_doors_of_a_leader_without_room_pass_on() -> None:
         fill(cluster, node)
         for request in (append((stream, events())), ReadStream(stream), append((stream, events()))):
             answer = await cluster.ask(node, request)
-            if isinstance(answer, OutcomeUnknown):  # it was in the log already when the disk was full
+            if isinstance(answer, OutcomeUnknown):  # already in the log when the disk filled
                 answer = await cluster.ask(node, request)
             assert isinstance(answer, AppendResult | StreamPage), answer
         assert cluster.members[node].replica.stuck is not None
 
 
 @pytest.mark.parametrize("at", ["write", "sync"])
-async def test_a_node_whose_disk_ran_full_under_it_ends_with_that_reason(
+async def test_a_node_whose_database_hit_a_full_disk_exits_with_that_reason(
     monkeypatch: pytest.MonkeyPatch, at: str
 ) -> None:
-    """The database takes no more until it is opened anew, so waiting would be for ever."""
+    """The database accepts no writes until it is reopened, so waiting would never end."""
     exits: list[int] = []
     monkeypatch.setattr(os, "_exit", exits.append)
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
@@ -241,7 +242,7 @@ async def test_a_node_whose_disk_ran_full_under_it_ends_with_that_reason(
     assert exits[0] == EXIT_STORAGE
 
 
-async def test_no_read_round_is_asked_of_a_peer_that_is_down() -> None:
+async def test_no_read_round_is_sent_to_a_peer_that_is_down() -> None:
     async with Cluster(3) as cluster:
         leader = cluster.leader(0)
         down, alive = [one for one in cluster.members if one != leader.core.node_id]

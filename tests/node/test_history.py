@@ -1,4 +1,4 @@
-"""Saved positions across a restore and a forced recovery: valid before the fork, refused after it."""
+"""Saved positions across a restore and a forced recovery: valid before the fork, rejected after it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SELECTIONS = [{}, {"stream": STREAM}, {"tag": "t"}, {"prefix": "order-"}]
 
 
 class Store:
-    """A cluster of one node that can be set back to a saved point."""
+    """A single-node cluster that can be rolled back to a saved point."""
 
     def __init__(self, directory, how):
         self._directory, self._how = directory, how
@@ -86,7 +86,8 @@ async def store(request, tmp_path, monkeypatch):
 
 
 async def write(append, era, count):
-    """Append `count` events to STREAM, each after one of another stream; the first one's token."""
+    """Append `count` events to STREAM, each after an event of another stream. Return the first one's
+    token."""
     results = []
     for _ in range(count):
         results.append(await append(OTHER, NewEvent.json("T", "other")))
@@ -95,7 +96,7 @@ async def write(append, era, count):
 
 
 async def follow(source, selection, **where):
-    """What STREAM has after a cursor or start, and the cursor at the end."""
+    """The events of STREAM after a cursor or start, and the final cursor."""
     eras = []
     async with asyncio.timeout(60), source.subscribe(**selection, **where) as subscription:
         async for batch in subscription.batches():
@@ -110,7 +111,7 @@ async def cursors(source):
 
 
 async def check_cursors(source, kept, lost):
-    """Three events are new. The cursors `kept` deliver them, and `lost` say how to get them."""
+    """Three events are new. The `kept` cursors deliver them; the `lost` ones report how to get them."""
     for selection, before, after in zip(SELECTIONS, kept, lost, strict=True):
         eras, end = await follow(source, selection, after=before)
         assert eras == ["new"] * 3

@@ -1,4 +1,4 @@
-"""Events that are larger than what usually waits for a connection, where the limits allow them."""
+"""Events that the limits allow but that are larger than a connection's usual send buffer."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ LIMITS = Limits(
 )
 
 
-async def test_the_largest_frame_is_no_sign_that_nobody_reads(tmp_path: Path) -> None:
+async def test_the_largest_frame_is_not_mistaken_for_a_stalled_reader(tmp_path: Path) -> None:
     nodes = Nodes(replace(settings_in(tmp_path, 1), limits=LIMITS))
     await nodes.start()
     parts = nodes.running["n1"].parts
@@ -35,8 +35,8 @@ async def test_the_largest_frame_is_no_sign_that_nobody_reads(tmp_path: Path) ->
 
 @pytest.mark.slow
 async def test_an_event_of_eighty_mib_reaches_all_nodes_and_is_read_at_each(tmp_path: Path) -> None:
-    """It was taken for 64 MiB that nobody reads. So the leader's links ended and stood again, for ever, and
-    the partition took nothing more; and who read it at another node ended that node's link."""
+    """Guards against mistaking the event for 64 MiB of unread data. The leader's links would reconnect
+    endlessly and block the partition, and a read at another node would close that node's link."""
 
     def links(node: Node) -> list[object]:
         return [link.connection for link in node.parts.links._data.values()]

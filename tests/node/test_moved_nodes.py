@@ -1,4 +1,4 @@
-"""Nodes whose addresses changed while they were stopped meet again, and give out addresses that work."""
+"""Nodes whose addresses changed while they were stopped reconnect, and advertise working addresses."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def moved(settings, *node_ids):
 
 
 async def restart(nodes, settings, *node_ids):
-    """Start these nodes with another file. The others keep the file that they have."""
+    """Start these nodes with another config file. The other nodes keep theirs."""
     await nodes.stop(*node_ids)
     nodes.settings = settings
     await nodes.start(*node_ids)
@@ -104,7 +104,7 @@ async def check_applied(nodes):
     ("size", "movers"),
     [(1, "n1"), (2, "n2"), (3, "n3"), (3, "n2 n3"), (3, "n1 n2 n3")],
 )
-async def test_nodes_that_moved_meet_again(tmp_path, size, movers):
+async def test_moved_nodes_reconnect(tmp_path, size, movers):
     async with running(tmp_path, size) as nodes:
         await restart(nodes, moved(nodes.settings, *movers.split()), *movers.split())
         await check_met(nodes)

@@ -1,4 +1,4 @@
-"""How a node takes part is one fact: an outsider refuses with the reason, until it is a member."""
+"""A node's participation is a single state: until it is a member, it rejects requests with the reason."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.pure
 
 
 class Watched(ServingNode):
-    """A member without its parts that takes down what it is told."""
+    """A fake serving node that records the calls it receives."""
 
     def __init__(self) -> None:
         self.told: list[Any] = []
@@ -48,7 +48,7 @@ class Watched(ServingNode):
 
 
 class Welcome:
-    """The part of a welcome that is looked at."""
+    """The fields of a welcome message that the node reads."""
 
     def __init__(self, incarnation: int, *members: str) -> None:
         self.start = Start("its replica", incarnation, bytes(START_NONCE_BYTES))
@@ -56,7 +56,7 @@ class Welcome:
 
 
 class Case:
-    """n1 of three nodes, which has never been started before."""
+    """Node n1 of a three-node cluster, at its first start."""
 
     def __init__(self, storage: MemoryStorage | None = None) -> None:
         self.storage = storage or MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
@@ -101,7 +101,7 @@ class Case:
         return answers[0]
 
 
-def test_an_outsider_refuses_with_the_reason_and_shows_its_view() -> None:
+def test_an_unjoined_node_rejects_requests_with_the_reason_and_shows_its_status() -> None:
     case = Case()
     case.peer_events.join()
     refusal = case.ask(append(("a", events())))
@@ -114,7 +114,7 @@ def test_an_outsider_refuses_with_the_reason_and_shows_its_view() -> None:
     assert len(case.part.waits_for()) == 2
 
 
-def test_the_last_peer_that_is_met_makes_it_a_member_and_it_hears_of_all() -> None:
+def test_the_last_handshake_makes_the_node_a_member_that_knows_all_peers() -> None:
     case = Case()
     case.peer_events.join()
     case.meet("n2", 7)
@@ -128,7 +128,7 @@ def test_the_last_peer_that_is_met_makes_it_a_member_and_it_hears_of_all() -> No
     assert case.member.told[-1] == ("lost", "n2")
 
 
-def test_a_peer_that_was_lost_before_is_not_told_as_connected() -> None:
+def test_a_peer_that_was_lost_earlier_is_not_reported_as_connected() -> None:
     case = Case()
     case.meet("n2")
     case.peer_events.lost("n2")
@@ -136,7 +136,7 @@ def test_a_peer_that_was_lost_before_is_not_told_as_connected() -> None:
     assert case.member.told == ["start", ("connected", "n3", 1)]
 
 
-def test_a_node_begins_to_take_part_once() -> None:
+def test_a_node_starts_serving_only_once() -> None:
     case = Case()
     case.meet("n2")
     case.meet("n3")
@@ -146,7 +146,7 @@ def test_a_node_begins_to_take_part_once() -> None:
         case.part.take(case.member)
 
 
-def test_one_that_is_doubted_says_why_until_that_very_peer_accepts_it() -> None:
+def test_a_node_rejected_as_stale_reports_why_until_the_same_peer_accepts_it() -> None:
     storage = MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
     formed = Case(storage)
     formed.meet("n2")
@@ -165,7 +165,7 @@ def test_one_that_is_doubted_says_why_until_that_very_peer_accepts_it() -> None:
     assert doubted.part.member is doubted.member
 
 
-def test_founders_with_other_founders_in_their_file_do_not_begin() -> None:
+def test_founders_whose_config_files_list_different_founders_do_not_start() -> None:
     case = Case()
     case.meet("n2")
     other: Any = Welcome(1, "n1", "n2", "n3", "n4")
@@ -175,7 +175,7 @@ def test_founders_with_other_founders_in_their_file_do_not_begin() -> None:
     assert any("give all nodes the same" in why for why in case.part.waits_for())
 
 
-def test_a_node_that_the_others_do_not_know_asks_to_join_and_takes_part_when_it_may() -> None:
+def test_an_unknown_node_asks_to_join_and_serves_once_admitted() -> None:
     case = Case()
     case.peer_events.refused("n2", ProtocolError(NOT_A_MEMBER, "n1 is not a member", by_peer=True))
     assert case.asked == 1
@@ -190,9 +190,9 @@ def test_a_node_that_the_others_do_not_know_asks_to_join_and_takes_part_when_it_
     assert case.asked == 1, "n2 has an older map"
 
 
-def test_a_node_that_replaces_another_one_does_not_begin_as_the_founder_that_is_lost() -> None:
-    """Its peers accept it as soon as it is taken in. It began then, before it heard so, with the copies of
-    the lost directory: it had their names, and votes, and none of their promises."""
+def test_a_replacement_node_does_not_start_as_the_lost_founder() -> None:
+    """Its peers accept it as soon as it is admitted. If it started before learning that, it would use the
+    replica names of the lost directory, and vote without their Raft state."""
     case = Case()
     case.peer_events.refused("n2", ProtocolError(NOT_A_MEMBER, "n1 has to join", by_peer=True))
     case.meet("n2")

@@ -1,4 +1,4 @@
-"""What a node says of moves: where copies are, where the map wants them, and what new ones lack."""
+"""Node status: readiness, current and target replicas, and the lag of new replicas."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.node.appends import append, events, marks_alone
 from tests.node.members import Cluster, Link, streams_in, until
 
 
-async def test_a_copy_that_is_awaited_is_shown() -> None:
+async def test_a_pending_replica_is_shown() -> None:
     async with Cluster(3) as cluster:
         newcomer = Member("n4", "127.0.0.1", 4, 104)
         newest = apply(founding_map(cluster.settings), [*members_of(cluster.settings), newcomer], 3)
@@ -42,7 +42,7 @@ async def test_a_copy_that_is_awaited_is_shown() -> None:
         assert figures.members == {"joining": 1, "member": 3, "leaving": 0}
 
 
-async def test_storage_is_weighed_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_storage_size_is_measured_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1) as cluster:
         storage = MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
         view = NodeStatus(
@@ -54,10 +54,10 @@ async def test_storage_is_weighed_once_a_second(monkeypatch: pytest.MonkeyPatch)
         assert [view.describe()["stored_bytes"] for _ in range(3)] == [7, 7, 9]
 
 
-async def test_a_group_without_members_is_shown_with_what_is_in_front_of_it(
+async def test_a_group_without_members_is_shown_with_its_lag(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its members told that, and so nobody did when the last one had gone."""
+    """Members report the lag, so the node must compute it after the last member has left."""
     monkeypatch.setattr(idle, "LOOK_S", 0.1)
 
     def shown() -> dict[str, GroupMetrics]:
@@ -76,7 +76,7 @@ async def test_a_group_without_members_is_shown_with_what_is_in_front_of_it(
         assert shown() == {"billing": GroupMetrics(1, 7)}
 
 
-def test_a_crowd_is_shown_one_picture() -> None:
+def test_many_callers_share_one_cached_status() -> None:
     now_us, drawn = 0, []
     picture = shared(lambda: drawn.append(now_us) or {"at": now_us}, lambda: 1, lambda: now_us)  # type: ignore[func-returns-value]
     assert [picture()["at"] for _ in range(100)] == [0] * 100
@@ -87,8 +87,8 @@ def test_a_crowd_is_shown_one_picture() -> None:
     assert drawn == [0, STATUS_CACHE_US]
 
 
-async def test_whoever_was_acknowledged_an_event_is_shown_its_commit() -> None:
-    """Also who looked right before: a picture that is a few milliseconds old does not do then."""
+async def test_the_status_includes_the_commit_of_every_acknowledged_event() -> None:
+    """This holds even right after a status request: a status cached milliseconds ago is too old."""
     async with Cluster(3) as cluster:
         owner = next(iter(cluster.leaders(0)))
         member = cluster.members[owner]
@@ -105,8 +105,8 @@ async def test_whoever_was_acknowledged_an_event_is_shown_its_commit() -> None:
             assert picture()["partitions"][0]["commit_index"] >= result.index > before
 
 
-async def test_a_node_is_ready_when_it_has_what_it_missed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who upgrades node after node stops the next one then: without that, this one is needed."""
+async def test_a_node_is_ready_once_it_has_caught_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A rolling upgrade stops the next node at that point, and the quorum then needs this one."""
     monkeypatch.setattr(module, "BEHIND_MAX", 0)
     async with Cluster(3) as cluster:
         cluster.kill("n3")
@@ -117,7 +117,7 @@ async def test_a_node_is_ready_when_it_has_what_it_missed(monkeypatch: pytest.Mo
             answer = await cluster.ask("n1", append((streams_in(0, 1)[0], events())), timeout_ms=60_000)
             assert isinstance(answer, AppendResult)
         send = Link.send_messages
-        with monkeypatch.context() as patch:  # its peers are heard, and their logs do not get through
+        with monkeypatch.context() as patch:  # heartbeats arrive, but log entries do not
             patch.setattr(
                 Link, "send_messages", lambda link, to, sent: None if to == "n3" else send(link, to, sent)
             )
@@ -130,8 +130,8 @@ async def test_a_node_is_ready_when_it_has_what_it_missed(monkeypatch: pytest.Mo
         assert view.is_ready, "it may fall behind later, and serves all the same"
 
 
-async def test_a_node_that_leaves_is_not_ready() -> None:
-    """It refuses whatever it is asked, so nobody should be sent to it any more."""
+async def test_a_leaving_node_is_not_ready() -> None:
+    """It rejects every request, so it should receive no more traffic."""
     async with Cluster(1) as cluster:
         view = cluster.views["n1"]
         await until(lambda: view.is_ready)
@@ -139,7 +139,7 @@ async def test_a_node_that_leaves_is_not_ready() -> None:
         assert view.waits_for() == ["this node is shutting down"]
 
 
-async def test_a_node_that_keeps_nothing_and_knows_no_leader_is_not_ready() -> None:
+async def test_a_node_without_replicas_that_knows_no_leader_is_not_ready() -> None:
     async with Cluster(2, partitions=1, replication_factor=1) as cluster:
         (keeps,) = cluster.map.nodes_of(0)
         (view,) = (view for node, view in cluster.views.items() if node != keeps)
@@ -149,7 +149,7 @@ async def test_a_node_that_keeps_nothing_and_knows_no_leader_is_not_ready() -> N
         assert view.membership_figures().unavailable == 1
 
 
-async def test_a_partition_without_a_copy_makes_every_node_unready_and_an_outage_does_not() -> None:
+async def test_a_partition_without_a_replica_makes_every_node_unready_and_an_outage_does_not() -> None:
     async with Cluster(2, partitions=2, replication_factor=1) as cluster:
         view = cluster.views["n1"]
         cluster.kill("n2")
@@ -159,7 +159,7 @@ async def test_a_partition_without_a_copy_makes_every_node_unready_and_an_outage
         assert not view.is_ready
 
 
-async def test_a_leader_whose_only_copy_is_damaged_is_not_shown_as_leader_by_other_nodes() -> None:
+async def test_a_leader_whose_only_replica_is_corrupt_is_not_shown_as_leader_by_other_nodes() -> None:
     async with Cluster(2, partitions=2, replication_factor=1) as cluster:
         (partition,) = (p for p in range(2) if cluster.map.nodes_of(p) == ("n2",))
         view = cluster.views["n1"]

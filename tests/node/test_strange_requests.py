@@ -1,7 +1,8 @@
-"""Requests that nobody should send, from a client that may: each costs itself, never the link of two nodes.
+"""Malformed requests from an authenticated client fail individually and never break a link between nodes.
 
-What one node takes from a caller it may pass on, and the next must be able to read it. `tests.node.members`
-encodes and decodes what goes between nodes as on the wire, and fails where that does not come back.
+A node may forward any request that it accepts, so the next node must be able to decode it.
+`tests.node.members` encodes and decodes messages between nodes as on the wire, and fails if one does not
+round-trip.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def strange_value(chance: random.Random) -> Any:
 
 
 def strange_item(chance: random.Random, number: int) -> list[Any]:
-    """A request that was good once: up to three of its fields are others, missing or too many."""
+    """A valid request with up to three fields changed, removed or added."""
     one, two = ([list(chunk) for chunk in pack_events(events(count))] for count in (1, 2))
     item: list[Any] = chance.choice(
         (
@@ -67,7 +68,7 @@ def strange_item(chance: random.Random, number: int) -> list[Any]:
     )
     for _ in range(chance.choice((0, 1, 1, 2, 3))):
         where: list[Any] = item
-        while chance.random() < 0.6:  # or of one of the lists in it, and so on
+        while chance.random() < 0.6:  # or descend into a nested list, repeatedly
             inner = [value for value in where if type(value) is list and value]
             if not inner:
                 break
@@ -90,7 +91,7 @@ def read(items: list[list[Any]]) -> list[RequestItem]:
 
 
 async def answers_of(cluster: Cluster, node: str, items: list[RequestItem]) -> dict[int, Any]:
-    """What a node's clients are told; each of them exactly once."""
+    """The responses that a node's clients receive, exactly one per request."""
     told: dict[int, Any] = {}
     done = asyncio.Event()
 
@@ -114,7 +115,7 @@ async def answers_of(cluster: Cluster, node: str, items: list[RequestItem]) -> d
     return told
 
 
-async def test_strange_requests_are_answered_one_by_one_through_every_node() -> None:
+async def test_malformed_requests_get_individual_responses_through_every_node() -> None:
     print(f"replay: ALLSOURCE_FUZZ_SEED={SEED} pytest tests/node/test_strange_requests.py")
     chance = random.Random(SEED)
     async with Cluster(3) as cluster:
@@ -123,7 +124,7 @@ async def test_strange_requests_are_answered_one_by_one_through_every_node() -> 
             items = [strange_item(chance, number) for number in range(20)]
             try:
                 found = read(items)
-            except ProtocolError:  # the caller's own frame: its own connection
+            except ProtocolError:  # an invalid frame affects only the caller's connection
                 continue
             for node in cluster.members:
                 told = await answers_of(cluster, node, found)
@@ -138,11 +139,11 @@ async def test_strange_requests_are_answered_one_by_one_through_every_node() -> 
 
 
 @pytest.mark.parametrize("count", [1025, 6000])
-async def test_an_append_to_more_streams_than_a_frame_can_say_is_refused_where_it_arrives(
+async def test_an_append_to_more_streams_than_a_frame_can_hold_is_rejected_on_arrival(
     count: int,
 ) -> None:
-    """6000 of them fit into a large frame among others, and passed on alone into a small one, which takes
-    no array of more than 4096: the link of two nodes broke."""
+    """6000 streams fit into a large frame shared with other requests. Forwarded alone, they go into a small
+    frame, which allows arrays of at most 4096 items. Guards against that breaking the link."""
     parts = [[f"{{t}}{number}", -1, []] for number in range(count)]
     padding = [9, 500, 2, "x" * 60_000, 0, 1, True, False, ""]
     items = read([padding, [1, 500, 1, parts, -1, [], -1]])
@@ -156,7 +157,7 @@ async def test_an_append_to_more_streams_than_a_frame_can_say_is_refused_where_i
 
 
 @pytest.mark.pure
-async def test_a_bug_met_by_a_read_costs_that_read(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_bug_during_a_read_fails_only_that_read(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(3) as cluster:
         stream = streams_in(0, 1)[0]
         await cluster.ask("n1", append((stream, events())))

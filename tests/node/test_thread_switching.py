@@ -1,4 +1,4 @@
-"""The sync thread of a node gets the interpreter soon, however short the loop's turns are."""
+"""A node's sync thread acquires the GIL promptly, however short the loop iterations are."""
 
 from __future__ import annotations
 

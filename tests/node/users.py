@@ -1,4 +1,4 @@
-"""Users for tests: who may do what, each with a token, and the file that says so."""
+"""Users for tests: their grants, their tokens, and the users file."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from allsource.node.admission.grants import Grant, Role
 
 
 def grant(*roles: Role, **names: str) -> Grant:
-    """A grant; `names`: `streams="a-* b"`, and the others so."""
+    """A grant. `names` holds space-separated patterns, such as `streams="a-* b"`."""
     return Grant(frozenset(roles), **{kind: tuple(some.split()) for kind, some in names.items()})
 
 
 def token_of(user: str, number: int = 1) -> AccessToken:
-    """A token that is always the same."""
+    """A deterministic token."""
     return AccessToken(user, sha256(f"{user} {number}".encode()).digest())
 
 
 def listed(user: str, grants: Sequence[Grant], tokens: Sequence[int] = (1,)) -> dict[str, Any]:
-    """A user as the file has it."""
+    """A user's entry in the users file."""
     return {
         "name": user,
         "tokens": [f"sha256:{token_of(user, number).digest}" for number in tokens],
@@ -33,7 +33,7 @@ def listed(user: str, grants: Sequence[Grant], tokens: Sequence[int] = (1,)) -> 
 
 
 def write_users(path: Path, *users: Mapping[str, Any]) -> Path:
-    """Put the file there, whole."""
+    """Write the users file atomically."""
     new = path.with_suffix(".new")
     new.touch(0o600)
     new.write_text(yaml.safe_dump(list(users), sort_keys=False))
