@@ -57,11 +57,11 @@ async def _drop(dsn: str, schemas: list[str]) -> None:
 
 @pytest.fixture
 def postgres_url(postgres_schemas: Iterator[str]) -> str:
-    """A schema for this test alone."""
+    """A private schema for this test."""
     return next(postgres_schemas)
 
 
 @pytest.fixture
 def own_url(postgres_own_schemas: Iterator[str]) -> str:
-    """A schema for this test alone, on the server that is ours to stop."""
+    """A private schema for this test, on the server that tests may stop."""
     return next(postgres_own_schemas)

@@ -25,18 +25,18 @@ from tests.storage.logs import LogModel
 
 PARTITIONS = 8
 P = 3
-"""The partition of tests that need only one."""
+"""The partition for tests that need only one."""
 STREAMS = ("s0", "s1", "s2{t}", "{t}s3", "s4{u}", "$s5{t}")
-"""Of random histories."""
+"""The streams that random histories use."""
 DROPPED = {"dropped": b"yes"}
-"""What `Backend.crash_in_drop` has written down with it."""
+"""The meta values that `Backend.crash_in_drop` stores with the drop."""
 
 
 class Backend(Protocol):
     """Opens a backend and injects faults into it."""
 
     def open(self) -> Storage:
-        """The storage as a starting node opens it; the same data each time."""
+        """Open the storage as a starting node does. Every call opens the same data."""
         ...
 
     def crash(self, storage: Storage, random: Random) -> Storage:
@@ -45,7 +45,7 @@ class Backend(Protocol):
         ...
 
     def crash_in_drop(self, storage: Storage, partition: int, random: Random) -> Storage:
-        """Cut the power while `drop` runs, at any of its steps, and start again."""
+        """Simulate a power loss at any step of `drop`, and restart."""
         ...
 
     def reopens(self) -> bool:
@@ -93,7 +93,7 @@ class StorageContract:
         storage.write([log.write(log.events((f"s{log.partition}", 1))) for log in logs])
         check_equal(storage, logs)
 
-    def test_the_last_partition_is_the_clusters_own(self, storage: Storage) -> None:
+    def test_the_last_partition_is_the_control_partition(self, storage: Storage) -> None:
         logs = [LogModel(PARTITIONS - 1), LogModel(partition_of(CONTROL_STREAM, PARTITIONS))]
         assert logs[1].partition == storage.partition_count
         for log in logs:
@@ -117,7 +117,7 @@ class StorageContract:
         with pytest.raises(Corrupt, match="committed up to"):
             storage.load(P)
 
-    def test_load_knows_terms_and_configurations(self, storage: Storage) -> None:
+    def test_load_returns_terms_and_configurations(self, storage: Storage) -> None:
         log = LogModel(P)
         entries = [
             log.configuration("n1", "n2", term=0),
@@ -156,7 +156,7 @@ class StorageContract:
         log.hard = HardState(2, "n1", 1)
         check_equal(storage, [log])
 
-    def test_later_cuts_in_one_call_reach_below_earlier_ones(self, storage: Storage) -> None:
+    def test_later_truncations_in_one_call_reach_below_earlier_ones(self, storage: Storage) -> None:
         log = LogModel(P)
         storage.write([log.write(*[log.events(("a", 1)) for _ in range(6)])])
         log.cut(5)
@@ -166,7 +166,7 @@ class StorageContract:
         storage.write([log.write(fifth, truncate_from=5), log.write(third, truncate_from=3)])
         check_equal(storage, [log])
 
-    def test_later_cuts_in_one_call_stay_above_earlier_ones(self, storage: Storage) -> None:
+    def test_later_truncations_in_one_call_stay_above_earlier_ones(self, storage: Storage) -> None:
         log = LogModel(P)
         storage.write([log.write(*[log.events(("a", 1)) for _ in range(6)])])
         log.cut(3)
@@ -176,7 +176,7 @@ class StorageContract:
         storage.write([log.write(*made, truncate_from=3), log.write(last, truncate_from=5)])
         check_equal(storage, [log])
 
-    def test_entries_that_do_not_continue_the_log_are_refused_and_change_nothing(
+    def test_entries_that_do_not_continue_the_log_are_rejected_and_change_nothing(
         self, storage: Storage
     ) -> None:
         log = LogModel(P)
@@ -193,7 +193,7 @@ class StorageContract:
 
     # -- reading the log
 
-    def test_entries_stop_at_the_byte_limit_but_give_at_least_one(self, storage: Storage) -> None:
+    def test_entries_stop_at_the_byte_limit_but_return_at_least_one(self, storage: Storage) -> None:
         log = LogModel(P)
         entries = [log.events(("a", 1), data=b"x" * 1000) for _ in range(10)]
         storage.write([log.write(*entries)])
@@ -205,7 +205,7 @@ class StorageContract:
         assert storage.entries(P, 3, 3, 1 << 20) == entries[2:3]
         assert storage.entries(P, 11, 20, 1 << 20) == []
 
-    def test_records_are_the_entries_undecoded(self, storage: Storage) -> None:
+    def test_records_are_the_undecoded_entries(self, storage: Storage) -> None:
         log = LogModel(P)
         entries = [log.events(("a", 1), data=b"x" * 1000) for _ in range(10)]
         storage.write([log.write(*entries)])
@@ -215,7 +215,7 @@ class StorageContract:
         assert storage.records(P, 9, 50, 1 << 20) == records[8:]
         assert storage.records(P, 11, 20, 1 << 20) == []
 
-    def test_checking_reads_on_to_the_end(self, storage: Storage) -> None:
+    def test_check_reads_up_to_the_byte_limit_or_the_end_of_the_log(self, storage: Storage) -> None:
         log = LogModel(P)
         storage.write([log.write(*[log.events(("a", 1), data=b"x" * 1000) for _ in range(10)])])
         storage.sync()
@@ -225,7 +225,7 @@ class StorageContract:
         assert storage.check(P, 9, 1 << 20) == (2, sum(sizes[8:]))
         assert storage.check(P, 11, 1 << 20) == storage.check(P + 1, 1, 1 << 20) == (0, 0)
 
-    def test_entries_at_keep_the_order_asked_for(self, storage: Storage) -> None:
+    def test_entries_at_keeps_the_requested_order(self, storage: Storage) -> None:
         log = LogModel(P)
         storage.write([log.write(*[log.events((f"s{i}", 1)) for i in range(9)])])
         wanted = [7, 1, 9, 4, 4]
@@ -298,7 +298,7 @@ class StorageContract:
 
     # -- appends, tags and marks
 
-    def test_an_entry_has_a_place_for_each_of_its_appends(self, storage: Storage) -> None:
+    def test_each_append_of_an_entry_is_indexed_separately(self, storage: Storage) -> None:
         log = LogModel(P)
         log.events(("a", 1))
         shared = log.appends(
@@ -327,7 +327,7 @@ class StorageContract:
                     found = storage.tag_slices(P, tag, number, forward=False, slices_max=slices_max)
                     assert found == _backward(expected, number)[:slices_max]
 
-    def test_a_mark_is_what_its_last_move_says_up_to_an_index(self, storage: Storage) -> None:
+    def test_a_mark_has_the_value_of_its_last_move_up_to_an_index(self, storage: Storage) -> None:
         log = LogModel(P)
         log.events(("a", 1), marks=[Mark("m", 3, 1), Mark("m1", 9, 9)])
         log.noop()
@@ -386,7 +386,7 @@ class StorageContract:
 
     # -- dropping a partition
 
-    def test_a_dropped_partition_was_never_written(self, storage: Storage) -> None:
+    def test_a_dropped_partition_looks_as_if_never_written(self, storage: Storage) -> None:
         logs = [LogModel(p, hard=HardState(3, "n2", 2)) for p in (P - 1, P, P + 1)]
         for log in logs:
             log.configuration("n1", term=0)
@@ -417,9 +417,7 @@ class StorageContract:
         check_equal(storage, [LogModel(P - 1), logs[1], LogModel(P + 1)])
 
     @pytest.mark.parametrize("seed", range(4))
-    def test_a_crash_while_a_partition_is_dropped_drops_all_of_it_or_nothing(
-        self, backend: Backend, seed: int
-    ) -> None:
+    def test_dropping_a_partition_is_atomic_across_a_crash(self, backend: Backend, seed: int) -> None:
         storage = backend.open()
         log, other = LogModel(P, hard=HardState(3, "n2", 2)), LogModel(P + 1)
         log.events(("a", 2), ("{t}b", 1), marks=[Mark("m", 4, 1)])
@@ -437,7 +435,7 @@ class StorageContract:
         finally:
             storage.close()
 
-    def test_positions_are_found_anew_after_a_truncation(self, storage: Storage) -> None:
+    def test_positions_are_reindexed_after_a_truncation(self, storage: Storage) -> None:
         log = LogModel(P)
         storage.write([log.write(*[log.events(("a", 3)) for _ in range(10)])])
         assert storage.index_of_position(P, 29) == 10
@@ -451,7 +449,7 @@ class StorageContract:
 
     # -- over restarts
 
-    def test_a_start_finds_what_was_written(self, backend: Backend) -> None:
+    def test_a_restart_finds_what_was_written(self, backend: Backend) -> None:
         if not backend.reopens():
             with suppress_closed():
                 backend.open().close()
@@ -490,7 +488,7 @@ class StorageContract:
         finally:
             storage.close()
 
-    def test_a_closed_storage_says_so(self, backend: Backend) -> None:
+    def test_using_a_closed_storage_raises(self, backend: Backend) -> None:
         storage = backend.open()
         storage.close()
         storage.close()
@@ -517,7 +515,7 @@ class StorageContract:
         assert figures
         assert all(name.islower() and value >= 0 for name, value in figures.items())
 
-    def test_a_checkpoint_is_made_or_it_is_said_what_to_do_instead(
+    def test_a_checkpoint_succeeds_or_the_error_names_an_alternative(
         self, storage: Storage, tmp_path: Path
     ) -> None:
         if not storage.no_checkpoints:
@@ -541,7 +539,7 @@ class StorageContract:
 
     @pytest.mark.parametrize("seed", range(6))
     def test_random_histories_equal_the_model(self, backend: Backend, seed: int) -> None:
-        """Replay one alone: `pytest tests/storage -k 'random_histories and [SEED]'`."""
+        """To replay one seed: `pytest tests/storage -k 'random_histories and [SEED]'`."""
         RandomHistory(backend, seed).run(steps=120)
 
 
@@ -561,7 +559,7 @@ def suppress_closed() -> suppress:
 
 
 def check_equal(storage: Storage, logs: Iterable[LogModel]) -> None:
-    """The storage's partitions hold exactly these logs, and every index says what a replay would."""
+    """Assert that the partitions hold exactly these logs, and that every index matches a replay."""
     for log in logs:
         p, entries = log.partition, log.entries
         last = entries[-1] if entries else None
@@ -598,7 +596,7 @@ def check_equal(storage: Storage, logs: Iterable[LogModel]) -> None:
 
 
 class RandomHistory:
-    """Writes, truncations, syncs, crashes and restarts at random, compared with the model all along."""
+    """Random writes, truncations, syncs, crashes and restarts, continuously compared with the model."""
 
     def __init__(self, backend: Backend, seed: int) -> None:
         print(f"seed {seed}: pytest tests/storage -k 'random_histories and [{seed}]'")
@@ -608,7 +606,7 @@ class RandomHistory:
         self.logs = [LogModel(p) for p in range(PARTITIONS + 1)]
         self.terms = [1] * len(self.logs)
         self.moves = count(1)
-        """Positions of marks: they only grow."""
+        """Mark positions, which only increase."""
         self.history: list[list[LogModel]] = []
         """The logs as they were after the last sync, and after each write since."""
         self._remember(synced=True)
@@ -659,7 +657,7 @@ class RandomHistory:
         self._remember(synced=True)
 
     def look(self) -> None:
-        """Spot checks, which fill the backend's caches at odd moments."""
+        """Run spot checks, which fill the backend's caches at arbitrary times."""
         log = self.random.choice(self.logs)
         stream = self.random.choice(STREAMS)
         version = self.random.randrange(1, log.version(stream) + 3)

@@ -38,7 +38,7 @@ LIMITS = Limits(append_events_max=6, append_bytes_max=2000, event_bytes_max=300)
 
 
 class Step(NamedTuple):
-    """An append, as a caller asks for it; without streams, a move of marks of `PARTITION`."""
+    """An append as a caller requests it. Without streams, it only moves marks of `PARTITION`."""
 
     appends: tuple[StreamAppend, ...]
     expected_tag: int | None = None
@@ -46,14 +46,14 @@ class Step(NamedTuple):
 
 
 def drawn_seed() -> int:
-    """Another one in each run, or the one to be replayed; printed with the line that replays it."""
+    """A new seed for each run, or the one to replay. Prints the command that replays it."""
     seed = int(os.environ.get(SEED_VARIABLE) or Random().randrange(1 << 32))
     print(f"{SEED_VARIABLE}={seed} pytest tests/storage tests/node/requests -k pure_decision")
     return seed
 
 
 def comparable(answer: AppendResult | AllsourceError) -> Any:
-    """An answer that can be compared. Where there is no log, results have no index."""
+    """A result in comparable form. Backends without a log return no index."""
     if isinstance(answer, AllsourceError):
         return type(answer), answer.message, {**answer.details, "index": 0}
     return answer._replace(index=0)
@@ -86,11 +86,13 @@ def packed(step: Step) -> AppendRequest:
 
 
 def steps(random: Random, count: int) -> list[Step]:
-    """Appends to a few streams: new ones, retries whole, in another order, in part or with a change, with
-    expectations that hold and that do not, marks that move and that may not, and now and then what is not
-    allowed."""
+    """Generate appends to a few streams.
+
+    They include new appends; retries that are exact, reordered, partial or modified; expectations that hold
+    and that fail; allowed and forbidden mark moves; and occasional invalid requests.
+    """
     found: list[Step] = []
-    log = PureLog(PARTITION)  # to know what to expect of a tag
+    log = PureLog(PARTITION)  # used to choose a tag's expected number
     sound = [_fresh(random)]
     moved: list[tuple[Mark, ...]] = [(Mark("m", 1, 0),)]
     for _ in range(count):
@@ -99,7 +101,7 @@ def steps(random: Random, count: int) -> list[Step]:
             moved.append(_marks(random) if random.random() < 0.6 else random.choice(moved[-4:]))
             found.append(Step((), None, moved[-1]))
         elif kind < 0.9:
-            known = sound if random.random() < 0.5 else sound[-3:]  # also what is not written yet
+            known = sound if random.random() < 0.5 else sound[-3:]  # includes what is not written yet
             again = _again(random, random.choice(known), random.choice(sound))
             sound.append(_fresh(random) if kind < 0.55 else again)
             found.append(_step(random, sound[-1], log.tag("shared")[0]))
@@ -112,7 +114,8 @@ def steps(random: Random, count: int) -> list[Step]:
 
 
 def _step(random: Random, appends: tuple[StreamAppend, ...], number: int) -> Step:
-    """These appends; now and then with a number that their tag should have (it has `number`), or marks."""
+    """A step of these appends, sometimes with marks or an expected tag number (the actual one is
+    `number`)."""
     expected_tag = max(0, number - random.choice((0, 0, 0, 1, 5))) if random.random() < 0.2 else None
     return Step(appends, expected_tag, _marks(random) if random.random() < 0.2 else ())
 
@@ -123,7 +126,7 @@ def _marks(random: Random) -> tuple[Mark, ...]:
 
 
 def _wrong_beside(random: Random, appends: tuple[StreamAppend, ...]) -> Step:
-    """What is not allowed of a tag's number and of marks."""
+    """A step with an invalid expected tag number or invalid marks."""
     return random.choice(
         (
             Step(appends, -1),
@@ -222,7 +225,7 @@ async def asked(events: EventStreamRepository, step: Step) -> AppendResult:
 class DecisionContract:
     """A part of `RepositoryContract`, whose fixtures it uses."""
 
-    async def test_a_retry_gets_the_first_answer_again(self, events: EventStreamRepository) -> None:
+    async def test_a_retry_returns_the_first_result(self, events: EventStreamRepository) -> None:
         sent = new(3)
         first = await events.append_to_stream("order-1", sent, "no_stream")
         await events.append_to_stream("order-1", new())
@@ -231,7 +234,9 @@ class DecisionContract:
         assert await events.append_to_stream("order-1", sent, 77) == again, "ids come before versions"
         assert len(await events.read_stream("order-1")) == 4
 
-    async def test_the_same_ids_with_other_content_are_refused(self, events: EventStreamRepository) -> None:
+    async def test_the_same_ids_with_different_content_are_rejected(
+        self, events: EventStreamRepository
+    ) -> None:
         one, two = new(2)
         await events.append_to_stream("order-{1}", [one])
         for stream, changed in (
@@ -251,8 +256,8 @@ class DecisionContract:
         with pytest.raises(EventIdConflict):
             await events.append(appends[1])
 
-    async def test_an_append_may_go_back_to_a_stream(self, backend: RepositoryBackend) -> None:
-        """Their order is that of the append, in the partition and under the tag."""
+    async def test_an_append_may_name_a_stream_twice(self, backend: RepositoryBackend) -> None:
+        """The events keep the append's order, both in the partition and under the tag."""
         one, two, three, four = new(4)
         a, b = "a{t}", "b{t}"
         appends = [StreamAppend(a, one, 0), StreamAppend(b, [two, three], 0), StreamAppend(a, four, 1)]
@@ -280,7 +285,7 @@ class DecisionContract:
             async with backend.make() as events:
                 await check(events)
 
-    async def test_ids_of_two_appends_in_one_are_a_conflict_with_the_older(
+    async def test_ids_from_two_appends_conflict_with_the_older_one(
         self, events: EventStreamRepository
     ) -> None:
         a, b = sharing_a_partition(2)
@@ -292,16 +297,14 @@ class DecisionContract:
                 await events.append(*both)
             assert caught.value.details["first_position"] == 1
 
-    async def test_a_retry_that_is_not_well_formed_is_refused_as_such(
-        self, events: EventStreamRepository
-    ) -> None:
+    async def test_a_malformed_retry_is_rejected_as_invalid(self, events: EventStreamRepository) -> None:
         sent = new()
         await events.append_to_stream("order-1", sent)
         for expected in ("sometimes", -1, True):
             with pytest.raises(InvalidRequest, match="expected_version must be"):
                 await events.append_to_stream("order-1", sent, expected)
 
-    async def test_only_first_ids_are_known(self, events: EventStreamRepository) -> None:
+    async def test_only_first_ids_are_indexed(self, events: EventStreamRepository) -> None:
         one, two = new(2)
         await events.append_to_stream("order-1", [one, two])
         done = await events.append_to_stream("order-1", [two])
@@ -317,7 +320,7 @@ class DecisionContract:
         assert caught.value.details == {"stream": b, "expected": 5, "actual": 0}
         assert await events.count_streams() == 0
 
-    async def test_limits_are_those_of_the_whole_append(self, backend: RepositoryBackend) -> None:
+    async def test_limits_apply_to_the_whole_append(self, backend: RepositoryBackend) -> None:
         a, b = sharing_a_partition(2)
         async with backend.make(limits=Limits(append_events_max=5)) as events:
             with pytest.raises(TooLarge, match="at most 5 events in one append"):

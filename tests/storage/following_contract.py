@@ -18,7 +18,7 @@ PATIENCE_S = 60.0
 
 
 async def take(subscription: Subscription, count: int) -> list[Event]:
-    """The next so many events."""
+    """Return the next events, up to the given count."""
     found: list[Event] = []
     async with asyncio.timeout(PATIENCE_S):
         async for event in subscription:
@@ -29,7 +29,7 @@ async def take(subscription: Subscription, count: int) -> list[Event]:
 
 
 def numbers(first: int, last: int) -> list[NewEvent]:
-    """Events that are numbered, of type `Even` or `Odd`."""
+    """Numbered events of type `Even` or `Odd`."""
     return [NewEvent.json("Odd" if number % 2 else "Even", number) for number in range(first, last + 1)]
 
 
@@ -40,7 +40,7 @@ def said(events: list[Event]) -> list[int]:
 class FollowingContract:
     """A part of `RepositoryContract`."""
 
-    async def test_following_a_stream(self, events: EventStreamRepository) -> None:
+    async def test_subscribing_to_a_stream(self, events: EventStreamRepository) -> None:
         await events.append_to_stream("s", numbers(1, 3))
         async with events.subscribe(stream="s") as subscription:
             assert said(await take(subscription, 3)) == [1, 2, 3]
@@ -54,7 +54,7 @@ class FollowingContract:
         async with events.subscribe(stream="s", after=cursor) as subscription:
             assert said(await take(subscription, 2)) == [7, 8]
 
-    async def test_whether_everything_was_seen_is_known_after_a_full_page_too(
+    async def test_caught_up_is_reported_after_a_full_page_too(
         self, events: EventStreamRepository, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(repository_feed, "WAIT_S", 3600.0)
@@ -64,13 +64,15 @@ class FollowingContract:
                 if batch.caught_up:
                     break
 
-    async def test_following_a_stream_that_does_not_exist_yet(self, events: EventStreamRepository) -> None:
+    async def test_subscribing_to_a_stream_that_does_not_exist_yet(
+        self, events: EventStreamRepository
+    ) -> None:
         async with events.subscribe(stream="s") as subscription:
             coming = asyncio.create_task(take(subscription, 1))
             await events.append_to_stream("s", numbers(1, 1))
             assert said(await coming) == [1]
 
-    async def test_following_a_tag(self, events: EventStreamRepository) -> None:
+    async def test_subscribing_to_a_tag(self, events: EventStreamRepository) -> None:
         async with events.subscribe(tag="t", types=["Odd"]) as subscription:
             coming = asyncio.create_task(take(subscription, 3))
             await events.append(StreamAppend("{t}a", numbers(1, 2)), StreamAppend("{t}b", numbers(3, 4)))
@@ -79,7 +81,7 @@ class FollowingContract:
             found = await coming
         assert [(event.tag_number, event.json()) for event in found] == [(1, 1), (3, 3), (5, 5)]
 
-    async def test_following_everything(self, events: EventStreamRepository) -> None:
+    async def test_subscribing_to_everything(self, events: EventStreamRepository) -> None:
         for number in range(1, 21):
             await events.append_to_stream(f"s{number % 5}", numbers(number, number))
         async with events.subscribe() as subscription:
@@ -92,7 +94,7 @@ class FollowingContract:
             positions = [event.position for event in found if event.partition == partition]
             assert positions == list(range(1, len(positions) + 1))
 
-    async def test_a_prefix_and_types(self, events: EventStreamRepository) -> None:
+    async def test_filtering_by_prefix_and_types(self, events: EventStreamRepository) -> None:
         async with events.subscribe(prefix="order-", not_types=["Even"]) as subscription:
             await events.append_to_stream("order-1", numbers(1, 4))
             await events.append_to_stream("orders", numbers(5, 8))
@@ -100,13 +102,14 @@ class FollowingContract:
             assert sorted(said(await take(subscription, 4))) == [1, 3, 9, 11]
 
     @pytest.mark.parametrize("start", ["beginning", "end"])
-    async def test_who_has_everything_hears_so_at_once(
+    async def test_a_caught_up_subscriber_is_notified_at_once(
         self,
         events: EventStreamRepository,
         monkeypatch: pytest.MonkeyPatch,
         start: Literal["beginning", "end"],
     ) -> None:
-        """Not when something comes, or when it was waited for that in vain."""
+        """A caught-up subscriber is notified at once, not at the next event or when the long poll times
+        out."""
         monkeypatch.setattr(repository_feed, "WAIT_S", 600.0)
         await events.append_to_stream("s", numbers(1, 1))
         async with asyncio.timeout(PATIENCE_S), events.subscribe(start=start) as subscription:
@@ -131,7 +134,7 @@ class FollowingContract:
         async with events.subscribe(stream="s", after=cursor) as subscription:
             assert said(await take(subscription, 1)) == [6]
 
-    async def test_following_from_the_end_and_from_a_time(self, events: EventStreamRepository) -> None:
+    async def test_subscribing_from_the_end_and_from_a_time(self, events: EventStreamRepository) -> None:
         await events.append_to_stream("s", numbers(1, 3))
         await events.append_to_stream("s", numbers(4, 5))
         async with events.subscribe(start="end") as subscription:
@@ -144,7 +147,7 @@ class FollowingContract:
             async with events.subscribe(start=middle, **where) as subscription:  # type: ignore[arg-type]
                 assert said(await take(subscription, len(expected))) == expected
 
-    async def test_a_subscription_is_asked_for_rightly(self, events: EventStreamRepository) -> None:
+    async def test_invalid_subscription_arguments_are_rejected(self, events: EventStreamRepository) -> None:
         for wrong in (
             {"stream": ""},
             {"partition": 999},

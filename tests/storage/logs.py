@@ -1,4 +1,4 @@
-"""Building valid entries for tests: a partition's log that grows and is cut like a leader's would be."""
+"""Builds valid entries for tests: a partition's log that grows and is truncated as a leader's is."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def part(
     data: bytes = b"1",
     first_tag_number: int = 0,
 ) -> NewAppend:
-    """An append of `count` events to one stream, with ids that follow from their place and the seed."""
+    """An append of `count` events to one stream, with ids derived from their location and the seed."""
     random = Random(f"{stream}/{first_version}/{seed}")
     events = [foreign_event("tested", data, id=random.randbytes(16)) for _ in range(count)]
     return new_append((stream, first_version, first_tag_number, pack_events(events)))
@@ -61,7 +61,7 @@ def new_append(*wanted: tuple[str, int, int, Sequence[Chunk]], marks: Sequence[M
 
 
 def together(*appends: NewAppend) -> NewAppend:
-    """One append that does what these do."""
+    """Merge these appends into one."""
     return NewAppend(
         Append(
             tuple(part for one in appends for part in one.append.parts),

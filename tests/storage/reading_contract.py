@@ -54,8 +54,8 @@ class ReadingContract:
         assert await events.read_partition(partition, from_position=61) == []
         assert await events.read_partition(partition, limit=None) == found
 
-    async def test_types_are_several_names(self, events: EventStreamRepository) -> None:
-        """A string is none: each type that it contains was found."""
+    async def test_types_must_be_a_collection_of_names(self, events: EventStreamRepository) -> None:
+        """A single string is not one: it would match every type that it contains as a substring."""
         await events.append_to_stream("a{t}", [*new(type="Paid"), *new(type="PaidBack")])
         partition = partition_of("a{t}")
         for wrong in ("PaidBack", 5, [7]):
@@ -66,7 +66,7 @@ class ReadingContract:
             ):
                 with pytest.raises(InvalidRequest, match="type"):
                     await read()
-        once: Any = iter(["PaidBack"])  # each partition is asked
+        once: Any = iter(["PaidBack"])  # every partition is queried
         assert [event.type async for event in events.read_all(types=once)] == ["PaidBack"]
 
     async def test_reading_by_time_and_as_of_a_time(self, backend: RepositoryBackend) -> None:
@@ -206,7 +206,7 @@ class ReadingContract:
             until,
         )
 
-    async def test_a_limit_is_a_page_or_none_at_all(self, events: EventStreamRepository) -> None:
+    async def test_a_limit_is_a_page_size_or_none(self, events: EventStreamRepository) -> None:
         names = sharing_a_partition(3)
         for name in names:
             await events.append_to_stream(name, new(2))
@@ -229,7 +229,7 @@ class ReadingContract:
                 with pytest.raises(InvalidRequest, match=r"^(limit|from_version|from_position) must be"):
                     await refused
 
-    async def test_a_read_of_all_partitions_ends_though_its_reader_appends(
+    async def test_a_read_of_all_partitions_ends_although_its_reader_appends(
         self, backend: RepositoryBackend
     ) -> None:
         async with backend.make() as events:

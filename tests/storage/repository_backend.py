@@ -13,7 +13,7 @@ BEGIN = datetime(2026, 1, 1, tzinfo=UTC)
 
 
 class Clock:
-    """The repository's wall clock, which a test turns (backward, too)."""
+    """The repository's wall clock, which a test can move forward and backward."""
 
     def __init__(self) -> None:
         self.now = BEGIN
@@ -26,11 +26,12 @@ class RepositoryBackend(Protocol):
     """Opens a repository and injects faults into it."""
 
     def make(self, *, limits: Limits | None = None, clock: Clock | None = None) -> EventStreamRepository:
-        """A repository on the same data each time, not opened yet."""
+        """Return an unopened repository. Every call uses the same data."""
         ...
 
     async def kill(self, repository: EventStreamRepository) -> EventStreamRepository | None:
-        """Leave the repository as a killed process would and open what is left; None if nothing is."""
+        """Abandon the repository as a killed process would, and reopen its data. None if nothing
+        persists."""
         ...
 
     def reopens(self) -> bool:

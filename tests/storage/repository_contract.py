@@ -209,7 +209,7 @@ class RepositoryContract(
         await events.save_stream(again)
         assert await events.get_watermark("order-1") == 3
 
-    async def test_a_stale_copy_is_refused(self, events: EventStreamRepository) -> None:
+    async def test_a_stale_aggregate_is_rejected(self, events: EventStreamRepository) -> None:
         await events.append_to_stream("order-1", new())
         mine, theirs = await events.load_stream("order-1"), await events.load_stream("order-1")
         theirs.append_event(NewEvent.json("Cancelled"))
@@ -221,7 +221,7 @@ class RepositoryContract(
         assert mine.watermark == 1
 
     async def test_saving_twice_stores_once(self, events: EventStreamRepository) -> None:
-        """As after an unknown outcome: the first attempt was stored, the copy does not know."""
+        """As after an unknown outcome: the first attempt was stored, but the aggregate does not know."""
         stream = await events.get_or_create_stream("order-1")
         event = NewEvent.json("Placed")
         stream.append_event(event)
@@ -231,11 +231,13 @@ class RepositoryContract(
         assert saved.duplicate
         assert (stream.watermark, len(await events.read_stream("order-1"))) == (1, 1)
 
-    async def test_a_copy_that_has_grown_since_is_saved_too(self, events: EventStreamRepository) -> None:
+    async def test_saving_again_stores_events_added_since_the_first_attempt(
+        self, events: EventStreamRepository
+    ) -> None:
         stream = await events.get_or_create_stream("{t}1")
         placed, paid = NewEvent.json("Placed"), NewEvent.json("Paid")
         stream.append_event(placed)
-        await events.append_to_stream("{t}1", placed, 0)  # as a save without an answer
+        await events.append_to_stream("{t}1", placed, 0)  # like a save without a response
         stream.append_event(paid)
         saved = await events.save_stream(stream)
         assert saved is not None
@@ -249,7 +251,7 @@ class RepositoryContract(
             await events.save_stream(stream)
         assert stream.watermark == 2
 
-    # -- lists and figures
+    # -- lists and statistics
 
     async def test_streams_are_listed_and_counted(self, events: EventStreamRepository) -> None:
         names = [f"order-{i}" for i in range(40)] + ["user-é", "user-z", "a"]
@@ -271,7 +273,9 @@ class RepositoryContract(
             assert name in [info.stream for info in own]
 
     @pytest.mark.parametrize("wrong", [7, None, "x" * 129, "é" * 65, "a\n", "\ud800"])
-    async def test_what_no_name_begins_with(self, events: EventStreamRepository, wrong: str) -> None:
+    async def test_an_invalid_prefix_or_after_is_rejected(
+        self, events: EventStreamRepository, wrong: str
+    ) -> None:
         for argument in ("prefix", "after"):
             with pytest.raises(InvalidRequest, match=argument):
                 await events.list_streams(**{argument: wrong})
@@ -297,7 +301,7 @@ class RepositoryContract(
 
     # -- many at once, over restarts, in the wrong state
 
-    async def test_a_cancelled_writer_disturbs_nobody(self, events: EventStreamRepository) -> None:
+    async def test_a_cancelled_writer_does_not_affect_others(self, events: EventStreamRepository) -> None:
         tasks = [asyncio.create_task(events.append_to_stream(f"s{i}", new())) for i in range(20)]
         await asyncio.sleep(0)
         for task in tasks[::2]:
@@ -308,7 +312,7 @@ class RepositoryContract(
         for i in range(1, 20, 2):
             assert await events.get_watermark(f"s{i}") == 1
 
-    async def test_what_was_stored_is_there_after_a_restart(self, backend: RepositoryBackend) -> None:
+    async def test_stored_events_survive_a_restart(self, backend: RepositoryBackend) -> None:
         sent = new(3)
         async with backend.make() as events:
             first = await events.append_to_stream("order-1", sent)
@@ -321,7 +325,7 @@ class RepositoryContract(
             assert await events.append_to_stream("order-1", sent) == first._replace(duplicate=True)
             assert (await events.append_to_stream("order-1", new(), 3)).first_position == 4
 
-    async def test_it_is_used_in_async_with(self, backend: RepositoryBackend) -> None:
+    async def test_use_outside_async_with_raises(self, backend: RepositoryBackend) -> None:
         events = backend.make()
         with pytest.raises(StorageFault, match="async with"):
             await events.read_stream("order-1")
@@ -334,7 +338,7 @@ class RepositoryContract(
 
     @pytest.mark.parametrize("seed", range(4))
     async def test_random_histories_equal_the_model(self, backend: RepositoryBackend, seed: int) -> None:
-        """Replay one alone: `pytest tests/storage -k 'repository and random_histories and [SEED]'`."""
+        """To replay one seed: `pytest tests/storage -k 'repository and random_histories and [SEED]'`."""
         await RandomRepository(backend, seed).run(steps=150)
 
 

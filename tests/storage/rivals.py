@@ -1,12 +1,12 @@
-"""Writers that want the same versions: who may win, and what the losers must be told.
+"""Concurrent writers that compete for the same versions: which may win, and what the losers must be told.
 
-The model is a compare-and-set register for each stream: each version has one winner, who expected the one
-before; a loser is told a version that the stream really had meanwhile. The judge is the drill's
-(`allsource.cli.drill.checks`), which has tests of its own.
+The model is a compare-and-set register for each stream. Each version has one winner, which expected the
+previous version. A loser is told a version that the stream really had during its attempt. The checker is
+the drill's (`allsource.cli.drill.checks`), which has its own tests.
 
-Run as a program, it is one of several processes: `python -m tests.storage.rivals URL NUMBER STREAM...`
-writes with 16 tasks and prints what became of each attempt (the clock is the machine's, so that attempts
-of several processes have one order).
+Run as a program, the module is one of several competing processes: `python -m tests.storage.rivals URL
+NUMBER STREAM...` writes with 16 tasks and prints the outcome of each attempt. It uses the machine's clock,
+so that attempts from different processes can be ordered.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ _STREAMS_EACH = 4
 
 
 class Rivals:
-    """Writers of these streams. Each believes to know their versions, and learns from what it is told."""
+    """Writers of these streams. Each tracks the versions that it expects, and updates them from
+    responses."""
 
     def __init__(self, events: EventStreamRepository, streams: Sequence[str]) -> None:
         self._events = events
@@ -44,7 +45,7 @@ class Rivals:
         self.history = History()
 
     async def by_tasks(self, tasks: int, tries: int, name: str = "task") -> None:
-        """So many tasks, each with so many tries."""
+        """Run the given number of tasks, each with the given number of attempts."""
         await asyncio.gather(*(self._task(f"{name}-{n}", n, tries) for n in range(tasks)))
 
     async def _task(self, name: str, number: int, tries: int) -> None:
@@ -53,7 +54,7 @@ class Rivals:
             believed[stream] = await self._attempt(name, stream, believed[stream])
 
     async def by_threads(self, threads: int, tries: int) -> None:
-        """So many threads, which hand each try to the repository's loop and wait for it."""
+        """Run the given number of threads. Each submits its attempts to the repository's loop and waits."""
         loop = asyncio.get_running_loop()
 
         def thread(number: int) -> None:
@@ -65,12 +66,12 @@ class Rivals:
         await asyncio.gather(*(asyncio.to_thread(thread, number) for number in range(threads)))
 
     def _turns(self, number: int, tries: int) -> list[str]:
-        """The streams that one hand tries, in turn: half of them are its neighbour's too."""
+        """The streams that one writer tries, in order. It shares half of them with the next writer."""
         first = number * _STREAMS_EACH // 2
         return [self._streams[(first + turn % _STREAMS_EACH) % len(self._streams)] for turn in range(tries)]
 
     async def _attempt(self, name: str, stream: str, expected: int) -> int:
-        """One append; the stream's version as its writer knows it afterwards."""
+        """Attempt one append. Returns the stream's version as the writer knows it afterwards."""
         event = NewEvent.json("Won", name)
         written = (Written(stream, event.id, event.data),)
         attempt = Attempt(name, partition_of(stream), expected, written, time.monotonic())
@@ -86,7 +87,8 @@ class Rivals:
         return attempt.actual if attempt.outcome == CONFLICT else attempt.last_version
 
     async def check(self) -> None:
-        """Exactly the winners that the model allows, and their events, in order, once, and nothing else."""
+        """Assert that the winners are those the model allows, and that only their events are stored, once
+        and in order."""
         partitions = {partition_of(stream) for stream in self._streams}
         logs = {p: await self._events.read_partition(p, limit=None) for p in partitions}
         assert judge(self.history, logs) == []
@@ -100,8 +102,8 @@ class Rivals:
 
 
 async def all_at_once(events: EventStreamRepository, streams: Sequence[str], rounds: int) -> None:
-    """In each round all tasks expect the same version of a stream: one of them wins it, and every other one
-    is told the version that this one made."""
+    """In each round, all tasks expect the same version of a stream. One wins, and all others are told the
+    version that the winner created."""
     for version in range(rounds):
         claims = [(streams[n % len(streams)], NewEvent.json("Won", n)) for n in range(TASKS)]
         outcomes = await asyncio.gather(

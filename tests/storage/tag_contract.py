@@ -1,4 +1,4 @@
-"""What a repository does with tags and marks: numbers without gaps, positions that never go back."""
+"""The tag and mark part of the repository contract: gapless numbers, and positions that never decrease."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class TagContract:
             await events.append_to_stream(stream, new(2))
             assert [event.tag_number for event in await events.read_stream(stream)] == [0, 0]
 
-    async def test_a_large_append_is_numbered_through(self, events: EventStreamRepository) -> None:
+    async def test_a_large_append_is_numbered_consecutively(self, events: EventStreamRepository) -> None:
         await events.append_to_stream(A, new(3))
         await events.append_to_stream(B, new(700))
         assert [e.tag_number for e in await events.read_stream(B, limit=None)] == list(range(4, 704))
@@ -92,7 +92,9 @@ class TagContract:
             await events.append(StreamAppend(B, new(), "no_stream"), expected_tag=4)
         assert len(await events.read_tag(TAG)) == 4
 
-    async def test_a_retry_is_known_whatever_it_expected(self, events: EventStreamRepository) -> None:
+    async def test_a_retry_is_recognized_regardless_of_its_expected_tag(
+        self, events: EventStreamRepository
+    ) -> None:
         sent, mark = StreamAppend(A, new(2)), Mark("m", 1, 0)
         first = await events.append(sent, expected_tag=0, marks=[mark])
         await events.append_to_stream(B, new())
@@ -111,7 +113,7 @@ class TagContract:
             ([], 0),
         ],
     )
-    async def test_what_is_no_expected_tag(
+    async def test_an_invalid_expected_tag_is_rejected(
         self, events: EventStreamRepository, appends: list[StreamAppend], expected: int
     ) -> None:
         with pytest.raises(InvalidRequest):
@@ -119,11 +121,11 @@ class TagContract:
         assert await events.count_streams() == 0
 
     @pytest.mark.parametrize("tag", ["", "{shop}", "a}b", 7, "x" * 129, "a\0"])
-    async def test_what_is_no_tag(self, events: EventStreamRepository, tag: str) -> None:
+    async def test_an_invalid_tag_is_rejected(self, events: EventStreamRepository, tag: str) -> None:
         with pytest.raises(InvalidRequest):
             await events.read_tag(tag)
 
-    async def test_the_stores_own_names_are_refused(self, events: EventStreamRepository) -> None:
+    async def test_system_names_are_rejected(self, events: EventStreamRepository) -> None:
         for stream in ("$", "$groups", "$x{shop}"):
             with pytest.raises(InvalidRequest, match="are reserved"):
                 await events.append_to_stream(stream, new())
@@ -198,7 +200,9 @@ class TagContract:
             [],
         ],
     )
-    async def test_what_are_no_marks(self, events: EventStreamRepository, marks: list[Mark]) -> None:
+    async def test_invalid_marks_are_rejected(
+        self, events: EventStreamRepository, marks: list[Mark]
+    ) -> None:
         with pytest.raises(InvalidRequest):
             await events.move_marks(PARTITION, marks)
         if marks:
@@ -206,7 +210,7 @@ class TagContract:
                 await events.append(StreamAppend(A, new()), marks=marks)
         assert await events.count_streams() == 0
 
-    async def test_tags_and_marks_are_there_after_a_restart(self, backend: RepositoryBackend) -> None:
+    async def test_tags_and_marks_survive_a_restart(self, backend: RepositoryBackend) -> None:
         if not backend.reopens():
             return
         async with backend.make() as events:
@@ -220,7 +224,7 @@ class TagContract:
 
     @pytest.mark.parametrize("seed", range(2))
     async def test_random_tags_and_marks(self, backend: RepositoryBackend, seed: int) -> None:
-        """Replay one alone: `pytest tests/storage -k 'random_tags and [SEED]'`."""
+        """To replay one seed: `pytest tests/storage -k 'random_tags and [SEED]'`."""
         print(f"seed {seed}: pytest tests/storage -k 'random_tags and [{seed}]'")
         random = Random(seed)
         numbers = {TAG: 0, "other": 0}

@@ -56,17 +56,17 @@ BOMBS = {
 
 
 def small(bomb: bytes, count: int) -> bytes:
-    """As much of it as fits into a chunk that is taken, with the number of events that is claimed."""
+    """The bomb, cut to fit into an acceptable chunk, with the declared number of events."""
     return array(count) + bomb[5 if bomb[0] == 0xDD else 1 :][:60_000]
 
 
 @pytest.mark.parametrize("name", BOMBS)
 @pytest.mark.parametrize("codec", [PLAIN, ZSTD])
-def test_a_chunk_that_is_a_bomb_is_refused_small(name: str, codec: int) -> None:
+def test_a_chunk_bomb_is_rejected_using_little_memory(name: str, codec: int) -> None:
     for count, raw in ((1, BOMBS[name]), (200, small(BOMBS[name], 200))):
         data = raw if codec == PLAIN else zstandard.ZstdCompressor(level=1).compress(raw)
         chunk = Chunk(count, len(raw), codec, data)
-        unpacked = 0 if codec == PLAIN else len(raw)  # once, and no more
+        unpacked = 0 if codec == PLAIN else len(raw)  # unpacked only once
         for event_bytes_max in (MIB, 16 * MIB):
             with at_most(unpacked + MIB), pytest.raises(InvalidRequest):
                 check_chunks([chunk], events_max=10_000, event_bytes_max=event_bytes_max)
@@ -87,7 +87,7 @@ def test_a_chunk_that_is_a_bomb_is_refused_small(name: str, codec: int) -> None:
 
 
 def record(heads: bytes, kind: int, chunks: bytes = b"", count: int = 0) -> bytes:
-    """A record with a valid CRC, as a peer or a bad disk could bring it."""
+    """A record with a valid CRC, as a peer or a faulty disk could deliver it."""
     head = make_entry(
         partition=1, index=1, term=1, kind=CONFIG, first_position=1, timestamp_us=1, payload=heads
     ).record[4:]
@@ -97,7 +97,7 @@ def record(heads: bytes, kind: int, chunks: bytes = b"", count: int = 0) -> byte
     return struct.pack(">I", zlib.crc32(body)) + body + chunks
 
 
-def test_where_the_kind_and_the_count_of_a_record_are() -> None:
+def test_the_offsets_of_the_kind_and_count_in_a_record() -> None:
     read = decode_entry(record(msgpack.packb([[[PART], []]]), EVENTS, b"\x00", 1))
     assert (read.kind, read.count) == (EVENTS, 1)
 
@@ -133,9 +133,9 @@ HEADS = {
 
 
 @pytest.mark.parametrize("name", HEADS)
-def test_a_record_that_is_a_bomb_is_corrupt_and_small(name: str) -> None:
+def test_a_record_bomb_is_corrupt_and_uses_little_memory(name: str) -> None:
     whole = record(HEADS[name], EVENTS)
-    # Its heads are cut out once, and a long name or id is copied before it is measured.
+    # The heads are copied once, and a long name or id is copied before it is measured.
     with at_most(2 * len(whole) + 2 * MIB), pytest.raises(Corrupt, match=r"1/1"):
         decode_entry(whole)
     with at_most(MIB), pytest.raises(Corrupt):
@@ -152,8 +152,8 @@ SMALLEST = {
 
 
 @pytest.mark.parametrize("name", SMALLEST)
-def test_heads_become_some_thirty_times_their_bytes_at_most(name: str) -> None:
-    """Valid or not: of values as small as they can be, as many as there is room for."""
+def test_decoded_heads_take_at_most_about_thirty_times_their_size(name: str) -> None:
+    """The worst case, valid or not: as many minimal values as fit."""
     heads = SMALLEST[name]
     whole = record(heads, EVENTS)
     with at_most(35 * len(heads)):
@@ -164,8 +164,8 @@ def test_heads_become_some_thirty_times_their_bytes_at_most(name: str) -> None:
                 decode_entry(whole)
 
 
-def test_chunks_that_claim_to_lie_behind_the_record_take_no_time() -> None:
-    """Each says that it is as long as all that is left, which is read once, not each time."""
+def test_chunks_that_extend_past_the_record_take_no_time() -> None:
+    """Each chunk declares the length of the whole remainder, which must be read only once."""
     head = msgpack.packb([1, 1 << 20, 1 << 20, PLAIN, 0])
     heads = with_part(6, array(50_000) + head * 50_000)
     with at_most(35 * len(heads) + 3 * MIB), pytest.raises(Corrupt, match="fails its CRC"):

@@ -168,7 +168,7 @@ STORAGE_MUTANTS = [
 ]
 
 
-def test_the_honest_copy_passes() -> None:
+def test_the_unmutated_storage_passes() -> None:
     assert not breaks_storage(MemoryStorage)
 
 
@@ -177,7 +177,7 @@ def test_broken_storages_fail_the_contract(mutant: type[MemoryStorage]) -> None:
     assert breaks_storage(mutant), mutant.__doc__
 
 
-def test_an_entry_that_is_read_wrongly_is_noticed() -> None:
+def test_a_misread_entry_is_detected() -> None:
     class Stale(MemoryStorage):
         def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
             return super().entries_at(partition, [max(1, index - 1) for index in indexes])
@@ -298,7 +298,7 @@ CONCURRENT_MUTANTS = [LostUpdate, Gap, ReusedVersion, ChecksTooEarly, NamesAnoth
 
 
 async def rival(kind: type[LogRepository], streams: tuple[str, ...], way: str) -> None:
-    """The tests of `WritingContract`."""
+    """Run the tests of `WritingContract`."""
     async with BrokenBackend(kind).make() as events:
         rivals = Rivals(events, streams)
         match way:
@@ -316,13 +316,15 @@ WAYS = [(streams, way) for streams in (ONE, MANY) for way in ("tasks", "threads"
 
 
 @pytest.mark.parametrize(("streams", "way"), WAYS)
-def test_honest_rivals_pass(streams: tuple[str, ...], way: str) -> None:
+def test_the_unmutated_repository_passes_with_concurrent_writers(
+    streams: tuple[str, ...], way: str
+) -> None:
     asyncio.run(rival(LogRepository, streams, way))
 
 
 @pytest.mark.parametrize(("streams", "way"), WAYS)
 @pytest.mark.parametrize("mutant", CONCURRENT_MUTANTS, ids=lambda mutant: mutant.__name__)
-def test_broken_repositories_fail_among_rivals(
+def test_broken_repositories_fail_with_concurrent_writers(
     mutant: type[LogRepository], streams: tuple[str, ...], way: str
 ) -> None:
     assert _fails_async(lambda: rival(mutant, streams, way)), mutant.__doc__
@@ -331,7 +333,7 @@ def test_broken_repositories_fail_among_rivals(
 REPOSITORY_MUTANTS = [LostUpdate, Gap, ReusedVersion, HalfAnAppend]
 
 
-def test_the_honest_repository_passes() -> None:
+def test_the_unmutated_repository_passes() -> None:
     assert not breaks_repository(LogRepository)
 
 
@@ -441,7 +443,7 @@ def breaks_the_decision() -> bool:
     return any(attempt(seed) for seed in range(4))
 
 
-def test_the_honest_decision_passes() -> None:
+def test_the_unmutated_decision_passes() -> None:
     assert not breaks_the_decision()
 
 

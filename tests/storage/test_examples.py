@@ -24,7 +24,7 @@ POSTGRES = "postgresql://user:password@localhost/shop"
 
 @pytest.fixture
 async def shop(postgres_server: PostgresServer) -> str:
-    """A database named as the examples name it, empty, on the tests' server."""
+    """An empty database on the test server, with the name that the examples use."""
     connection = await asyncpg.connect(postgres_server.dsn)
     try:
         await connection.execute("DROP DATABASE IF EXISTS shop WITH (FORCE)")
@@ -71,13 +71,13 @@ def example_of(module: ModuleType) -> str:
 
 
 async def run(example: str) -> None:
-    """What `python -m asyncio` does with it."""
+    """Run the code as `python -m asyncio` would."""
     code = compile(example, "example", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     coroutine = eval(code, {})
     await coroutine
 
 
-async def test_the_pages_example_runs_with_each_backend(
+async def test_the_docstring_example_runs_with_each_backend(
     tmp_path: Path, shop: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     places = {"/var/lib/shop": f"{tmp_path}/shop", POSTGRES: shop}
@@ -86,6 +86,6 @@ async def test_the_pages_example_runs_with_each_backend(
     assert (tmp_path / "shop" / "FORMAT").exists()
 
 
-async def test_the_postgres_pages_example_runs(shop: str, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_the_postgres_docstring_example_runs(shop: str, capsys: pytest.CaptureFixture[str]) -> None:
     await run(replaced(example_of(allsource.storage.postgres), {POSTGRES: shop}))
     assert capsys.readouterr().out == "[('order-1', '42')]\n"

@@ -1,7 +1,7 @@
-"""SIGKILL, for real: a process writes, syncs and reports what it may call durable; then it is killed.
+"""A real process writes, syncs and reports what is durable, and is then killed with SIGKILL.
 
-Whatever it reported must be there afterwards, in durability "fsync" what was synced and in "os" what was
-written, and the indexes must fit. The time of the kill is random; the seed is printed.
+Everything that it reported must be present afterwards: what was synced with durability "fsync", and what
+was written with "os". The indexes must match the log. The time of the kill is random; the seed is printed.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ def test_what_was_acknowledged_survives_kill_9(tmp_path: Path, durability: str) 
 
 
 def run_and_kill(path: Path, durability: str, reports: int) -> int:
-    """Let a writer acknowledge so many times, then kill it; the last index that it acknowledged."""
+    """Kill a writer after the given number of acknowledgements. Returns the last acknowledged index."""
     writer = subprocess.Popen(
         [sys.executable, "-c", WRITER, str(path), durability], stdout=subprocess.PIPE, cwd=Path.cwd()
     )
@@ -69,7 +69,7 @@ def run_and_kill(path: Path, durability: str, reports: int) -> int:
 
 
 def check(storage: RocksStorage, acknowledged: int) -> int:
-    """All that was acknowledged is there, whole batches only; returns the last index."""
+    """Assert that every acknowledged write is present, in complete batches only. Returns the last index."""
     last = storage.load(0).last_index
     assert last >= acknowledged
     assert last % 3 == 0, "half a batch survived"

@@ -63,13 +63,13 @@ def test_a_crash_forgets_exactly_what_was_not_synced() -> None:
     assert list(storage.verify(0)) == []
 
 
-def test_each_one_is_a_new_replica() -> None:
+def test_each_storage_is_a_new_replica() -> None:
     one, other = MemoryBackend().open(), MemoryBackend().open()
     assert one.identity.node_id == other.identity.node_id
     assert one.identity.replica_id != other.identity.replica_id
 
 
-def test_a_crash_raises_the_incarnation() -> None:
+def test_a_crash_increments_the_incarnation() -> None:
     storage = MemoryBackend().open()
     storage.crash()
     assert storage.identity.incarnation == 2

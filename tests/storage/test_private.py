@@ -15,20 +15,21 @@ from allsource.storage.repository import open_repository
 
 @pytest.fixture(autouse=True)
 def _generous() -> Iterator[None]:
-    """An umask that would let everybody in."""
+    """A umask that would give everyone access."""
     before = os.umask(0)
     yield
     os.umask(before)
 
 
 def open_to_others(root: Path) -> list[str]:
-    """What other users can reach below a directory, itself included; nothing, if they cannot enter it."""
+    """The paths that other users can access, including the directory itself. Empty if they cannot enter
+    it."""
     if not stat.S_IMODE(root.stat().st_mode) & 0o077:
         return []
     return [str(root), *(str(path) for path in root.rglob("*"))]
 
 
-async def test_nobody_else_gets_into_a_repository_or_its_checkpoint(tmp_path: Path) -> None:
+async def test_other_users_cannot_access_a_repository_or_its_checkpoint(tmp_path: Path) -> None:
     async with open_repository(f"rocksdb://{tmp_path / 'shop'}") as events:
         await events.append_to_stream("s", [NewEvent.json("T", 1)])
         await events.checkpoint(tmp_path / "monday")

@@ -1,4 +1,4 @@
-"""The repositories against their contract; addresses; what a failed disk does to an open one."""
+"""The repositories against their contract, their addresses, and their behaviour when the disk fails."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ async def test_an_address_opens_its_repository(tmp_path: Path) -> None:
      "rocksdb:///a?unheard=of", "memory:///somewhere", "memory://host", "memory://#a",
      "rocksdb:///data/shop#1", "rocksdb:///data/shop?1", "rocksdb:///a?durability="],
 )  # fmt: skip
-def test_other_addresses_are_refused_with_the_right_form(address: str) -> None:
+def test_invalid_addresses_are_rejected_with_the_correct_form(address: str) -> None:
     with pytest.raises(InvalidRequest, match=r"must begin with|use (memory|rocksdb)"):
         open_repository(address)
 
@@ -148,14 +148,14 @@ else:
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no processes are forked here")
-def test_where_rocksdb_cannot_run_it_says_so(tmp_path: Path) -> None:
-    """In a child of a process where it ran it would wait for threads that there are not."""
+def test_opening_fails_where_rocksdb_cannot_run(tmp_path: Path) -> None:
+    """In a forked child of a process that used RocksDB, it would wait for threads that do not exist."""
     command = (sys.executable, "-W", "ignore", "-c", _FORKS, f"rocksdb://{tmp_path}/store")
     said = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE_S).stdout
     assert said.startswith("StorageFault this process was forked")
 
 
-async def test_who_enters_an_open_repository_takes_nothing_from_others() -> None:
+async def test_entering_an_open_repository_fails_and_leaves_it_usable() -> None:
     events = open_repository("memory://")
     entered = await asyncio.gather(events.__aenter__(), events.__aenter__(), return_exceptions=True)
     assert [type(one) for one in entered] == [type(events), StorageFault]
@@ -168,7 +168,7 @@ async def test_who_enters_an_open_repository_takes_nothing_from_others() -> None
         assert await events.count_streams() == 0
 
 
-async def test_a_cursor_of_a_newer_copy_is_told_as_trouble(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_cursor_from_a_newer_store_is_reported_as_trouble(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repository_feed, "WAIT_S", 0.01)
     async with open_repository("memory://") as events, events.subscribe(stream="s") as subscription:
         await events.append_to_stream("s", new(3))
@@ -212,7 +212,7 @@ async def test_a_nodes_directory_is_not_a_repository(tmp_path: Path) -> None:
         await RocksDBEventStreamRepository(tmp_path).__aenter__()
 
 
-async def test_the_example_on_the_page_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_the_documented_example_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (example,) = literal(inspect.getdoc(repository) or "")
     example = replaced(example, {"/var/lib/shop": str(tmp_path)})
     scope = {"open_repository": open_repository, "NewEvent": NewEvent}
@@ -225,7 +225,7 @@ async def test_the_example_on_the_page_runs(tmp_path: Path, capsys: pytest.Captu
 
 
 class FailingStorage(MemoryStorage):
-    """Its sync fails when told to; its disk is under whatever pressure it is told."""
+    """A storage whose sync failures and disk pressure the test controls."""
 
     failing = False
     trouble: Refusal | None = None
@@ -242,7 +242,7 @@ class FailingStorage(MemoryStorage):
         return self.trouble
 
 
-async def test_after_a_failed_sync_the_outcome_is_unknown_and_nothing_goes_on() -> None:
+async def test_after_a_failed_sync_the_outcome_is_unknown_and_every_call_fails() -> None:
     storage = FailingStorage()
     async with LogRepository(lambda: storage) as events:
         await events.append_to_stream("order-1", new())
@@ -262,7 +262,7 @@ async def test_after_a_failed_sync_the_outcome_is_unknown_and_nothing_goes_on() 
         assert storage.syncs == before, "a failed sync must never be tried again"
 
 
-async def test_the_same_where_syncs_take_no_thread() -> None:
+async def test_a_failed_sync_without_a_sync_thread_behaves_the_same() -> None:
     storage = FailingStorage()
     storage.sync_is_short = True
     async with LogRepository(lambda: storage) as events:
@@ -275,7 +275,7 @@ async def test_the_same_where_syncs_take_no_thread() -> None:
             await events.append_to_stream("order-1", new())
 
 
-async def test_who_appends_without_end_lets_others_go_on() -> None:
+async def test_a_continuous_writer_does_not_starve_other_tasks() -> None:
     async with open_repository("memory://") as events:
         done = False
 
@@ -289,7 +289,7 @@ async def test_who_appends_without_end_lets_others_go_on() -> None:
         await appending
 
 
-async def test_pressure_refuses_appends_and_lets_reads_go_on() -> None:
+async def test_backpressure_rejects_appends_and_allows_reads() -> None:
     storage = FailingStorage()
     async with LogRepository(lambda: storage) as events:
         await events.append_to_stream("order-1", new())
@@ -318,7 +318,7 @@ async def test_a_read_waits_for_the_sync_of_what_it_saw() -> None:
 
 
 class SlowDisk:
-    """Counts its syncs and what each of them covered; ends one when it is told to."""
+    """Counts its syncs and what each one covered. The test decides when a sync completes."""
 
     def __init__(self) -> None:
         self.written = 0
@@ -345,7 +345,7 @@ async def test_many_writers_share_few_syncs_and_each_is_covered() -> None:
     await group.close()
 
 
-async def test_leaving_waits_for_a_checkpoint_and_the_loop_goes_on(
+async def test_closing_waits_for_a_checkpoint_without_blocking_the_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, go_on = held_up(monkeypatch, rocksdb_checkpoint, "_flush_the_bulk")
@@ -353,16 +353,16 @@ async def test_leaving_waits_for_a_checkpoint_and_the_loop_goes_on(
         await events.append_to_stream("a", new())
         making = asyncio.create_task(events.checkpoint(tmp_path / "copy"))
         assert await asyncio.to_thread(begun.wait, DEADLINE_S)
-        making.cancel()  # stops nobody but the one who waits
+        making.cancel()  # cancels only the waiter
         with pytest.raises(asyncio.CancelledError):
             await making
-        # From the loop, which leaving must not hold up.
+        # Called from the loop, which closing must not block.
         asyncio.get_running_loop().call_later(0.01, go_on.set)
     async with RocksDBEventStreamRepository(tmp_path / "copy") as copy:
         assert len(await copy.read_stream("a")) == 1
 
 
-def test_who_gives_up_opening_leaves_it_to_others() -> None:
+def test_a_cancelled_open_leaves_the_store_available() -> None:
     begun, go_on, closed = threading.Event(), threading.Event(), threading.Event()
 
     class Watched(MemoryStorage):
@@ -389,7 +389,7 @@ def test_who_gives_up_opening_leaves_it_to_others() -> None:
     assert closed.wait(DEADLINE_S)
 
 
-async def test_a_store_whose_exit_is_cancelled_is_closed_all_the_same(
+async def test_a_store_whose_exit_is_cancelled_is_still_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, go_on = held_up(monkeypatch, RocksStorage, "sync")
@@ -438,7 +438,7 @@ async def test_a_short_read_of_a_long_stream_reads_little(backward: bool) -> Non
 
 
 async def test_a_short_read_of_large_entries_reads_few() -> None:
-    """It fetched an entry for each event that was wanted, and with a filter hundreds."""
+    """Guards against fetching one entry per requested event, or hundreds with a filter."""
     storage, clock = Counting(cluster_id="c", node_id="n"), count(1)
     async with LogRepository(lambda: storage, clock_us=lambda: next(clock)) as events:
         for _ in range(20):
@@ -457,7 +457,7 @@ async def test_a_short_read_of_large_entries_reads_few() -> None:
             assert storage.count <= most
 
 
-async def test_who_makes_no_checkpoints_says_so(tmp_path: Path) -> None:
+async def test_a_backend_without_checkpoints_raises(tmp_path: Path) -> None:
     async with open_repository("memory://") as events:
         with pytest.raises(CheckpointsUnsupported, match="does not support checkpoints"):
             await events.checkpoint(tmp_path / "copy")

@@ -41,12 +41,12 @@ class Disk:
 
 
 class Told:
-    """What a thread has told."""
+    """Records what a sync thread reports."""
 
     def __init__(self, disk: Disk) -> None:
         self.done: list[int] = []
         self.failed: list[tuple[BaseException, bool]] = []
-        """With each error: whether it was told in the thread."""
+        """Each error, and whether it was reported in the thread."""
         self.thread = SyncThread(
             asyncio.get_running_loop(),
             disk.sync,
@@ -58,7 +58,7 @@ class Told:
         )
 
 
-async def test_numbers_that_wait_share_a_sync_and_the_highest_is_told() -> None:
+async def test_pending_numbers_share_a_sync_and_the_highest_is_reported() -> None:
     disk = Disk()
     disk.gate.clear()
     told = Told(disk)
@@ -73,7 +73,7 @@ async def test_numbers_that_wait_share_a_sync_and_the_highest_is_told() -> None:
     told.thread.stop()
 
 
-async def test_a_stop_syncs_what_was_asked_for_before_it() -> None:
+async def test_a_stop_completes_earlier_sync_requests() -> None:
     disk = Disk()
     disk.gate.clear()
     told = Told(disk)
@@ -85,7 +85,7 @@ async def test_a_stop_syncs_what_was_asked_for_before_it() -> None:
     told.thread.stop()
     assert disk.syncs == 2
     await until(lambda: told.done == [2])
-    Told(disk).thread.stop()  # one that never began
+    Told(disk).thread.stop()  # a thread that never started
 
 
 async def test_a_stop_leaves_no_file_open() -> None:
@@ -99,7 +99,7 @@ async def test_a_stop_leaves_no_file_open() -> None:
 
 
 @pytest.mark.parametrize("pipes", [0, 1])
-async def test_a_store_that_gets_no_pipes_leaves_nothing_open(tmp_path: Path, pipes: int) -> None:
+async def test_a_store_that_cannot_create_pipes_leaves_nothing_open(tmp_path: Path, pipes: int) -> None:
     """A failed open must not leave the store locked."""
     events = open_repository(f"rocksdb://{tmp_path}")
     async with events:
@@ -114,7 +114,7 @@ async def test_a_store_that_gets_no_pipes_leaves_nothing_open(tmp_path: Path, pi
         assert len(await events.read_stream("a")) == 1
 
 
-async def test_the_thread_does_not_wake_the_loop_in_the_way_that_holds_the_interpreter(
+async def test_the_thread_wakes_the_loop_without_call_soon_threadsafe(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(asyncio.get_running_loop(), "call_soon_threadsafe", mock.Mock(side_effect=OSError))
@@ -127,8 +127,8 @@ async def test_the_thread_does_not_wake_the_loop_in_the_way_that_holds_the_inter
 
 
 class BusyLoop:
-    """A loop whose iterations take 100 us and are made by hand, behind a first sync of 1000 us during which
-    number 2 was written."""
+    """A manually stepped loop whose iterations take 100 us. It starts after a first sync of 1000 us, during
+    which number 2 was written."""
 
     def __init__(self, *, is_urgent: bool = False) -> None:
         self.now_us = 1
@@ -167,7 +167,7 @@ class BusyLoop:
         self._soon.append(lambda: callback(*arguments))
 
     def iterations_until_the_next_sync(self, writing: int) -> int:
-        """The first `writing` of them write something."""
+        """Count the iterations until the next sync. The first `writing` of them write something."""
         iterations = 0
         while self._soon:
             iterations += 1
@@ -181,20 +181,20 @@ class BusyLoop:
 
 
 @pytest.mark.parametrize("writing", [0, 1, 4])
-def test_a_sync_behind_another_waits_until_the_loop_has_nothing_to_write(writing: int) -> None:
+def test_a_follow_up_sync_waits_until_the_loop_has_nothing_to_write(writing: int) -> None:
     assert BusyLoop().iterations_until_the_next_sync(writing) == writing + QUIET_ITERATIONS
 
 
-def test_it_waits_no_longer_than_the_last_one_took() -> None:
+def test_a_sync_waits_no_longer_than_the_last_one_took() -> None:
     assert BusyLoop().iterations_until_the_next_sync(writing=1000) == 10
 
 
-def test_an_urgent_one_does_not_wait() -> None:
+def test_an_urgent_sync_does_not_wait() -> None:
     assert BusyLoop(is_urgent=True).iterations_until_the_next_sync(writing=1000) == 0
 
 
 @pytest.mark.parametrize("error", [OSError("EIO"), SystemExit(1), MemoryError()])
-async def test_whatever_ends_the_thread_is_told_once_and_never_taken_for_done(error: BaseException) -> None:
+async def test_any_error_in_the_thread_is_reported_once_and_never_as_success(error: BaseException) -> None:
     disk = Disk()
     disk.error = error
     told = Told(disk)
@@ -208,7 +208,7 @@ async def test_whatever_ends_the_thread_is_told_once_and_never_taken_for_done(er
     assert (told.failed, told.done, disk.syncs) == ([(error, True)], [], 1)
 
 
-async def test_a_failed_sync_fails_every_group_and_is_never_tried_again() -> None:
+async def test_a_failed_sync_fails_every_group_and_is_never_retried() -> None:
     disk = Disk()
     disk.gate.clear()
     disk.error = OSError("EIO")
@@ -216,7 +216,7 @@ async def test_a_failed_sync_fails_every_group_and_is_never_tried_again() -> Non
     first = asyncio.create_task(group.durable())
     await until(lambda: disk.syncs == 1)
     second = asyncio.create_task(group.durable())
-    await asyncio.sleep(0)  # its turn has ended: it waits for the next sync
+    await asyncio.sleep(0)  # one iteration later: it waits for the next sync
     disk.gate.set()
     for outcome in await asyncio.gather(first, second, return_exceptions=True):
         assert isinstance(outcome, OutcomeUnknown)
@@ -226,7 +226,7 @@ async def test_a_failed_sync_fails_every_group_and_is_never_tried_again() -> Non
     assert disk.syncs == 1
 
 
-async def test_a_writer_that_is_cancelled_costs_its_group_nothing() -> None:
+async def test_a_cancelled_writer_does_not_affect_its_group() -> None:
     disk = Disk()
     disk.gate.clear()
     group = GroupSync(disk)

@@ -1,4 +1,4 @@
-"""The repositories' contract under many writers at once; see `rivals` for the model."""
+"""The repository contract under concurrent writers. `rivals` describes the model."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ class WritingContract:
     """A part of `RepositoryContract`, whose `events` fixture it uses."""
 
     @STREAMS
-    async def test_of_64_tasks_one_wins_each_version(
+    async def test_each_version_has_one_winner_among_64_tasks(
         self, events: EventStreamRepository, streams: tuple[str, ...]
     ) -> None:
         rivals = Rivals(events, streams)
@@ -22,7 +22,7 @@ class WritingContract:
         await rivals.check()
 
     @STREAMS
-    async def test_of_8_threads_one_wins_each_version(
+    async def test_each_version_has_one_winner_among_8_threads(
         self, events: EventStreamRepository, streams: tuple[str, ...]
     ) -> None:
         rivals = Rivals(events, streams)

@@ -1,14 +1,15 @@
-"""SIGKILL of a program that uses a repository, or a PostgreSQL storage, again and again.
+"""Repeatedly sends SIGKILL to a program that uses a repository or a PostgreSQL storage.
 
-Whatever it was told is stored must be there afterwards, once, without gaps; what it was not told of may be
-there whole. The program says what it begins (`>`) and what it was told is done (`<`), so each kill shows
-what it interrupted; a kill that interrupts nothing proves nothing, and fails the test. The kills come at
-random times; the seed and the tally are printed, and the rounds build on each other.
+Every acknowledged write must be present afterwards, exactly once and without gaps. An unacknowledged write
+may be present, but only in full. The program reports each write that it starts (`>`) and each
+acknowledgement (`<`), so the test knows what a kill interrupted. Kills that interrupt nothing prove
+nothing, and fail the test. The kills come at random times, the seed and the tally are printed, and each
+round continues with the data of the previous one.
 
-A kill takes nothing from the operating system, so what a missing sync would lose is not seen here; that is
-tried where a storage can be made to crash as in a power cut (`contract`, `test_repository`).
+A kill loses nothing that the operating system has buffered, so these tests cannot detect a missing sync.
+`contract` and `test_repository` cover that by simulating power loss.
 
-A hundred rounds each: `scripts/test --all tests/storage/embedded/test_embedded_kill.py -rP`
+To run a hundred rounds of each: `scripts/test --all tests/storage/embedded/test_embedded_kill.py -rP`
 """
 
 from __future__ import annotations
@@ -91,14 +92,14 @@ while True:
 ROUNDS = [4, pytest.param(100, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])]
 
 LATER_S = 0.01
-"""At most so long after a report the kill comes: several appends, so that it may hit any part of one."""
+"""The longest delay from a report to the kill. It spans several appends, so any phase of one can be hit."""
 
 Append = tuple[str, ...]
-"""What one line names: the ids of an append's events, or the last index of a write."""
+"""The content of one report line: the event ids of an append, or the last index of a write."""
 
 
 def run_and_kill(program: str, address: str, random: Random) -> tuple[set[Append], set[Append]]:
-    """Let it report a few times, then kill it: what it reported done, and what it had begun only."""
+    """Kill the program after a few reports. Returns the acknowledged writes and those only started."""
     writer = subprocess.Popen(
         [sys.executable, "-c", program, address], stdout=subprocess.PIPE, text=True, cwd=Path.cwd()
     )
@@ -120,7 +121,7 @@ def run_and_kill(program: str, address: str, random: Random) -> tuple[set[Append
 
 
 class Tally(Counter[str]):
-    """What the kills interrupted, and what became of it."""
+    """Counts the writes that the kills interrupted, and their outcomes."""
 
     def kill(self, interrupted: set[Append], stored: int) -> None:
         self.update(
@@ -132,7 +133,8 @@ class Tally(Counter[str]):
 
     def check(self) -> None:
         print(dict(self))
-        # The programs do little but append, yet some kills fall between two; of four, luck may have three.
+        # The programs mostly append, but some kills fall between two appends: by chance, even three of
+        # four.
         assert self["kills_within_an_append"] >= max(1, 0.8 * self["kills"] - 3)
 
 

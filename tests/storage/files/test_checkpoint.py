@@ -43,7 +43,7 @@ from tests.waiting import DEADLINE_S, held_up
 
 
 class Writing:
-    """Two partitions that always change together, in one write each time."""
+    """Writes to two partitions, always changing both in one write."""
 
     def __init__(self, storage: RocksStorage) -> None:
         self.storage = storage
@@ -72,7 +72,8 @@ def writing(storage: RocksStorage) -> Writing:
 
 
 def check(path: Path, writing: Writing, at_least: int, at_most: int) -> int:
-    """The checkpoint is a prefix of what was written, of so many writes; how many."""
+    """Assert that the checkpoint is a prefix of the writes, within these bounds. Returns the number of
+    writes."""
     with closing(RocksStorage(claim_existing(path), read_only=True)) as copy:
         assert [fault for p in range(PARTITIONS) for fault in copy.verify(p)] == []
         counts = {copy.load(partition).last_index for partition in (0, 1)}
@@ -85,7 +86,7 @@ def check(path: Path, writing: Writing, at_least: int, at_most: int) -> int:
     return count
 
 
-def test_under_steady_writes_it_is_a_prefix_with_all_from_before(
+def test_a_checkpoint_under_load_is_a_prefix_with_all_earlier_writes(
     storage: RocksStorage, tmp_path: Path
 ) -> None:
     seed = int.from_bytes(os.urandom(4), "big")
@@ -94,7 +95,7 @@ def test_under_steady_writes_it_is_a_prefix_with_all_from_before(
 
     def write() -> None:
         while not stop.is_set():
-            # Above 4 KiB it is a blob's own file.
+            # Values above 4 KiB go into a blob file.
             writing.write(random.choice((10, 1_000, 20_000)))
 
     with ThreadPoolExecutor(1) as pool:
@@ -118,7 +119,7 @@ def test_under_steady_writes_it_is_a_prefix_with_all_from_before(
     assert [fault for p in range(PARTITIONS) for fault in storage.verify(p)] == []
 
 
-def test_the_copy_does_not_change_with_the_store(
+def test_a_checkpoint_does_not_change_with_the_store(
     storage: RocksStorage, writing: Writing, tmp_path: Path
 ) -> None:
     storage.checkpoint(tmp_path / "copy")
@@ -130,12 +131,12 @@ def test_the_copy_does_not_change_with_the_store(
     check(tmp_path / "copy", writing, 20, 20)
 
 
-def test_one_of_an_empty_store(storage: RocksStorage, tmp_path: Path) -> None:
+def test_a_checkpoint_of_an_empty_store(storage: RocksStorage, tmp_path: Path) -> None:
     storage.checkpoint(tmp_path / "copy")
     check(tmp_path / "copy", Writing(storage), 0, 0)
 
 
-def test_taking_it_twice(storage: RocksStorage, writing: Writing, tmp_path: Path) -> None:
+def test_taking_a_checkpoint_twice(storage: RocksStorage, writing: Writing, tmp_path: Path) -> None:
     storage.checkpoint(tmp_path / "copy")
     with pytest.raises(CheckpointExists, match="choose another name"):
         storage.checkpoint(tmp_path / "copy")
@@ -145,7 +146,7 @@ def test_taking_it_twice(storage: RocksStorage, writing: Writing, tmp_path: Path
     check(tmp_path / "other", writing, 21, 21)
 
 
-def test_whatever_has_the_name_is_left_alone(
+def test_an_existing_target_is_left_unchanged(
     storage: RocksStorage, writing: Writing, tmp_path: Path
 ) -> None:
     (tmp_path / "empty").mkdir()
@@ -158,7 +159,7 @@ def test_whatever_has_the_name_is_left_alone(
     assert sorted(tmp_path.iterdir()) == before
 
 
-def test_places_where_none_can_be(storage: RocksStorage, writing: Writing, tmp_path: Path) -> None:
+def test_invalid_checkpoint_locations(storage: RocksStorage, writing: Writing, tmp_path: Path) -> None:
     with pytest.raises(CheckpointFailed, match=r"missing is not a directory"):
         storage.checkpoint(tmp_path / "missing" / "copy")
     with pytest.raises(InvalidRequest, match="inside the database"):
@@ -175,7 +176,7 @@ def test_places_where_none_can_be(storage: RocksStorage, writing: Writing, tmp_p
     assert [path.name for path in tmp_path.iterdir()] == ["store"]
 
 
-def test_what_a_symbolic_link_leads_to_is_left_alone(
+def test_the_target_of_a_symbolic_link_is_left_unchanged(
     storage: RocksStorage, writing: Writing, tmp_path: Path
 ) -> None:
     (tmp_path / "others").mkdir()
@@ -227,7 +228,7 @@ FAULTS = [
 
 
 @pytest.mark.parametrize(("where", "what", "error", "becomes"), FAULTS)
-def test_a_fault_leaves_nothing_and_the_store_goes_on(
+def test_a_failure_leaves_no_files_and_the_store_keeps_working(
     storage: RocksStorage,
     writing: Writing,
     tmp_path: Path,
@@ -250,7 +251,7 @@ def test_a_fault_leaves_nothing_and_the_store_goes_on(
     check(tmp_path / "copy", writing, 21, 21)
 
 
-def test_no_room_is_said_before_anything_is_done(
+def test_lack_of_space_is_reported_before_any_work(
     storage: RocksStorage, writing: Writing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage._disk_free_bytes_min = 256 << 20
@@ -266,7 +267,7 @@ def test_no_room_is_said_before_anything_is_done(
     assert [path.name for path in tmp_path.iterdir()] == ["store"]
 
 
-def test_on_another_file_system_it_is_copied(
+def test_files_are_copied_to_another_file_system(
     storage: RocksStorage, writing: Writing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     link = os.link
@@ -284,7 +285,7 @@ def test_on_another_file_system_it_is_copied(
     assert not (storage.path / CHECKPOINTS).exists()
 
 
-def test_its_own_directory_of_checkpoints_may_be_on_another_file_system(
+def test_the_checkpoints_directory_may_be_on_another_file_system(
     storage: RocksStorage, writing: Writing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "big-disk").mkdir()
@@ -302,10 +303,10 @@ def test_its_own_directory_of_checkpoints_may_be_on_another_file_system(
     assert not list(storage.path.glob(".*"))
 
 
-def test_a_file_that_rocksdb_removes_meanwhile_takes_no_room(
+def test_a_file_that_rocksdb_removes_meanwhile_needs_no_space(
     storage: RocksStorage, writing: Writing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is listed, and gone when it is asked for its size."""
+    """The file is listed, but is gone by the time its size is read."""
     (storage.path / "db" / "000000.sst").symlink_to("gone")
     monkeypatch.setattr(
         rocksdb_checkpoint, "can_link", lambda file, directory: directory.parent == storage.path
@@ -314,7 +315,7 @@ def test_a_file_that_rocksdb_removes_meanwhile_takes_no_room(
     check(tmp_path / "copy", writing, 20, 20)
 
 
-def test_without_hard_links_there_is_none(
+def test_a_checkpoint_requires_hard_links(
     storage: RocksStorage, writing: Writing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """RocksDB would copy the whole store, and nothing else would run meanwhile."""
@@ -351,7 +352,7 @@ def test_files_are_shared_on_the_same_file_system(
 
 
 class ToldLock:
-    """A lock that says when somebody comes to wait for it."""
+    """A lock that signals when a thread starts to wait for it."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -366,7 +367,7 @@ class ToldLock:
         self.release()
 
 
-def test_one_at_a_time_and_close_waits_for_it(
+def test_checkpoints_are_serialized_and_close_waits_for_them(
     storage: RocksStorage, writing: Writing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, go_on = held_up(monkeypatch, rocksdb_checkpoint, "_flush_the_bulk")
@@ -377,7 +378,7 @@ def test_one_at_a_time_and_close_waits_for_it(
         assert begun.wait(DEADLINE_S)
         with pytest.raises(Overloaded, match="another checkpoint is being made"):
             storage.checkpoint(tmp_path / "other")
-        writing.write()  # meanwhile the store takes writes
+        writing.write()  # the store still accepts writes
         storage.sync()
         closing_ = pool.submit(storage.close)
         waited = lock.awaited.wait(DEADLINE_S)
@@ -391,7 +392,7 @@ def test_one_at_a_time_and_close_waits_for_it(
         storage.checkpoint(tmp_path / "other")
 
 
-def test_another_process_making_it_is_waited_for(
+def test_a_checkpoint_waits_for_another_process_that_is_taking_it(
     storage: RocksStorage, writing: Writing, tmp_path: Path
 ) -> None:
     place = tmp_path / ".copy.unfinished"
@@ -405,7 +406,9 @@ def test_another_process_making_it_is_waited_for(
     assert not place.exists()
 
 
-def test_no_node_starts_from_it(storage: RocksStorage, writing: Writing, tmp_path: Path) -> None:
+def test_a_node_does_not_start_from_a_checkpoint(
+    storage: RocksStorage, writing: Writing, tmp_path: Path
+) -> None:
     storage.checkpoint(tmp_path / "copy")
     for changed in ({}, {"node_id": "n2"}, {"cluster_id": "standalone", "node_id": "standalone"}):
         with pytest.raises(
@@ -415,7 +418,7 @@ def test_no_node_starts_from_it(storage: RocksStorage, writing: Writing, tmp_pat
     check(tmp_path / "copy", writing, 20, 20)
 
 
-def test_a_version_that_knows_no_checkpoints_refuses_it(
+def test_a_version_without_checkpoint_support_rejects_one(
     storage: RocksStorage, writing: Writing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage.checkpoint(tmp_path / "copy")
@@ -424,7 +427,9 @@ def test_a_version_that_knows_no_checkpoints_refuses_it(
         open_rocks(tmp_path / "copy")
 
 
-def test_looking_changes_no_file(storage: RocksStorage, writing: Writing, tmp_path: Path) -> None:
+def test_inspecting_a_checkpoint_changes_no_file(
+    storage: RocksStorage, writing: Writing, tmp_path: Path
+) -> None:
     storage.checkpoint(tmp_path / "copy")
 
     def contents() -> dict[str, bytes]:
@@ -441,7 +446,7 @@ def test_looking_changes_no_file(storage: RocksStorage, writing: Writing, tmp_pa
     assert contents() == before
 
 
-def test_the_list(storage: RocksStorage, writing: Writing, tmp_path: Path) -> None:
+def test_listing_checkpoints(storage: RocksStorage, writing: Writing, tmp_path: Path) -> None:
     place = tmp_path / "all"
     assert list_checkpoints(place) == []
     place.mkdir()
@@ -457,19 +462,19 @@ def test_the_list(storage: RocksStorage, writing: Writing, tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("name", ["a", "A-1_b.c", "2026-01-31T12.00", "x" * 64, "-"])
-def test_names(name: str) -> None:
+def test_valid_names(name: str) -> None:
     assert check_name(name) == name
 
 
 @pytest.mark.parametrize(
     "name", ["", ".", "..", ".a", "a/b", "/a", "a b", "x" * 65, "ä", "a\n", "a\0", "٣"]
 )
-def test_names_that_are_none(name: str) -> None:
+def test_invalid_names(name: str) -> None:
     with pytest.raises(InvalidRequest, match="1 to 64 letters"):
         check_name(name)
 
 
-def test_a_name_that_would_never_be_opened_is_none() -> None:
+def test_a_reserved_name_is_rejected() -> None:
     with pytest.raises(InvalidRequest, match="are reserved"):
         check_name("a.unfinished")
 

@@ -40,7 +40,7 @@ def contents(path: Path) -> dict[str, bytes]:
     return {str(p.relative_to(path)): p.read_bytes() for p in path.rglob("*") if p.is_file()}
 
 
-def test_an_empty_or_missing_directory_is_made(tmp_path: Path) -> None:
+def test_an_empty_or_missing_directory_is_initialized(tmp_path: Path) -> None:
     for path in (tmp_path, tmp_path / "deep" / "down"):
         made = claim(path)
         assert made.is_new
@@ -54,19 +54,19 @@ def test_an_empty_or_missing_directory_is_made(tmp_path: Path) -> None:
     assert (format["magic"], format["format"], format["cluster_id"]) == ("allsource", 3, "c1")
 
 
-def test_each_directory_is_another_replica(tmp_path: Path) -> None:
+def test_each_directory_is_a_different_replica(tmp_path: Path) -> None:
     make(tmp_path / "one")
     make(tmp_path / "other")
     ids = {json.loads((tmp_path / name / "FORMAT").read_bytes())["replica_id"] for name in ("one", "other")}
     assert len(ids) == 2
 
 
-def test_a_fresh_file_systems_root_is_as_good_as_empty(tmp_path: Path) -> None:
+def test_the_root_of_a_new_file_system_counts_as_empty(tmp_path: Path) -> None:
     (tmp_path / "lost+found").mkdir()
     make(tmp_path)
 
 
-def test_a_half_made_directory_is_made_anew(tmp_path: Path) -> None:
+def test_a_half_initialized_directory_is_initialized_again(tmp_path: Path) -> None:
     first = claim(tmp_path)
     first.database.mkdir()
     first.release()
@@ -79,7 +79,7 @@ def test_a_half_made_directory_is_made_anew(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "names", [["notes.txt"], ["db"], ["FORMAT.new", "notes.txt"], ["LOCK", "PG_VERSION"]]
 )
-def test_a_directory_with_other_files_is_refused(tmp_path: Path, names: list[str]) -> None:
+def test_a_directory_with_other_files_is_rejected(tmp_path: Path, names: list[str]) -> None:
     for name in names:
         (tmp_path / name).write_text("x")
     before = contents(tmp_path)
@@ -92,7 +92,9 @@ def test_a_directory_with_other_files_is_refused(tmp_path: Path, names: list[str
     ("changed", "says"),
     [({"cluster_id": "c2"}, "cluster 'c1'"), ({"node_id": "n2"}, "node 'n1'"), ({"partitions": 16}, "32")],
 )
-def test_another_clusters_or_nodes_directory_is_refused(tmp_path: Path, changed: dict, says: str) -> None:
+def test_a_directory_of_another_cluster_or_node_is_rejected(
+    tmp_path: Path, changed: dict, says: str
+) -> None:
     make(tmp_path)
     before = (tmp_path / "FORMAT").read_bytes()
     with pytest.raises(ForeignDirectory, match=f"{says}.*correct data_dir"):
@@ -101,7 +103,7 @@ def test_another_clusters_or_nodes_directory_is_refused(tmp_path: Path, changed:
     claim(tmp_path).release()
 
 
-def test_a_newer_format_is_refused_whatever_else_it_holds(tmp_path: Path) -> None:
+def test_a_newer_format_is_rejected_regardless_of_its_other_content(tmp_path: Path) -> None:
     (tmp_path / "FORMAT").write_text('{"magic": "allsource", "format": 5, "unheard_of": true}')
     with pytest.raises(FormatTooNew, match=r"format 5.*reads up to 4.*newer version"):
         claim(tmp_path)
@@ -130,7 +132,7 @@ def test_a_claimed_directory_is_in_use(tmp_path: Path) -> None:
     claim(tmp_path).release()
 
 
-def test_another_process_is_kept_out_and_a_dead_one_is_not(tmp_path: Path) -> None:
+def test_the_lock_excludes_other_processes_until_its_holder_dies(tmp_path: Path) -> None:
     make(tmp_path)
     code = (
         "import sys, pathlib\n"
@@ -184,13 +186,13 @@ def test_a_full_disk_keeps_no_lock(tmp_path: Path) -> None:
     claim(tmp_path).release()
 
 
-def test_a_directory_with_checkpoints_and_nothing_else_is_made(tmp_path: Path) -> None:
-    """Its owner removed a store and kept the copies."""
+def test_a_directory_with_only_checkpoints_is_initialized(tmp_path: Path) -> None:
+    """The user removed a store and kept its checkpoints."""
     (tmp_path / "checkpoints" / "old").mkdir(parents=True)
     make(tmp_path)
 
 
-def test_a_mark_in_the_wrong_format_is_corrupt(tmp_path: Path) -> None:
+def test_a_sync_marker_in_the_wrong_format_is_corrupt(tmp_path: Path) -> None:
     make(tmp_path)
     format = json.loads((tmp_path / "FORMAT").read_bytes())
     mark = {"id": "i", "taken": "t", "incarnation": 1}
@@ -205,7 +207,7 @@ def test_a_mark_in_the_wrong_format_is_corrupt(tmp_path: Path) -> None:
             claim(tmp_path)
 
 
-def test_the_mark_is_remembered(tmp_path: Path) -> None:
+def test_the_sync_marker_is_persisted(tmp_path: Path) -> None:
     mark = SyncedMark(tmp_path / "SYNCED")
     assert mark.sequence == 0
     mark.advance(2**40 + 7)
@@ -217,7 +219,7 @@ def test_the_mark_is_remembered(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", [b"", b"\x00" * 12, b"\x00" * 13, b"garbage in here"])
-def test_an_unreadable_mark_is_corrupt(tmp_path: Path, damage: bytes) -> None:
+def test_an_unreadable_sync_marker_is_corrupt(tmp_path: Path, damage: bytes) -> None:
     (tmp_path / "SYNCED").write_bytes(damage)
     with pytest.raises(Corrupt, match="SYNCED"):
         SyncedMark(tmp_path / "SYNCED")

@@ -49,12 +49,12 @@ def inodes(*paths: Path) -> list[int]:
     return [path.stat().st_ino for path in paths]
 
 
-def test_a_file_and_then_its_directory(mac, tmp_path) -> None:
+def test_a_file_is_synced_before_its_directory(mac, tmp_path) -> None:
     write_durably(tmp_path / "file", b"1")
     assert (mac.full, mac.plain) == (inodes(tmp_path / "file", tmp_path), [])
 
 
-def test_a_file_system_without_it_gets_a_plain_fsync(mac, tmp_path) -> None:
+def test_a_file_system_without_full_fsync_gets_a_plain_fsync(mac, tmp_path) -> None:
     mac.error = errno.ENOTSUP
     write_durably(tmp_path / "file", b"1")
     assert mac.plain == inodes(tmp_path / "file", tmp_path)
@@ -69,7 +69,7 @@ def test_each_sync_of_the_log_flushes_the_drive_once(mac, tmp_path) -> None:
         assert (mac.full, mac.plain) == (inodes(tmp_path / "db"), [])
 
 
-def test_an_io_error_fails_the_sync_for_good(mac, tmp_path) -> None:
+def test_an_io_error_fails_the_sync_permanently(mac, tmp_path) -> None:
     with closing(open_rocks(tmp_path)) as storage:
         log, synced = LogModel(0), (tmp_path / "SYNCED").read_bytes()
         storage.write([log.write(log.noop())])
@@ -79,7 +79,7 @@ def test_an_io_error_fails_the_sync_for_good(mac, tmp_path) -> None:
         assert ((tmp_path / "SYNCED").read_bytes(), mac.plain) == (synced, [])
 
 
-def test_every_file_of_a_checkpoint(mac, tmp_path) -> None:
+def test_every_file_of_a_checkpoint_is_synced(mac, tmp_path) -> None:
     with closing(open_rocks(tmp_path / "data")) as storage:
         storage.checkpoint(copy := tmp_path / "copy")
     assert set(inodes(copy, copy / "FORMAT", copy / "SYNCED", *copy.glob("db/*"))) <= set(mac.full)

@@ -1,4 +1,4 @@
-"""The conversion of single format-1 records. `tests/releases` has stores that format 1 really wrote."""
+"""The conversion of single format-1 records. `tests/releases` has real stores in format 1."""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ from allsource.storage.model.partition import tag_of
 
 
 class PureLog:
-    """One partition's log, everything in it safe at once."""
+    """One partition's log, in which every write is durable immediately."""
 
     def __init__(self, partition: int) -> None:
         self.partition = partition
@@ -50,7 +50,7 @@ class PureLog:
         return self._heads.get(stream, (0, 0))
 
     def append(self, request: AppendRequest, limits: AppendLimits | None = None) -> AppendResult:
-        """Do what is decided; raises what an append raises."""
+        """Decide the append and apply it. Raises the same errors as a real append."""
         decision = decide(request, check_append(request, limits or Limits()), self)
         if isinstance(decision, Unmet):
             raise decision.error
@@ -64,7 +64,7 @@ class PureLog:
         return result_of(self._add(decision).stored(0), duplicate=False)
 
     def turn(self, *requests: AppendRequest) -> Entry:
-        """Do all of these, which must be independent of one another, in one entry."""
+        """Apply these mutually independent appends in one entry."""
         decided = [decide(request, check_append(request, Limits()), self) for request in requests]
         return self._add(*(one for one in decided if isinstance(one, NewAppend)))
 
@@ -90,7 +90,7 @@ class PureLog:
         return entry
 
 
-# -- asking it
+# -- running the decision
 
 Wanted = tuple[str, list[NewEvent]] | tuple[str, list[NewEvent], str | int]
 

@@ -1,4 +1,4 @@
-"""The one decision about an append, over a log that is a few dictionaries."""
+"""The append decision, tested over a log of dictionaries."""
 
 from __future__ import annotations
 
@@ -47,10 +47,10 @@ from tests.storage.model.pure_log import (
 M = Mark("m", 5, 1)
 
 
-# -- the order of the questions, and the versions
+# -- the order of the checks, and versions
 
 
-def test_versions_go_on_behind_the_head() -> None:
+def test_versions_continue_after_the_head() -> None:
     wanted = request(("b", events()), ("a", events(2), 3), marks=[Mark("m", 1, 0)])
     decided = ask(log_with(request(("a", events(3)))), wanted)
     assert isinstance(decided, NewAppend)
@@ -63,7 +63,7 @@ def test_versions_go_on_behind_the_head() -> None:
     assert decided.data == tuple(chunk.data for part in wanted.parts for chunk in part.chunks)
 
 
-def test_a_stream_that_is_named_again_goes_on_where_it_was_left() -> None:
+def test_a_stream_that_is_named_again_continues_its_versions() -> None:
     sent = events(4)
     log = log_with(request(("{t}a", events(2))))
     wanted = request(("{t}a", sent[:1], 2), ("{t}b", sent[1:2], 0), ("{t}a", sent[2:], 3))
@@ -92,7 +92,7 @@ def test_a_stream_that_is_named_again_goes_on_where_it_was_left() -> None:
         ((), 0),
     ],
 )
-def test_an_answer_has_the_number_under_the_tag_that_all_share(
+def test_the_result_has_the_number_of_the_tag_that_all_streams_share(
     streams: tuple[str, ...], number: int
 ) -> None:
     log = log_with(request(("{t}z", events(2))))
@@ -101,7 +101,7 @@ def test_an_answer_has_the_number_under_the_tag_that_all_share(
     assert result_of(StoredAppend(0, 2, 3, decided.append.parts), duplicate=False).tag_number == number
 
 
-def test_a_part_has_what_is_known_of_its_events() -> None:
+def test_a_part_summarizes_its_events() -> None:
     sent = [NewEvent("B", b"1"), NewEvent("A", b"2"), NewEvent("B", b"3"), *events(300)]
     decided = ask(PureLog(0), request(("a", sent)))
     assert isinstance(decided, NewAppend)
@@ -111,8 +111,8 @@ def test_a_part_has_what_is_known_of_its_events() -> None:
     assert [head.stored_size for head in part.chunks] == [len(data) for data in decided.data]
 
 
-def test_the_questions_come_in_their_order() -> None:
-    """Each of these fails at one question more than the next: form, ids, marks, tag, version."""
+def test_checks_run_in_a_fixed_order() -> None:
+    """Each request fails one more check than the next: form, ids, marks, tag, version."""
     known = events()
     log = log_with(request(("a{t}", known), marks=[M]))
     wanted = request(("a{t}", known, 99), marks=[M], expected_tag=99)
@@ -128,7 +128,7 @@ def test_the_questions_come_in_their_order() -> None:
     assert isinstance(ask(log, done), NewAppend)
 
 
-def test_ids_of_any_part_are_known() -> None:
+def test_ids_of_any_part_are_recognized() -> None:
     one, two = events(2)
     log = log_with(request(("z", events())), request(("a", [one]), ("b", [two])))
     assert ask(log, request(("b", [two]))) == Known(Place(2, 0))
@@ -141,7 +141,7 @@ def test_of_several_appends_with_these_ids_the_oldest_is_named() -> None:
     assert ask(log, request(("b", [two]), ("a", [one]))) == Known(Place(1, 0))
 
 
-def test_events_behind_the_first_are_not_known_by_their_ids() -> None:
+def test_events_after_the_first_are_not_recognized_by_their_ids() -> None:
     one, two = events(2)
     assert isinstance(ask(log_with(request(("a", [one, two]))), request(("a", [two]))), NewAppend)
 
@@ -164,7 +164,7 @@ def test_expectations_of_a_stream_at_version_2(expected: str | int, stands: bool
 @pytest.mark.parametrize(
     ("expected", "stands"), [("any", True), ("no_stream", True), (0, True), ("exists", False), (1, False)]
 )
-def test_expectations_of_no_stream(expected: str | int, stands: bool) -> None:
+def test_expectations_of_a_missing_stream(expected: str | int, stands: bool) -> None:
     decision = ask(PureLog(0), request(("a", events(), expected)))
     assert isinstance(decision, NewAppend if stands else Unmet)
     if isinstance(decision, Unmet):
@@ -179,7 +179,7 @@ def test_of_several_failed_expectations_the_first_is_named() -> None:
 # -- what is well formed
 
 
-def test_streams_of_two_partitions_are_refused() -> None:
+def test_streams_of_two_partitions_are_rejected() -> None:
     with pytest.raises(InvalidRequest, match=r"common \{tag\}") as caught:
         partition_of_append(request(("a", events()), ("b", events())), 32)
     assert caught.value.details["reason"] == "cross_partition"
@@ -207,7 +207,7 @@ def test_streams_are_checked(wanted: tuple[AppendPart, ...], why: str) -> None:
 
 
 @pytest.mark.parametrize("stream", ["$", "$own", "${t}"])
-def test_a_stream_of_the_stores_own_is_refused(stream: str) -> None:
+def test_a_system_stream_is_rejected(stream: str) -> None:
     own = AppendPart(stream, ANY, pack_events(events()))
     for wanted in ((own,), (*parts(("a", events())), own)):
         with pytest.raises(InvalidRequest, match=r"names that begin with \$ are reserved"):
@@ -218,7 +218,7 @@ def test_a_stream_of_the_stores_own_is_refused(stream: str) -> None:
 
 
 @pytest.mark.parametrize("said", [-1, 0, 1, 31])
-def test_a_partition_that_is_said_is_the_streams(said: int) -> None:
+def test_an_explicit_partition_must_match_the_streams(said: int) -> None:
     wanted = parts(("order-1", events()))
     if said == -1:
         assert partition_of_append(AppendRequest(wanted, partition=-1), 32) == 15
@@ -230,7 +230,7 @@ def test_a_partition_that_is_said_is_the_streams(said: int) -> None:
 
 
 @pytest.mark.parametrize("said", [-1, -2, 32, 2**40])
-def test_marks_alone_say_their_partition(said: int) -> None:
+def test_an_append_of_only_marks_names_its_partition(said: int) -> None:
     assert partition_of_append(AppendRequest((), ANY, (M,), 31), 32) == 31
     with pytest.raises(InvalidRequest, match="needs a partition from 0 to 31"):
         partition_of_append(AppendRequest((), ANY, (M,), said), 32)
@@ -242,7 +242,7 @@ TWICE = events(1)
 
 
 def in_steps(wanted: AppendRequest, limits: Limits) -> tuple[int, list[CheckedEvents]]:
-    """How often the check paused, and what it found."""
+    """Return how often the check paused, and its result."""
     steps, pauses = check_append_in_steps(wanted, limits), 0
     while True:
         try:
@@ -281,8 +281,8 @@ def test_a_large_append_may_be_checked_a_chunk_at_a_time() -> None:
     assert in_steps(wanted, Limits()) == (chunks, check_append(wanted, Limits()))
 
 
-def test_an_append_is_as_large_as_what_it_becomes() -> None:
-    """Compressed or not: what it costs to unpack is counted, and what it costs to keep."""
+def test_the_size_of_an_append_is_its_unpacked_size() -> None:
+    """Compressed or not, both the unpacked size and the stored size are counted."""
     sent = [NewEvent("T", b" " * 50_000, encoding=BINARY) for _ in range(3)]
     wanted = request(("a", sent))
     (part,) = wanted.parts
@@ -292,12 +292,12 @@ def test_an_append_is_as_large_as_what_it_becomes() -> None:
     with pytest.raises(TooLarge) as caught:
         check_append(wanted, Limits(append_bytes_max=part.size - 1))
     assert caught.value.details == {"limit": part.size - 1, "actual": part.size}
-    # A chunk that claims little is as large as it is.
+    # A chunk that understates its size counts with its actual size.
     assert AppendPart("a", ANY, (Chunk(1, 1, 1, b"x" * 70),)).size == 70
 
 
 @pytest.mark.parametrize("expected", [-3, -(2**70), 2**63, 2**70, True, 1.0, None, "1"])
-def test_an_expectation_is_a_number_that_means_something(expected: Any) -> None:
+def test_an_expected_version_must_be_a_valid_number(expected: Any) -> None:
     (right,) = parts(("a", events()))
     with pytest.raises(InvalidRequest, match="an expected version must"):
         check_append(AppendRequest((right._replace(expected=expected),)), Limits())
@@ -306,7 +306,7 @@ def test_an_expectation_is_a_number_that_means_something(expected: Any) -> None:
 # -- retries
 
 
-def test_a_retry_gets_the_first_answer() -> None:
+def test_a_retry_returns_the_first_result() -> None:
     log = log_with(request(("z", events(4))))
     wanted = request(("a", events(2)), ("b", events(1)))
     first = log.append(wanted)
@@ -317,7 +317,7 @@ def test_a_retry_gets_the_first_answer() -> None:
     assert result_of(log.entries[1].stored(0), duplicate=False) == first
 
 
-def test_a_retry_is_answered_for_its_own_append_of_an_entry() -> None:
+def test_a_retry_returns_the_result_of_its_own_append_in_an_entry() -> None:
     log = log_with(request(("z", events(4))))
     one, two, three = (
         request((name, events(n)), (f"{name}2", events())) for n, name in enumerate("abc", 1)
@@ -336,7 +336,7 @@ def test_a_retry_is_answered_for_its_own_append_of_an_entry() -> None:
         log.append(both)
 
 
-def test_a_retry_may_be_cut_and_packed_otherwise() -> None:
+def test_a_retry_may_be_chunked_and_packed_differently() -> None:
     sent = [NewEvent("T", b" " * 2000, encoding=BINARY) for _ in range(3)]
     log = log_with(request(("a", sent)))
     plain = AppendPart("a", ANY, pack_events(sent, compress=False))
@@ -345,7 +345,7 @@ def test_a_retry_may_be_cut_and_packed_otherwise() -> None:
         assert log.append(AppendRequest((part,))).duplicate
 
 
-def test_part_of_an_append_is_no_retry_of_it() -> None:
+def test_part_of_an_append_is_not_a_retry() -> None:
     whole = request(("a", events(2)), ("b", events(1)))
     entry = log_with(whole).entries[0]
     for part in whole.parts:
@@ -374,7 +374,7 @@ def test_known_ids_with_other_content_are_a_conflict() -> None:
         )
 
 
-def test_a_retry_of_what_went_bad_is_not_answered() -> None:
+def test_a_retry_of_a_corrupt_append_fails() -> None:
     wanted = request(("a", events(2)))
     (chunk,) = wanted.parts[0].chunks
     entry = log_with(wanted).entries[0]

@@ -54,7 +54,7 @@ def numbers(decision: object) -> list[int]:
     return [part.first_tag_number for part in decision.append.parts]
 
 
-def test_a_tag_counts_over_all_its_streams_and_a_stream_without_one_does_not() -> None:
+def test_a_tag_numbers_all_its_streams_and_untagged_streams_have_no_number() -> None:
     log = log_with(request(("a{t}", events(3))), request(("b{t}", events(2))), request(("t", events(9))))
     decision = ask(
         log, request(("c{t}", events(2)), ("t", events()), ("a{t}", events(4)), ("b{t}", events()))
@@ -62,8 +62,8 @@ def test_a_tag_counts_over_all_its_streams_and_a_stream_without_one_does_not() -
     assert numbers(decision) == [6, 0, 8, 12]
 
 
-def test_tags_of_one_partition_count_apart() -> None:
-    """Two tags may share a partition; a crc does not tell them apart."""
+def test_tags_of_one_partition_are_numbered_separately() -> None:
+    """Two tags may share a partition, so a CRC does not distinguish them."""
     log = log_with(request(("a{t}", events(3))), request(("a{u}", events(1))))
     assert numbers(ask(log, request(("b{u}", events(2)), ("b{t}", events()), ("c{u}", events())))) == [
         2,
@@ -72,8 +72,8 @@ def test_tags_of_one_partition_count_apart() -> None:
     ]
 
 
-def test_events_of_the_stores_own_streams_do_not_count() -> None:
-    """Nobody else appends to them; `check_append` refuses, so the decision is asked directly."""
+def test_events_of_system_streams_are_not_numbered() -> None:
+    """`check_append` rejects appends to system streams, so the test calls the decision directly."""
     log = log_with(request(("a{t}", events(3))))
     own = AppendPart("$own{t}", ANY, pack_events(events(5)))
     wanted = AppendRequest((own, *parts(("b{t}", events(2)))))
@@ -82,7 +82,7 @@ def test_events_of_the_stores_own_streams_do_not_count() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from(("a{t}", "b{t}", "{u}", "x{u}y", "plain")), st.integers(1, 4))))
-def test_numbers_of_a_tag_are_gapless_however_its_streams_take_turns(
+def test_tag_numbers_are_gapless_however_the_streams_interleave(
     turns: list[tuple[str, int]],
 ) -> None:
     log = PureLog(0)
@@ -137,7 +137,7 @@ def test_a_tag_without_events_is_expected_to_have_none() -> None:
         (["a{t}"], 1.0),
     ],
 )
-def test_a_tags_number_is_expected_of_one_tag(streams: list[str], expected: Any) -> None:
+def test_an_expected_tag_number_requires_a_single_tag(streams: list[str], expected: Any) -> None:
     wanted = request(*((stream, events()) for stream in streams), marks=[M], expected_tag=expected)
     with pytest.raises(InvalidRequest, match=r"expected_tag (must|requires)"):
         check_append(wanted, Limits())
@@ -150,9 +150,9 @@ def test_a_tags_number_is_expected_of_one_tag(streams: list[str], expected: Any)
     ("position", "generation", "stands"),
     [
         (6, 1, True),
-        (5, 1, False),  # where it is
-        (4, 1, False),  # back
-        (0, 2, True),  # a new generation begins where it likes
+        (5, 1, False),  # unchanged
+        (4, 1, False),  # backward
+        (0, 2, True),  # a new generation starts anywhere
         (5, 2, True),
         (99, 0, False),  # fenced
         (2**63 - 1, 2**63 - 1, True),
@@ -182,7 +182,7 @@ def test_a_mark_that_was_never_set_may_be_set_anywhere() -> None:
         assert isinstance(ask(log_with(moving(M)), moving(mark)), NewAppend)
 
 
-def test_a_mark_never_moves_back_whatever_comes() -> None:
+def test_a_mark_never_moves_backward() -> None:
     log = PureLog(0)
     for step, (position, generation) in enumerate([(3, 1), (2, 1), (5, 1), (1, 2), (9, 1), (4, 2), (4, 2)]):
         wanted = request((f"s{step}", events()), marks=[Mark("m", position, generation)])
@@ -193,7 +193,7 @@ def test_a_mark_never_moves_back_whatever_comes() -> None:
     assert all((a.generation, a.position) < (b.generation, b.position) for a, b in pairwise(moved))
 
 
-def test_one_refused_mark_refuses_everything() -> None:
+def test_one_rejected_mark_rejects_the_whole_append() -> None:
     log = log_with(moving(M))
     unmet = refusal(
         log, request(("a", events()), marks=[Mark("n", 1, 1), Mark("m", 4, 1), Mark("m2", 1, 1)])
@@ -204,24 +204,24 @@ def test_one_refused_mark_refuses_everything() -> None:
     assert log.mark("n") is None
 
 
-def test_marks_alone_are_known_by_what_they_left() -> None:
+def test_a_retry_of_only_marks_is_recognized_by_their_state() -> None:
     log = log_with(request(("z", events(4))))
     wanted = moving(M, Mark("n", 1, 1))
     first = log.append(wanted)
     assert (first.index, first.first_position, first.last_position, first.streams) == (2, 5, 4, ())
     assert log.append(wanted) == first._replace(duplicate=True)
     assert len(log.entries) == 2
-    # As events left them, too; and the newest of several appends is named.
+    # Also if an append with events set them. The newest of several appends is named.
     log.append(request(("a", events()), marks=[Mark("n", 2, 1)]))
     again = log.append(moving(M, Mark("n", 2, 1)))
     assert (again.index, again.streams, again.duplicate) == (3, (), True)
-    # Moved on since, it is no retry any more.
+    # Once the mark has moved further, the append is no longer a retry.
     log.append(moving(Mark("m", 6, 1)))
     with pytest.raises(MarkRefused, match="position 6 of generation 1"):
         log.append(wanted)
 
 
-def test_events_with_marks_are_known_by_their_ids_alone() -> None:
+def test_a_retry_of_events_with_marks_is_recognized_by_ids_only() -> None:
     log = PureLog(0)
     sent = events(2)
     first = log.append(request(("a", sent), marks=[M]))
@@ -264,7 +264,7 @@ def test_an_append_moves_up_to_1024_marks() -> None:
     assert caught.value.details == {"limit": MARKS_MAX, "actual": MARKS_MAX + 1}
 
 
-def test_a_callers_marks_are_read() -> None:
+def test_marks_from_a_caller_are_parsed() -> None:
     made = append_request("appends", [("a{t}", events(), "any")], 7, [("m", 1, 2), Mark("n", 3, 4)])
     assert (made.expected_tag, made.marks) == (7, (Mark("m", 1, 2), Mark("n", 3, 4)))
     assert append_request("appends", [], None, [M], 3).expected_tag == ANY

@@ -92,7 +92,7 @@ def squeezed(raw: bytes, count: int = 1, raw_size: int | None = None) -> Chunk:
 
 
 def some(count: int, size: int = 1) -> list[NewEvent]:
-    """Events of bytes that do not compress."""
+    """Events with incompressible data."""
     return [NewEvent("t", RANDOM.randbytes(size), encoding=BINARY) for _ in range(count)]
 
 
@@ -101,7 +101,7 @@ def some(count: int, size: int = 1) -> list[NewEvent]:
 
 @given(event_lists, st.booleans())
 @settings(deadline=None)
-def test_chunks_give_back_their_events(events: list[NewEvent], compress: bool) -> None:
+def test_chunks_round_trip_their_events(events: list[NewEvent], compress: bool) -> None:
     chunks = pack_events(events, compress=compress)
     found = check(chunks)
     assert found == (len(events), events[0].id, tuple(dict.fromkeys(event.type for event in events)))
@@ -146,7 +146,7 @@ def test_a_chunk_of_several_events_holds_up_to_64_kib() -> None:
         chunks = pack_events(some(count, size))
         assert len(chunks) > 1
         assert max(chunk.raw_size for chunk in chunks) <= CHUNK_RAW_MAX
-        # Not much smaller either: a further event would not have fitted.
+        # The chunks are also full: one more event would not have fitted.
         assert min(chunk.raw_size for chunk in chunks[:-1]) > CHUNK_RAW_MAX - 2 * (size + 100) - 256 * 64
 
 
@@ -159,7 +159,7 @@ def test_a_large_event_has_a_chunk_of_its_own() -> None:
     assert check(chunks).count == 5
 
 
-def test_the_largest_event_that_may_be_fits_into_its_chunk() -> None:
+def test_the_largest_allowed_event_fits_into_its_chunk() -> None:
     size = fields_of(Limits)["event_bytes_max"].kind
     assert isinstance(size, Size)
     assert size.most + EVENT_OVERHEAD_BYTES + EVENT_TYPE_BYTES_MAX == EVENT_RAW_MAX
@@ -180,14 +180,14 @@ def test_chunks_are_compressed_from_1_kib(above: int) -> None:
     assert unpack_chunk(chunk)[0][2] == b" " * (COMPRESS_FROM - around + above)
 
 
-def test_what_does_not_compress_is_left_plain() -> None:
+def test_incompressible_data_is_stored_plain() -> None:
     (chunk,) = pack_events(some(1, 10_000))
     assert chunk.codec == PLAIN
     (chunk,) = pack_events([NewEvent("t", b" " * 10_000, encoding=BINARY)], compress=False)
     assert chunk.codec == PLAIN
 
 
-def test_a_frame_says_its_size_and_is_small() -> None:
+def test_a_frame_declares_its_size_and_is_small() -> None:
     orders = [NewEvent.json("OrderPlaced", {"order": n, "customer": n * 7 % 90}) for n in range(200)]
     (chunk,) = pack_events(orders)
     assert chunk.codec == ZSTD
@@ -239,12 +239,12 @@ SHAPES = [
 
 @pytest.mark.parametrize("pack", [plain, squeezed])
 @pytest.mark.parametrize(("value", "says"), SHAPES)
-def test_wrong_shapes_are_refused(value: object, says: str, pack: type) -> None:
+def test_wrong_shapes_are_rejected(value: object, says: str, pack: type) -> None:
     with pytest.raises(InvalidRequest, match=says):
         check(pack(msgpack.packb(value)))
 
 
-def test_no_id_comes_twice() -> None:
+def test_duplicate_ids_are_rejected() -> None:
     one, two = some(2)
     with pytest.raises(InvalidRequest, match="same id"):
         check(pack_events([one, two, one]))
@@ -273,14 +273,14 @@ def test_no_id_comes_twice() -> None:
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("pack", [plain, squeezed])
-def test_hostile_bytes_are_refused(raw: bytes, pack: type) -> None:
+def test_malicious_bytes_are_rejected(raw: bytes, pack: type) -> None:
     with pytest.raises(InvalidRequest):
         check(pack(raw))
     with pytest.raises(Corrupt):
         unpack_chunk(pack(raw))
 
 
-# -- what a chunk says of itself
+# -- declared fields
 
 RAW = msgpack.packb([[bytes(16), "t", b"x" * 2000, b"", 1]])
 FRAME = zstandard.ZstdCompressor(level=1).compress(RAW)
@@ -310,13 +310,13 @@ LIES = {
 }
 
 
-def test_the_frame_that_the_lies_are_made_of() -> None:
+def test_the_frame_used_for_the_forgeries_is_valid() -> None:
     assert int.from_bytes(FRAME[5:7], "little") + 256 == len(RAW)
     assert check(Chunk(1, len(RAW), ZSTD, FRAME)).count == 1
 
 
 @pytest.mark.parametrize("lie", LIES)
-def test_a_compressed_chunk_that_lies_is_refused(lie: str) -> None:
+def test_a_forged_compressed_chunk_is_rejected(lie: str) -> None:
     with pytest.raises(InvalidRequest, match="a compressed chunk cannot be unpacked"):
         check(LIES[lie])
     with pytest.raises(Corrupt, match="unreadable events"):
@@ -338,22 +338,22 @@ def test_a_compressed_chunk_that_lies_is_refused(lie: str) -> None:
         (Chunk(1, EVENT_RAW_MAX, ZSTD, FRAME), "at most 1048576 bytes"),
     ],
 )
-def test_what_a_chunk_says_of_itself_is_checked(chunk: Chunk, says: str) -> None:
+def test_the_declared_fields_of_a_chunk_are_checked(chunk: Chunk, says: str) -> None:
     with pytest.raises(InvalidRequest, match=says):
         check(chunk)
 
 
-def test_an_append_has_a_chunk() -> None:
+def test_an_append_needs_a_chunk() -> None:
     with pytest.raises(InvalidRequest, match="at least one event"):
         check(())
 
 
-def test_limits_are_named_and_decided_before_unpacking() -> None:
+def test_limits_are_named_and_checked_before_unpacking() -> None:
     assert check(pack_events(some(20)), events_max=20).count == 20
     for count in (21, 40, 300, 1000):
         with pytest.raises(TooLarge) as caught:
             check(pack_events(some(count)), events_max=20)
-        # Several chunks are counted together, by what they say; a single one by itself.
+        # The declared event counts of several chunks are summed; a single chunk is checked alone.
         assert caught.value.details == {"limit": 20, "actual": count}
     with pytest.raises(TooLarge) as caught:
         check(Chunk(1 << 40, 1, PLAIN, b"\x90"), events_max=20)
@@ -367,7 +367,7 @@ def test_limits_are_named_and_decided_before_unpacking() -> None:
             with pytest.raises(TooLarge) as caught:
                 check(chunks, event_bytes_max=100)
             assert caught.value.details == {"limit": 100, "actual": 101}
-    # An event among others, too.
+    # So is a single event among others.
     with pytest.raises(TooLarge):
         check(pack_events([*some(3), *some(1, 101)]), event_bytes_max=100)
 
@@ -377,7 +377,7 @@ def test_limits_are_named_and_decided_before_unpacking() -> None:
 
 @pytest.mark.parametrize("of", [1 << 30, EVENT_RAW_MAX + 1, 8 * MIB])
 def test_a_frame_that_would_be_large_is_not_unpacked(of: int) -> None:
-    """30 kB that are a gigabyte: refused by what they claim."""
+    """30 kB that expand to a gigabyte are rejected by their declared size."""
     frame = zstandard.ZstdCompressor(level=1).compress(bytes(min(of, 64 * MIB)))
     for chunk in (Chunk(1, of, ZSTD, frame), Chunk(1, 900, ZSTD, frame), Chunk(256, of, ZSTD, frame)):
         with at_most(MIB // 4), pytest.raises(InvalidRequest):
@@ -388,7 +388,7 @@ def test_a_frame_that_would_be_large_is_not_unpacked(of: int) -> None:
 
 
 def claiming(size: int) -> bytes:
-    """A frame whose header says this size; its blocks hold 8 MiB."""
+    """A frame whose header declares this size. Its blocks hold 8 MiB."""
     large = zstandard.ZstdCompressor(level=1).compress(bytes(8 * MIB))
     # Magic number, a descriptor (one segment, a content size of 4 bytes), the size, then the blocks.
     lying = large[:4] + b"\xa0" + size.to_bytes(4, "little") + large[zstandard.frame_header_size(large) :]
@@ -396,7 +396,7 @@ def claiming(size: int) -> bytes:
     return lying
 
 
-def test_a_frame_that_claims_little_and_holds_much_makes_no_more_than_it_claims() -> None:
+def test_a_frame_never_expands_beyond_its_declared_size() -> None:
     chunk = Chunk(1, 2000, ZSTD, claiming(2000))
     with at_most(MIB // 4), pytest.raises(InvalidRequest, match="cannot be unpacked"):
         check(chunk)
@@ -404,13 +404,13 @@ def test_a_frame_that_claims_little_and_holds_much_makes_no_more_than_it_claims(
         unpack_chunk(chunk)
 
 
-def test_a_frame_that_claims_more_than_any_event_has_is_not_unpacked() -> None:
+def test_a_frame_that_declares_more_than_the_event_limit_is_not_unpacked() -> None:
     chunk = Chunk(1, EVENT_RAW_MAX + 1, ZSTD, claiming(EVENT_RAW_MAX + 1))
     with at_most(MIB // 4), pytest.raises(Corrupt, match="unreadable events"):
         unpack_chunk(chunk)
 
 
-def test_a_stored_chunk_holds_as_many_events_as_it_says() -> None:
+def test_a_stored_chunk_must_hold_its_declared_number_of_events() -> None:
     (chunk,) = pack_events(some(2))
     for count in (1, 3):
         with pytest.raises(Corrupt, match=f"2 events .* {count}$"):
@@ -418,7 +418,7 @@ def test_a_stored_chunk_holds_as_many_events_as_it_says() -> None:
 
 
 def test_checking_a_chunk_costs_its_own_size() -> None:
-    """The largest that there is of many events, which are nothing but ids."""
+    """The worst case: the largest chunk of many events, which consist only of ids."""
     chunks = pack_events([NewEvent("t", b"", encoding=BINARY) for _ in range(CHUNK_EVENTS_MAX)])
     with at_most(CHUNK_EVENTS_MAX * 500):
         assert check(chunks).count == CHUNK_EVENTS_MAX
@@ -426,7 +426,9 @@ def test_checking_a_chunk_costs_its_own_size() -> None:
 
 @given(event_lists, st.data())
 @settings(deadline=None)
-def test_a_damaged_chunk_is_refused_or_still_events(events: list[NewEvent], data: st.DataObject) -> None:
+def test_a_corrupt_chunk_is_rejected_or_still_decodes_to_events(
+    events: list[NewEvent], data: st.DataObject
+) -> None:
     for chunk in pack_events(events):
         raw = bytearray(chunk.data)
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))
@@ -439,7 +441,9 @@ def test_a_damaged_chunk_is_refused_or_still_events(events: list[NewEvent], data
 
 
 @given(st.binary(max_size=200), st.sampled_from((PLAIN, ZSTD)), st.integers(1, 3))
-def test_any_bytes_are_refused_in_words_or_are_events(raw: bytes, codec: int, count: int) -> None:
+def test_arbitrary_bytes_are_rejected_with_a_message_or_decode_to_events(
+    raw: bytes, codec: int, count: int
+) -> None:
     chunk = Chunk(count, len(raw), codec, raw)
     try:
         found = check(chunk)
@@ -452,7 +456,7 @@ def test_any_bytes_are_refused_in_words_or_are_events(raw: bytes, codec: int, co
 # -- the same content
 
 
-def test_same_content_however_it_was_cut_and_packed() -> None:
+def test_content_comparison_ignores_chunking_and_packing() -> None:
     events = [NewEvent("t", b"1" * 2000), NewEvent("u", b"2")]
     whole = pack_events(events)
     (plain_one,) = pack_events(events, compress=False)
@@ -476,7 +480,7 @@ def test_same_content_however_it_was_cut_and_packed() -> None:
         assert not same_content(whole, other)
 
 
-def test_stored_content_that_went_bad_is_told() -> None:
+def test_corrupt_stored_content_is_reported() -> None:
     events = some(2)
     (chunk,) = pack_events(events)
     with pytest.raises(Corrupt):
@@ -484,6 +488,6 @@ def test_stored_content_that_went_bad_is_told() -> None:
 
 
 @pytest.mark.parametrize("value", ["OrderPlaced", "order.placed", "shop.orders:Order.Placed", "é" * 64])
-def test_event_types_of_every_school(value: str) -> None:
+def test_event_types_in_every_naming_convention(value: str) -> None:
     check_event_type(value)
     assert check(pack_events([NewEvent(value)])).types == (value,)

@@ -1,4 +1,5 @@
-"""The log record: every field, every flipped bit, every cut; appends, parts and chunks by their places."""
+"""The log record: its fields, detection of bit flips and truncation, and locating appends, parts and
+chunks."""
 
 from __future__ import annotations
 
@@ -87,7 +88,7 @@ def entry(**changed: object) -> Entry:
 
 
 @given(st.integers(0, 2**16 - 1), NUMBERS, NUMBERS, NUMBERS, NUMBERS, st.lists(appends, max_size=3))
-def test_a_record_gives_back_its_entry(
+def test_an_entry_round_trips_through_its_record(
     partition: int, index: int, term: int, position: int, timestamp: int, wanted: list[NewAppend]
 ) -> None:
     made = make_entry(
@@ -104,7 +105,7 @@ def test_a_record_gives_back_its_entry(
     assert made.events() == read.events()
 
 
-def test_the_layout_is_the_one_on_the_page() -> None:
+def test_the_layout_matches_the_documentation() -> None:
     record = entry().record
     crc, form, kind, flags, partition, term, index, first_position, count, timestamp, heads_bytes = (
         struct.unpack_from(">IBBBHQQQIQI", record)
@@ -129,8 +130,8 @@ def test_the_layout_is_the_one_on_the_page() -> None:
     assert again[6][0][3] == ZSTD
 
 
-def test_every_flipped_bit_is_found() -> None:
-    """In the header, the heads and the chunks. Who asks for less than the whole finds all but the last."""
+def test_every_flipped_bit_is_detected() -> None:
+    """In the header, the heads and the chunks. A partial decode detects all but those in the chunks."""
     record = entry().record
     chunks_at = HEADER_BYTES + len(entry().payload())
     for at in range(len(record)):
@@ -148,19 +149,19 @@ def test_every_flipped_bit_is_found() -> None:
                     read.events()
 
 
-def test_every_cut_is_found() -> None:
+def test_every_truncation_is_detected() -> None:
     record = entry().record
     for length in range(len(record)):
         with pytest.raises(Corrupt):
             decode_entry(record[:length])
-        with pytest.raises(Corrupt):  # a cut behind the heads by who reads the last chunk
+        with pytest.raises(Corrupt):  # a cut after the heads: on reading the last chunk
             decode_entry(record[:length], whole=False).events()
     with pytest.raises(Corrupt, match="end at byte"):
         decode_entry(record + b"\0")
 
 
-def test_a_record_of_format_1_is_refused() -> None:
-    """As 0.2 wrote them: header without format and heads, one append, its blob inside."""
+def test_a_record_of_format_1_is_rejected() -> None:
+    """The layout of version 0.2: a header without format and heads, and one append with its blob inline."""
     payload = msgpack.packb([["s", 1, 1, bytes(16), msgpack.packb([[bytes(16), "t", b"1", b"", 0]])]])
     body = struct.pack(">BHQQQIQ", EVENTS, 0, 1, 1, 1, 1, 1) + payload
     with pytest.raises(Corrupt):
@@ -182,18 +183,18 @@ def test_entries_without_events_take_no_position() -> None:
         assert decode_entry(made.record).payload() == payload
 
 
-def test_an_entry_of_marks_alone_takes_no_position() -> None:
+def test_an_entry_of_only_marks_takes_no_position() -> None:
     made = entry(appends=(NewAppend(Append((), (MOVED,)), ()),))
     read = decode_entry(made.record)
     assert read.appends == (Append((), (MOVED,)),)
     assert (read.count, read.next_position, read.events()) == (0, 20, [])
 
 
-# -- a record that says what it should not: with a checksum that fits
+# -- invalid records with a valid checksum
 
 
 def signed(header: dict[str, int], heads: bytes, chunks: bytes = b"") -> bytes:
-    """A record of these heads whose checksum fits, as a peer or a bad disk could bring it."""
+    """A record of these heads with a valid checksum, as a peer or a faulty disk could deliver it."""
     given = {
         "form": 2, "kind": EVENTS, "flags": 0, "partition": 3, "term": 2, "index": 9, "position": 20,
         "count": 1, "timestamp": 5, "heads_bytes": len(heads), **header,
@@ -223,7 +224,7 @@ def of_marks(*moved: object) -> bytes:
     return msgpack.packb([[[PART], list(moved)]])
 
 
-def test_what_is_changed_below_is_right() -> None:
+def test_the_unmodified_record_is_valid() -> None:
     assert decode_entry(signed({}, msgpack.packb([[[PART], [["m", 0, 2**63 - 1]]]]), RIGHT.data)).count == 1
 
 
@@ -249,7 +250,7 @@ def test_what_is_changed_below_is_right() -> None:
         ({"kind": CONFIG}, "extra bytes"),
     ],
 )
-def test_a_header_that_says_what_it_should_not(header: dict[str, int], says: str) -> None:
+def test_an_invalid_header_is_corrupt(header: dict[str, int], says: str) -> None:
     with pytest.raises(Corrupt, match=says):
         decode_entry(signed(header, msgpack.packb([[[PART], []]]), RIGHT.data))
 
@@ -260,7 +261,7 @@ def test_only_events_are_counted(kind: int) -> None:
         decode_entry(signed({"kind": kind}, b""))
 
 
-def test_a_noop_is_a_header() -> None:
+def test_a_noop_is_only_a_header() -> None:
     with pytest.raises(Corrupt, match="1 bytes of heads"):
         decode_entry(signed({"kind": NOOP, "count": 0}, b"x"))
     assert decode_entry(signed({"kind": NOOP, "count": 0}, b"")).kind == NOOP
@@ -334,18 +335,18 @@ def test_a_noop_is_a_header() -> None:
         (of_marks(["m", 1, 1], ["m", 2, 1]), "names a mark twice"),
     ],
 )
-def test_heads_that_say_what_they_should_not(heads: bytes, says: str) -> None:
+def test_invalid_heads_are_corrupt(heads: bytes, says: str) -> None:
     with pytest.raises(Corrupt, match=rf"log record 3/9 of \d+ bytes: .*{says}"):
         decode_entry(signed({}, heads, RIGHT.data))
 
 
-def test_several_events_are_not_in_a_large_chunk() -> None:
+def test_a_chunk_of_several_events_must_not_be_large() -> None:
     heads = of_part(6, [[2, (64 << 10) + 1, *HEAD[2:3], ZSTD, HEAD[4]]])
     with pytest.raises(Corrupt, match="invalid size"):
         decode_entry(signed({"count": 2}, heads, RIGHT.data))
 
 
-def test_an_append_goes_back_to_a_stream_where_it_left_it() -> None:
+def test_an_append_that_repeats_a_stream_continues_its_versions() -> None:
     later = put(put(PART, 1, 2), 3, b"i" * 16)
     data = RIGHT.data * 2
     for wrong in ([PART, put(later, 1, 3)], [later, PART], [PART, put(PART, 3, b"i" * 16)]):
@@ -355,7 +356,7 @@ def test_an_append_goes_back_to_a_stream_where_it_left_it() -> None:
     assert decode_entry(signed({"count": 2}, msgpack.packb([[[PART], []], [[later], []]]), data)).count == 2
 
 
-def test_more_appends_than_an_entry_has() -> None:
+def test_too_many_appends_for_one_entry() -> None:
     none: list[Any] = [[], []]
     assert (
         len(decode_entry(signed({"count": 0}, msgpack.packb([none] * APPENDS_MAX))).appends) == APPENDS_MAX
@@ -364,8 +365,8 @@ def test_more_appends_than_an_entry_has() -> None:
         decode_entry(signed({"count": 0}, msgpack.packb([none] * (APPENDS_MAX + 1))))
 
 
-def test_a_record_that_is_passed_on_is_the_one_that_it_should_be() -> None:
-    """By its header and heads; the chunks are for the receiver to check."""
+def test_a_forwarded_record_must_be_the_expected_one() -> None:
+    """Only the header and the heads are checked. The receiver checks the chunks."""
     record = entry().record
     check_record(record, 3, 9)
     for at in range(HEADER_BYTES + len(entry().payload())):
@@ -412,7 +413,7 @@ def test_every_append_of_an_entry_has_its_own_place() -> None:
     assert [len(chunks) for chunks in made.content(0)] == [1, 1]
 
 
-def test_content_is_behind_appends_of_several_parts() -> None:
+def test_content_is_found_after_appends_of_several_parts() -> None:
     last = new_append(("z", 1, 0, pack_events(events(300))), ("y", 1, 0, pack_events(events(2))))
     made = entry(appends=(part("a", 1, 2), together(part("b", 1), part("c", 1)), last))
     assert made.stored(2).first_position == 24
@@ -420,7 +421,7 @@ def test_content_is_behind_appends_of_several_parts() -> None:
     assert [len(chunks) for chunks in made.content(2)] == [2, 1]
 
 
-def test_parts_are_placed_where_their_chunks_lie() -> None:
+def test_part_offsets_point_at_their_chunks() -> None:
     made = entry()
     at = HEADER_BYTES + len(made.payload())
     placed = made.placed()
@@ -439,7 +440,7 @@ def _appends_of(made: Entry) -> list[tuple[bytes, ...]]:
     ]
 
 
-def test_a_chunk_is_carried_as_it_came() -> None:
+def test_a_chunk_is_stored_unchanged() -> None:
     chunks = pack_events(events(3, OLD))
     assert [chunk.codec for chunk in chunks] == [ZSTD]
     made = entry(appends=(new_append(("a", 1, 0, chunks)),))
@@ -451,7 +452,7 @@ def test_a_chunk_is_carried_as_it_came() -> None:
 
 
 def long_entry() -> tuple[Entry, PlacedPart]:
-    """600 events of one stream in three chunks, behind another part."""
+    """600 events of one stream in three chunks, after another part."""
     made = entry(appends=(together(part("b", 1), new_append(("a{t}", 11, 101, pack_events(events(600))))),))
     assert [head.count for head in made.parts[1].chunks] == [256, 256, 88]
     return made, made.placed()[1]
@@ -472,7 +473,7 @@ def long_entry() -> tuple[Entry, PlacedPart]:
         (0, 255),
     ],
 )
-def test_some_events_are_those_of_all(low: int, high: int) -> None:
+def test_a_range_of_events_matches_the_full_list(low: int, high: int) -> None:
     made, placed = long_entry()
     found = made.some_events(placed, low, high)
     assert found == made.events_of(placed)[low : high + 1]
@@ -507,8 +508,8 @@ def test_only_the_chunks_that_are_needed_are_touched(low: int, high: int, touche
         at += head.stored_size
 
 
-def test_a_chunk_with_other_events_than_its_head_says_is_corrupt() -> None:
-    """Its checksum fits, so only who unpacks it finds out: at the audit, or when it is read."""
+def test_a_chunk_that_contradicts_its_head_is_corrupt() -> None:
+    """Its checksum is valid, so only unpacking detects it: during verification or a read."""
     made = new_append(("a", 1, 0, pack_events(events(2))))
     (right,) = made.append.parts
     wrong = replace(right, count=3, chunks=(replace(right.chunks[0], count=3),))
@@ -523,7 +524,7 @@ some_names = st.lists(st.text(max_size=8), max_size=4, unique=True).map(lambda f
 
 
 @given(some_names, some_names, some_names)
-def test_configurations_go_there_and_back(voters: tuple, learners: tuple, outgoing: tuple) -> None:
+def test_configurations_round_trip(voters: tuple, learners: tuple, outgoing: tuple) -> None:
     made = Configuration(voters, learners, outgoing)
     assert Configuration.decode(made.encode()) == made
     assert made.members() == tuple(sorted({*voters, *learners, *outgoing}))

@@ -39,7 +39,7 @@ def test_codes_are_unique() -> None:
 
 
 def drawn(page: str) -> dict[str, str]:
-    """Each class in a page's tree, and the one that it hangs on."""
+    """Map each class in a docstring's tree to its parent."""
     found: dict[str, str] = {}
     above: list[str] = []
     for line in page.splitlines():
@@ -52,14 +52,14 @@ def drawn(page: str) -> dict[str, str]:
     return found
 
 
-def test_the_tree_in_the_modules_page_is_the_family() -> None:
+def test_the_tree_in_the_docstring_matches_the_hierarchy() -> None:
     assert drawn(errors.__doc__ or "") == {
         cls.__name__: cls.__bases__[0].__name__ for cls in FAMILY if cls is not AllsourceError
     }
 
 
-def test_the_family_is_complete() -> None:
-    """Those that came last are in it."""
+def test_the_hierarchy_is_complete() -> None:
+    """It includes the most recently added errors."""
     assert {WrongExpectedTag, MarkRefused, WrongExpectedVersion} < set(FAMILY)
     assert {"wrong_expected_tag", "mark_refused"} < {cls.code for cls in FAMILY}
 
@@ -78,7 +78,7 @@ def test_the_wire_keeps_class_message_and_details(cls: type[AllsourceError]) -> 
 
 
 @pytest.mark.parametrize("cls", FAMILY, ids=lambda cls: cls.__name__)
-def test_a_pool_of_processes_gives_them_back_as_they_were(cls: type[AllsourceError]) -> None:
+def test_errors_survive_a_process_pool(cls: type[AllsourceError]) -> None:
     """By default, pickle rebuilds an error from its message alone, which would break the process pool."""
     error = SAMPLES.get(cls) or cls("what happened; what to do", limit=5, owner=None)
     back = pickle.loads(pickle.dumps(error))
@@ -86,7 +86,7 @@ def test_a_pool_of_processes_gives_them_back_as_they_were(cls: type[AllsourceErr
     assert (back.message, back.details, str(back)) == (error.message, error.details, error.message)
 
 
-def test_a_conflict_says_what_was_expected_and_what_is() -> None:
+def test_a_conflict_reports_the_expected_and_actual_versions() -> None:
     error = WrongExpectedVersion("order-1", 4, 7)
     assert "expected 4, got 7" in str(error)
     assert error.details == {"stream": "order-1", "expected": 4, "actual": 7}
@@ -101,5 +101,5 @@ def test_a_conflict_says_what_was_expected_and_what_is() -> None:
 @pytest.mark.parametrize(
     "value", [None, [], ["invalid"], ["invalid", "m", []], ["unheard_of", "m", {}], 7, {"code": "x"}]
 )
-def test_what_is_not_understood_is_an_unknown_outcome(value: object) -> None:
+def test_an_unrecognized_error_is_an_unknown_outcome(value: object) -> None:
     assert isinstance(AllsourceError.from_wire(value), OutcomeUnknown)

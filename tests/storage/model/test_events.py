@@ -1,4 +1,4 @@
-"""Events, friendly and hostile ones. How they are packed is in `test_chunks`."""
+"""Events with valid and malicious input. `test_chunks` covers how they are packed."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def stored(new: NewEvent) -> Event:
 
 
 @given(JSON_VALUES)
-def test_json_goes_there_and_back(value: object) -> None:
+def test_json_round_trips(value: object) -> None:
     event = stored(NewEvent.json("t", value, {"by": value}))
     assert event.json() == value
     assert json.loads(event.metadata) == {"by": value}
@@ -65,14 +65,14 @@ def test_json_goes_there_and_back(value: object) -> None:
         pytest.param(10**5000, "4300 digits", id="huge"),
     ],
 )
-def test_a_value_that_is_not_json_is_refused(value: object, says: str) -> None:
+def test_a_value_that_is_not_json_is_rejected(value: object, says: str) -> None:
     with pytest.raises(InvalidRequest, match=f"^data is not JSON: .*{says}"):
         NewEvent.json("t", value)
     with pytest.raises(InvalidRequest, match=f"^metadata is not JSON: .*{says}"):
         NewEvent.json("t", 1, value)
 
 
-def test_a_circle_and_a_tower_are_refused() -> None:
+def test_cyclic_and_deeply_nested_values_are_rejected() -> None:
     circle: list = []
     circle.append(circle)
     tower: list = []
@@ -96,7 +96,7 @@ def test_a_circle_and_a_tower_are_refused() -> None:
         (b"[" * 100_000, "nested too deeply"),
     ],
 )
-def test_bytes_that_are_not_json_are_refused_with_a_pointer(raw: bytes, says: str) -> None:
+def test_bytes_that_are_not_json_are_rejected_with_a_hint(raw: bytes, says: str) -> None:
     with pytest.raises(InvalidRequest, match=f"data is not JSON: .*{says}"):
         NewEvent("t", raw)
     assert NewEvent("t", raw, encoding=BINARY).data == raw
@@ -137,7 +137,7 @@ def test_json_text_stays_as_it_is(raw: bytes) -> None:
         ({"id": uuid.uuid4()}, "id must be"),
     ],
 )
-def test_an_event_is_made_whole_or_not_at_all(fields: dict[str, Any], says: str) -> None:
+def test_an_event_with_an_invalid_field_is_rejected(fields: dict[str, Any], says: str) -> None:
     with pytest.raises(InvalidRequest, match=says):
         NewEvent(**{"type": "t", **fields})
 
@@ -150,13 +150,13 @@ def test_an_id_is_a_uuid_or_its_bytes(id_: Any) -> None:
     assert NewEvent.json("t", 1, id=same).id == NewEvent.json("t", 1, id=same.bytes).id == same.bytes
 
 
-def test_a_stored_event_is_a_new_one_again() -> None:
+def test_a_stored_event_converts_back_to_a_new_event() -> None:
     for new in (NewEvent.json("t", {"a": 1}, {"m": 1}), foreign_event("t", b"no json")):
         assert NewEvent.again(stored(new)) == new
 
 
 @pytest.mark.parametrize("events", [{"type": "A"}, [{"type": "A"}], "A", b"A", None, 5, [None], [], ()])
-def test_an_append_takes_events(events: Any) -> None:
+def test_an_append_accepts_only_events(events: Any) -> None:
     with pytest.raises(InvalidRequest, match=r"^events"):
         as_events(events)
     one = NewEvent("t")
@@ -171,7 +171,7 @@ def test_an_event_has_its_time_and_metadata_as_values() -> None:
     assert event._replace(metadata=b"").metadata_json() is None
 
 
-def test_what_is_not_json_says_so_and_where_its_bytes_are() -> None:
+def test_the_error_for_non_json_data_points_to_its_bytes() -> None:
     event = stored(foreign_event("t", b"no json", b"\xff"))
     with pytest.raises(ValueError, match=r"event 5 of stream 's' holds data that is not JSON .*`data` has"):
         event.json()
@@ -185,7 +185,7 @@ def test_binary_events_do_not_pretend_to_be_json() -> None:
         event.json()
 
 
-def test_ids_ascend_and_begin_with_the_time_at_which_they_were_drawn(
+def test_ids_ascend_and_start_with_their_creation_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clock_ns = itertools.count(0x0123456789AB * 10**6, 100_000)
@@ -197,7 +197,7 @@ def test_ids_ascend_and_begin_with_the_time_at_which_they_were_drawn(
     assert len({raw[8:] for raw in ids}) == 5000, "other processes have the same time and counter"
 
 
-def test_only_good_types_are_remembered_and_not_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_type_cache_is_bounded_and_holds_only_valid_types(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(events_module, "_good_types", known := set[str]())
     for bad in ("a\n", "a" * 256, ["a"]) * 2:
         with pytest.raises(InvalidRequest):

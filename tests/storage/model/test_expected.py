@@ -1,4 +1,4 @@
-"""Expected versions: the words, the numbers, and when they are met."""
+"""Expected versions: keywords, numbers, and when each is met."""
 
 from __future__ import annotations
 
@@ -21,20 +21,20 @@ from allsource.storage.model.expected import (
 @pytest.mark.parametrize(
     ("said", "meant"), [("any", ANY), ("exists", EXISTS), ("no_stream", NO_STREAM), (0, NO_STREAM), (7, 7)]
 )
-def test_words_and_versions(said: object, meant: int) -> None:
+def test_keywords_and_versions(said: object, meant: int) -> None:
     assert parse_expected(said) == meant
     assert parse_expected(show_expected(meant)) == meant
 
 
 @given(st.integers(0, VERSION_MAX))
-def test_every_version_is_itself(version: int) -> None:
+def test_every_version_parses_to_itself(version: int) -> None:
     assert parse_expected(version) == version
     assert is_met(version, version)
     assert not is_met(version, version + 1)
 
 
 @pytest.mark.parametrize("said", [-1, -2, 1.0, True, False, "", "ANY", "7", None, [], VERSION_MAX + 1])
-def test_anything_else_is_refused(said: object) -> None:
+def test_anything_else_is_rejected(said: object) -> None:
     with pytest.raises(InvalidRequest, match="expected_version must be"):
         parse_expected(said)
 
@@ -43,5 +43,5 @@ def test_anything_else_is_refused(said: object) -> None:
     ("expected", "met_at"),
     [(ANY, {0, 1, 2}), (EXISTS, {1, 2}), (NO_STREAM, {0}), (1, {1}), (2, {2}), (3, set())],
 )
-def test_when_it_is_met(expected: int, met_at: set[int]) -> None:
+def test_when_an_expectation_is_met(expected: int, met_at: set[int]) -> None:
     assert {version for version in range(3) if is_met(expected, version)} == met_at

@@ -14,7 +14,7 @@ from tests.json_values import JSON_VALUES
 
 
 @given(JSON_VALUES, st.sampled_from([None, 1, "\t"]), st.booleans())
-def test_on_one_line_and_in_ascii_it_is_the_same(
+def test_one_line_and_ascii_forms_keep_the_value(
     value: object, indent: int | str | None, ascii: bool
 ) -> None:
     text = json.dumps(value, indent=indent, ensure_ascii=ascii)
@@ -40,7 +40,7 @@ def test_on_one_line(text: str, line: str) -> None:
 
 
 @given(st.dictionaries(st.text(), JSON_VALUES), st.sampled_from([None, 2]))
-def test_the_members_of_an_object_as_they_stand_there(value: dict[str, object], indent: int | None) -> None:
+def test_object_members_keep_their_original_text(value: dict[str, object], indent: int | None) -> None:
     found = members(json.dumps(value, indent=indent))
     assert {key: json.loads(text) for key, text in found.items()} == value
     assert members(' { "n" : 1.50 , "o" : {"n":[1 ]}} ') == {"n": "1.50", "o": '{"n":[1 ]}'}
@@ -54,7 +54,7 @@ def test_the_members_of_an_object_as_they_stand_there(value: dict[str, object], 
         pytest.param(b"[" * 200 + b"]" * 200, id="deep"),
     ],
 )
-def test_what_is_json(raw: bytes) -> None:
+def test_valid_json_is_accepted(raw: bytes) -> None:
     assert is_json(raw)
 
 
@@ -65,11 +65,11 @@ def test_what_is_json(raw: bytes) -> None:
         pytest.param(b"[" * 1_000_000, id="tower"),
     ],
 )
-def test_what_is_not_json(raw: bytes) -> None:
+def test_invalid_json_is_rejected(raw: bytes) -> None:
     assert not is_json(raw)
 
 
-def test_a_key_twice_is_refused_where_values_are_made() -> None:
+def test_a_duplicate_key_is_rejected_when_parsing() -> None:
     check_json(b'{"a": 1, "a": 2}', "data")
     with pytest.raises(InvalidRequest, match=r"line 3 is not JSON: the key 'a'.* appears twice"):
         parse_json(b'{"a": 1, "a": 2}', "line 3")

@@ -1,4 +1,4 @@
-"""The marks of a log, against a replay of its entries."""
+"""Compares `LogMarks` with a replay of the log's entries."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def replayed(log: list[Entry]) -> LogMarks:
 
 
 @given(STEPS)
-def test_marks_equal_a_replay_also_behind_a_truncation(steps: list[tuple[int, bool, int]]) -> None:
+def test_marks_equal_a_replay_even_after_a_truncation(steps: list[tuple[int, bool, int]]) -> None:
     marks, log = LogMarks(), list[Entry]()
     for rise, configures, cut in steps:
         if cut and cut <= len(log):

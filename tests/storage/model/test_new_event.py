@@ -1,4 +1,5 @@
-"""A new event is a tuple that is packed as it is; its id is drawn from a pool that no two share."""
+"""A new event is a tuple that is packed directly. Its id comes from a pool that never gives one out
+twice."""
 
 from __future__ import annotations
 
@@ -31,18 +32,18 @@ EVENT = NewEvent("T", b"\x00", b"m", BINARY, b"sixteen bytes it")
 # -- the event
 
 
-def test_it_is_packed_as_it_is() -> None:
+def test_an_event_is_packed_directly() -> None:
     assert unpack_chunks(pack_events([EVENT])) == [tuple(EVENT)]
     assert tuple(EVENT) == (EVENT.id, EVENT.type, EVENT.data, EVENT.metadata, EVENT.encoding)
 
 
-def test_any_sequence_of_them_is_taken() -> None:
+def test_any_sequence_of_events_is_accepted() -> None:
     for events_ in ([EVENT], (EVENT,), EVENT, UserList([EVENT])):
         assert unpack_chunks(pack_events(as_events(events_))) == [tuple(EVENT)]
 
 
-def test_many_threads_pack_and_unpack_at_a_time() -> None:
-    """zstandard lets other threads run meanwhile, and its objects are not to be shared."""
+def test_many_threads_pack_and_unpack_concurrently() -> None:
+    """zstandard releases the GIL, and its objects must not be shared between threads."""
 
     def work(seed: int) -> None:
         new = [NewEvent.json("T", Random(seed + n).choices("abcdefgh", k=3000)) for n in range(5)]
@@ -54,7 +55,7 @@ def test_many_threads_pack_and_unpack_at_a_time() -> None:
 
 
 @pytest.mark.parametrize("name", ["id", "type", "data", "metadata", "encoding", "another"])
-def test_it_never_changes(name: str) -> None:
+def test_an_event_is_immutable(name: str) -> None:
     with pytest.raises(AttributeError):
         setattr(EVENT, name, b"changed")
     with pytest.raises(TypeError):
@@ -62,7 +63,7 @@ def test_it_never_changes(name: str) -> None:
     assert not hasattr(EVENT, "__dict__")
 
 
-def test_copies_are_equal_and_of_its_kind() -> None:
+def test_copies_are_equal_and_of_the_same_class() -> None:
     for other in (copy.copy(EVENT), copy.deepcopy(EVENT), pickle.loads(pickle.dumps(EVENT))):
         assert (other, type(other)) == (EVENT, NewEvent)
     assert EVENT._replace(type="U") == NewEvent("U", b"\x00", b"m", BINARY, EVENT.id)
@@ -79,12 +80,12 @@ WRONG = [
     {"encoding": 2},
     {"id": b"short"},
     {"id": "sixteen letters."},
-    {"encoding": 0},  # its data is no JSON
+    {"encoding": 0},  # its data is not JSON
 ]
 
 
 @pytest.mark.parametrize("wrong", WRONG)
-def test_no_way_leads_to_one_that_was_not_checked(wrong: dict[str, Any]) -> None:
+def test_validation_cannot_be_bypassed(wrong: dict[str, Any]) -> None:
     fields = {"type": "T", "data": b"\x00", "metadata": b"", "encoding": BINARY, "id": EVENT.id, **wrong}
     with pytest.raises(InvalidRequest):
         NewEvent(**fields)
@@ -94,17 +95,17 @@ def test_no_way_leads_to_one_that_was_not_checked(wrong: dict[str, Any]) -> None
         NewEvent._make([fields[name] for name in NewEvent._fields])
 
 
-def test_it_is_matched_as_it_is_made() -> None:
+def test_pattern_matching_follows_the_constructor() -> None:
     match EVENT:
         case NewEvent(type, data):
             assert (type, data) == ("T", b"\x00")
 
 
-# -- JSON values, the quick way and the other
+# -- JSON values: the fast and slow encoders
 
 
 @given(JSON_VALUES)
-def test_both_ways_write_the_same_values(value: Any) -> None:
+def test_the_fast_and_slow_encoders_write_the_same_values(value: Any) -> None:
     written = json_text.json_of(value, "data")
     assert json.loads(written) == json.loads(json.dumps(value))
     json_text.check_json(written, "data")
@@ -125,7 +126,7 @@ class Number(IntEnum):
         (1.0, b"1.0"),
     ],
 )
-def test_values_of_json_are_written(value: Any, written: bytes) -> None:
+def test_json_values_are_encoded(value: Any, written: bytes) -> None:
     assert json_text.json_of(value, "data") == written
 
 
@@ -148,7 +149,7 @@ def test_values_of_json_are_written(value: Any, written: bytes) -> None:
         {"\ud800": 1},
     ],
 )
-def test_what_the_quick_way_would_take_and_is_no_json_is_refused(value: Any) -> None:
+def test_non_json_values_that_the_fast_encoder_accepts_are_rejected(value: Any) -> None:
     with pytest.raises(InvalidRequest, match="data is not JSON"):
         NewEvent.json("T", value)
 
@@ -172,7 +173,7 @@ def test_ids_are_random_uuids() -> None:
     assert random_bits % (1 << 64) == (1 << 62) - 1, "every bit behind the variant"
 
 
-def test_the_kernel_is_asked_once_for_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_system_call_supplies_many_ids(monkeypatch: pytest.MonkeyPatch) -> None:
     asked = []
 
     def urandom(size: int) -> bytes:
@@ -181,13 +182,13 @@ def test_the_kernel_is_asked_once_for_many(monkeypatch: pytest.MonkeyPatch) -> N
 
     real = os.urandom
     monkeypatch.setattr(events.os, "urandom", urandom)
-    monkeypatch.setattr(events, "_ids", [])  # threads that draw at a time leave any number of them
+    monkeypatch.setattr(events, "_ids", [])  # concurrent threads can leave any number of them
     for _ in range(1024):
         new_event_id()
     assert asked == [4096] * 4
 
 
-def test_no_two_threads_get_the_same() -> None:
+def test_no_two_threads_get_the_same_id() -> None:
     start = threading.Barrier(8)
 
     def draw(_: int) -> list[bytes]:
@@ -204,8 +205,8 @@ def _draw(to: Connection) -> None:
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no processes are forked here")
-def test_no_two_processes_get_the_same() -> None:
-    """Children that are forked while the pool is half full, and their parent, which goes on with it."""
+def test_no_two_processes_get_the_same_id() -> None:
+    """Children are forked while the pool is half full, and the parent continues to use it."""
     new_event_id()
     while not events._ids:  # that was the pool's last one
         new_event_id()

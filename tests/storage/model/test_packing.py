@@ -12,7 +12,7 @@ from allsource.storage.model.packing import pack
 
 
 class Name(str):
-    """As an application might have its stream ids."""
+    """A `str` subclass, such as an application might use for stream ids."""
 
 
 @given(
@@ -33,12 +33,12 @@ class Name(str):
     )
 )
 def test_packing_gives_the_bytes_of_msgpack(value: object) -> None:
-    """Two libraries do it, the quicker one first; nobody at the other end may notice which."""
+    """Two libraries are used, the faster one first. The receiver must not see a difference."""
     assert pack(value) == msgpack.packb(value)
 
 
 def test_a_struct_that_is_an_array_is_packed_as_one() -> None:
-    """By either library: what is in it may be a name that msgspec does not take."""
+    """With either library, because the struct may contain a name that msgspec does not accept."""
 
     class Row(Struct, array_like=True):
         name: str
@@ -48,6 +48,6 @@ def test_a_struct_that_is_an_array_is_packed_as_one() -> None:
 
 
 @pytest.mark.parametrize("value", ["\ud800", 2**64, -(2**63) - 1, object()])
-def test_what_msgpack_cannot_say_is_refused(value: object) -> None:
+def test_values_that_msgpack_cannot_represent_are_rejected(value: object) -> None:
     with pytest.raises((ValueError, OverflowError, TypeError)):
         pack(value)

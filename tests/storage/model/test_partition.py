@@ -1,4 +1,4 @@
-"""Stream ids and the one hash of the product."""
+"""Stream ids, and the hash that assigns them to partitions."""
 
 from __future__ import annotations
 
@@ -44,17 +44,17 @@ def test_the_hash_is_the_known_crc_32(text: str, crc: int) -> None:
     [("order-1", 15), ("order-2", 21), ("user:42", 6), ("žluťoučký", 5), ("{x}", 3), ("x", 3)],
 )
 def test_partitions_never_change(stream: str, partition: int) -> None:
-    """Written down once, computed with zlib: stored events depend on every one of these."""
+    """Fixed values, computed with zlib. Stored events depend on every one of them."""
     assert partition_of(stream) == partition
 
 
-def test_the_clusters_own_stream_has_the_partition_behind_the_last() -> None:
+def test_the_cluster_stream_is_in_the_partition_after_the_last() -> None:
     assert (partition_of("$cluster"), partition_of("$cluster", 8)) == (32, 8)
     assert partition_of("$clusters") < 32
     assert partition_of("$audit", 8) == 8
 
 
-def test_the_control_partition_is_looked_into_for_the_names_that_it_has() -> None:
+def test_the_control_partition_is_searched_only_for_matching_prefixes() -> None:
     asked = ("", "order-", "$", "$a", "$audit", "$audits", "$cluster", "$group/")
     assert [len(partitions_of(prefix, 8)) for prefix in asked] == [8, 8, 9, 9, 9, 8, 9, 8]
 
@@ -113,14 +113,14 @@ def test_the_tag_that_numbers_a_streams_events(stream: str, tag: str) -> None:
 
 
 @given(good_ids | good_ids.map(lambda name: f"a{{{name}}}"), st.integers(1, 1024))
-def test_what_a_stream_is_tagged_with_can_be_asked_for(stream: str, count: int) -> None:
+def test_every_tag_of_a_stream_is_a_valid_query(stream: str, count: int) -> None:
     if len(stream.encode()) <= 128 and (tag := tag_of(stream)):
         check_tag(tag)
         assert partition_of_tag(tag, count) == partition_of(stream, count)
 
 
 @given(st.text(max_size=140))
-def test_what_can_be_asked_for_is_the_tag_of_a_stream(tag: str) -> None:
+def test_every_valid_query_is_the_tag_of_a_stream(tag: str) -> None:
     try:
         check_tag(tag)
     except InvalidRequest:
@@ -144,7 +144,7 @@ def test_what_can_be_asked_for_is_the_tag_of_a_stream(tag: str) -> None:
         ("é" * 64, "128 bytes"),
     ],
 )
-def test_bad_tags_are_refused_with_the_rule(value: object, says: str) -> None:
+def test_bad_tags_are_rejected_with_the_rule(value: object, says: str) -> None:
     with pytest.raises(InvalidRequest, match=says):
         check_tag(value)
 
@@ -155,14 +155,14 @@ def test_the_longest_tag_and_one_that_ends_in_white_space() -> None:
 
 
 @pytest.mark.parametrize("stream", ["$", "$a", "${t}", "$$"])
-def test_the_stores_own_streams(stream: str) -> None:
+def test_system_streams(stream: str) -> None:
     check_stream_id(stream)
     with pytest.raises(InvalidRequest, match=r"names that begin with \$ are reserved; choose another"):
         check_own_stream(stream)
 
 
 @pytest.mark.parametrize("stream", ["a$", "-$", "{$}"])
-def test_streams_of_users(stream: str) -> None:
+def test_user_streams(stream: str) -> None:
     check_own_stream(stream)
 
 
@@ -178,13 +178,13 @@ def test_streams_of_users(stream: str) -> None:
         ("a\ud800b", "a mark must be valid Unicode"),
     ],
 )
-def test_a_name_is_refused_as_what_it_names(value: object, says: str) -> None:
+def test_a_name_error_says_what_kind_of_name_it_is(value: object, says: str) -> None:
     with pytest.raises(InvalidRequest, match=f"^{says}"):
         check_name(value, "a mark")
 
 
 @given(good_ids)
-def test_good_ids_are_taken_as_they_are(stream: str) -> None:
+def test_valid_ids_are_accepted_unchanged(stream: str) -> None:
     entity = EntityId(stream)
     assert entity == stream
     assert EntityId(entity) is entity
@@ -210,7 +210,7 @@ def test_good_ids_are_taken_as_they_are(stream: str) -> None:
         (b"a", "string"),
     ],
 )
-def test_bad_ids_are_refused_with_the_rule(value: object, says: str) -> None:
+def test_bad_ids_are_rejected_with_the_rule(value: object, says: str) -> None:
     with pytest.raises(InvalidRequest, match=says):
         check_stream_id(value)
     with pytest.raises(InvalidRequest):
@@ -218,7 +218,7 @@ def test_bad_ids_are_refused_with_the_rule(value: object, says: str) -> None:
 
 
 @pytest.mark.parametrize("value", ["a" * 128, "é" * 64, "a b", "\U0001f30d", "a:b/c{d}", "-"])
-def test_ids_at_the_limit_are_taken(value: str) -> None:
+def test_ids_at_the_limit_are_accepted(value: str) -> None:
     assert EntityId(value) == value
 
 

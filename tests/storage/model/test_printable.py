@@ -13,7 +13,7 @@ from allsource.storage.model.printable import printable, printable_lines
 
 
 @pytest.mark.parametrize("text", ["", "order-1", 'Ä é 漢字 🎉 {tag} \\ "', "a b"])
-def test_what_is_printable_stays(text: str) -> None:
+def test_printable_text_is_unchanged(text: str) -> None:
     assert printable(text) == text
 
 
@@ -31,12 +31,12 @@ def test_what_is_printable_stays(text: str) -> None:
         ("\U000e0041", "\\udb40\\udc41"),
     ],
 )
-def test_what_is_not_printable_is_escaped(text: str, shown: str) -> None:
+def test_unprintable_text_is_escaped(text: str, shown: str) -> None:
     assert printable(text) == shown
 
 
 @given(st.text())
-def test_nothing_that_is_shown_can_do_anything(text: str) -> None:
+def test_escaped_text_has_no_control_characters(text: str) -> None:
     shown = printable(text)
     assert shown.isprintable()
     assert not {unicodedata.category(c) for c in shown} & {"Cc", "Cf", "Cs", "Zl", "Zp"}

@@ -1,4 +1,4 @@
-"""The bounded cache of two generations: what it keeps, what it forgets, what it never loses."""
+"""The bounded two-generation cache: which entries it keeps, evicts and never loses."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ STEPS = st.lists(
 
 
 def take(step: str, key: int, value: int, cache: Recent[int, int], truth: dict[int, int]) -> set[int]:
-    """Take a step; returns the keys that must be there behind it, whatever was there before."""
+    """Apply a step. Returns the keys that must be present afterwards, regardless of the earlier state."""
     match step:
         case "put":
             cache.put(key, value)
@@ -44,7 +44,7 @@ def take(step: str, key: int, value: int, cache: Recent[int, int], truth: dict[i
 
 
 @given(STEPS, st.integers(1, 5))
-def test_what_is_found_is_the_newest_and_what_was_added_since_the_last_ageing_is_found(
+def test_lookups_return_the_newest_value_and_find_all_keys_added_since_the_last_ageing(
     steps: list[tuple[str, int]], size_max: int
 ) -> None:
     cache: Recent[int, int] = Recent(size_max)
@@ -68,7 +68,7 @@ def test_it_holds_two_generations_at_most(keys: list[int], size_max: int) -> Non
         assert len(cache._old) <= size_max
 
 
-def test_what_is_used_stays_and_what_is_not_goes() -> None:
+def test_used_entries_stay_and_unused_ones_are_evicted() -> None:
     cache: Recent[str, int] = Recent(10)
     cache.put("hot", 1)
     cache.put("cold", 2)
@@ -88,12 +88,12 @@ def test_values_count_by_their_size() -> None:
     assert cache[40] is None
 
 
-def test_what_moves_up_counts_as_young() -> None:
+def test_a_promoted_entry_counts_as_young() -> None:
     cache: Recent[int, bytes] = Recent(100, len)
     cache.put(0, bytes(99))
     cache.put(1, bytes(1))  # both are old now
     assert cache[0] == bytes(99)
-    cache.put(2, bytes(1))  # and again: what moved up has filled the young generation
+    cache.put(2, bytes(1))  # again: promoted entries filled the young generation
     assert not cache
     assert cache[2] == bytes(1)
 

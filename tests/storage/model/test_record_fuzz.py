@@ -48,14 +48,14 @@ HEADS_BYTES_AT = HEADER_BYTES - 4
 
 
 def drawn_seed() -> int:
-    """Another one in each run, or the one to be replayed; printed with the line that replays it."""
+    """A new seed for each run, or the one to replay. Prints the command that replays it."""
     seed = int(os.environ.get(SEED_VARIABLE) or Random().randrange(1 << 32))
     print(f"{SEED_VARIABLE}={seed} pytest tests/storage/model/test_record_fuzz.py")
     return seed
 
 
 def records(random: Random) -> list[bytes]:
-    """Valid ones of every kind."""
+    """Valid records of every kind."""
 
     def sent(count: int, size: int, compress: bool = True) -> tuple[Chunk, ...]:
         data = bytes(size)
@@ -83,11 +83,11 @@ def records(random: Random) -> list[bytes]:
     ]
 
 
-# -- changing them
+# -- mutations
 
 
 def signed(record: bytes | bytearray) -> bytes:
-    """With a checksum of the header and the heads that fits."""
+    """The record with a valid checksum for its header and heads."""
     if len(record) < HEADER_BYTES:
         return bytes(record)
     end = HEADER_BYTES + struct.unpack_from(">I", record, HEADS_BYTES_AT)[0]
@@ -105,7 +105,7 @@ def joined(header: bytearray, heads: bytes, chunks: bytes) -> bytes:
 
 
 def any_bytes(random: Random, record: bytes, other: bytes) -> bytes:
-    """Bytes anywhere; as likely unsigned."""
+    """Change arbitrary bytes, and sometimes leave the checksum wrong."""
     changed = bytearray(record)
     for _ in range(random.choice((1, 1, 2, 8))):
         changed[random.randrange(len(changed))] = random.randrange(256)
@@ -143,7 +143,7 @@ ODD = (
 
 
 def head_value(random: Random, record: bytes, other: bytes) -> bytes:
-    """A value somewhere in the heads: another one, doubled, dropped, moved or taken from elsewhere."""
+    """Replace, duplicate, drop or move a value in the heads, or copy one from elsewhere."""
     header, heads, chunks = split(record)
     try:
         tree, strange = msgpack.unpackb(heads), msgpack.unpackb(split(other)[1])
@@ -178,13 +178,13 @@ def _change(random: Random, tree: Any, strange: Any) -> None:
 
 
 def _lists(tree: Any) -> list[list[Any]]:
-    """Every list in it that is not empty."""
+    """Every non-empty list in the value."""
     found = [tree] if isinstance(tree, list) and tree else []
     return found + [one for value in (tree if isinstance(tree, list) else ()) for one in _lists(value)]
 
 
 def chunk_bytes(random: Random, record: bytes, other: bytes) -> bytes:
-    """Bytes of the chunks, whose checksums are made to fit."""
+    """Change bytes of the chunks, and correct their checksums."""
     header, heads, chunks = split(record)
     if not chunks:
         return record
@@ -210,11 +210,11 @@ MUTATORS: tuple[Callable[[Random, bytes, bytes], bytes], ...] = (
 )  # fmt: skip
 
 
-# -- what must come of them
+# -- required outcomes
 
 
 def encoded_again(entry: Entry) -> Entry:
-    """What an owner makes of what was read."""
+    """Encode a decoded entry again, as a leader would."""
     appends = [
         NewAppend(append, tuple(chunk.data for chunks in entry.content(n) for chunk in chunks))
         for n, append in enumerate(entry.appends)
@@ -232,7 +232,7 @@ def encoded_again(entry: Entry) -> Entry:
 
 
 def outcome(record: bytes) -> str:
-    """What came of decoding it, which is checked here."""
+    """Decode the record, check the result, and return the outcome."""
     try:
         entry = decode_entry(record)
     except Corrupt as error:
@@ -241,7 +241,7 @@ def outcome(record: bytes) -> str:
     assert again.appends == entry.appends
     if entry.kind != EVENTS or pack(entry.appends) == entry.payload():
         assert again.record == record
-    else:  # msgpack can say the same in more than one way; that way, too, it is the same entry
+    else:  # msgpack has several encodings of a value; each must decode to the same entry
         assert decode_entry(again.record).appends == entry.appends
     assert decode_entry(record, whole=False) == entry
     check_record(record, entry.partition, entry.index)
@@ -257,7 +257,7 @@ def outcome(record: bytes) -> str:
 
 
 def _check_meaning(entry: Entry) -> None:
-    """What a storage and its indexes rely on."""
+    """Check the invariants that a storage and its indexes rely on."""
     assert max(entry.term, entry.index, entry.next_position, entry.timestamp_us) < 2**63
     for append in entry.appends:
         for one in append.parts:
@@ -272,7 +272,7 @@ def _check_meaning(entry: Entry) -> None:
             assert max(mark.position, mark.generation) < 2**63
 
 
-def test_any_record_is_an_entry_that_encodes_back_or_corrupt() -> None:
+def test_any_record_round_trips_or_is_corrupt() -> None:
     random = Random(drawn_seed())
     valid = records(random)
     met: Counter[tuple[str, str]] = Counter()
@@ -292,7 +292,7 @@ def test_any_record_is_an_entry_that_encodes_back_or_corrupt() -> None:
             met[mutate.__name__, came] += 1
     finally:
         tracemalloc.stop()
-    # It is worth nothing if all of it fails at one check.
+    # The test is useless if all mutations fail the same check.
     for came in ("checksum", "refused", "read", "events refused"):
         assert sum(count for (_, what), count in met.items() if what == came) > 20, met
     assert met["head_value", "refused"] > 100
@@ -300,5 +300,5 @@ def test_any_record_is_an_entry_that_encodes_back_or_corrupt() -> None:
 
 
 @pytest.mark.parametrize("number", range(8))
-def test_what_is_mutated_is_right(number: int) -> None:
+def test_the_unmutated_records_are_valid(number: int) -> None:
     assert outcome(records(Random(1))[number]) == "read"

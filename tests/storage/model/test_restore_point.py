@@ -17,7 +17,7 @@ SECOND = 1_000_000
 
 
 def source(node, commits, *, cut=None, name="monday", at=100, tail=0, written=None):
-    """A checkpoint taken at second `at`. `written`: the second of each partition's last commit."""
+    """A checkpoint taken at second `at`. `written` is the second of each partition's last commit."""
     logs = {
         partition: LogSummary(commit, (written[partition] if written else at) * SECOND, 0, commit + tail, 3)
         for partition, commit in enumerate(commits)

@@ -44,12 +44,12 @@ def test_versions_begin_at_1() -> None:
     assert (stream.current_version, stream.watermark) == (3, 0)
 
 
-def test_a_bad_id_is_refused() -> None:
+def test_a_bad_id_is_rejected() -> None:
     with pytest.raises(InvalidRequest):
         EventStream(" order")
 
 
-def test_a_wrong_expectation_is_refused_and_kept() -> None:
+def test_a_wrong_expectation_is_rejected_and_stays_set() -> None:
     stream = rebuilt(3)
     stream.expect_version(2)
     with pytest.raises(WrongExpectedVersion, match="expected 2, got 3"):
@@ -60,7 +60,7 @@ def test_a_wrong_expectation_is_refused_and_kept() -> None:
     assert stream.append_event(NewEvent("t")) == 4
 
 
-def test_a_met_expectation_is_used_up() -> None:
+def test_a_met_expectation_is_cleared() -> None:
     stream = rebuilt(3, expected_version=3)
     assert stream.expected_version == 3
     assert stream.append_event(NewEvent("t")) == 4
@@ -89,7 +89,7 @@ def test_every_kind_of_expectation(expected: str | int, empty_takes: bool, fille
 
 
 @pytest.mark.parametrize("expected", [-1, "sometimes", None, True])
-def test_an_impossible_expectation_is_refused(expected: object) -> None:
+def test_an_impossible_expectation_is_rejected(expected: object) -> None:
     with pytest.raises(InvalidRequest):
         rebuilt(1).expect_version(expected)  # type: ignore[arg-type]
 
@@ -153,12 +153,12 @@ def test_reconstruction_keeps_everything() -> None:
         ({"expected_version": -5}, "expected_version must be"),
     ],
 )
-def test_reconstruction_believes_nothing(changed: dict, says: str) -> None:
+def test_reconstruction_validates_its_input(changed: dict, says: str) -> None:
     with pytest.raises(InvalidRequest, match=says):
         rebuilt(3, **changed)
 
 
-def test_reconstruction_refuses_gaps_disorder_and_strangers() -> None:
+def test_reconstruction_rejects_gaps_disorder_and_foreign_events() -> None:
     one, two, three = events(3)
     for wrong in ([one, three], [two, one], [one, one], [one, *events(2, "order-2")[1:]]):
         with pytest.raises(InvalidRequest, match="claims to be"):

@@ -1,4 +1,4 @@
-"""What a span must cover, and cursors: what was written is read, and nothing else is."""
+"""What a span must cover, and cursors: a written cursor parses back, and other text is rejected."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def at(*positions: int) -> list[Event]:
 
 
 @pytest.mark.parametrize("span", [Span(5, 8, 9, at(5, 6, 7)), Span(5, 5, 4, []), Span(5, 6, 5, at(5))])
-def test_a_span_that_covers_what_was_asked_for(span: Span) -> None:
+def test_a_span_that_covers_the_request_is_accepted(span: Span) -> None:
     span.check(PARTITION, 5, ALL)
 
 
@@ -50,17 +50,17 @@ def test_a_span_that_covers_what_was_asked_for(span: Span) -> None:
         Span(5, 8, 9, at(6, 7)),
         Span(5, 8, 9, at(5, 6)),  # a gap at its end
         Span(5, 8, 9, []),
-        Span(5, 7, 9, at(5, 6, 7)),  # more than it says
-        Span(5, 8, 9, at(5, 6, 6, 7)),  # one twice
+        Span(5, 7, 9, at(5, 6, 7)),  # more than it declares
+        Span(5, 8, 9, at(5, 6, 6, 7)),  # a duplicate
         Span(5, 8, 9, at(5, 7, 6)),
     ],
 )
-def test_a_span_that_does_not(span: Span) -> None:
+def test_a_span_that_does_not_cover_the_request_is_rejected(span: Span) -> None:
     with pytest.raises(Corrupt, match="partition 3"):
         span.check(PARTITION, 5, ALL)
 
 
-def test_a_filter_widens_spans_and_does_not_excuse_disorder() -> None:
+def test_a_filter_allows_gaps_in_spans_but_not_disorder() -> None:
     paid = Selection(types=("Paid",))
     Span(5, 50, 60, at(7, 20)).check(PARTITION, 5, paid)
     Span(5, 50, 60, []).check(PARTITION, 5, paid)
@@ -91,7 +91,7 @@ def test_the_tracks_of_a_selection() -> None:
     ]
 
 
-def test_what_a_selection_wants() -> None:
+def test_which_events_a_selection_matches() -> None:
     wanted = selection_of(None, None, None, "order-", ["Paid", "Sent"], ["Sent"])
     found = [
         wanted.matches(event(1, stream, type))
@@ -113,7 +113,7 @@ KINDS: list[list[Track]] = [
 
 
 @given(st.sampled_from(KINDS), st.lists(st.integers(1, 2**63 - 1), min_size=32, max_size=32))
-def test_a_cursor_is_read_as_it_was_written(tracks: list[Track], numbers: list[int]) -> None:
+def test_a_cursor_round_trips(tracks: list[Track], numbers: list[int]) -> None:
     cursor = dict(zip(tracks, numbers, strict=False))
     text = write_cursor(cursor)
     assert text.replace("-", "").replace("_", "").isalnum(), "it can stand in a URL"
@@ -135,13 +135,13 @@ def test_a_cursor_belongs_to_its_subscription() -> None:
 
 
 @given(st.one_of(st.text(), st.binary().map(lambda raw: raw.hex())))
-def test_other_text_is_no_cursor(text: str) -> None:
+def test_other_text_is_not_a_cursor(text: str) -> None:
     for tracks in KINDS:
         with pytest.raises(InvalidRequest, match="cursor"):
             read_cursor(text, tracks)
 
 
 @pytest.mark.parametrize("number", [0, -1, 2**63, True, "5", None])
-def test_a_cursor_holds_numbers_of_events(number: Any) -> None:
+def test_a_cursor_holds_event_numbers(number: Any) -> None:
     with pytest.raises(InvalidRequest, match="not a cursor"):
         read_cursor(write_cursor({PARTITION: number}), [PARTITION])

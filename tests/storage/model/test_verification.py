@@ -48,12 +48,12 @@ def a_log() -> LogModel:
 
 @dataclass
 class Stored:
-    """The indexes of a log as they should be, but for what a test puts into them, or takes away (None)."""
+    """The correct indexes of a log, except for rows that a test overrides or removes (None)."""
 
     log: LogModel
     heads: dict[str, StreamHead | None] = field(default_factory=dict)
     rows: dict[Index, dict[Row, Row | None]] = field(default_factory=lambda: {kind: {} for kind in INDEXES})
-    """By key, the rest of the row."""
+    """Maps each key to the rest of its row."""
 
     def streams(self, partition: int, *, after: str, limit: int) -> list[tuple[str, StreamHead]]:
         right = {stream: self.log.head(stream) for stream in self.log.streams()}
@@ -109,7 +109,7 @@ def faults_of(stored: Stored) -> list[str]:
 # -- the indexes
 
 
-def test_what_is_right() -> None:
+def test_correct_indexes_have_no_faults() -> None:
     stored = Stored(a_log())
     assert faults_of(stored) == []
     assert [len(stored.index_rows(0, index)) for index in INDEXES] == [6, 6, 4, 5]
@@ -175,14 +175,14 @@ WRONG: dict[str, tuple[Index, Row, Row | None, str]] = {
 
 
 @pytest.mark.parametrize("what", WRONG)
-def test_a_row_that_is_wrong_missing_or_left_over_is_told(what: str) -> None:
+def test_a_wrong_missing_or_extra_row_is_reported(what: str) -> None:
     stored = Stored(a_log())
     index, key, rest, says = WRONG[what]
     stored.rows[index][key] = rest
     assert faults_of(stored) == [f"partition 0: {says}"]
 
 
-def test_a_row_of_an_event_id_that_was_appended_twice_is_told() -> None:
+def test_a_row_of_an_event_id_that_was_appended_twice_is_reported() -> None:
     log = LogModel(0)
     twice = [NewEvent("T")]
     log.entries += [
@@ -195,7 +195,7 @@ def test_a_row_of_an_event_id_that_was_appended_twice_is_told() -> None:
     ]
 
 
-def test_an_index_that_is_lost_as_a_whole_is_not_told_row_by_row(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lost_index_is_not_reported_row_by_row(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(index_rows, "BUCKETS_LISTED", 2)
     stored = Stored(a_log())
     stored.rows[IDS] = {row[:1]: None for row in stored.right_rows(IDS)}
@@ -231,12 +231,12 @@ assert RIGHT_HEAD is not None
         (None, "its head is not stored, the log says StreamHead(version=3"),
     ],
 )
-def test_a_head_that_is_wrong_or_missing_is_told(head: StreamHead | None, says: str) -> None:
+def test_a_wrong_or_missing_head_is_reported(head: StreamHead | None, says: str) -> None:
     (fault,) = faults_of(Stored(a_log(), heads={"plain": head}))
     assert fault.startswith(f"partition 0: stream 'plain': {says}")
 
 
-def test_a_stream_that_is_not_in_the_log_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stream_that_is_not_in_the_log_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_module, "_STREAMS", 2)
     (fault,) = faults_of(Stored(a_log(), heads={"z": StreamHead(1, 2, 0, 0)}))
     assert fault.startswith("partition 0: stream 'z': its head is stored as StreamHead(version=1")
@@ -246,7 +246,7 @@ def test_a_stream_that_is_not_in_the_log_is_told(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize(
     "field_name", ["last_index", "last_term", "next_position", "terms", "configurations"]
 )
-def test_what_a_start_loads_is_the_logs(field_name: str) -> None:
+def test_the_state_loaded_at_startup_must_match_the_log(field_name: str) -> None:
     log = a_log()
     state = state_of(log.entries)
     right = getattr(state, field_name)
@@ -255,7 +255,7 @@ def test_what_a_start_loads_is_the_logs(field_name: str) -> None:
     assert f"{field_name.replace('_', ' ')}" in fault.replace("term starts", "terms")
 
 
-def test_behind_an_unreadable_record_only_what_is_sure_is_told() -> None:
+def test_after_an_unreadable_record_only_certain_faults_are_reported() -> None:
     log = a_log()
     records = [(e.index, e.record) for e in log.entries]
     records[2] = (3, records[2][1][:-1])
@@ -263,14 +263,14 @@ def test_behind_an_unreadable_record_only_what_is_sure_is_told() -> None:
     assert fault.startswith("partition 0: index 3: log record")
 
 
-# -- records that are whole, but were never right
+# -- records that are intact but invalid
 
 EVENT = NewEvent("T", b"1")
 SENT = pack_events([EVENT])
 
 
 def claiming(entries: Sequence[Entry]) -> list[str]:
-    """The faults of a log whose indexes fit it."""
+    """The faults of a log whose indexes match it."""
     log = LogModel(0, list(entries))
     return faults_of(Stored(log))
 
@@ -293,11 +293,11 @@ def changed(append: NewAppend, **fields: object) -> NewAppend:
 RIGHT = new_append(("s", 1, 0, SENT))
 
 
-def test_what_is_changed_below_is_right() -> None:
+def test_the_unmodified_entry_is_valid() -> None:
     assert claiming([of(RIGHT)]) == []
 
 
-def test_another_first_id_than_claimed() -> None:
+def test_a_first_id_that_differs_from_the_declared_one() -> None:
     (fault,) = claiming([of(changed(RIGHT, first_id=bytes(16)))])
     assert fault.startswith(
         f"partition 0: index 1, stream 's': 1 events ('T',) from {'0' * 32} are claimed"
@@ -306,7 +306,7 @@ def test_another_first_id_than_claimed() -> None:
 
 
 @pytest.mark.parametrize("types", [("U",), ("T", "U"), ("T", "T")])
-def test_other_types_than_claimed(types: tuple[str, ...]) -> None:
+def test_types_that_differ_from_the_declared_ones(types: tuple[str, ...]) -> None:
     (fault,) = claiming([of(changed(RIGHT, types=types))])
     assert f"1 events {types} from" in fault
     assert "its chunks hold 1 ('T',)" in fault
@@ -332,7 +332,7 @@ def test_events_are_read_however_large_they_are() -> None:
     assert claiming([of(new_append(("s", 1, 0, large)))]) == []
 
 
-def test_versions_numbers_and_marks_that_do_not_go_on() -> None:
+def test_versions_numbers_and_marks_that_do_not_continue() -> None:
     def some(stream: str, version: int, number: int, *marks: Mark) -> NewAppend:
         return new_append((stream, version, number, pack_events([NewEvent("T")])), marks=marks)
 
@@ -376,14 +376,14 @@ def noop(index: int, term: int = 1, timestamp_us: int = 5, first_position: int =
         ([of(RIGHT), noop(2)], 0, "index 2 starts at position 1, expected 2"),
     ],
 )
-def test_what_contradicts_itself_along_a_log(entries: list[Entry], commit: int, fault: str) -> None:
+def test_contradictions_between_entries(entries: list[Entry], commit: int, fault: str) -> None:
     log = LogModel(0, entries)
     records = [(entry.index, entry.record) for entry in entries]
     found = list(audit(state_of(entries, commit), lambda: records, Stored(log)))
     assert [one for one in found if one.startswith(f"partition 0: {fault}")] if fault else found == []
 
 
-def test_an_unreadable_configuration_is_told() -> None:
+def test_an_unreadable_configuration_is_reported() -> None:
     wrong = make_entry(
         partition=0, index=1, term=1, kind=CONFIG, first_position=1, timestamp_us=5, payload=b"\xc1"
     )
@@ -392,7 +392,7 @@ def test_an_unreadable_configuration_is_told() -> None:
     assert fault.startswith("partition 0: index 1: unreadable configuration entry")
 
 
-def test_an_entry_that_lies_where_another_belongs() -> None:
+def test_an_entry_stored_at_the_wrong_index() -> None:
     entries = [noop(1), noop(2)]
     records = [(1, entries[0].record), (3, entries[1].record)]
     found = list(audit(state_of(entries), lambda: records, Stored(LogModel(0, entries))))

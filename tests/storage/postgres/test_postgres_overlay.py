@@ -1,4 +1,4 @@
-"""The layers above the database: what a truncation in one of them undoes in those below."""
+"""The in-memory layers above the database: what a truncation in one layer undoes in those below."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def extend(layer: Layer, *entries: Entry) -> None:
 
 
 def two_layers() -> tuple[Layer, Layer, LogModel]:
-    """Entries 1 to 3 are in the database, 4 to 7 in the older layer; the newer one cut at 6."""
+    """Entries 1 to 3 are in the database and 4 to 7 in the older layer. The newer layer truncates at 6."""
     log, older, newer = LogModel(P), Layer(), Layer()
     for n in range(3):
         log.events(("a{t}", 1), marks=[Mark("m", n, 0)])
@@ -35,7 +35,7 @@ def two_layers() -> tuple[Layer, Layer, LogModel]:
     return newer, older, log
 
 
-def test_nothing_written_is_all_in_the_database() -> None:
+def test_without_writes_everything_is_in_the_database() -> None:
     overlay = Overlay((Layer(),), P)
     assert overlay.bound == INDEX_MAX
     assert overlay.entries() == []
@@ -46,7 +46,7 @@ def test_nothing_written_is_all_in_the_database() -> None:
     assert overlay.mark("m", INDEX_MAX) is None
 
 
-def test_a_cut_hides_what_older_layers_hold_behind_it() -> None:
+def test_a_truncation_hides_later_entries_of_older_layers() -> None:
     newer, older, log = two_layers()
     gone = log.entries[5:]
     overlay = Overlay((newer, older), P)
@@ -78,7 +78,7 @@ def test_appends_of_one_entry_keep_their_places() -> None:
     assert [piece.part for piece in overlay.slices("d")] == [2]
 
 
-def test_a_mark_is_what_it_was_at_an_index() -> None:
+def test_a_mark_is_read_as_of_an_index() -> None:
     _, older, log = two_layers()
     overlay = Overlay((older,), P)
     for index in range(4, 8):
@@ -87,7 +87,7 @@ def test_a_mark_is_what_it_was_at_an_index() -> None:
     assert overlay.mark("m", 3) is None, "the database must be asked"
 
 
-def test_what_comes_after_a_cut_stands_above_it() -> None:
+def test_entries_written_after_a_truncation_are_visible() -> None:
     newer, older, log = two_layers()
     log.cut(6)
     extend(
@@ -110,7 +110,7 @@ def test_what_comes_after_a_cut_stands_above_it() -> None:
     assert [overlay.mark("m", index) for index in (5, 6)] == [log.mark("m", index) for index in (5, 6)]
 
 
-def test_a_cut_below_all_layers_reaches_the_database() -> None:
+def test_a_truncation_below_all_layers_reaches_the_database() -> None:
     newer, older, _ = two_layers()
     newer.of(P).truncate(2)
     overlay = Overlay((newer, older), P)
@@ -124,7 +124,7 @@ def test_a_cut_below_all_layers_reaches_the_database() -> None:
     assert overlay.streams() == set()
 
 
-def test_a_cut_within_a_layer_tells_the_database_nothing() -> None:
+def test_a_truncation_within_a_layer_does_not_affect_the_database() -> None:
     _, older, log = two_layers()
     share = older.of(P)
     share.truncate(5)

@@ -1,5 +1,8 @@
-"""Tags, marks and places in the node's backend: what the layers and the database say together equals a
-replay of the log, wherever each entry is by now and whatever was cut."""
+"""Tags, marks and append locations in the node's PostgreSQL backend.
+
+The in-memory layers and the database together must equal a replay of the log, wherever each entry is
+currently stored and whatever was truncated.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ def storage(postgres_url: str) -> Iterator[PostgresStorage]:
 
 
 class RandomPlaces:
-    """One partition: entries of several appends, cuts and syncs at random, compared with the model."""
+    """Random multi-append entries, truncations and syncs in one partition, compared with the model."""
 
     def __init__(self, url: str, seed: int) -> None:
         self.random = Random(seed)
@@ -39,7 +42,7 @@ class RandomPlaces:
         self.log = LogModel(P)
         self.term, self.moved = 1, 0
         self.gone: list[bytes] = []
-        """First event ids that were cut off."""
+        """First event ids of truncated appends."""
 
     def run(self, steps: int) -> None:
         try:
@@ -110,11 +113,11 @@ class RandomPlaces:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_places_equal_a_replay_through_cuts_and_syncs(postgres_url: str, seed: int) -> None:
-    """Replay one alone: `pytest -k 'through_cuts and [SEED]'` with this file."""
+    """To replay one seed: `pytest -k 'through_cuts and [SEED]'` with this file."""
     RandomPlaces(postgres_url, seed).run(steps=60)
 
 
-def test_a_number_that_was_cut_off_is_given_again(storage: PostgresStorage) -> None:
+def test_a_truncated_tag_number_is_reused(storage: PostgresStorage) -> None:
     log = LogModel(P)
     storage.write([log.write(log.events(("a{t}", 2)), log.events(("b{t}", 3)))])
     storage.sync()
@@ -133,7 +136,7 @@ def test_a_number_that_was_cut_off_is_given_again(storage: PostgresStorage) -> N
     assert list(storage.verify(P)) == []
 
 
-def test_a_mark_that_was_cut_off_is_where_it_was(storage: PostgresStorage) -> None:
+def test_a_truncated_mark_move_is_undone(storage: PostgresStorage) -> None:
     log = LogModel(P)
     storage.write([log.write(*[log.events(marks=[Mark("m", n, 0)]) for n in (1, 2, 3)])])
     storage.sync()
@@ -145,8 +148,8 @@ def test_a_mark_that_was_cut_off_is_where_it_was(storage: PostgresStorage) -> No
         storage.sync()
 
 
-def test_streams_that_nobody_reads_are_not_asked_for(postgres_url: str) -> None:
-    """A replica writes to streams that began long ago: their heads wait until somebody wants them."""
+def test_streams_that_nobody_reads_are_not_queried(postgres_url: str) -> None:
+    """A replica that writes to old streams does not load their heads until they are needed."""
     log, storage = LogModel(P), open_postgres(postgres_url)
     storage.write([log.write(*[log.events((f"s{n}{{t}}", 1)) for n in range(50)])])
     storage.close()
@@ -193,8 +196,8 @@ def test_verify_finds_places_that_were_tampered_with(postgres_url: str, damage: 
     drop(storage)
 
 
-def test_a_chunk_that_nobody_reads_does_not_stop_a_reader(postgres_url: str) -> None:
-    """Its damage is found by those who read it, and by those who pass the entry on."""
+def test_a_corrupt_chunk_does_not_stop_readers_of_other_chunks(postgres_url: str) -> None:
+    """The corruption is detected when the chunk is read or the entry is forwarded."""
     storage, log = open_postgres(postgres_url), LogModel(P)
     entry = log.events(("a", 1), ("b", 1), data=b"0123456789")
     storage.write([log.write(entry, log.noop())])
@@ -214,7 +217,7 @@ def test_a_chunk_that_nobody_reads_does_not_stop_a_reader(postgres_url: str) -> 
     storage.close()
 
 
-def test_an_entry_that_was_read_and_cut_off_is_not_read_again(postgres_url: str) -> None:
+def test_a_cached_entry_is_not_returned_after_its_truncation(postgres_url: str) -> None:
     storage, log = open_postgres(postgres_url), LogModel(P)
     storage.write([log.write(*[log.events((stream, 1)) for stream in ("a", "b", "c")])])
     storage.close()
@@ -223,6 +226,6 @@ def test_an_entry_that_was_read_and_cut_off_is_not_read_again(postgres_url: str)
     log.cut(2)
     storage.write([log.write(log.events(("d", 1), term=2), truncate_from=2)])
     storage.sync()
-    storage._recent.clear()  # as when many others were written meanwhile
+    storage._recent.clear()  # as after many other writes
     assert storage.entries_at(P, [2]) == [log.entries[1]]
     storage.close()

@@ -42,11 +42,11 @@ from tests.storage.rivals import MANY, ONE, PROCESSES, Rivals
 from tests.waiting import DEADLINE_S
 
 BUSY_S = 0.5
-"""For what must run into its timeout: much longer than the statements beside it take on a busy machine."""
+"""A timeout that a test means to exceed. The other statements take much less, even on a busy machine."""
 
 
 class PostgresRepositoryBackend:
-    """A kill drops every connection where it stands."""
+    """A kill drops every connection immediately."""
 
     def __init__(self, url: str) -> None:
         self._url = url
@@ -76,7 +76,7 @@ class TestPostgresRepository(RepositoryContract):
 
 @pytest.fixture
 async def other(own_url: str) -> AsyncIterator[Any]:
-    """Somebody else's connection to the same schema, which exists."""
+    """A separate connection to the same schema, which already exists."""
     async with PostgresEventStreamRepository(own_url):
         pass
     connection = await connect(parse_target(own_url, ""))
@@ -98,7 +98,7 @@ async def hold_partition(connection: Any, stream: str) -> None:
 
 
 async def somebody_waits(connection: Any) -> None:
-    """Until an append waits for a lock that `connection` (or another one) holds."""
+    """Wait until an append blocks on a lock that `connection` (or another one) holds."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + 10
     query = (
@@ -106,12 +106,12 @@ async def somebody_waits(connection: Any) -> None:
     )
     while not await connection.fetchval(query):
         assert loop.time() < deadline
-        # Not a transaction's snapshot of the statistics, but the present.
+        # Read current statistics, not the transaction's snapshot of them.
         await connection.execute("SELECT pg_stat_clear_snapshot()")
 
 
 async def fail_inserts(connection: Any, sqlstate: str, times: int) -> None:
-    """Let the first `times` inserts of events fail in the server."""
+    """Make the first `times` inserts of events fail in the server."""
     await connection.execute(
         f"""
         CREATE SEQUENCE fails;
@@ -128,7 +128,7 @@ async def fail_inserts(connection: Any, sqlstate: str, times: int) -> None:
 
 
 async def wait_in_commit(connection: Any) -> None:
-    """Let appends wait in COMMIT, where deferred triggers run, as long as `connection` holds its lock."""
+    """Make appends wait in COMMIT, where deferred triggers run, as long as `connection` holds its lock."""
     await connection.execute(
         """
         CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -140,7 +140,7 @@ async def wait_in_commit(connection: Any) -> None:
     )
 
 
-async def test_a_server_that_goes_before_commit_has_stored_nothing(
+async def test_a_server_that_stops_before_commit_stores_nothing(
     own_url: str, other: Any, postgres_server: PostgresServer
 ) -> None:
     sent = new(2)
@@ -158,7 +158,7 @@ async def test_a_server_that_goes_before_commit_has_stored_nothing(
         assert not (await events.append_to_stream("a", sent, "no_stream")).duplicate
 
 
-async def test_a_server_that_goes_during_commit_leaves_it_unknown(
+async def test_a_server_that_stops_during_commit_leaves_the_outcome_unknown(
     own_url: str, other: Any, postgres_server: PostgresServer
 ) -> None:
     await wait_in_commit(other)
@@ -170,11 +170,11 @@ async def test_a_server_that_goes_during_commit_leaves_it_unknown(
         with pytest.raises(OutcomeUnknown, match="same event ids") as caught:
             await append
         assert not caught.value.definite
-        # Here it did not happen, and the retry tells.
+        # Here the append was not stored, as the retry shows.
         assert not (await events.append_to_stream("a", sent, "no_stream")).duplicate
 
 
-async def test_a_commit_whose_answer_is_lost_is_unknown_and_the_retry_tells(
+async def test_a_lost_commit_response_is_an_unknown_outcome_that_a_retry_resolves(
     own_url: str, other: Any
 ) -> None:
     sent = new(3)
@@ -197,7 +197,7 @@ async def test_deadlocks_and_serialization_failures_are_retried(
         assert (await events.append_to_stream("a", new())).first_position == 1
 
 
-async def test_retries_end(own_url: str, other: Any) -> None:
+async def test_retries_are_bounded(own_url: str, other: Any) -> None:
     await fail_inserts(other, "40001", TRIES)
     async with repository(own_url) as events:
         with pytest.raises(Overloaded, match="rolled back repeatedly"):
@@ -205,7 +205,7 @@ async def test_retries_end(own_url: str, other: Any) -> None:
         assert (await events.append_to_stream("a", new())).first_position == 1, "a position was lost"
 
 
-async def test_a_full_disk_is_said_and_reads_go_on(own_url: str, other: Any) -> None:
+async def test_a_full_disk_is_reported_and_reads_continue(own_url: str, other: Any) -> None:
     async with repository(own_url) as events:
         await events.append_to_stream("a", new())
         await fail_inserts(other, "53100", 1)
@@ -216,7 +216,7 @@ async def test_a_full_disk_is_said_and_reads_go_on(own_url: str, other: Any) -> 
         assert (await events.append_to_stream("a", new())).first_position == 2
 
 
-async def test_an_exhausted_pool_refuses(own_url: str, other: Any) -> None:
+async def test_an_exhausted_pool_rejects_requests(own_url: str, other: Any) -> None:
     async with repository(own_url, pool_size=1, acquire_timeout_s=BUSY_S) as events:
         await hold_partition(other, "a")
         first = asyncio.create_task(events.append_to_stream("a", new()))
@@ -238,7 +238,7 @@ async def test_a_statement_that_takes_too_long_is_rolled_back(own_url: str, othe
         assert (await events.append_to_stream("a", new(), "no_stream")).first_position == 1
 
 
-async def test_while_the_server_is_down_everything_is_refused(
+async def test_while_the_server_is_down_everything_is_rejected(
     own_url: str, other: Any, postgres_server: PostgresServer
 ) -> None:
     async with repository(own_url) as events:
@@ -265,7 +265,7 @@ async def test_a_cancelled_append_leaves_no_lock_behind(own_url: str, other: Any
         assert (await events.append_to_stream("a", new(), "no_stream")).first_position == 1
 
 
-async def test_nobody_waits_for_a_connection_that_is_kept(own_url: str) -> None:
+async def test_a_cached_connection_blocks_no_caller(own_url: str) -> None:
     async with repository(own_url, pool_size=1) as events:
         for _ in range(3):
             await asyncio.gather(*[events.append_to_stream("a", new()) for _ in range(4)])
@@ -273,7 +273,7 @@ async def test_nobody_waits_for_a_connection_that_is_kept(own_url: str) -> None:
 
 
 @pytest.mark.parametrize("fate", ["ended", "old"])
-async def test_a_kept_connection_that_is_of_no_use_is_replaced(
+async def test_an_unusable_cached_connection_is_replaced(
     own_url: str, other: Any, fate: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with repository(own_url, pool_size=1) as events:
@@ -289,13 +289,13 @@ async def test_a_kept_connection_that_is_of_no_use_is_replaced(
         assert await pool.fetch("SELECT pg_backend_pid()") != before
 
 
-async def test_closing_waits_for_what_is_under_way(own_url: str, other: Any) -> None:
+async def test_closing_waits_for_requests_in_flight(own_url: str, other: Any) -> None:
     async with repository(own_url) as events:
         await hold_partition(other, "a")
         append = asyncio.create_task(events.append_to_stream("a", new()))
         await somebody_waits(other)
         closing = asyncio.create_task(events.__aexit__(None, None, None))
-        await other.execute("COMMIT")  # closing has begun when this is answered
+        await other.execute("COMMIT")  # closing has begun when this returns
         assert events._pool._pool is None
         assert (await append).first_position == 1
         await asyncio.wait_for(closing, DEADLINE_S)
@@ -303,7 +303,7 @@ async def test_closing_waits_for_what_is_under_way(own_url: str, other: Any) -> 
         assert await events.get_watermark("a") == 1
 
 
-async def test_a_connection_that_was_left_in_its_commit_is_not_used_again(own_url: str, other: Any) -> None:
+async def test_a_connection_cancelled_during_commit_is_not_reused(own_url: str, other: Any) -> None:
     await wait_in_commit(other)
     async with repository(own_url, pool_size=1) as events:
         before = await events._pool.fetch("SELECT pg_backend_pid()")
@@ -330,10 +330,8 @@ either_way = pytest.mark.parametrize("stream", ["a", "a{t}"], ids=["written firs
 
 
 @either_way
-async def test_a_stream_that_is_changed_by_hand_is_looked_at_again(
-    own_url: str, other: Any, stream: str
-) -> None:
-    """Without the partition's lock: then the database's own condition is what notices."""
+async def test_a_manually_changed_stream_is_reread(own_url: str, other: Any, stream: str) -> None:
+    """The change bypasses the partition's lock, so only the database's own condition detects it."""
     async with repository(own_url) as events:
         await other.execute(
             "BEGIN; INSERT INTO event_streams (stream_id, partition_id, current_version)"
@@ -347,7 +345,7 @@ async def test_a_stream_that_is_changed_by_hand_is_looked_at_again(
 
 
 @either_way
-async def test_so_is_one_that_is_moved_on_by_hand(own_url: str, other: Any, stream: str) -> None:
+async def test_a_manually_advanced_stream_is_reread(own_url: str, other: Any, stream: str) -> None:
     async with repository(own_url) as events:
         await events.append_to_stream(stream, new())
         await other.execute(
@@ -359,8 +357,9 @@ async def test_so_is_one_that_is_moved_on_by_hand(own_url: str, other: Any, stre
         assert (await append).streams[0].first_version == 8
 
 
-async def test_a_tags_number_that_was_taken_by_hand_is_looked_at_again(own_url: str, other: Any) -> None:
-    """Numbers are given under the partition's lock; the index is what notices who went without it."""
+async def test_a_manually_taken_tag_number_is_reread(own_url: str, other: Any) -> None:
+    """Numbers are assigned under the partition's lock. The index detects a writer that bypassed the
+    lock."""
     async with repository(own_url) as events:
         await events.append_to_stream("a{t}", new())
         await other.execute(
@@ -381,9 +380,7 @@ async def test_a_tags_number_that_was_taken_by_hand_is_looked_at_again(own_url: 
 
 
 @pytest.mark.parametrize("begins", [False, True])
-async def test_a_mark_that_was_moved_by_hand_is_looked_at_again(
-    own_url: str, other: Any, begins: bool
-) -> None:
+async def test_a_manually_moved_mark_is_reread(own_url: str, other: Any, begins: bool) -> None:
     async with repository(own_url) as events:
         if not begins:
             await events.move_marks(3, [Mark("m", 1, 1)])
@@ -399,7 +396,7 @@ async def test_a_mark_that_was_moved_by_hand_is_looked_at_again(
         assert await events.get_mark(3, "m") == Mark("m", 5, 1)
 
 
-async def test_of_rivals_for_a_tag_one_wins_each_number(postgres_url: str) -> None:
+async def test_each_tag_number_has_one_winner_among_concurrent_writers(postgres_url: str) -> None:
     async def write(events: EventStreamRepository, name: str, wins: int) -> int:
         tries = 0
         while wins:
@@ -444,7 +441,7 @@ class Counted:
         return run
 
 
-async def test_an_append_is_one_look_and_one_write_whatever_it_asks(own_url: str, other: Any) -> None:
+async def test_any_append_takes_one_read_and_one_write(own_url: str, other: Any) -> None:
     parts = tuple(append_part(f"{n}{{t}}", new(2), "no_stream") for n in range(3))
     request = AppendRequest(parts, 0, (Mark("m", 1, 1), Mark("n", 1, 1)))
     counted = Counted(other)
@@ -467,7 +464,7 @@ async def rows_of(connection: Any, table: str, counter: str) -> int:
     return int(await connection.fetchval(query))
 
 
-async def test_the_usual_append_is_one_statement_and_its_retry_or_rival_writes_nothing(other: Any) -> None:
+async def test_a_typical_append_is_one_statement_and_its_retry_or_rival_writes_nothing(other: Any) -> None:
     counted, appending = Counted(other), appending_to("a", new(2))
     async with other.transaction():
         await appending.run(counted)
@@ -478,7 +475,7 @@ async def test_the_usual_append_is_one_statement_and_its_retry_or_rival_writes_n
         assert await rows_of(other, "events", "n_tup_ins") == 2
 
 
-async def test_the_usual_append_leaves_the_rows_that_any_other_does(other: Any) -> None:
+async def test_a_typical_append_writes_the_same_rows_as_any_other(other: Any) -> None:
     first = [
         NewEvent.json("Placed", {"total": 5}, {"tenant_id": "t"}),
         NewEvent("Seen", b"\xff", b"", BINARY),
@@ -495,7 +492,7 @@ async def test_the_usual_append_leaves_the_rows_that_any_other_does(other: Any) 
 
 
 @pytest.mark.parametrize("is_retry", [False, True])
-async def test_what_is_stored_while_an_append_waits_for_its_lock_counts(
+async def test_an_append_sees_what_was_stored_while_it_waited_for_its_lock(
     own_url: str, other: Any, is_retry: bool
 ) -> None:
     sent = new(2)
@@ -515,7 +512,7 @@ async def test_what_is_stored_while_an_append_waits_for_its_lock_counts(
 
 
 @pytest.mark.parametrize("analyzed_at", [None, 0, 1, 5])
-async def test_the_usual_append_planned_for_empty_tables_does_not_read_full_ones(
+async def test_a_typical_append_planned_for_empty_tables_does_not_scan_full_ones(
     other: Any, analyzed_at: int | None
 ) -> None:
     if analyzed_at is not None:
@@ -530,7 +527,7 @@ async def test_the_usual_append_planned_for_empty_tables_does_not_read_full_ones
             assert await rows_of(other, table, "seq_tup_read + idx_tup_fetch") <= 5 * 100, table
 
 
-async def test_a_tags_newest_number_is_one_look_into_an_index(own_url: str, other: Any) -> None:
+async def test_the_newest_tag_number_takes_one_index_lookup(own_url: str, other: Any) -> None:
     plan = await other.fetch("EXPLAIN SELECT max(tag_number) FROM events WHERE tag = 't'")
     assert "Backward using events_by_tag" in " ".join(row[0] for row in plan)
 
@@ -539,7 +536,7 @@ async def test_a_tags_newest_number_is_one_look_into_an_index(own_url: str, othe
 
 
 @pytest.mark.parametrize("streams", [ONE, MANY], ids=["one stream", "many streams"])
-async def test_of_writers_in_four_processes_one_wins_each_version(
+async def test_each_version_has_one_winner_among_four_processes(
     postgres_url: str, streams: tuple[str, ...]
 ) -> None:
     pipe = asyncio.subprocess.PIPE
@@ -567,7 +564,7 @@ async def test_of_writers_in_four_processes_one_wins_each_version(
 # -- in SQL
 
 
-async def test_what_a_repository_stores_can_be_asked_for_in_sql(postgres_url: str) -> None:
+async def test_stored_events_can_be_queried_in_sql(postgres_url: str) -> None:
     async with open_repository(postgres_url) as events:
         await events.append_to_stream(
             "order-1", [NewEvent.json("Placed", {"total": 5}, {"tenant_id": "t"})]
@@ -593,7 +590,7 @@ async def test_what_a_repository_stores_can_be_asked_for_in_sql(postgres_url: st
         await connection.close()
 
 
-async def test_tags_and_marks_can_be_asked_for_in_sql(postgres_url: str) -> None:
+async def test_tags_and_marks_can_be_queried_in_sql(postgres_url: str) -> None:
     async with open_repository(postgres_url) as events:
         first = await events.append(
             StreamAppend("a{t}", new(2)), StreamAppend("b{t}", new()), marks=[Mark("m", 7, 1)]
@@ -623,7 +620,7 @@ async def test_tags_and_marks_can_be_asked_for_in_sql(postgres_url: str) -> None
         await connection.close()
 
 
-async def test_without_the_driver_a_url_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_missing_driver_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "asyncpg", None)
     events = open_repository("postgresql://me@localhost/shop")
     with pytest.raises(StorageFault, match=r"^[^\n]*pip install 'allsource\[postgres\]'$"):

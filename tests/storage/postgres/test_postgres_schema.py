@@ -1,4 +1,5 @@
-"""The schema: made once however many try, refused when it is not ours, and what its views say."""
+"""The schema: created once under concurrency, rejected if it is foreign, and queryable through its
+views."""
 
 from __future__ import annotations
 
@@ -64,7 +65,7 @@ def target(postgres_url: str) -> Target:
 
 @pytest.fixture
 async def bare(target: Target) -> AsyncIterator[Any]:
-    """A connection to a schema that was not made yet."""
+    """A connection to a schema that has not been created yet."""
     connection = await connect(target)
     yield connection
     await connection.close()
@@ -98,7 +99,7 @@ async def test_migrations_may_be_run_again(bare: Any, target: Target) -> None:
     assert await bare.fetchval("SELECT count(*) FROM event_streams") == 1
 
 
-async def test_two_processes_at_once_make_one_schema(postgres_url: str, target: Target) -> None:
+async def test_two_concurrent_processes_create_one_schema(postgres_url: str, target: Target) -> None:
     processes = [
         await asyncio.create_subprocess_exec(
             sys.executable,
@@ -128,7 +129,7 @@ async def test_a_migration_that_fails_leaves_nothing(
     await prepare(bare, target, OURS)
 
 
-async def test_a_newer_schema_is_refused_and_left_alone(made: Any, target: Target) -> None:
+async def test_a_newer_schema_is_rejected_and_left_unchanged(made: Any, target: Target) -> None:
     newer = len(migrations()) + 1
     await made.execute("INSERT INTO allsource_migrations VALUES ($1, 'from the future')", newer)
     with pytest.raises(FormatTooNew, match="start the newer version"):
@@ -136,7 +137,7 @@ async def test_a_newer_schema_is_refused_and_left_alone(made: Any, target: Targe
     assert await schema_version(made) == newer
 
 
-async def test_a_newer_log_format_is_refused(made: Any, target: Target) -> None:
+async def test_a_newer_log_format_is_rejected(made: Any, target: Target) -> None:
     await made.execute("UPDATE store SET log_format = log_format + 1")
     with pytest.raises(FormatTooNew, match=r"log format 3.*start the newer version"):
         await prepare(made, target, OURS)
@@ -157,22 +158,22 @@ async def test_an_older_schema_is_brought_up_to_date(
     "other",
     [Wanted(NODE, 32), Wanted(REPOSITORY, 8), Wanted(REPOSITORY, 32, "c"), Wanted(NODE, 32, "", "n")],
 )
-async def test_a_schema_of_somebody_else_is_refused(made: Any, target: Target, other: Wanted) -> None:
+async def test_a_schema_with_another_owner_is_rejected(made: Any, target: Target, other: Wanted) -> None:
     with pytest.raises(ForeignDirectory, match="belongs to"):
         await prepare(made, target, other)
 
 
-async def test_a_schema_with_foreign_tables_is_refused(bare: Any, target: Target) -> None:
+async def test_a_schema_with_foreign_tables_is_rejected(bare: Any, target: Target) -> None:
     await bare.execute(f"CREATE SCHEMA {target.schema}; CREATE TABLE events (mine text)")
     with pytest.raises(ForeignDirectory, match="holds 'events'"):
         await prepare(bare, target, OURS)
     assert await bare.fetchval("SELECT count(*) FROM events") == 0
 
 
-# -- where it is
+# -- addresses
 
 
-def test_urls_are_read() -> None:
+def test_urls_are_parsed() -> None:
     target = parse_target("postgresql://me:pw@db:5433/shop?schema=orders&sslmode=require", "default")
     assert target == Target("postgresql://me:pw@db:5433/shop?sslmode=require", "orders")
     assert parse_target("postgres://db/shop", "default").schema == "default"
@@ -180,7 +181,7 @@ def test_urls_are_read() -> None:
     assert "db" in target.shown
 
 
-def test_nodes_share_a_url_and_no_schema() -> None:
+def test_nodes_share_a_url_but_not_a_schema() -> None:
     url = "postgresql://me:pw@db/shop?sslmode=require"
     assert node_target(url, "n1") == Target(url, "allsource_n1")
     assert node_target(url + "&schema=other", "n1") == Target(url, "other_n1")
@@ -192,44 +193,44 @@ def test_nodes_share_a_url_and_no_schema() -> None:
 @pytest.mark.parametrize(
     "url", ["mysql://a/b", "postgresql://a/b?schema=", "postgresql://a/b?schema=pg_x", "postgresql://[a/b"]
 )
-def test_urls_that_cannot_be_right_are_refused(url: str) -> None:
+def test_invalid_urls_are_rejected(url: str) -> None:
     with pytest.raises(StorageFault):
         parse_target(url, "default")
 
 
-async def test_a_server_that_is_not_there(tmp_path: Any) -> None:
+async def test_an_unreachable_server(tmp_path: Any) -> None:
     with pytest.raises(Unavailable, match="cannot be reached"):
         await connect(parse_target(f"postgresql://me:hunter2@/x?host={tmp_path}", "s"))
 
 
-async def test_a_database_that_is_not_there(target: Target) -> None:
+async def test_a_missing_database(target: Target) -> None:
     absent = Target(urlunsplit(urlsplit(target.dsn)._replace(path="/absent")), "s")
     with pytest.raises(StorageFault, match="correct the connection string"):
         await connect(absent)
 
 
-def test_without_the_driver_one_line_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_driver_error_says_in_one_line_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "asyncpg", None)
     with pytest.raises(StorageFault, match=r"^[^\n]*pip install 'allsource\[postgres\]'$"):
         driver()
 
 
-# -- what the tables refuse
+# -- table constraints
 
 
 @pytest.mark.parametrize(
     "row", ["('a', 0, -1, -1)", "('a', 0, 1, -1)", "('a', 0, 1, 2)", "('a', -1, 0, 0)", "('a', 33, 0, 0)"]
 )
-async def test_streams_that_cannot_be(made: Any, row: str) -> None:
+async def test_invalid_streams_are_rejected(made: Any, row: str) -> None:
     with pytest.raises(asyncpg.CheckViolationError):
         await made.execute(STREAM + row)
 
 
-async def test_the_clusters_own_partition_is_in_range(made: Any) -> None:
+async def test_the_control_partition_is_in_range(made: Any) -> None:
     await made.execute(STREAM + "('a', 32, 0, 0)")
 
 
-async def test_events_that_cannot_be(made: Any) -> None:
+async def test_invalid_events_are_rejected(made: Any) -> None:
     with pytest.raises(asyncpg.ForeignKeyViolationError):
         await event(made, "a", 1, 1)
     await made.execute(STREAM + "('a', 0, 2, 2)")
@@ -244,7 +245,7 @@ async def test_events_that_cannot_be(made: Any) -> None:
             await event(made, "a", version, position)
 
 
-async def test_marks_and_tags_that_cannot_be(made: Any) -> None:
+async def test_invalid_marks_and_tags_are_rejected(made: Any) -> None:
     await made.execute(STREAM + "('a{t}', 0, 2, 2), ('b{t}', 0, 1, 1)")
     tagged = "UPDATE events SET tag = $3, tag_number = $4 WHERE stream_id = $1 AND version = $2"
     for position, (stream, version) in enumerate([("a{t}", 1), ("a{t}", 2), ("b{t}", 1)], 1):
@@ -264,10 +265,10 @@ async def test_marks_and_tags_that_cannot_be(made: Any) -> None:
             await made.execute(f"INSERT INTO marks VALUES {row}")
 
 
-# -- what the views say
+# -- views
 
 
-async def test_health_tells_healthy_empty_and_gaps(made: Any) -> None:
+async def test_health_distinguishes_healthy_empty_and_gaps(made: Any) -> None:
     await made.execute(
         STREAM + "('empty', 0, 0, 0), ('well', 0, 2, 2), ('late', 0, 1, 0), ('gap', 0, 3, 3)"
     )
@@ -291,7 +292,7 @@ async def test_health_tells_healthy_empty_and_gaps(made: Any) -> None:
     assert await made.fetchval("SELECT verify_stream_gapless('well')") is False
 
 
-async def test_a_version_beyond_the_last_is_no_health_either(made: Any) -> None:
+async def test_a_version_beyond_the_last_is_reported_as_a_gap(made: Any) -> None:
     await made.execute(STREAM + "('a', 0, 1, 1)")
     await event(made, "a", 2, 1)
     assert await made.fetchval("SELECT health_status FROM stream_health") == "GAPS"
@@ -309,7 +310,7 @@ async def test_partition_stats(made: Any) -> None:
     assert row["oldest_update"] <= row["newest_update"]
 
 
-async def test_the_trigger_keeps_updated_at_unless_told(made: Any) -> None:
+async def test_the_trigger_maintains_updated_at_unless_it_is_set(made: Any) -> None:
     await made.execute(STREAM + "('a', 0, 0, 0)")
     read = "SELECT updated_at FROM event_streams"
     before = await made.fetchval(read)
@@ -353,7 +354,7 @@ async def test_payloads_are_queryable_and_a_tenant_is_found_in_the_metadata(made
     assert [row["version"] for row in found] == [2, 3]
 
 
-async def test_the_indexes_that_were_asked_for(made: Any, target: Target) -> None:
+async def test_the_required_indexes_exist(made: Any, target: Target) -> None:
     rows = await made.fetch(
         "SELECT indexname FROM pg_indexes"
         " WHERE schemaname = $1 AND tablename IN ('events', 'event_streams')",

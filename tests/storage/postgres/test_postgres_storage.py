@@ -1,4 +1,4 @@
-"""The PostgreSQL backend of nodes against the contract, and against what only a server can do."""
+"""The nodes' PostgreSQL backend against the contract, and under failures specific to a database server."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ def open_postgres(url: str, **changed: object) -> PostgresStorage:
 
 
 def drop(storage: PostgresStorage) -> None:
-    """Leave a storage as a killed process does: its connections are gone, nothing else happens."""
+    """Abandon a storage as a killed process does: its connections close, and nothing else happens."""
     storage._closed = True
     storage._session.close()
 
 
 def sql(url: str, statements: str) -> Any:
-    """Run statements; the first value of what the last one answers."""
+    """Run statements, and return the first value of the last result."""
 
     async def run() -> Any:
         connection = await connect(parse_target(url))
@@ -77,8 +77,11 @@ def wait_for(url: str, question: str, wanted: object) -> None:
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The contract's histories cut off what is committed, which no cluster does and copying stumbles over:
-    let nobody wait for its next try."""
+    """Shorten the projection's retry delay.
+
+    The contract's histories truncate committed entries, which no cluster does and which makes the
+    projection fail and retry.
+    """
     monkeypatch.setattr("allsource.storage.postgres.projection.RETRY_AFTER_S", 0.01)
 
 
@@ -109,12 +112,12 @@ class TestPostgresContract(StorageContract):
         return PostgresBackend(postgres_url)
 
 
-# -- a sync that is under way
+# -- a sync in flight
 
 
 class InFlight(PostgresBackend):
-    """Each sync is still under way until the next one: the server has not got it yet, or has it and has
-    not said so. What is written and read meanwhile sees three layers deep."""
+    """Keeps each sync in flight until the next one: the server has either not received it or not confirmed
+    it. Reads and writes in the meantime go through three layers."""
 
     def __init__(self, url: str, random: Random) -> None:
         super().__init__(url)
@@ -159,7 +162,7 @@ class InFlight(PostgresBackend):
 
 @pytest.mark.parametrize("seed", range(4))
 def test_reads_are_right_while_a_sync_is_under_way(postgres_url: str, seed: int) -> None:
-    """Replay one alone: `pytest -k 'in_flight and [SEED]'` with this file."""
+    """To replay one seed: `pytest -k 'in_flight and [SEED]'` with this file."""
     RandomHistory(InFlight(postgres_url, Random(seed)), seed).run(steps=80)
 
 
@@ -195,10 +198,10 @@ def test_a_thread_may_sync_while_another_writes(postgres_url: str) -> None:
 
 
 @pytest.mark.parametrize("grown", [False, True])
-def test_what_is_shown_of_a_dropped_partition_is_removed_and_shown_anew(
+def test_the_projection_of_a_dropped_partition_is_removed_and_rebuilt(
     postgres_url: str, grown: bool
 ) -> None:
-    """`grown`: the new log is longer than the old one before anybody has looked."""
+    """With `grown`, the new log is longer than the old one before the projection next runs."""
     storage, shown = open_postgres(postgres_url), "SELECT count(*) FROM events"
     log, other = LogModel(PARTITIONS), LogModel(1)
     log.events(("a", 3), marks=[Mark("m", 1, 0)])
@@ -258,7 +261,7 @@ def test_what_a_dropped_partition_held_is_deleted_afterwards(postgres_url: str) 
 # -- one process at a time
 
 
-def test_a_schema_that_is_in_use_is_refused(postgres_url: str) -> None:
+def test_a_schema_that_is_in_use_is_rejected(postgres_url: str) -> None:
     storage = open_postgres(postgres_url)
     with pytest.raises(DirectoryInUse, match="in use by another process"):
         open_postgres(postgres_url, lock_timeout_s=0.1)
@@ -281,7 +284,7 @@ def test_a_process_that_lost_its_connection_cannot_write_any_more(postgres_url: 
 
 
 def test_a_process_that_was_replaced_is_fenced_off(postgres_url: str) -> None:
-    """Also where a pooler made two sessions of one, and the lock with them."""
+    """Even if a connection pooler merges the two sessions, so that they share the lock."""
     storage, log = open_postgres(postgres_url), LogModel(0)
     sql(postgres_url, "UPDATE store SET incarnation = incarnation + 1")
     storage.write([log.write(log.noop())])
@@ -292,7 +295,7 @@ def test_a_process_that_was_replaced_is_fenced_off(postgres_url: str) -> None:
 
 
 @pytest.mark.parametrize("other", [{"cluster_id": "d"}, {"node_id": "n2"}, {"partition_count": 4}])
-def test_a_schema_of_somebody_else_is_refused(postgres_url: str, other: dict[str, Any]) -> None:
+def test_a_schema_with_another_owner_is_rejected(postgres_url: str, other: dict[str, Any]) -> None:
     open_postgres(postgres_url).close()
     with pytest.raises(ForeignDirectory):
         open_postgres(postgres_url, **other)
@@ -301,7 +304,7 @@ def test_a_schema_of_somebody_else_is_refused(postgres_url: str, other: dict[str
 # -- a server that misbehaves
 
 
-def test_a_server_that_goes_ends_the_storage_and_the_next_start_finds_what_was_synced(
+def test_losing_the_server_fails_the_storage_and_a_restart_finds_what_was_synced(
     own_url: str, postgres_server: PostgresServer
 ) -> None:
     storage, log = open_postgres(own_url), LogModel(0)
@@ -323,7 +326,7 @@ def test_a_server_that_goes_ends_the_storage_and_the_next_start_finds_what_was_s
     again.close()
 
 
-async def test_a_sync_whose_answer_is_lost_is_fatal_and_the_log_tells(own_url: str) -> None:
+async def test_a_lost_sync_response_is_fatal_and_the_log_shows_the_outcome(own_url: str) -> None:
     async with LossyProxy(own_url) as proxy:
         storage = await asyncio.to_thread(open_postgres, proxy.url)
         log = LogModel(0)
@@ -339,7 +342,7 @@ async def test_a_sync_whose_answer_is_lost_is_fatal_and_the_log_tells(own_url: s
 
 
 def fail_writes(url: str, sqlstate: str, times: int) -> None:
-    """Let the first `times` writes of the log fail in the server."""
+    """Make the first `times` writes of the log fail in the server."""
     sql(
         url,
         f"""
@@ -356,7 +359,7 @@ def fail_writes(url: str, sqlstate: str, times: int) -> None:
     )
 
 
-def test_while_the_disk_is_full_a_sync_goes_on_trying_and_appends_are_refused(
+def test_while_the_disk_is_full_a_sync_retries_and_appends_are_rejected(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("allsource.storage.postgres.session.FULL_RETRY_S", 0.05)
@@ -393,7 +396,7 @@ def test_a_sync_that_cannot_be_done_fails(
     drop(storage)
 
 
-def test_a_deadlock_is_tried_again(postgres_url: str) -> None:
+def test_a_deadlock_is_retried(postgres_url: str) -> None:
     storage, log = open_postgres(postgres_url), LogModel(0)
     fail_writes(postgres_url, "40P01", 4)
     storage.write([log.write(log.noop())])
@@ -402,7 +405,7 @@ def test_a_deadlock_is_tried_again(postgres_url: str) -> None:
     storage.close()
 
 
-def test_too_much_that_waits_for_a_sync_is_pressure(
+def test_too_much_unsynced_data_causes_backpressure(
     postgres_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("allsource.storage.postgres.storage.UNSYNCED_BYTES_MAX", 1 << 20)
@@ -415,7 +418,7 @@ def test_too_much_that_waits_for_a_sync_is_pressure(
     storage.close()
 
 
-# -- damage
+# -- corruption
 
 
 @pytest.mark.parametrize(
@@ -464,8 +467,8 @@ def test_a_hole_in_the_log_is_corrupt_wherever_it_is_read(postgres_url: str) -> 
     storage.close()
 
 
-def test_a_write_that_meets_damage_changes_nothing_and_names_the_partition(postgres_url: str) -> None:
-    """It reads the entry behind which it cuts. The other partition of the write is not to blame."""
+def test_a_write_that_hits_corruption_changes_nothing_and_names_the_partition(postgres_url: str) -> None:
+    """The write reads the entry before its truncation point. Its other partition must not be blamed."""
     log, other = filled(postgres_url), LogModel(1)
     sql(postgres_url, "UPDATE log SET record = set_byte(record, 60, 0) WHERE log_index = 1")
     storage = open_postgres(postgres_url)
@@ -482,17 +485,17 @@ def test_a_write_that_meets_damage_changes_nothing_and_names_the_partition(postg
 
 
 def filled(url: str) -> LogModel:
-    """Three entries in partition 0, and nobody there any more."""
+    """A closed storage with three entries in partition 0."""
     storage, log = open_postgres(url), LogModel(0)
     storage.write([log.write(*[log.events(("a", 2)) for _ in range(3)])])
     storage.close()
     return log
 
 
-# -- what people see
+# -- the projection
 
 
-def test_only_what_is_committed_is_shown(postgres_url: str) -> None:
+def test_only_committed_entries_are_projected(postgres_url: str) -> None:
     storage, log = open_postgres(postgres_url), LogModel(0)
     first, second, third = log.events(("a", 2), ("b", 1)), log.noop(), log.events(("a", 3), ("c", 1))
     storage.write([PartitionWrite(0, HardState(1, "n1", 1), None, [first, second, third])])
@@ -520,7 +523,7 @@ def test_only_what_is_committed_is_shown(postgres_url: str) -> None:
     storage.close()
 
 
-def test_each_append_of_an_entry_is_shown_as_one_with_its_tag_and_marks(postgres_url: str) -> None:
+def test_each_append_of_an_entry_is_projected_with_its_tag_and_marks(postgres_url: str) -> None:
     storage, log = open_postgres(postgres_url), LogModel(0)
     log.appends(
         ([("a{t}", 2), ("b", 1)], [Mark("m", 1, 0)]),
@@ -553,7 +556,7 @@ def test_each_append_of_an_entry_is_shown_as_one_with_its_tag_and_marks(postgres
     storage.close()
 
 
-def test_showing_catches_up_at_the_next_start(postgres_url: str) -> None:
+def test_the_projection_catches_up_at_the_next_start(postgres_url: str) -> None:
     storage, log = open_postgres(postgres_url), LogModel(0)
     storage.write([log.write(*[log.events((f"s{i % 7}", 1)) for i in range(2500)])])
     storage.sync()
@@ -587,10 +590,10 @@ def test_tables_that_were_changed_by_hand_do_not_stop_the_node(postgres_url: str
     storage.close()
 
 
-# -- what is not asked
+# -- avoided queries
 
 
-def test_new_ids_and_new_streams_are_not_asked_for(postgres_url: str) -> None:
+def test_new_ids_and_new_streams_need_no_query(postgres_url: str) -> None:
     log = filled(postgres_url)
     storage = open_postgres(postgres_url)
     storage.load(0)
@@ -608,7 +611,7 @@ def test_new_ids_and_new_streams_are_not_asked_for(postgres_url: str) -> None:
     storage.close()
 
 
-def test_a_filter_never_forgets_and_seldom_errs() -> None:
+def test_a_bloom_filter_has_no_false_negatives_and_few_false_positives() -> None:
     seen = KeyFilter()
     random = Random(7)
     ids = [random.randbytes(16) for _ in range(200_000)]
@@ -628,7 +631,7 @@ def test_a_filter_never_forgets_and_seldom_errs() -> None:
 # -- by name
 
 
-def test_open_storage_knows_postgres(postgres_url: str) -> None:
+def test_open_storage_supports_postgres(postgres_url: str) -> None:
     storage = open_storage(backend="postgres", dsn=postgres_url, partitions=4, node_id="n1", cluster_id="c")
     assert isinstance(storage, PostgresStorage)
     assert storage.target.schema == parse_target(postgres_url).schema + "_n1"
@@ -637,28 +640,29 @@ def test_open_storage_knows_postgres(postgres_url: str) -> None:
         open_storage(backend="postgres")
 
 
-def test_an_address_with_a_fragment_is_refused_without_the_password() -> None:
-    """It was left out, so that another database was opened."""
+def test_an_address_with_a_fragment_is_rejected_without_showing_the_password() -> None:
+    """Ignoring the fragment would open a different database."""
     with pytest.raises(StorageFault, match="written %23") as caught:
         parse_target("postgresql://me:hunter2@localhost/shop#1")
     assert "hunter2" not in caught.value.message
 
 
-def test_without_the_driver_one_line_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_driver_error_says_in_one_line_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "asyncpg", None)
     with pytest.raises(StorageFault, match=r"^[^\n]*pip install 'allsource\[postgres\]'$"):
         open_storage(backend="postgres", dsn="postgresql://me@localhost/x", node_id="n1")
 
 
-def test_a_server_that_is_not_there_is_said_in_a_line_without_the_password(tmp_path: Path) -> None:
+def test_an_unreachable_server_is_reported_in_one_line_without_the_password(tmp_path: Path) -> None:
     with pytest.raises(AllsourceError, match="cannot be reached") as caught:
         open_storage(backend="postgres", dsn=f"postgresql://me:hunter2@/x?host={tmp_path}", node_id="n1")
     assert "hunter2" not in caught.value.message
     assert "\n" not in caught.value.message
 
 
-def test_small_named_values_are_durable_whatever_the_durability(postgres_url: str) -> None:
-    """A node is known to its peers by them: no power cut may make it forget one that it told."""
+def test_meta_values_are_durable_with_any_durability_setting(postgres_url: str) -> None:
+    """Peers identify a node by these values, so a power loss must not lose one that the node has
+    announced."""
     storage = open_postgres(postgres_url, durability="os")
     try:
         for number in range(20):

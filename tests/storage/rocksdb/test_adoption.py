@@ -32,7 +32,7 @@ KEPT, LOST, LATE = (
 
 
 def checkpoint_of_a_node(path: Path) -> None:
-    """A checkpoint of a node that knows of more than was committed: in one stream, and a stream alone."""
+    """A node's checkpoint with uncommitted events: some in a committed stream, and some in a new stream."""
     with closing(open_rocks(path.parent / "node")) as storage:
         log = LogModel(2)
         entries = [
@@ -100,7 +100,7 @@ async def test_it_goes_on_as_a_store(copy: Path) -> None:
         assert len(await events.read_stream(KEPT)) == 5
 
 
-async def test_it_is_somebody_else_from_then_on(copy: Path) -> None:
+async def test_an_adopted_checkpoint_has_a_new_identity(copy: Path) -> None:
     source = json.loads((copy / "FORMAT").read_bytes())
     async with RocksDBEventStreamRepository(copy):
         pass
@@ -109,12 +109,12 @@ async def test_it_is_somebody_else_from_then_on(copy: Path) -> None:
     assert found["replica_id"] == source["checkpoint"]["id"] != source["replica_id"]
     with pytest.raises(ForeignDirectory, match="belongs to cluster 'standalone'"):
         open_rocks(copy)
-    with closing(open_rocks(copy.parent / "node")) as node:  # and the source is what it was
+    with closing(open_rocks(copy.parent / "node")) as node:  # the source is unchanged
         assert node.load(2).last_index == 7
         assert node.identity.replica_id == source["replica_id"]
 
 
-async def test_a_nodes_own_directory_is_not_taken(copy: Path) -> None:
+async def test_the_data_directory_of_a_node_is_not_adopted(copy: Path) -> None:
     with pytest.raises(ForeignDirectory, match="belongs to cluster 'c'"):
         async with RocksDBEventStreamRepository(copy.parent / "node"):
             pass
@@ -122,7 +122,7 @@ async def test_a_nodes_own_directory_is_not_taken(copy: Path) -> None:
         assert node.load(2).last_index == 7
 
 
-async def test_a_full_disk_is_said_and_loses_nothing(copy: Path) -> None:
+async def test_a_full_disk_is_reported_and_loses_nothing(copy: Path) -> None:
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -168,7 +168,9 @@ rocksdb_adoption.prepare_repository(Path(sys.argv[1]), cluster_id="standalone", 
         ("close", "after"),
     ],
 )
-async def test_it_is_begun_anew_wherever_it_was_interrupted(copy: Path, step: str, when: str) -> None:
+async def test_adoption_restarts_after_an_interruption_at_any_step(
+    copy: Path, step: str, when: str
+) -> None:
     for _ in range(2):
         command = [sys.executable, "-c", KILLED, str(copy), step, when]
         died = await asyncio.to_thread(subprocess.run, command, check=False, capture_output=True)

@@ -25,7 +25,7 @@ def filled(storage) -> list[LogModel]:
 @pytest.mark.parametrize("partition", [0, 1])
 @pytest.mark.parametrize("index", [1, 17, 39])
 @pytest.mark.parametrize("is_compacted", [False, True])
-def test_a_hole_quarantines_its_partition_alone(
+def test_a_hole_quarantines_only_its_partition(
     tmp_path, monkeypatch, partition, index, is_compacted
 ) -> None:
     with closing(open_rocks(tmp_path)) as storage:
@@ -54,7 +54,7 @@ def test_intact_logs_are_not_read(tmp_path, monkeypatch) -> None:
     open_rocks(tmp_path).close()
 
 
-def test_truncations_and_drops_are_no_holes(tmp_path) -> None:
+def test_truncations_and_drops_are_not_holes(tmp_path) -> None:
     with closing(open_rocks(tmp_path)) as storage:
         logs = filled(storage)
         logs[0].cut(30)

@@ -1,4 +1,4 @@
-"""What a key costs does not grow with the number of keys. Counted in bytes, not timed."""
+"""The cost of a key does not grow with the number of keys. It is measured in bytes, not in time."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.storage.logs import LogModel
 
 
 def bytes_read() -> int:
-    """By this thread, from whatever file (proc_pid_io(5))."""
+    """The bytes that this thread has read from any file (proc_pid_io(5))."""
     return int(Path("/proc/thread-self/io").read_text().split()[1])
 
 
@@ -28,9 +28,9 @@ def options_in_force(path: Path, family: str) -> dict[str, str]:
 
 
 def test_a_lookup_reads_little_of_a_filter_that_is_too_large_for_the_cache(tmp_path: Path) -> None:
-    """As that of two million keys is for a shard of the default cache. Here it has 250 kB."""
+    """The filter of two million keys is too large for a shard of the default cache. This one has 250 kB."""
     with closing(Database(tmp_path, RocksOptions(block_cache_bytes=128 << 10))) as database:
-        for first in (0, 2):  # two files that overlap, which a compaction makes one
+        for first in (0, 2):  # two overlapping files, which a compaction merges
             batch = database.batch()
             for number in range(first, 400_000, 4):
                 batch.put(b"%09d" % number, b"", database.handles[STREAMS])
@@ -43,7 +43,7 @@ def test_a_lookup_reads_little_of_a_filter_that_is_too_large_for_the_cache(tmp_p
 
 
 def test_a_few_write_buffers_of_an_index_are_not_merged_into_a_far_larger_level(tmp_path: Path) -> None:
-    """RocksDB says what it goes by; to see the difference takes millions of keys."""
+    """Checks the options that RocksDB reports, because observing the effect takes millions of keys."""
     said = options_in_force(tmp_path, IDS)
     level0 = int(said["write_buffer_size"]) * int(said["level0_file_num_compaction_trigger"])
     assert int(said["max_bytes_for_level_base"]) <= level0
@@ -54,12 +54,12 @@ def test_a_write_buffer_grows_by_blocks_that_a_node_takes_from_its_heap(tmp_path
 
 
 @pytest.mark.parametrize("family", BY_PARTITION)
-def test_a_key_is_put_in_from_where_the_last_of_its_partition_went(tmp_path: Path, family: str) -> None:
+def test_inserts_use_a_hint_for_each_partition(tmp_path: Path, family: str) -> None:
     extractor = options_in_force(tmp_path, family)["memtable_insert_with_hint_prefix_extractor"]
     assert extractor == f"rocksdb.FixedPrefix.{len(partition_prefix(0))}"
 
 
-def test_only_heads_that_were_asked_for_are_kept_in_memory(tmp_path: Path) -> None:
+def test_only_requested_heads_are_kept_in_memory(tmp_path: Path) -> None:
     log = LogModel(0)
     with closing(claim_and_open(tmp_path, cluster_id="c", node_id="n1", partitions=1)) as storage:
         for version in (1, 2, 3):

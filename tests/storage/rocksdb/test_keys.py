@@ -34,7 +34,9 @@ def test_slices_sort_by_partition_stream_and_version(places: list[tuple[int, str
 
 
 @given(partitions, streams, streams, numbers)
-def test_a_streams_prefix_fits_no_other_stream(partition: int, one: str, other: str, version: int) -> None:
+def test_the_prefix_of_a_stream_matches_no_other_stream(
+    partition: int, one: str, other: str, version: int
+) -> None:
     fits = slice_key(partition, other, version).startswith(keys.prefix_of(partition, one))
     assert fits == (one == other)
 
@@ -45,13 +47,13 @@ def test_streams_are_read_back(partition: int, stream: str) -> None:
 
 
 @given(numbers, st.text(max_size=9), numbers)
-def test_hard_states_go_there_and_back(term: int, vote: str, commit: int) -> None:
+def test_hard_states_round_trip(term: int, vote: str, commit: int) -> None:
     hard = HardState(term, vote, commit)
     assert keys.unpack_hard(keys.pack_hard(hard)) == hard
 
 
 @given(numbers, numbers, numbers, small_numbers, small_numbers)
-def test_rows_go_there_and_back(first: int, index: int, number: int, part: int, count: int) -> None:
+def test_rows_round_trip(first: int, index: int, number: int, part: int, count: int) -> None:
     key = keys.prefix_of(3, "a") + keys.pack_u64(first)
     row = StreamSlice(first, count, index, part, number)
     assert keys.slice_of(key, keys.pack_slice(index, part, count, number)) == row
@@ -62,7 +64,7 @@ def test_rows_go_there_and_back(first: int, index: int, number: int, part: int, 
     assert keys.move_of(moved, keys.pack_move(first, number)) == MarkAt(first, number, index, part)
 
 
-def test_meta_keys_do_not_meet() -> None:
+def test_meta_keys_do_not_collide() -> None:
     made = [
         keys.INCARNATION,
         keys.hard_key(1),
@@ -76,5 +78,5 @@ def test_meta_keys_do_not_meet() -> None:
 
 
 @pytest.mark.parametrize("family", keys.COLUMN_FAMILIES)
-def test_the_layout_is_on_the_page(family: str) -> None:
+def test_the_layout_is_documented(family: str) -> None:
     assert f"    {family} " in (keys.__doc__ or "")

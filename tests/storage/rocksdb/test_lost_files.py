@@ -1,4 +1,5 @@
-"""Losing or truncating any file of a data directory is refused, costs a partition, or is harmless."""
+"""If any file of a data directory is lost or truncated, the store does not open, loses a partition
+detectably, or is unaffected."""
 
 from __future__ import annotations
 
@@ -89,7 +90,7 @@ def logs() -> list[LogModel]:
 
 @pytest.fixture(scope="module")
 def written(tmp_path_factory):
-    """The directory that a writer left, by how it ended."""
+    """The directory that a writer left, for each way in which it can exit."""
 
     @cache
     def write(ending: str) -> Path:
@@ -104,7 +105,7 @@ def written(tmp_path_factory):
 
 
 def damaged_copy(source: Path, target: Path, file: Path, size: int | None) -> Path:
-    """`size`: what is left of the file; None removes it."""
+    """Copy the directory and truncate one file to `size`. None removes the file."""
     shutil.rmtree(target, ignore_errors=True)
     shutil.copytree(source, target)
     file = target / file.relative_to(source)
@@ -131,7 +132,7 @@ def node_outcome(path: Path) -> str:
             assert all(storage.place_of_append(log.partition, e.parts[0].first_id) for e in log.entries)
         except Corrupt:  # a node quarantines the partition
             outcome = "corrupt"
-    with suppress(Corrupt):  # a background compaction may have met the file
+    with suppress(Corrupt):  # a background compaction may have read the file
         storage.close()
     return outcome
 
@@ -203,7 +204,7 @@ def live_logs(path: Path) -> list[Path]:
 
 @pytest.mark.parametrize("ending", ["killed", "flushed", FORMAT_2])
 @pytest.mark.parametrize("number", range(ROUNDS))
-def test_a_lost_log_file_is_refused_until_it_is_put_back(written, tmp_path, ending, number) -> None:
+def test_a_lost_log_file_prevents_opening_until_it_is_put_back(written, tmp_path, ending, number) -> None:
     source = written(ending)
     lost = live_logs(source)[number]
     path = damaged_copy(source, tmp_path / "data", lost, None)

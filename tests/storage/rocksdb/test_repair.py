@@ -32,13 +32,13 @@ from tests.storage.rocksdb.test_rocksdb import (
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """A directory in whose events a block is damaged."""
+    """A directory with a corrupt block of events."""
     with_a_damaged_block(tmp_path / "data")
     return tmp_path / "data"
 
 
 def dropped(storage: RocksStorage) -> list[LogModel]:
-    """Drop what is damaged; all logs as they are now."""
+    """Drop the corrupt partitions, and return the current logs of all partitions."""
     damaged = damaged_partitions(storage)
     assert damaged
     assert storage.is_suspect
@@ -48,7 +48,7 @@ def dropped(storage: RocksStorage) -> list[LogModel]:
 
 
 def change(logs: list[LogModel], storage: RocksStorage, random: Random) -> None:
-    """What a cluster does to a log at any time."""
+    """Change a log as a cluster may at any time."""
     log = random.choice(logs)
     if random.random() < 0.3 and log.entries:
         first = random.randint(max(1, len(log.entries) - 8), len(log.entries))
@@ -67,7 +67,7 @@ def is_mended(storage: RocksStorage, logs: list[LogModel]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_damaged_file_is_replaced_under_writes(path: Path, seed: int) -> None:
+def test_a_corrupt_file_is_replaced_during_writes(path: Path, seed: int) -> None:
     random = Random(seed)
     storage = open_rocks(path)
     logs = dropped(storage)
@@ -82,7 +82,7 @@ def test_a_damaged_file_is_replaced_under_writes(path: Path, seed: int) -> None:
     again.close()
 
 
-def test_damage_that_is_met_as_the_store_closes_is_named_and_remembered(path: Path) -> None:
+def test_corruption_found_during_close_is_reported_and_remembered(path: Path) -> None:
     storage = open_rocks(path)
     compact(storage)
     assert not storage.is_suspect
@@ -96,7 +96,7 @@ def test_damage_that_is_met_as_the_store_closes_is_named_and_remembered(path: Pa
     again.close()
 
 
-def test_a_checkpoint_knows_of_the_damage_that_it_shares(path: Path) -> None:
+def test_a_checkpoint_that_shares_a_corrupt_file_is_suspect(path: Path) -> None:
     storage = open_rocks(path)
     logs = dropped(storage)
     storage.checkpoint(path.with_name("damaged"))
@@ -113,7 +113,7 @@ def test_a_checkpoint_knows_of_the_damage_that_it_shares(path: Path) -> None:
         copy.close()
 
 
-def test_what_is_damaged_still_is_named_and_must_go_first(path: Path) -> None:
+def test_a_partition_that_is_still_corrupt_is_named_and_must_be_dropped_first(path: Path) -> None:
     storage = open_rocks(path)
     damaged = damaged_partitions(storage)
     named = set()
@@ -130,8 +130,7 @@ def test_what_is_damaged_still_is_named_and_must_go_first(path: Path) -> None:
 
 
 def test_a_crash_at_any_step_leaves_the_family_or_its_copy(path: Path) -> None:
-    """Each step, the last one with the switch included, is followed by a look at what a crash would
-    leave."""
+    """After each step, including the final switch, the test checks what a crash would leave."""
     storage = open_rocks(path)
     logs, random, places = dropped(storage), Random(1), count()
     more = True
@@ -155,7 +154,7 @@ def test_a_crash_at_any_step_leaves_the_family_or_its_copy(path: Path) -> None:
     storage.close()
 
 
-def test_between_the_switch_and_the_end_of_the_old_family(path: Path) -> None:
+def test_a_crash_between_the_switch_and_the_drop_of_the_old_family(path: Path) -> None:
     storage = open_rocks(path)
     logs, drop = dropped(storage), storage._database.db.drop_column_family
 
@@ -163,7 +162,7 @@ def test_between_the_switch_and_the_end_of_the_old_family(path: Path) -> None:
         pass
 
     class Halted:
-        """The database, that loses its power before it drops a family."""
+        """A database that loses power before it drops a column family."""
 
         def __init__(self, db: object) -> None:
             self._db = db
@@ -184,12 +183,13 @@ def test_between_the_switch_and_the_end_of_the_old_family(path: Path) -> None:
     again.close()
 
 
-def test_a_neighbour_of_damage_is_not_blamed(tmp_path: Path) -> None:
-    """Its log may end just where the damaged block begins, which a step further would read."""
+def test_a_partition_next_to_corruption_is_not_blamed(tmp_path: Path) -> None:
+    """Its log may end exactly where the corrupt block begins, so reading one step too far would hit the
+    block."""
     for number in range(8):
         path, random = tmp_path / str(number), Random(number)
         storage, logs = open_rocks(path), [LogModel(p) for p in range(3)]
-        for log in logs:  # two entries fill a block: logs end at its border, or do not
+        for log in logs:  # two entries fill a block, so some logs end on its boundary
             entries = [log.events(("s", 1), data=random.randbytes(2100)) for _ in range(4 + number % 2)]
             storage.write([log.write(*entries)])
         storage._database.events.flush(wait=True)
@@ -203,14 +203,14 @@ def test_a_neighbour_of_damage_is_not_blamed(tmp_path: Path) -> None:
             named.add(fault)
             storage.drop(fault)
             logs[fault] = LogModel(fault)
-            storage.write([logs[fault].write(logs[fault].noop())])  # it comes back at once
+            storage.write([logs[fault].write(logs[fault].noop())])  # recreated immediately
         is_mended(storage, logs)
         assert len(named) <= 2, "a block has entries of two logs at most here"
         storage.close()
 
 
 def mended_until_damage(storage: RocksStorage) -> int | None:
-    """The partition that has to go first; None if all is mended."""
+    """The partition that must be dropped first, or None if the repair is complete."""
     for partition in range(3):
         try:
             storage.check(partition, 1, 1 << 30)
@@ -221,7 +221,7 @@ def mended_until_damage(storage: RocksStorage) -> int | None:
     return None
 
 
-def test_an_index_can_be_damaged_too(tmp_path: Path) -> None:
+def test_an_index_can_be_corrupt_too(tmp_path: Path) -> None:
     storage = open_rocks(tmp_path)
     logs = [LogModel(p) for p in range(2)]
     for log in logs:
@@ -249,7 +249,7 @@ def sizes(path: Path, storage: RocksStorage) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("done", [False, True])
-def test_a_checkpoint_on_the_way_is_whole(path: Path, done: bool) -> None:
+def test_a_checkpoint_taken_during_a_repair_is_intact(path: Path, done: bool) -> None:
     storage, target = open_rocks(path), path.with_name("copy")
     logs = dropped(storage)
     while storage.mend(50_000) and done:
@@ -264,7 +264,7 @@ def test_a_checkpoint_on_the_way_is_whole(path: Path, done: bool) -> None:
     copy.close()
 
 
-def test_without_room_nothing_is_copied(path: Path) -> None:
+def test_without_free_space_nothing_is_copied(path: Path) -> None:
     storage = open_rocks(path)
     dropped(storage)
     room = storage._pressure

@@ -59,7 +59,7 @@ def wal_sizes(path: Path) -> dict[str, int]:
 
 
 def wait_until_idle(storage: RocksStorage) -> None:
-    """Until nothing is being flushed or compacted: the files can be copied only while they stand still."""
+    """Wait until no flush or compaction runs. The files can be copied only while they do not change."""
     assert storage._reclaimer is not None
     storage._reclaimer._thread.submit(lambda: None).result(60)
     deadline = monotonic() + 60
@@ -74,8 +74,8 @@ def wait_until_idle(storage: RocksStorage) -> None:
 
 
 def copy_while_open(storage: RocksStorage, source: Path, target: Path) -> None:
-    """The files of an open database as they are. RocksDB deletes files that it no longer needs when it
-    likes; a copy that lost one under its hands is made again."""
+    """Copy the files of an open database. RocksDB deletes obsolete files at any time, so the copy is
+    retried if one disappears."""
     deadline = monotonic() + 60
     while True:
         wait_until_idle(storage)
@@ -89,7 +89,7 @@ def copy_while_open(storage: RocksStorage, source: Path, target: Path) -> None:
 
 
 class RocksBackend:
-    """A crash is a copy of the files as they are, its log cut anywhere behind what was synced."""
+    """Simulates a crash by copying the files and truncating the log anywhere after the synced part."""
 
     def __init__(self, root: Path) -> None:
         self._paths = (root / f"data{n}" for n in count())
@@ -120,7 +120,7 @@ class RocksBackend:
         return True
 
     def _watch(self, storage: RocksStorage) -> None:
-        """Note the size of the log at each sync, as a disk would know what it was told to keep."""
+        """Record the size of the log at each sync: the part that a disk must keep."""
         path, sync = self._path, storage._sync
 
         def watched() -> None:
@@ -141,7 +141,8 @@ class TestRocksContract(StorageContract):
 
 
 def filled(path: Path, entries: int = 60, *, unsynced: int = 0) -> LogModel:
-    """A data directory as a power cut leaves it: `entries` synced, `unsynced` more only written."""
+    """A data directory after a power loss: `entries` entries are synced, and `unsynced` more only
+    written."""
     storage = open_rocks(path.with_name("live"))
     log = LogModel(0)
     for _ in range(entries):
@@ -165,7 +166,7 @@ def flip(file: Path, at: int) -> None:
 
 
 @pytest.mark.parametrize("lost", [1, 7, 100, 800])
-def test_a_torn_tail_that_nobody_acknowledged_is_cut(tmp_path: Path, lost: int) -> None:
+def test_an_unacknowledged_torn_tail_is_truncated(tmp_path: Path, lost: int) -> None:
     path = tmp_path / "data"
     log = filled(path, 60, unsynced=3)
     os.truncate(wal(path), wal(path).stat().st_size - lost)
@@ -192,7 +193,7 @@ def test_a_killed_store_opens_where_files_cannot_be_linked(
     storage = open_rocks(path)
     check_equal(storage, [log])
     storage.close()
-    # What cannot be recovered is kept there too.
+    # Unrecoverable data is preserved there too.
     other = tmp_path / "other" / "data"
     other.parent.mkdir()
     filled(other)
@@ -204,7 +205,7 @@ def test_a_killed_store_opens_where_files_cannot_be_linked(
     assert (other / "wal-before-recovery" / damaged.name).read_bytes() == found
 
 
-def test_garbage_behind_what_was_synced_is_cut(tmp_path: Path) -> None:
+def test_garbage_after_the_synced_part_is_truncated(tmp_path: Path) -> None:
     path = tmp_path / "data"
     log = filled(path)
     with wal(path).open("ab") as file:
@@ -214,7 +215,7 @@ def test_garbage_behind_what_was_synced_is_cut(tmp_path: Path) -> None:
     storage.close()
 
 
-def test_a_damaged_record_that_nobody_acknowledged_is_cut(tmp_path: Path) -> None:
+def test_an_unacknowledged_corrupt_record_is_truncated(tmp_path: Path) -> None:
     path = tmp_path / "data"
     log = filled(path, unsynced=1)
     flip(wal(path), wal(path).stat().st_size - 30)
@@ -231,7 +232,7 @@ def test_a_flipped_bit_in_what_was_synced_is_corruption(tmp_path: Path, where: f
     log_file = wal(path)
     flip(log_file, int(log_file.stat().st_size * where))
     damaged = log_file.read_bytes()
-    for _ in range(2):  # it stays refused, and the evidence stays
+    for _ in range(2):  # it is still rejected, and the evidence is kept
         with pytest.raises(Corrupt, match=r"synced up to .*allsource cluster replace"):
             open_rocks(path)
         assert (path / "wal-before-recovery" / log_file.name).read_bytes() == damaged
@@ -255,7 +256,7 @@ def test_a_removed_log_is_corruption(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("read_only", [False, True])
-def test_a_removed_mark_is_corruption_and_not_made_anew(tmp_path: Path, read_only: bool) -> None:
+def test_a_removed_sync_marker_is_corruption_and_is_not_recreated(tmp_path: Path, read_only: bool) -> None:
     path = tmp_path / "data"
     filled(path)
     (path / "SYNCED").unlink()
@@ -298,7 +299,7 @@ def test_a_flipped_bit_in_a_table_is_corruption_when_it_is_read(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("file", ["table", "manifest", "removed table"])
-def test_damaged_files_are_corruption_at_start(tmp_path: Path, file: str) -> None:
+def test_corrupt_files_are_detected_at_startup(tmp_path: Path, file: str) -> None:
     flushed(tmp_path)
     table = biggest_table(tmp_path)
     manifest = next((tmp_path / "db").glob("MANIFEST-*"))
@@ -335,7 +336,7 @@ def test_a_bad_last_record_is_found_by_load(tmp_path: Path) -> None:
 
 
 def test_a_stream_without_its_only_version_row_hides_no_other_fault(tmp_path: Path) -> None:
-    """Heads are made of those rows, and asking for this one fails."""
+    """Heads are built from those rows, so reading this stream's head fails."""
     storage, log = open_rocks(tmp_path), LogModel(0)
     storage.write([log.write(log.events(("a", 1)), log.events(("b", 1)))])
     batch = storage._database.batch()
@@ -350,7 +351,7 @@ def test_a_stream_without_its_only_version_row_hides_no_other_fault(tmp_path: Pa
     storage.close()
 
 
-def test_another_directorys_database_is_refused(tmp_path: Path) -> None:
+def test_a_database_from_another_directory_is_rejected(tmp_path: Path) -> None:
     for name in ("one", "other"):
         open_rocks(tmp_path / name).close()
     shutil.rmtree(tmp_path / "one" / "db")
@@ -364,7 +365,7 @@ def test_another_directorys_database_is_refused(tmp_path: Path) -> None:
 # -- who may open it
 
 
-def test_a_crash_while_the_directory_is_made_is_repaired(tmp_path: Path) -> None:
+def test_a_crash_during_initialization_is_repaired(tmp_path: Path) -> None:
     open_rocks(tmp_path).close()
     (tmp_path / "FORMAT").rename(tmp_path / "FORMAT.new")
     storage = open_rocks(tmp_path)
@@ -373,7 +374,7 @@ def test_a_crash_while_the_directory_is_made_is_repaired(tmp_path: Path) -> None
     assert {"FORMAT", "LOCK", "SYNCED", "db"} == {entry.name for entry in tmp_path.iterdir()}
 
 
-def test_it_opens_once_at_a_time(tmp_path: Path) -> None:
+def test_a_directory_cannot_be_opened_twice(tmp_path: Path) -> None:
     storage = open_rocks(tmp_path)
     with pytest.raises(DirectoryInUse, match="in use by this process"):
         open_rocks(tmp_path)
@@ -381,7 +382,7 @@ def test_it_opens_once_at_a_time(tmp_path: Path) -> None:
     open_rocks(tmp_path).close()
 
 
-def test_a_refused_open_releases_the_directory(tmp_path: Path) -> None:
+def test_a_rejected_open_releases_the_directory(tmp_path: Path) -> None:
     open_rocks(tmp_path).close()
     with pytest.raises(ForeignDirectory):
         open_rocks(tmp_path, node_id="n2")
@@ -391,7 +392,7 @@ def test_a_refused_open_releases_the_directory(tmp_path: Path) -> None:
 # -- a sync that fails, a disk that fills
 
 
-def test_after_a_failed_sync_nothing_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_after_a_failed_sync_every_operation_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     storage = open_rocks(tmp_path)
     log = LogModel(0)
 
@@ -409,7 +410,7 @@ def test_after_a_failed_sync_nothing_goes_on(tmp_path: Path, monkeypatch: pytest
     storage.close()
 
 
-def test_pressure_comes_before_refusal(tmp_path: Path) -> None:
+def test_backpressure_comes_before_rejection(tmp_path: Path) -> None:
     storage = open_rocks(tmp_path)
     now, free = 0.0, 1000 << 20
     storage._pressure = Pressure(
@@ -421,13 +422,13 @@ def test_pressure_comes_before_refusal(tmp_path: Path) -> None:
     now, free = 1.0, 255 << 20
     error, reason, *_ = storage.pressure() or (None, "")
     assert (error, "nearly full" in reason) == (DiskFull, True)
-    storage.write([log.write(log.noop())])  # what a leader elsewhere has sent still goes in
+    storage.write([log.write(log.noop())])  # entries from a remote leader are still written
 
     now, free = 2.0, 63 << 20
     before = log.copy()
     with pytest.raises(DiskFull, match="nothing was written"):
         storage.write([log.write(log.noop())])
-    storage.write([PartitionWrite(0, HardState(9, "n2", 1))])  # a vote does, too
+    storage.write([PartitionWrite(0, HardState(9, "n2", 1))])  # so is a vote
     before.hard = HardState(9, "n2", 1)
     check_equal(storage, [before])
 
@@ -449,7 +450,7 @@ def test_pressure_comes_before_refusal(tmp_path: Path) -> None:
         (1000, 44, Priority.MEMBERSHIP),
     ],
 )
-def test_each_priority_is_refused_while_the_log_can_still_be_written(
+def test_each_priority_is_rejected_while_the_log_can_still_be_written(
     tmp_path: Path, free_mib: int, inodes: int, refused: Priority
 ) -> None:
     storage = open_rocks(tmp_path)
@@ -461,7 +462,7 @@ def test_each_priority_is_refused_while_the_log_can_still_be_written(
     storage.close()
 
 
-def test_pressure_is_looked_up_seldom(tmp_path: Path) -> None:
+def test_pressure_is_measured_infrequently(tmp_path: Path) -> None:
     storage = open_rocks(tmp_path)
     looks = []
     now = 0.0
@@ -483,7 +484,7 @@ def test_pressure_is_looked_up_seldom(tmp_path: Path) -> None:
     storage.close()
 
 
-def test_waiting_write_buffers_are_pressure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pending_write_buffers_cause_backpressure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     storage = open_rocks(tmp_path)
 
     class Waiting:
@@ -516,8 +517,8 @@ def test_durability_os_does_not_sync_each_time(tmp_path: Path) -> None:
 
 
 def test_a_sync_of_the_log_never_waits_for_that_of_a_whole_table(tmp_path: Path) -> None:
-    """RocksDB says what it goes by. Without the strict way, which has no setter, it would write back none
-    before the end."""
+    """Checks the options that RocksDB reports. Without `strict_bytes_per_sync`, which has no setter,
+    RocksDB would write back none of a table before its end."""
     open_rocks(tmp_path).close()
     said = max((tmp_path / "db").glob("OPTIONS-*"))
     options = {line.strip() for line in said.read_text().splitlines()}
@@ -563,7 +564,7 @@ def test_everything_survives_flushes_and_compactions(tmp_path: Path) -> None:
     again.close()
 
 
-def test_a_disk_that_does_not_say_how_full_it_is_counts_as_it_was(tmp_path: Path) -> None:
+def test_a_failed_disk_measurement_keeps_the_previous_value(tmp_path: Path) -> None:
     storage, now, answers = open_rocks(tmp_path), [0.0], [10]
 
     def measure(_: Path) -> Room:
@@ -579,7 +580,7 @@ def test_a_disk_that_does_not_say_how_full_it_is_counts_as_it_was(tmp_path: Path
     storage.close()
 
 
-def test_damage_that_a_write_meets_names_its_partition(tmp_path: Path) -> None:
+def test_corruption_found_by_a_write_names_its_partition(tmp_path: Path) -> None:
     storage = open_rocks(tmp_path)
     for partition in (1, 2):
         entries = [entry_of(partition, index) for index in (1, 2)]
@@ -616,7 +617,7 @@ def test_a_disk_without_inodes_is_full_too(tmp_path: Path) -> None:
     assert refusal is not None
     assert refusal.error is DiskFull
     assert "100 inodes" in refusal.reason
-    storage.write([PartitionWrite(1, entries=[entry_of(1, 1)])])  # what others lead goes on
+    storage.write([PartitionWrite(1, entries=[entry_of(1, 1)])])  # replication continues
     inodes[0] = 10
     with pytest.raises(DiskFull, match="10 inodes"):
         storage.write([PartitionWrite(1, entries=[entry_of(1, 2)])])
@@ -670,7 +671,7 @@ storage.close()
 """
 
 
-def test_a_disk_that_runs_full_under_a_write_is_named_and_loses_nothing(tmp_path: Path) -> None:
+def test_a_disk_that_fills_during_a_write_is_reported_and_loses_nothing(tmp_path: Path) -> None:
     first, write, sync = _run_full(tmp_path, "once")
     term, start = _run_full(tmp_path, "again")
     name, synced, message = first.split(maxsplit=2)
@@ -680,7 +681,7 @@ def test_a_disk_that_runs_full_under_a_write_is_named_and_loses_nothing(tmp_path
     assert start.startswith("DiskFull cannot use the data directory")
 
 
-def test_a_disk_that_runs_full_under_a_named_value_is_named_too(tmp_path: Path) -> None:
+def test_a_disk_that_fills_during_a_meta_write_is_reported_too(tmp_path: Path) -> None:
     """RocksDB rejects all further writes, so a retryable error would make callers retry forever."""
     first, write, sync = _run_full(tmp_path, "named values")
     assert first.split()[0] == write == sync == "DiskRanFull"
@@ -697,11 +698,11 @@ def _run_full(directory: Path, time: str) -> list[str]:
     return ran.stdout.splitlines()
 
 
-# -- damaged blocks
+# -- corrupt blocks
 
 
 def with_a_damaged_block(path: Path) -> None:
-    """Four partitions in table files that a compaction would merge; a block of one is damaged."""
+    """Four partitions in table files that a compaction would merge. One file has a corrupt block."""
     storage = open_rocks(path, options=RocksOptions(write_buffer_bytes=1 << 20))
     random, logs = Random(7), [LogModel(p) for p in range(4)]
     for _ in range(2):
@@ -720,7 +721,7 @@ def damaged_partitions(storage: RocksStorage) -> list[int]:
 def takes_no_write(storage: RocksStorage) -> bool:
     try:
         storage.write([PartitionWrite(0, hard=HardState(1, "", 0))])
-    except Corrupt as error:  # of no partition in particular
+    except Corrupt as error:  # not tied to a partition
         return "partition" not in error.details
     return False
 
@@ -731,7 +732,7 @@ def compact(storage: RocksStorage) -> None:
 
 
 @pytest.mark.parametrize("met_by", ["read", "compaction"])
-def test_a_damaged_block_costs_only_the_partitions_that_have_it(tmp_path: Path, met_by: str) -> None:
+def test_a_corrupt_block_affects_only_the_partitions_in_it(tmp_path: Path, met_by: str) -> None:
     """RocksDB rejects all writes once a compaction reads the block, which would crash the node
     repeatedly."""
     with_a_damaged_block(tmp_path)
@@ -765,7 +766,7 @@ def test_a_damaged_block_costs_only_the_partitions_that_have_it(tmp_path: Path, 
     storage.close()
 
 
-def test_a_dropped_partition_gives_its_room_back(tmp_path: Path) -> None:
+def test_a_dropped_partition_frees_its_space(tmp_path: Path) -> None:
     storage, logs = open_rocks(tmp_path), [LogModel(p) for p in range(3)]
     for log in logs:
         entries = [log.events(("s", 1), data=Random(i).randbytes(9000)) for i in range(300)]
@@ -782,14 +783,14 @@ def test_a_dropped_partition_gives_its_room_back(tmp_path: Path) -> None:
         assert monotonic() < deadline, "the files stay"
     logs[1] = LogModel(1)
     check_equal(storage, logs)
-    storage.drop(2)  # while it closes, that is under way
+    storage.drop(2)  # still in progress during the close
     storage.close()
     again = open_rocks(tmp_path)
     check_equal(again, [*logs[:2], LogModel(2)])
     again.close()
 
 
-def test_a_store_that_met_damage_lets_go_of_its_files_at_once(tmp_path: Path) -> None:
+def test_a_store_that_hit_corruption_releases_its_files_at_once(tmp_path: Path) -> None:
     """A reference cycle between the error and its frames must not keep a cursor open."""
     with_a_damaged_block(tmp_path)
     gc.disable()
@@ -804,7 +805,7 @@ def test_a_store_that_met_damage_lets_go_of_its_files_at_once(tmp_path: Path) ->
         gc.enable()
 
 
-def test_a_damaged_partition_is_dropped_and_written_anew(tmp_path: Path) -> None:
+def test_a_corrupt_partition_is_dropped_and_rewritten(tmp_path: Path) -> None:
     with_a_damaged_block(tmp_path)
     storage = open_rocks(tmp_path)
     logs = [LogModel(p) for p in damaged_partitions(storage)]

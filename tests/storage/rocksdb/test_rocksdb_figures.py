@@ -24,7 +24,7 @@ def storage(tmp_path: Path) -> Iterator[RocksStorage]:
 
 
 def test_rocksdb_knows_every_property(storage: RocksStorage) -> None:
-    """It says nothing of one that it does not know, and that would be exported as 0."""
+    """RocksDB returns nothing for an unknown property, which would be exported as 0."""
     asked = [
         *rocksdb_figures._OF_A_FAMILY.values(),
         *rocksdb_figures._OF_THE_DATABASE.values(),
@@ -34,7 +34,7 @@ def test_rocksdb_knows_every_property(storage: RocksStorage) -> None:
     assert storage._database.events.property_value("rocksdb.no-such-thing") is None
 
 
-def test_figures_follow_what_is_written(storage: RocksStorage) -> None:
+def test_metrics_reflect_the_writes(storage: RocksStorage) -> None:
     def shown(name: str) -> int:
         return storage.properties()[f"rocksdb_{name}"]
 

@@ -18,7 +18,8 @@ from tests.waiting import until
 
 
 class Log:
-    """Partitions of numbered events, appended at their position in seconds; a test can spoil answers."""
+    """Partitions of numbered events, each timestamped with its position in seconds. Tests can alter
+    responses."""
 
     def __init__(self, partitions: int = 1) -> None:
         self.partition_count = partitions
@@ -73,7 +74,7 @@ def positions(first: int, last: int, partition: int = 0) -> list[tuple[int, int]
     return [(partition, position) for position in range(first, last + 1)]
 
 
-async def test_it_goes_on_behind_the_event_that_was_given_out_last() -> None:
+async def test_a_subscription_resumes_after_the_last_delivered_event() -> None:
     log = Log()
     log.append(0, 25)
     async with Subscription(log, Selection()) as events:
@@ -86,7 +87,7 @@ async def test_it_goes_on_behind_the_event_that_was_given_out_last() -> None:
         assert await later == positions(14, 27)
 
 
-async def test_whoever_breaks_off_and_iterates_again_misses_nothing() -> None:
+async def test_iterating_again_after_a_break_misses_nothing() -> None:
     log = Log()
     log.append(0, 25)
     async with Subscription(log, Selection()) as events:
@@ -97,7 +98,7 @@ async def test_whoever_breaks_off_and_iterates_again_misses_nothing() -> None:
         assert await take(events, 15) == positions(11, 25)
 
 
-async def test_where_it_begins() -> None:
+async def test_start_positions() -> None:
     log = Log(2)
     log.append(0, 25)
     log.append(1, 3)
@@ -115,7 +116,7 @@ async def test_where_it_begins() -> None:
             assert dict(reversed(log.asked)) == dict(enumerate(firsts)), start
 
 
-async def test_batches_say_when_everything_was_seen() -> None:
+async def test_batches_report_when_they_have_caught_up() -> None:
     log = Log(3)
     log.append(0, 25)
     log.append(1, 5)
@@ -131,7 +132,7 @@ async def test_batches_say_when_everything_was_seen() -> None:
 
 
 @pytest.mark.parametrize("error", [NoOwner("none"), Corrupt("a bad answer")])
-async def test_trouble_is_a_pause(error: AllsourceError) -> None:
+async def test_a_transient_error_only_pauses_the_subscription(error: AllsourceError) -> None:
     log = Log()
     log.append(0, 3)
     troubles = [error] * 4
@@ -148,8 +149,8 @@ async def test_trouble_is_a_pause(error: AllsourceError) -> None:
         assert events.trouble is None
 
 
-async def test_a_cursor_ahead_of_the_store_is_told_as_trouble() -> None:
-    """The store was made anew, and the cursor was kept: what comes first would be passed over."""
+async def test_a_cursor_ahead_of_the_store_is_reported_as_trouble() -> None:
+    """The store was recreated but the cursor was kept, so the first events would be skipped."""
     log = Log()
     log.append(0, 9)
     async with Subscription(log, Selection()) as events:
@@ -172,8 +173,8 @@ async def test_a_cursor_ahead_of_the_store_is_told_as_trouble() -> None:
         await until(lambda: events.trouble is None)
 
 
-async def test_it_looks_before_it_waits_also_after_a_rest() -> None:
-    """So whoever has everything hears that at once."""
+async def test_a_subscription_reads_before_it_long_polls_even_after_a_pause() -> None:
+    """A subscriber that has caught up is therefore notified at once."""
     log = Log()
 
     async def nothing(
@@ -193,7 +194,7 @@ async def test_it_looks_before_it_waits_also_after_a_rest() -> None:
             events.go_on()
 
 
-async def test_what_waiting_does_not_mend_is_raised() -> None:
+async def test_a_permanent_error_is_raised() -> None:
     log = Log()
     log.append(0, 3)
 
@@ -207,7 +208,7 @@ async def test_what_waiting_does_not_mend_is_raised() -> None:
 
 
 class Busy(Log):
-    """Its first partition always has more; of the others nothing can be read."""
+    """Its first partition always has more events, and the others cannot be read."""
 
     async def follow(
         self, track: Track, first: int, selection: Selection, limit: int, *, waits: bool, history: int
@@ -217,7 +218,7 @@ class Busy(Log):
         return Span(first, first + 1, first + 1, [])
 
 
-async def test_a_partition_that_fails_is_not_forgotten_over_the_others(
+async def test_a_busy_partition_does_not_hide_a_failing_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "HELD_BYTES_MAX", 10_000)
@@ -233,7 +234,7 @@ async def test_a_partition_that_fails_is_not_forgotten_over_the_others(
             await take_spans()
 
 
-async def test_a_closed_feed_ends_it() -> None:
+async def test_a_closed_feed_ends_the_subscription() -> None:
     log = Log()
 
     def fail(span: Span) -> Span:
@@ -255,7 +256,7 @@ async def test_a_closed_feed_ends_it() -> None:
         lambda span: Span(span.first + 1, span.next, span.newest, span.events[1:]),
     ],
 )
-async def test_a_gap_is_never_passed_on(
+async def test_a_gap_is_never_delivered(
     spoil: Callable[[Span], Span], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "_BACKOFF_MAX_S", 0.001)
@@ -282,7 +283,7 @@ async def test_a_slow_reader_bounds_what_is_fetched(
         assert await take(events, 1000) == positions(1, 1000)
 
 
-async def test_what_it_has_forgotten_is_fetched_again() -> None:
+async def test_events_discarded_during_a_pause_are_fetched_again() -> None:
     log = Log(2)
     log.append(0, 30)
     log.append(1, 30)
@@ -297,7 +298,7 @@ async def test_what_it_has_forgotten_is_fetched_again() -> None:
     assert sorted(found) == positions(1, 40) + positions(1, 30, partition=1)
 
 
-async def test_it_leaves_nothing_running() -> None:
+async def test_a_closed_subscription_leaves_nothing_running() -> None:
     log = Log(4)
     before = len(asyncio.all_tasks())
     async with Subscription(log, Selection()):
@@ -305,7 +306,7 @@ async def test_it_leaves_nothing_running() -> None:
     assert len(asyncio.all_tasks()) == before
 
 
-async def test_a_replica_that_has_not_reached_the_fork_is_no_reason_to_refuse_a_cursor():
+async def test_a_replica_that_has_not_reached_the_fork_does_not_reject_a_cursor():
     class Recovered(Log):
         lagging = 2
 
