@@ -1,4 +1,4 @@
-"""The blocking face of repositories: the same calls and answers, from plain code and from many threads."""
+"""The blocking repository API: the same calls and results, from synchronous code and from many threads."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def uses_the_shared_names(events):
     assert [event.position for event in events.scan(types=["T"])] == list(range(1, 254))
 
 
-def test_a_repository_has_the_names_of_a_client(address):
+def test_a_repository_has_the_method_names_of_a_client(address):
     with BlockingRepository(address) as events:
         uses_the_shared_names(events)
 
@@ -111,14 +111,14 @@ def test_the_same_program_runs_on_a_client():
         ((StreamAppend("s", new()),), 0),
     ],
 )
-def test_arguments_of_neither_form_of_append_are_refused(arguments, expected):
+def test_arguments_that_fit_neither_form_of_append_are_rejected(arguments, expected):
     with BlockingRepository("memory://") as events:
         with pytest.raises(InvalidRequest, match="append takes"):
             events.append(*arguments, expected_version=expected)
         assert events.count_streams() == 0
 
 
-def test_a_subscription_that_is_left_in_the_middle_goes_on_there() -> None:
+def test_an_interrupted_subscription_resumes_where_it_stopped() -> None:
     with BlockingRepository("memory://") as events:
         events.append_to_stream("s", [NewEvent.json("T") for _ in range(6)])
         with events.subscribe(stream="s") as subscription:
@@ -127,7 +127,7 @@ def test_a_subscription_that_is_left_in_the_middle_goes_on_there() -> None:
     assert found == [1, 2, 3, 4, 5, 6]
 
 
-def test_ctrl_c_as_events_come_passes_over_none(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ctrl_c_while_events_arrive_skips_none(monkeypatch: pytest.MonkeyPatch) -> None:
     def interrupted(thread: LoopThread, call: Coroutine[Any, Any, Any]) -> None:
         wait(thread, call)
         raise KeyboardInterrupt
@@ -152,7 +152,7 @@ def test_many_threads(address: str) -> None:
         assert sorted(one.streams[0].first_version for one in done) == list(range(1, 81))
 
 
-def test_outside_of_with_it_says_so() -> None:
+def test_use_outside_a_with_block_raises() -> None:
     events = BlockingRepository("memory://")
     with pytest.raises(Unavailable, match="this repository is not open: use `with`"):
         events.count_streams()
@@ -162,7 +162,7 @@ def test_outside_of_with_it_says_so() -> None:
         events.count_streams()
 
 
-def test_what_cannot_be_opened_leaves_no_thread(tmp_path: Path) -> None:
+def test_a_failed_open_leaves_no_thread(tmp_path: Path) -> None:
     with BlockingRepository(f"rocksdb://{tmp_path}"):
         second = BlockingRepository(f"rocksdb://{tmp_path}")
         with pytest.raises(DirectoryInUse):
@@ -171,7 +171,7 @@ def test_what_cannot_be_opened_leaves_no_thread(tmp_path: Path) -> None:
         assert not second._thread._thread.is_alive()
 
 
-def test_what_cannot_be_closed_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_close_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     def fails(_: MemoryStorage) -> None:
         raise Corrupt("a file is damaged")
 
@@ -192,5 +192,5 @@ def parameters(cls: type) -> dict[str, Any]:
     }
 
 
-def test_it_has_the_same_calls_and_arguments() -> None:
+def test_blocking_and_async_repositories_have_the_same_signatures() -> None:
     assert parameters(BlockingRepository) == parameters(EventStreamRepository)

@@ -1,4 +1,4 @@
-"""`allsource://...`: what it may say, what is wrong with it, and that its secret is shown to nobody."""
+"""`allsource://...` addresses: valid forms, errors, and redaction of the secret."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_options() -> None:
     )
 
 
-def test_a_certificate_may_speak_instead_of_a_secret() -> None:
+def test_a_certificate_can_replace_the_secret() -> None:
     found = read_cluster_address("allsource://a:1?ca=nodes-ca.pem&cert=orders.pem&key=orders.key", {})
     assert (found.secret, found.cert) == ("", "orders.pem")
     for none in ("", "&cert="):
@@ -83,13 +83,13 @@ WRONG = {
 
 
 @pytest.mark.parametrize("address", WRONG)
-def test_what_is_wrong_is_said_without_the_secret(address: str) -> None:
+def test_errors_do_not_contain_the_secret(address: str) -> None:
     with pytest.raises(InvalidRequest, match=WRONG[address]) as caught:
         open_repository(address)
     assert "hunter2" not in str(caught.value.details) + caught.value.message
 
 
-async def test_the_secret_is_shown_to_nobody(caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_secret_is_never_displayed(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(0)
     with MemoryNode() as node:
         events = open_repository(f"allsource://{node.address}?secret={ESCAPED}")
@@ -102,16 +102,16 @@ async def test_the_secret_is_shown_to_nobody(caplog: pytest.LogCaptureFixture) -
     assert ESCAPED not in told
 
 
-async def test_where_nobody_answers_opening_says_so(unused_tcp_port: int) -> None:
+async def test_opening_an_unreachable_cluster_raises(unused_tcp_port: int) -> None:
     events = open_repository(f"allsource://127.0.0.1:{unused_tcp_port}?secret=s&timeout_s=0.05")
-    for _ in range(2):  # and it may be tried again
+    for _ in range(2):  # a failed open can be retried
         with pytest.raises(Unavailable):
             await events.__aenter__()
     with pytest.raises(StorageFault, match="async with"):
         await events.count_streams()
 
 
-async def test_a_checkpoint_is_for_the_nodes_to_make() -> None:
+async def test_only_nodes_can_take_a_checkpoint() -> None:
     with MemoryNode() as node:
         async with open_repository(f"allsource://{node.address}?secret={node.secret}") as events:
             with pytest.raises(CheckpointsUnsupported, match="allsource checkpoint"):

@@ -1,4 +1,4 @@
-"""A repository over three nodes, of which one is stopped while it writes and reads."""
+"""A repository on three nodes, one of which is stopped during writes and reads."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
     await nodes.stop()
 
 
-async def test_a_program_does_not_notice_that_a_node_goes(nodes: Nodes) -> None:
+async def test_stopping_a_node_does_not_affect_the_program(nodes: Nodes) -> None:
     settings = nodes.settings
     hosts = ",".join(f"{node.host}:{node.port}" for node in settings.nodes)
     async with open_repository(

@@ -1,4 +1,4 @@
-"""A cluster as a repository: the same contract as for a store in the process, on a real node."""
+"""Runs the repository contract against a real node, as it is run against embedded stores."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.storage.repository_contract import Clock, RepositoryBackend, Reposito
 
 
 class LimitedNode(MemoryNode):
-    """A node with limits, and a clock, of the test's own."""
+    """A node whose limits and clock the test sets."""
 
     def __init__(self, limits: Limits, clock: Clock | None) -> None:
         super().__init__()
@@ -37,7 +37,7 @@ class LimitedNode(MemoryNode):
 
 
 class ClusterBackend:
-    """The first repository that a test makes starts its node."""
+    """Starts the node when a test creates its first repository."""
 
     def __init__(self) -> None:
         self._node: LimitedNode | None = None
@@ -49,7 +49,7 @@ class ClusterBackend:
         return open_repository(f"allsource://{self._node.address}?secret={self._node.secret}&timeout_s=60")
 
     async def kill(self, repository: EventStreamRepository) -> EventStreamRepository:
-        """The program is gone, and its connections with it; the node has heard no farewell."""
+        """Drop the program's connections without notifying the node, as a killed process would."""
         assert self._node is not None
         with self._node.away():
             pass
@@ -71,10 +71,10 @@ class TestClusterRepository(RepositoryContract):
         backend.close()
 
 
-async def test_an_aggregate_that_is_stored_and_cannot_be_read_back_is_no_refusal(
+async def test_a_failed_read_after_saving_an_aggregate_is_not_a_rejection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The node has gone between the two calls."""
+    """The node stops between the two calls."""
 
     async def away(*arguments: object, **options: object) -> list[Event]:
         raise Unavailable("no node answered in time")
@@ -91,10 +91,10 @@ async def test_an_aggregate_that_is_stored_and_cannot_be_read_back_is_no_refusal
             assert (order.watermark, await events.get_watermark("order-1")) == (1, 1)
 
 
-async def test_one_that_is_open_is_not_opened_again() -> None:
+async def test_an_open_repository_cannot_be_opened_again() -> None:
     with MemoryNode() as node:
         events = open_repository(f"allsource://{node.address}?secret={node.secret}")
-        for _ in range(2):  # one after another it may be
+        for _ in range(2):  # reopening after a close is allowed
             async with events:
                 with pytest.raises(StorageFault, match="open already"):
                     await events.__aenter__()

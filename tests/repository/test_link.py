@@ -1,4 +1,4 @@
-"""What a repository asks over several pages, of nodes that may answer anything."""
+"""A repository's paginated reads, against nodes that may return any response."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.toy_service import ToyService
 
 
 @pytest.mark.parametrize(("backward", "leads_to"), [(False, 5), (False, 4), (True, 5), (True, 6)])
-async def test_a_page_that_leads_nowhere_ends_a_read(backward: bool, leads_to: int) -> None:
+async def test_a_page_that_makes_no_progress_ends_a_read(backward: bool, leads_to: int) -> None:
     cluster = await FakeCluster("n1").start()
     page = PartitionPage(0, 99, leads_to, not backward, ())
     try:
@@ -27,7 +27,7 @@ async def test_a_page_that_leads_nowhere_ends_a_read(backward: bool, leads_to: i
         await cluster.stop()
 
 
-async def test_a_read_ends_where_the_end_was_when_it_began() -> None:
+async def test_a_read_ends_at_the_position_that_was_last_when_it_began() -> None:
     cluster = await FakeCluster("n1").start()
     try:
         async with ClusterRepository(cluster["n1"].address, secret=SECRET) as events:
@@ -35,7 +35,7 @@ async def test_a_read_ends_where_the_end_was_when_it_began() -> None:
             store, partition = cluster.store, partition_of("s")
 
             def meet(request: object, reply: object) -> object:
-                """Somebody appends more than a reader could ever read."""
+                """Simulate a writer that appends faster than any reader can read."""
                 if not isinstance(request, DescribeCluster):
                     store.runs[partition] += [
                         run._replace(first_position=store.last_position(partition) + 1)
