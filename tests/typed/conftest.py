@@ -1,4 +1,4 @@
-"""The same typed calls over a client, a cluster as a repository, and a store in the process."""
+"""Fixtures that run the same typed calls on a client, a cluster repository and an embedded store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The events of a small shop, as an application has them."""
+"""The events of a small shop, as an application would define them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OrderEvent = OrderPlaced | OrderPaid
 
 
 def order_types() -> EventTypes[OrderEvent]:
-    """Version 2 of an order knows its currency; before that it had another name too."""
+    """Version 2 of an order has a currency. The earlier version also had a different name."""
     types: EventTypes[OrderEvent] = EventTypes()
     types.register("OrderPlaced", version=2)(OrderPlaced)
     types.register("OrderPaid")(OrderPaid)

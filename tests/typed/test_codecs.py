@@ -1,4 +1,4 @@
-"""Values of every kind of class become events and come back, and what could not come back is refused."""
+"""Values of every kind of class round-trip through events, and values that cannot are rejected."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def types_of(*classes: type[Any]) -> EventTypes[Any]:
 
 
 @pytest.mark.parametrize("value", VALUES, ids=lambda value: type(value).__name__)
-def test_a_value_comes_back_as_it_was(value: Any) -> None:
+def test_a_value_round_trips(value: Any) -> None:
     types = types_of(*map(type, VALUES))
     event = types.to_event(value, {"user": "ada"})
     assert (event.type, event.metadata) == (type(value).__name__, b'{"user":"ada"}')
@@ -92,15 +92,15 @@ def test_a_value_comes_back_as_it_was(value: Any) -> None:
         Data(float("nan")),  # type: ignore[arg-type]
         Model.model_construct(total="five"),
     ],
-    ids=lambda value: type(value).__name__,  # some of them print where they lie in memory
+    ids=lambda value: type(value).__name__,  # some reprs contain a memory address
 )
-def test_what_could_not_be_read_again_is_not_stored(value: Any) -> None:
+def test_a_value_that_could_not_be_read_back_is_not_stored(value: Any) -> None:
     with pytest.raises(InvalidRequest, match=f"this {type(value).__name__} cannot be stored"):
         types_of(type(value)).to_event(value)
 
 
 @pytest.mark.parametrize(("cls", "field"), [(Data, "total"), (Model, "sum")])
-def test_data_that_its_class_does_not_want_says_what_is_wrong(cls: type[Any], field: str) -> None:
+def test_data_that_does_not_fit_its_class_gives_a_clear_error(cls: type[Any], field: str) -> None:
     event = NewEvent.json(cls.__name__, {field: "five"})
     with pytest.raises(
         UnreadableEvent, match=f"its data is not a valid {cls.__name__}: .*{field}"
@@ -118,7 +118,7 @@ class Checked:
         assert self.total >= 0, "less than nothing"
 
 
-def test_a_class_that_refuses_a_value_may_raise_what_it_likes() -> None:
+def test_a_class_may_reject_a_value_with_any_exception() -> None:
     types = types_of(Checked)
     with pytest.raises(
         UnreadableEvent, match=r"its data is not a valid Checked: AssertionError.*less than nothing"
@@ -131,7 +131,7 @@ def test_a_class_that_refuses_a_value_may_raise_what_it_likes() -> None:
 
 
 class Plain:
-    """No codec is known for it."""
+    """A class without a known codec."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -147,7 +147,7 @@ class PlainCodec:
         return Plain(data.decode("latin-1"))
 
 
-def test_any_other_class_brings_its_codec() -> None:
+def test_any_other_class_needs_its_own_codec() -> None:
     with pytest.raises(InvalidRequest, match=r"Plain is not a pydantic model, .*give a codec"):
         types_of(Plain).close()
     types: EventTypes[Plain] = EventTypes()
@@ -177,7 +177,7 @@ class Private:
 @pytest.mark.parametrize(
     ("cls", "why"), [(Either, "more than one dataclass"), (Lost, "Unknown"), (Private, "_total")]
 )
-def test_a_class_whose_fields_have_no_codec_is_named_at_the_start(cls: type[Any], why: str) -> None:
+def test_a_class_whose_fields_have_no_codec_is_reported_at_startup(cls: type[Any], why: str) -> None:
     with pytest.raises(InvalidRequest, match=f"{cls.__name__} cannot be stored as it is: .*{why}"):
         types_of(cls).close()
 
@@ -192,7 +192,7 @@ class Holding:
     data: Data
 
 
-def test_a_value_of_which_a_part_would_be_lost_is_not_stored() -> None:
+def test_a_value_that_would_lose_data_is_not_stored() -> None:
     types = types_of(Holding)
     with pytest.raises(InvalidRequest, match="this Holding cannot be stored: a part of it would be lost"):
         types.to_event(Holding(Discounted(5, None, 2)))
@@ -210,7 +210,7 @@ class StoredLogin(Login):
         return token.get_secret_value()
 
 
-def test_a_secret_is_not_stored_as_stars() -> None:
+def test_a_secret_is_not_stored_as_asterisks() -> None:
     types = types_of(Login, StoredLogin)
     token = pydantic.SecretStr("hunter2")
     with pytest.raises(
@@ -226,7 +226,7 @@ def test_a_secret_is_not_stored_as_stars() -> None:
 
 
 class Unlike(msgspec.Struct, eq=False):
-    """Two of them are never equal, and a set has no order."""
+    """Instances are never equal, and the set has no defined order."""
 
     names: set[str]
 
@@ -234,7 +234,7 @@ class Unlike(msgspec.Struct, eq=False):
 def test_a_value_that_cannot_be_compared_is_stored() -> None:
     types = types_of(Unlike)
     names = {str(number) for number in range(100)}
-    for removed in range(100):  # sets with a history of their own
+    for removed in range(100):  # varies the set's internal order
         names = {*names, "new"} - {str(removed)}
         assert types.to_value(types.to_event(Unlike(names))).names == names
 
@@ -256,14 +256,14 @@ class ReadingsModel(pydantic.BaseModel):
 
 @pytest.mark.parametrize("cls", [Readings, ReadingsModel])
 @pytest.mark.parametrize("number", ["nan", "inf", "-inf"])
-def test_what_is_no_json_number_does_not_become_none(cls: Any, number: str) -> None:
+def test_a_non_finite_number_does_not_become_none(cls: Any, number: str) -> None:
     types = types_of(cls)
     assert types.to_event(cls(values=[1.5, None])).data == b'{"values":[1.5,null]}'
     with pytest.raises(InvalidRequest, match="would come back as None"):
         types.to_event(cls(values=[1.5, float(number)]))
 
 
-def test_a_model_may_store_infinity_in_a_way_of_its_own() -> None:
+def test_a_model_may_define_its_own_encoding_of_infinity() -> None:
     class Spelled(ReadingsModel):
         model_config = pydantic.ConfigDict(ser_json_inf_nan="strings")
 

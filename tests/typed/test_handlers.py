@@ -1,4 +1,4 @@
-"""The handler of a consumer group, in values."""
+"""Consumer group handlers that receive typed values."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_a_blocking_handler_takes_values_too(allsource_node: MemoryNode) -> None
     assert handled == [OrderPaid(5)]
 
 
-def test_a_blocking_client_refuses_a_handler_that_it_would_never_run(allsource_node: MemoryNode) -> None:
+def test_a_blocking_client_rejects_a_handler_that_it_would_never_run(allsource_node: MemoryNode) -> None:
     async def bill(order: Any, context: Context) -> None: ...
 
     with allsource_node.blocking_client() as client:
@@ -57,8 +57,8 @@ def test_a_blocking_client_refuses_a_handler_that_it_would_never_run(allsource_n
                 client.consumer("billing")(handler)
 
 
-async def test_a_handler_of_batches_takes_lists_of_values(allsource_node: MemoryNode) -> None:
-    """And one that cannot be read is set aside alone."""
+async def test_a_batch_handler_takes_lists_of_values(allsource_node: MemoryNode) -> None:
+    """An unreadable event is parked without the rest of its batch."""
     types = order_types()
     handled: list[OrderPaid] = []
     async with allsource_node.client(timeout_s=60) as client:

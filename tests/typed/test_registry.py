@@ -1,4 +1,4 @@
-"""Event types: what is registered, how old data is lifted, and what does not fit together."""
+"""Event types: registration, upcasting of old data, and inconsistent definitions."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def old(type_: str, data: Any, metadata: Any = None) -> NewEvent:
     return NewEvent.json(type_, data, metadata)
 
 
-def test_the_version_travels_in_the_metadata_from_the_second_one_on() -> None:
+def test_the_version_is_stored_in_the_metadata_from_version_2_on() -> None:
     types = order_types()
     first, second = types.to_event(OrderPaid(1)), types.to_event(OrderPlaced(1, "USD"), {"a": 1})
     assert first.metadata == b""
@@ -41,7 +41,7 @@ def test_the_version_travels_in_the_metadata_from_the_second_one_on() -> None:
         old("OrderCreated", {"sum": 5}),
     ],
 )
-def test_old_events_are_lifted(event: NewEvent) -> None:
+def test_old_events_are_upcast(event: NewEvent) -> None:
     assert order_types().to_value(event) == OrderPlaced(5, "EUR")
 
 
@@ -60,11 +60,11 @@ def test_an_event_that_cannot_be_read_says_why(event: NewEvent, why: str) -> Non
     with pytest.raises(UnreadableEvent, match=why) as caught:
         order_types().to_value(event)
     assert caught.value.event is event
-    copied = pickle.loads(pickle.dumps(caught.value))  # as from a pool of processes
+    copied = pickle.loads(pickle.dumps(caught.value))  # as from a process pool
     assert (copied.event, copied.message) == (event, caught.value.message)
 
 
-def test_what_an_upcaster_makes_must_be_json() -> None:
+def test_an_upcaster_must_return_json() -> None:
     types: EventTypes[OrderPaid] = EventTypes()
     types.register("OrderPaid", version=2)(OrderPaid)
     types.upcast("OrderPaid", 1)(lambda data: {"amount": object()})
@@ -108,7 +108,7 @@ class B:
 Build = Callable[[EventTypes[Any]], object]
 
 
-def test_types_without_a_class_of_their_own_are_lifted_to_one_that_is_ignored() -> None:
+def test_types_without_a_class_are_upcast_to_an_ignored_type() -> None:
     types: EventTypes[A] = EventTypes()
     types.register("Ignored")(A)
     for former in ("Flagged", "Counted"):
@@ -136,7 +136,7 @@ class Attrs:
 
 
 @pytest.mark.parametrize(("types", "cls"), [(early, Slots), (early_attrs, Attrs)])
-def test_a_class_is_registered_above_what_makes_another_one_of_it(
+def test_a_class_must_be_registered_after_decorators_that_replace_it(
     types: EventTypes[Any], cls: type[Any]
 ) -> None:
     with pytest.raises(InvalidRequest, match=f"{cls.__name__} was registered before it was complete"):
@@ -163,7 +163,7 @@ def lift(*steps: tuple[str, int, tuple[str, int] | None]) -> Build:
         (lift(("A", 1, None), ("A", 2, None), ("C", 2, ("B", 1))), "no upcaster from C version 1"),
     ],
 )
-def test_upcasters_that_lead_nowhere_are_found_when_the_types_are_closed(build: Build, fault: str) -> None:
+def test_incomplete_upcaster_chains_are_detected_on_close(build: Build, fault: str) -> None:
     types: EventTypes[Any] = EventTypes()
     types.register("A", version=3)(A)
     types.register("B")(B)
@@ -172,7 +172,7 @@ def test_upcasters_that_lead_nowhere_are_found_when_the_types_are_closed(build: 
         types.close()
 
 
-def test_binary_data_is_not_lifted() -> None:
+def test_binary_data_is_not_upcast() -> None:
     class Codec:
         encoding = 1
 

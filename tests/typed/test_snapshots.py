@@ -1,4 +1,4 @@
-"""Snapshots: what is read with one, when one is taken, and when one is not believed."""
+"""Snapshots: what a load reads, when a snapshot is taken, and when one is ignored."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def orders(base: Base) -> Typed[OrderEvent]:
 
 @contextmanager
 def counting(events: Typed[OrderEvent]) -> Iterator[list[int]]:
-    """The amounts of the events that are made values inside."""
+    """Collects the amounts of the events that are decoded within the block."""
     seen: list[int] = []
     original = events.types.to_value
 
@@ -52,14 +52,14 @@ def counting(events: Typed[OrderEvent]) -> Iterator[list[int]]:
 
 
 @pytest.mark.parametrize("stream", ["order-1", "{tag}order", "x" * 128])
-async def test_only_what_is_behind_the_newest_snapshot_is_read(
+async def test_only_events_after_the_newest_snapshot_are_read(
     orders: Typed[OrderEvent], stream: str
 ) -> None:
     sums = Snapshots(orders, Sum, Sum.after, every=3)
     assert await sums.load(stream) == Loaded(Sum(0), 0)
     await orders.append(stream, [OrderPaid(1), OrderPaid(2)], 0)
     assert await sums.load(stream) == Loaded(Sum(3), 2)
-    with pytest.raises(NotFound):  # two events are not worth one yet
+    with pytest.raises(NotFound):  # two events are too few for a snapshot
         await orders.base.read_stream(sums.stream_of(stream))
     await orders.append(stream, OrderPaid(3), 2)
     assert await sums.load(stream) == Loaded(Sum(6), 3)
@@ -82,16 +82,16 @@ async def test_an_old_and_a_new_schema_have_their_own_snapshots(orders: Typed[Or
         assert await double.load("s") == Loaded(Sum(6), 2)
         assert seen == []
         assert await old.load("s") == Loaded(Sum(3), 2)
-        assert seen == []  # the new program has not taken the place of the old one's
+        assert seen == []  # the new schema has not replaced the old snapshot
 
 
-async def test_a_snapshot_is_taken_once_by_whoever_comes_first(orders: Typed[OrderEvent]) -> None:
+async def test_a_snapshot_is_taken_only_once_per_version(orders: Typed[OrderEvent]) -> None:
     sums = Snapshots(orders, Sum, Sum.after, every=0)
     with pytest.raises(NotFound, match="no stream 's'"):
         await sums.take("s")
     await orders.append("s", OrderPaid(1))
     await sums.take("s")
-    await sums.take("s")  # it is of this very version
+    await sums.take("s")  # this version already has a snapshot
     kept = sums.stream_of("s")
     assert len(await _events(orders.base.read_stream, kept)) == 1
     now = await sums._current("s")
@@ -116,8 +116,8 @@ async def test_a_snapshot_that_cannot_be_read_costs_only_time(
         caplog.clear()
 
 
-async def test_a_snapshot_that_its_class_refuses_costs_only_time(orders: Typed[OrderEvent]) -> None:
-    """The class has learnt a rule since, and nobody has raised `schema_version`."""
+async def test_a_snapshot_that_its_class_rejects_costs_only_time(orders: Typed[OrderEvent]) -> None:
+    """The class has gained a validation rule, but `schema_version` was not increased."""
     rule = {"most": 5}
 
     @dataclass(frozen=True)
@@ -132,8 +132,8 @@ async def test_a_snapshot_that_its_class_refuses_costs_only_time(orders: Typed[O
     assert await sums.load("s") == Loaded(Limited(4), 1)
 
 
-async def test_a_snapshot_of_events_that_are_gone_is_not_believed() -> None:
-    """The stream's partition came back from an older copy than the snapshot's, and went another way."""
+async def test_a_snapshot_of_lost_events_is_ignored() -> None:
+    """The stream's partition was restored from an older backup than the snapshot's, and then diverged."""
     async with open_repository("memory://") as events, open_repository("memory://") as restored:
         sums = Snapshots(Typed(events, order_types()), Sum, Sum.after, every=0)
         await sums._events.append("s", [OrderPaid(1), OrderPaid(2)])
@@ -148,7 +148,7 @@ async def test_a_snapshot_of_events_that_are_gone_is_not_believed() -> None:
         assert await again.load("s") == Loaded(Sum(15), 3)
 
 
-async def test_a_snapshot_that_fails_is_logged_and_the_state_is_there(
+async def test_a_failed_snapshot_is_logged_and_the_state_still_loads(
     orders: Typed[OrderEvent], caplog: pytest.LogCaptureFixture
 ) -> None:
     def wrongly(state: Sum, event: OrderEvent) -> Sum:
@@ -163,10 +163,10 @@ async def test_a_snapshot_that_fails_is_logged_and_the_state_is_there(
         await sums.take("s")
 
 
-async def test_a_state_is_there_though_its_snapshots_are_away(
+async def test_a_state_loads_while_its_snapshots_are_unavailable(
     orders: Typed[OrderEvent], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """They have another partition than their stream."""
+    """Snapshots are in a different partition from their stream."""
     sums = Snapshots(orders, Sum, Sum.after, every=1)
     await orders.append("s", [OrderPaid(1), OrderPaid(2)])
     await sums.take("s")
@@ -181,7 +181,7 @@ async def test_a_state_is_there_though_its_snapshots_are_away(
         away.setattr(orders.base, "read_stream", without_snapshots)
         assert await sums.load("s") == Loaded(Sum(3), 2)
         assert "the newest snapshot of s cannot be read: nobody leads" in caplog.text
-        assert len(await _events(read, kept)) == 1  # nor is one waited for
+        assert len(await _events(read, kept)) == 1  # without waiting for a snapshot
         await orders.append("s", OrderPaid(3))
         assert await sums.take("s") == Loaded(Sum(6), 3)
     with counting(orders) as seen:
@@ -194,8 +194,8 @@ async def _events(read_stream: Callable[[str], Awaitable[Any]], stream: str) -> 
     return page if isinstance(page, list) else page.events
 
 
-async def test_classes_of_one_name_have_their_own_snapshots(orders: Typed[OrderEvent]) -> None:
-    """What has a default is read from anything."""
+async def test_classes_with_the_same_name_have_separate_snapshots(orders: Typed[OrderEvent]) -> None:
+    """A class whose fields have defaults would decode any other class's snapshot."""
     sums = Snapshots(orders, Sum, Sum.after, every=0)
 
     def local() -> type:
@@ -245,7 +245,7 @@ class Model(pydantic.BaseModel):
         return next_one
 
 
-async def test_a_state_that_would_come_back_as_another_one_is_not_kept(
+async def test_a_state_that_does_not_round_trip_is_not_stored(
     orders: Typed[OrderEvent], caplog: pytest.LogCaptureFixture
 ) -> None:
     await orders.append("s", [OrderPaid(1), OrderPaid(2)])

@@ -1,4 +1,4 @@
-"""`Typed` over a client and over a repository: the same calls, the same answers."""
+"""`Typed` offers the same calls and results on a client and on a repository."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def orders(base: Base) -> Typed[OrderEvent]:
     return Typed(base, order_types())
 
 
-async def test_values_go_in_and_come_out(orders: Typed[OrderEvent]) -> None:
+async def test_values_round_trip(orders: Typed[OrderEvent]) -> None:
     placed, paid = OrderPlaced(42, "EUR"), OrderPaid(40)
     await orders.append("order-1", placed, "no_stream")
     await orders.append("order-1", [paid, OrderPaid(2)], 1, metadata={"user": "ada"})
@@ -38,7 +38,7 @@ async def test_values_go_in_and_come_out(orders: Typed[OrderEvent]) -> None:
         await orders.append("order-1", paid, 1)
 
 
-async def test_reads_go_over_many_pages_in_both_directions(
+async def test_reads_span_many_pages_in_both_directions(
     orders: Typed[OrderEvent], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("allsource.typed.bases.PAGE", 3)
@@ -72,7 +72,9 @@ async def test_an_event_made_once_is_stored_once(orders: Typed[OrderEvent]) -> N
         await orders.append("s", event, metadata={"user": "bob"})
 
 
-async def test_what_is_no_event_is_refused_before_anything_is_sent(orders: Typed[OrderEvent]) -> None:
+async def test_a_value_that_is_not_an_event_is_rejected_before_anything_is_sent(
+    orders: Typed[OrderEvent],
+) -> None:
     for wrong in ("text", {"total": 5}, [OrderPaid(1), 5]):
         with pytest.raises(InvalidRequest, match=r"is not registered as an event: put @types\.register"):
             await orders.append("s", wrong)  # type: ignore[arg-type]
@@ -84,7 +86,7 @@ async def test_what_is_no_event_is_refused_before_anything_is_sent(orders: Typed
         Typed(5, order_types())  # type: ignore[arg-type]
 
 
-async def test_an_event_of_another_program_is_told_by_its_place(
+async def test_an_unknown_event_is_reported_with_its_stream_and_version(
     orders: Typed[OrderEvent], base: Base
 ) -> None:
     store = base.append_to_stream if hasattr(base, "append_to_stream") else base.append
@@ -93,7 +95,7 @@ async def test_an_event_of_another_program_is_told_by_its_place(
         await orders.read_stream("s")
 
 
-async def test_a_stream_ends_though_its_reader_appends(
+async def test_a_stream_read_ends_although_its_reader_appends(
     orders: Typed[OrderEvent], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bases, "PAGE", 2)
@@ -104,12 +106,12 @@ async def test_a_stream_ends_though_its_reader_appends(
     assert order.event.version >= 5
 
 
-async def test_a_subscription_brings_values_of_the_classes_that_are_asked_for(
+async def test_a_subscription_yields_values_of_the_requested_classes(
     orders: Typed[OrderEvent], base: Base
 ) -> None:
     store = base.append_to_stream if hasattr(base, "append_to_stream") else base.append
     await orders.append("s", [OrderPlaced(1, "EUR"), OrderPaid(1)])
-    await store("s", NewEvent.json("Shipped"))  # no class: not asked for
+    await store("s", NewEvent.json("Shipped"))  # no class, so not requested
     await store("s", NewEvent.json("OrderCreated", {"sum": 2}))
     async with orders.subscribe(stream="s") as subscription:
         found = aiter(subscription)
@@ -146,7 +148,7 @@ async def test_an_application_may_have_more_types_than_a_node_filters_by(base: B
         assert (await anext(aiter(subscription))).value == OrderPaid(3)
 
 
-async def test_behind_an_event_that_cannot_be_read_a_subscription_goes_on(
+async def test_a_subscription_continues_after_an_unreadable_event(
     orders: Typed[OrderEvent], base: Base
 ) -> None:
     store = base.append_to_stream if hasattr(base, "append_to_stream") else base.append
@@ -160,7 +162,7 @@ async def test_behind_an_event_that_cannot_be_read_a_subscription_goes_on(
         assert (await anext(aiter(subscription))).value == OrderPaid(1)
 
 
-async def test_batches_bring_what_came_before_an_event_that_cannot_be_read_and_go_on_behind_it(
+async def test_batches_deliver_events_before_an_unreadable_one_and_continue_after_it(
     orders: Typed[OrderEvent], base: Base
 ) -> None:
     store = base.append_to_stream if hasattr(base, "append_to_stream") else base.append
@@ -178,7 +180,7 @@ async def test_batches_bring_what_came_before_an_event_that_cannot_be_read_and_g
         assert [one.event.version for one in (await anext(subscription.batches())).events] == [4, 5]
 
 
-def test_a_blocking_store_is_refused_before_anything_is_appended() -> None:
+def test_a_blocking_store_is_rejected_before_anything_is_appended() -> None:
     for blocking in (BlockingClient("127.0.0.1:1", secret="s"), BlockingRepository("memory://")):
         with pytest.raises(InvalidRequest, match="must be a Client or an EventStreamRepository, not"):
             Typed(blocking, order_types())  # type: ignore[arg-type]
