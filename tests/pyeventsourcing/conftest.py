@@ -1,4 +1,5 @@
-"""Which of the library's own tests are left to `scripts/test --all`, and what they may warn of."""
+"""Selects the library's own tests that run only with `scripts/test --all`, and the warnings they may
+emit."""
 
 from __future__ import annotations
 
@@ -8,10 +9,10 @@ import pytest
 
 SLOW = frozenset(
     {
-        # A hundred threads change one aggregate, and some of them must have got through in ten seconds.
+        # A hundred threads change one aggregate, and some of them must succeed within ten seconds.
         "test_check_aggregate_fastforwarding_blocking",
         "test_check_aggregate_fastforwarding_nonblocking",
-        # An event must have been processed in five seconds, another one must not be in one.
+        # One event must be processed within five seconds, and another must not be within one second.
         "test_run_forever_raises_projection_error",
     }
 )
@@ -20,6 +21,8 @@ SLOW = frozenset(
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.path.parent == Path(__file__).parent:
-            item.add_marker(pytest.mark.filterwarnings("default::DeprecationWarning"))  # they test for them
+            item.add_marker(
+                pytest.mark.filterwarnings("default::DeprecationWarning")
+            )  # the tests expect them
             if item.name in SLOW:
                 item.add_marker(pytest.mark.slow)

@@ -1,4 +1,4 @@
-"""Stored events for tests, in whichever version of the library."""
+"""Builds stored events for tests, with any supported version of the library."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where the events of a test are, for the library's test classes, which know nothing of pytest."""
+"""Mixins that provide an event store to the library's test classes, which cannot use pytest fixtures."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from allsource.testing.node import MemoryNode
 
 SHARED_VARIABLE = "ALLSOURCE_TEST_CLUSTER"
 PATIENCE_S = 120.0
-"""For what takes milliseconds on an idle machine."""
+"""The timeout for operations that take milliseconds on an idle machine."""
 
 
 class Place(TestCase):
-    """A store of its own for each test, which the settings of every application name."""
+    """Gives each test its own store, and points every application's settings at it."""
 
     def address(self) -> str:
-        """Where it is."""
+        """The store's address."""
         raise NotImplementedError
 
     def setUp(self) -> None:
         self.name = f"Tested-{uuid4()}"
-        """Of the application whose recorders are tested: in a cluster that many tests share, its own."""
+        """The name of the application under test. It is unique where many tests share a cluster."""
         settings = {"PERSISTENCE_MODULE": "allsource.eventsourcing", "ALLSOURCE_URL": self.address()}
         environment = patch.dict(os.environ, settings)
         environment.start()
@@ -35,7 +35,7 @@ class Place(TestCase):
         super().setUp()
 
     def lease(self) -> Lease:
-        """The store, for recorders that are made without a factory."""
+        """The store, for recorders that are created without a factory."""
         lease = Lease(os.environ["ALLSOURCE_URL"])
         self.addCleanup(lease.close)
         return lease
@@ -54,7 +54,7 @@ class InRocksDB(Place):
 
 
 class InCluster(Place):
-    """A node of its own; or the cluster that a story runs (`integration/test_eventsourcing.py`)."""
+    """Uses a private node, or the cluster that `integration/test_eventsourcing.py` runs."""
 
     def address(self) -> str:
         if shared := os.environ.get(SHARED_VARIABLE):

@@ -1,5 +1,7 @@
-"""The recorders for asyncio: the library's own test classes, each call awaited in an event loop that is not
-the repository's; and what only a coroutine can do."""
+"""The asyncio recorders: the library's own test classes, and behaviour specific to coroutines.
+
+In the library's tests, each call is awaited in a different event loop from the repository's.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,7 @@ from tests.pyeventsourcing.places import PATIENCE_S
 
 
 class Awaited:
-    """A recorder for asyncio in the place of one of the library's."""
+    """Wraps an asyncio recorder so that it can replace one of the library's."""
 
     def __init__(self, recorder: Any, wait: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
         self.recorder, self.run = recorder, wait
@@ -106,7 +108,7 @@ class AwaitedProcess(AwaitedTracking, AwaitedApplication, ProcessRecorder): ...
 
 
 class InLoop(places.InMemory):
-    """In an event loop of its own for each test."""
+    """Runs each test in its own event loop."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -148,8 +150,9 @@ PAIRS = [
 
 
 @pytest.mark.parametrize(("one", "other"), PAIRS)
-def test_they_have_the_same_calls(one: type, other: type) -> None:
-    """But for those that are the library's own, and `insert_events`, which takes any names there."""
+def test_async_and_blocking_recorders_have_the_same_methods(one: type, other: type) -> None:
+    """Except for the library's own methods, and `insert_events`, whose blocking form accepts any
+    keyword."""
     names = {name for name in dir(one) if not name.startswith("_")}
     assert names == {name for name in dir(other) if not name.startswith("_")}
     own = [name for name in names if getattr(one, name).__module__.startswith("allsource.")]
@@ -169,7 +172,7 @@ async def factory(tmp_path: Path) -> AsyncIterator[AllsourceFactory]:
     await asyncio.to_thread(one.close)
 
 
-async def test_both_kinds_share_one_store(factory: AllsourceFactory) -> None:
+async def test_async_and_blocking_recorders_share_one_store(factory: AllsourceFactory) -> None:
     recorder = factory.async_recorder(AsyncAllsourceProcessRecorder)
     assert await recorder.insert_events([stored("a", 1)], tracking=tracking("Upstream", 7)) == [1]
     assert factory.process_recorder().insert_events([stored("a", 2)]) == [2]
@@ -181,7 +184,7 @@ async def test_both_kinds_share_one_store(factory: AllsourceFactory) -> None:
     assert [one.id for one in await recorder.select_notifications(1, 10)] == [1, 2]
 
 
-async def test_a_position_is_waited_for(factory: AllsourceFactory) -> None:
+async def test_waiting_for_a_position(factory: AllsourceFactory) -> None:
     recorder = factory.async_recorder(AsyncAllsourceTrackingRecorder)
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.1):
@@ -192,10 +195,10 @@ async def test_a_position_is_waited_for(factory: AllsourceFactory) -> None:
     await recorder.wait("Upstream", None)
 
 
-async def test_a_wait_that_is_cancelled_passes_over_nothing(
+async def test_a_cancelled_wait_skips_no_events(
     factory: AllsourceFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also when the events have just come: then they are the next ones."""
+    """Events that arrive just as the wait is cancelled are returned by the next call."""
     recorder = factory.async_recorder(AsyncAllsourceApplicationRecorder)
     next_span = Following.next_span
     waiting: asyncio.Task[Any] | None = None
@@ -224,7 +227,7 @@ async def test_a_wait_that_is_cancelled_passes_over_nothing(
     assert [one async for one in subscription] == []
 
 
-async def test_whoever_waits_is_told_of_the_end(factory: AllsourceFactory) -> None:
+async def test_closing_the_store_fails_a_pending_wait(factory: AllsourceFactory) -> None:
     recorder = factory.async_recorder(AsyncAllsourceApplicationRecorder)
     await recorder.insert_events([stored("a", 1)])
     subscription = recorder.subscribe()
@@ -238,16 +241,16 @@ async def test_whoever_waits_is_told_of_the_end(factory: AllsourceFactory) -> No
     waits = asyncio.ensure_future(anext(other, None))
     await asyncio.sleep(0)
     await asyncio.to_thread(factory.close)
-    with pytest.raises(OperationalError, match=r"closed|not open"):  # by how far it had come
+    with pytest.raises(OperationalError, match=r"closed|not open"):  # depends on the timing
         await asyncio.wait_for(waits, PATIENCE_S)
     with pytest.raises(OperationalError, match="this application is closed"):
         await recorder.max_notification_id()
 
 
-async def test_opening_does_not_hold_the_event_loop(
+async def test_opening_does_not_block_the_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A directory is read through, or a cluster answers late: others go on meanwhile."""
+    """Other tasks keep running while a directory is scanned or a cluster responds slowly."""
     lease = Lease(f"rocksdb://{tmp_path}/store")
     recorder = AsyncAllsourceApplicationRecorder(lease, "Shop")
     begun, may_go_on = asyncio.Event(), asyncio.Event()

@@ -1,4 +1,4 @@
-"""An application over a cluster that answers late, or not at all."""
+"""An application on a cluster that responds late or not at all."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ def node() -> Iterator[MemoryNode]:
 
 @pytest.fixture
 def recorders(node: MemoryNode) -> Iterator[tuple[AllsourceProcessRecorder, AllsourceProcessRecorder]]:
-    """One that gives up a call soon, and one that has patience."""
+    """Two recorders: one with a short timeout and one with a long timeout."""
     address = f"allsource://{node.address}?secret={node.secret}"
     leases = [Lease(f"{address}&timeout_s={timeout_s}") for timeout_s in (1, 60)]
     hasty, patient = (AllsourceProcessRecorder(lease, "Shop") for lease in leases)
-    while True:  # a busy machine may take longer to connect than this one waits
+    while True:  # on a busy machine, connecting may take longer than this timeout
         with suppress(OperationalError):
             assert hasty.max_notification_id() is None
             break
@@ -36,7 +36,7 @@ def recorders(node: MemoryNode) -> Iterator[tuple[AllsourceProcessRecorder, Alls
 
 
 @pytest.mark.parametrize("happened", [True, False])
-def test_an_append_without_an_answer_is_recorded_once(
+def test_an_append_without_a_response_is_recorded_once(
     node: MemoryNode, recorders: tuple[AllsourceProcessRecorder, AllsourceProcessRecorder], happened: bool
 ) -> None:
     hasty, patient = recorders
@@ -49,7 +49,7 @@ def test_an_append_without_an_answer_is_recorded_once(
         patient.insert_tracking(tracking("Up", 6))
 
 
-def test_a_cluster_that_is_away_is_an_operational_error(
+def test_an_unreachable_cluster_is_an_operational_error(
     node: MemoryNode, recorders: tuple[AllsourceProcessRecorder, AllsourceProcessRecorder]
 ) -> None:
     hasty, patient = recorders

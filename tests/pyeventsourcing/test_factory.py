@@ -1,4 +1,4 @@
-"""Settings, and what is said of those that cannot be."""
+"""The factory's settings, and the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def factory(name: str = "", **settings: str) -> AllsourceFactory:
         ("my}shop", {}, "tag"),
     ],
 )
-def test_settings_that_cannot_be(name: str, settings: dict[str, str], says: str) -> None:
+def test_invalid_settings_are_rejected(name: str, settings: dict[str, str], says: str) -> None:
     with pytest.raises(InfrastructureFactoryError, match=says):
         factory(name, **settings)
 
 
-def test_a_setting_may_be_for_one_application() -> None:
-    """Its name in front, as with all settings of the library."""
+def test_a_setting_can_apply_to_one_application() -> None:
+    """The application's name is the prefix, as with all of the library's settings."""
     with pytest.raises(InfrastructureFactoryError):
         factory("Shop", SHOP_ALLSOURCE_URL="nowhere://")
     factory("Other", SHOP_ALLSOURCE_URL="nowhere://").close()
@@ -59,7 +59,7 @@ def test_the_secret_of_a_cluster(address: str, secret: str | None, whole: str) -
 
 
 def test_contexts_do_not_mix() -> None:
-    """Nor do an application's snapshots leave holes in its sequence."""
+    """An application's snapshots also leave no gaps in its sequence."""
     shop, bank = factory("Shop"), factory("Bank")
     recorder = shop.process_recorder()
     assert recorder.insert_events([stored("a", 1)], tracking=tracking("Upstream", 7)) == [1]
@@ -74,7 +74,7 @@ def test_contexts_do_not_mix() -> None:
     bank.close()
 
 
-def test_a_closed_application_says_so() -> None:
+def test_using_a_closed_application_raises() -> None:
     one = factory()
     recorder = one.application_recorder()
     one.close()
@@ -83,7 +83,7 @@ def test_a_closed_application_says_so() -> None:
         recorder.insert_events([stored("a", 1)])
 
 
-def test_what_can_never_be_stored_is_the_programs_fault() -> None:
+def test_an_event_that_can_never_be_stored_is_a_programming_error() -> None:
     one = factory("Shop")
     recorder = one.application_recorder()
     for wrong in (stored("a", 1, "t" * 256), stored("a" * 130, 1), stored("a\n", 1)):
@@ -93,7 +93,7 @@ def test_what_can_never_be_stored_is_the_programs_fault() -> None:
     one.close()
 
 
-def test_a_recorder_of_another_kind_is_refused() -> None:
+def test_a_recorder_of_another_kind_is_rejected() -> None:
     one = factory("", PROCESS_RECORDER_TOPIC=get_topic(AllsourceTrackingRecorder))
     with pytest.raises(InfrastructureFactoryError, match="must derive from AllsourceProcessRecorder"):
         one.process_recorder()
@@ -113,18 +113,18 @@ import allsource.eventsourcing
 """
 
 
-def test_without_the_library_it_says_what_to_install() -> None:
+def test_a_missing_library_error_says_what_to_install() -> None:
     run = subprocess.run(
         [sys.executable, "-c", WITHOUT_THE_LIBRARY], capture_output=True, text=True, check=False
     )
     assert "pip install 'allsource[eventsourcing]'" in run.stderr.splitlines()[-1]
 
 
-def test_snapshots_that_are_away_keep_nobody_from_saving_and_loading(
+def test_unavailable_snapshots_do_not_prevent_saving_and_loading(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The library takes them when an aggregate's events are recorded, and looks for them before it reads
-    those."""
+    """The library takes snapshots after it records an aggregate's events, and looks one up before it reads
+    them."""
 
     async def away(*arguments: object) -> NoReturn:
         raise Unavailable("nobody leads the partition")

@@ -1,4 +1,4 @@
-"""The library's own test classes for factories, applications and projections, as they are."""
+"""The library's own test classes for factories, applications and projections, unmodified."""
 
 from __future__ import annotations
 
@@ -85,8 +85,8 @@ class TestApplicationInCluster(places.InCluster, application.ApplicationTestCase
 
 
 class EventCounters(AllsourceProcessRecorder, projection.EventCountersView):
-    """A view that keeps its own events, each recorded with the position that it comes from: what was
-    counted is how many there are."""
+    """A view that records its own events, each with its source position. A counter is the number of its
+    events."""
 
     def _count(self, what: str, tracking: Tracking) -> None:
         counted = StoredEvent(
@@ -98,7 +98,7 @@ class EventCounters(AllsourceProcessRecorder, projection.EventCountersView):
         last = self.select_events(what, desc=True, limit=1)
         return last[0].originator_version if last else 0
 
-    # As version 9 of the library calls them.
+    # The names in version 9 of the library.
 
     def get_created_event_counter(self) -> int:
         return self._counted("created")
@@ -112,7 +112,7 @@ class EventCounters(AllsourceProcessRecorder, projection.EventCountersView):
     def incr_subsequent_event_counter(self, tracking: Tracking) -> None:
         self._count("subsequent", tracking)
 
-    # As version 10 does.
+    # The names in version 10.
 
     get_student_registered_counter = get_created_event_counter
     get_student_name_changed_counter = get_subsequent_event_counter
@@ -128,12 +128,12 @@ class View:
 
 
 class Patient(places.Place):
-    """The library gives a projection one second. Here it may take what a busy machine needs."""
+    """Extends the library's one-second timeout for projections, to suit a busy machine."""
 
     def setUp(self) -> None:
         super().setUp()
         timeouts = [patch.object(BaseProjectionRunner.wait, "__defaults__", (places.PATIENCE_S,))]
-        if self._testMethodName != "test_run_forever_raises_projection_error":  # which waits in vain
+        if self._testMethodName != "test_run_forever_raises_projection_error":  # it expects a timeout
             timeouts.append(patch.object(TrackingRecorder.wait, "__defaults__", (places.PATIENCE_S, None)))
         for one in timeouts:
             one.start()

@@ -1,4 +1,4 @@
-"""The library's own test classes for recorders, as they are."""
+"""The library's own test classes for recorders, unmodified."""
 
 from __future__ import annotations
 

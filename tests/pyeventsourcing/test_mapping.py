@@ -1,4 +1,4 @@
-"""The library's events as others see them, and as it gets them back."""
+"""How the library's events appear to other readers, and how the library reads them back."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def recorded(new: NewEvent, originator_id: Any = "a", version: int = 5) -> Event
     ("state", "encoding"),
     [(b'{"total": 1.50}', JSON), (b"[]", JSON), (b"", BINARY), (b"\x00\xff", BINARY), (b"{'a'}", BINARY)],
 )
-def test_json_is_json_to_everybody(state: bytes, encoding: int) -> None:
+def test_json_state_is_stored_as_json(state: bytes, encoding: int) -> None:
     given = stored("a", 3, "shop.domain:Order.Paid", state)
     new = new_event(given)
     assert (new.type, new.data, new.encoding) == ("shop.domain:Order.Paid", state, encoding)
@@ -51,20 +51,20 @@ def test_json_is_json_to_everybody(state: bytes, encoding: int) -> None:
     )
 
 
-def test_ids_come_back_as_they_were() -> None:
-    """A string may look like a UUID, and must stay one. Version 10 has strings alone."""
+def test_ids_round_trip() -> None:
+    """A string that looks like a UUID must remain a string. Version 10 has only strings."""
     id_ = uuid4()
     for given in (id_, str(id_)):
         event = recorded(new_event(stored(given, 1)), id_)
         assert stored_event(event, PREFIX).originator_id == (str(id_) if HAS_METADATA else given)
 
 
-def test_each_event_has_an_id_of_its_own() -> None:
+def test_each_event_has_a_unique_id() -> None:
     one = stored("a", 1)
     assert new_event(one).id != new_event(one).id
 
 
-def test_an_event_that_comes_late_says_behind_what() -> None:
+def test_a_late_event_records_the_highest_earlier_version() -> None:
     late = behind(new_event(stored("a", 3)), 7)
     assert versions_of(recorded(late)) == (3, 7)
     assert versions_of(recorded(new_event(stored("a", 3)))) == (3, 3)
@@ -73,7 +73,7 @@ def test_an_event_that_comes_late_says_behind_what() -> None:
 
 if HAS_METADATA:
 
-    def test_metadata_and_uuid_are_those_of_the_event() -> None:
+    def test_metadata_and_uuid_map_to_the_stored_event() -> None:
         id_, metadata = uuid4(), {"correlation_id": "c", "é": ""}
         new = new_event(stored("a", 1, uuid=id_, metadata=metadata))
         event = recorded(new)

@@ -1,4 +1,4 @@
-"""`docs/guides/eventsourcing-library.md`: its programs run, and its limits are the store's."""
+"""The programs in `docs/guides/eventsourcing-library.md` run, and its limits match the store's."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def facts(events: Sequence[StoredEvent]) -> list[tuple[Any, ...]]:
     return [tuple(getattr(event, name, None) for name in names) for event in events]
 
 
-def test_events_are_brought_along(tmp_path: Path) -> None:
+def test_existing_events_are_migrated(tmp_path: Path) -> None:
     settings = {"PERSISTENCE_MODULE": "eventsourcing.sqlite", "SQLITE_DBNAME": str(tmp_path / "bank.db")}
     old = InfrastructureFactory.construct(Environment("Bank", settings))
     source = old.application_recorder()
@@ -51,7 +51,7 @@ def test_events_are_brought_along(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(HAS_METADATA, reason="an application of version 9: those of 10 still change")
-def test_an_event_loop_records_and_follows() -> None:
+def test_the_asyncio_example_records_and_subscribes() -> None:
     program, _ = fenced(PAGE, "python")
     settings = {"PERSISTENCE_MODULE": "allsource.eventsourcing", "ALLSOURCE_URL": "memory://"}
     run = subprocess.run(
@@ -65,6 +65,6 @@ def test_an_event_loop_records_and_follows() -> None:
     assert (run.returncode, run.stdout) == (0, said), run.stderr
 
 
-def test_the_page_has_the_stores_limits() -> None:
+def test_the_documented_limits_match_the_store() -> None:
     assert f"up to {EVENT_TYPE_BYTES_MAX} bytes" in PAGE
     assert f"up to {STREAMS_MAX:,} changes" in PAGE

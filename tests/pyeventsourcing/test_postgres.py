@@ -1,4 +1,4 @@
-"""The library's recorders where the events are in a database, which other processes may use too."""
+"""The library's recorders on a PostgreSQL database that other processes may share."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ __all__ = ("postgres_own_schemas", "postgres_schemas", "postgres_server", "postg
 
 @pytest.fixture
 def recorders(postgres_url: str) -> Iterator[list[AllsourceProcessRecorder]]:
-    """Of two processes, as far as the database can tell: each address has a repository of its own."""
+    """Recorders that look like two processes to the database: each address has its own repository."""
     leases = [Lease(postgres_url), Lease(postgres_url.replace("postgresql:", "postgres:"))]
     yield [AllsourceProcessRecorder(lease, "Shop") for lease in leases]
     for lease in leases:
         lease.close()
 
 
-def test_two_processes_record_and_follow_one_application(
+def test_two_processes_record_and_subscribe_to_one_application(
     recorders: list[AllsourceProcessRecorder],
 ) -> None:
     one, other = recorders

@@ -1,4 +1,4 @@
-"""What becomes of an append whose outcome is unknown."""
+"""Retries of an append whose outcome is unknown."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def _at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def answering(*answers: Any) -> tuple[Callable[[], Awaitable[AppendResult]], list[Any]]:
-    """An append that has these outcomes, one after the other, and those that are left."""
+    """Return a fake append that produces these outcomes in order, and the list of unused outcomes."""
     left = list(answers)
 
     async def append() -> AppendResult:
@@ -40,12 +40,14 @@ def answering(*answers: Any) -> tuple[Callable[[], Awaitable[AppendResult]], lis
     ("outcomes", "answer"),
     [
         ([DONE], DONE),
-        ([UNKNOWN, AGAIN], AGAIN),  # it had happened
+        ([UNKNOWN, AGAIN], AGAIN),  # an earlier attempt succeeded
         ([UNKNOWN, DONE], DONE),
         ([UNKNOWN, NoOwner("nobody"), UNKNOWN, AGAIN], AGAIN),
     ],
 )
-async def test_it_is_asked_until_it_is_known(outcomes: list[Any], answer: AppendResult) -> None:
+async def test_an_append_is_retried_until_its_outcome_is_known(
+    outcomes: list[Any], answer: AppendResult
+) -> None:
     append, left = answering(*outcomes)
     assert await surely(append) == answer
     assert left == []
@@ -54,14 +56,16 @@ async def test_it_is_asked_until_it_is_known(outcomes: list[Any], answer: Append
 @pytest.mark.parametrize(
     ("outcomes", "error"),
     [
-        ([AGAIN], IntegrityError),  # not by these calls
-        ([NoOwner("nobody"), DONE], NoOwner),  # it did not happen: the caller may decide again
+        ([AGAIN], IntegrityError),  # stored, but not by these calls
+        ([NoOwner("nobody"), DONE], NoOwner),  # nothing was stored: the caller may decide again
         ([UNKNOWN, WrongExpectedVersion("a", 1, 2), DONE], WrongExpectedVersion),
         ([UNKNOWN] * 4 + [DONE], OutcomeUnknown),
-        ([UNKNOWN] + [NoOwner("nobody")] * 3 + [DONE], OutcomeUnknown),  # of the first call, still
+        ([UNKNOWN] + [NoOwner("nobody")] * 3 + [DONE], OutcomeUnknown),  # the first call is still unknown
     ],
 )
-async def test_what_it_raises(outcomes: list[Any], error: type[Exception]) -> None:
+async def test_each_sequence_of_outcomes_raises_the_right_error(
+    outcomes: list[Any], error: type[Exception]
+) -> None:
     append, left = answering(*outcomes)
     with pytest.raises(error):
         await surely(append)

@@ -1,5 +1,4 @@
-"""Versions of originators over streams of ours: unique, in order where they must be, found where they
-are."""
+"""Originator versions mapped onto streams: they are unique, ordered where required, and found by reads."""
 
 from __future__ import annotations
 
@@ -49,9 +48,8 @@ async def test_events_of_several_originators_keep_their_order(events: EventStrea
     ]
 
 
-async def test_who_remembers_an_older_version_reads_again(events: EventStreamRepository) -> None:
-    """Two processes, each with a memory of its own: neither loses an event, and neither takes a version
-    twice."""
+async def test_a_stale_cached_version_causes_a_reread(events: EventStreamRepository) -> None:
+    """Two processes have separate caches. Neither loses an event or uses a version twice."""
     mine, yours = in_order(), in_order()
     await mine.insert(events, [stored("a", 0)])
     assert await yours.insert(events, [stored("a", 1)]) == [2], "guessed to be the first, and it was not"
@@ -64,8 +62,8 @@ async def test_who_remembers_an_older_version_reads_again(events: EventStreamRep
     assert await versions(events, mine, Range(gt=0)) == [1, 2]
 
 
-async def test_what_is_remembered_of_another_store_refuses_nothing(events: EventStreamRepository) -> None:
-    """As in the child of a fork, for which events in memory begin anew."""
+async def test_a_version_cached_from_another_store_rejects_nothing(events: EventStreamRepository) -> None:
+    """This happens in a forked child, whose in-memory store starts empty."""
     sequences = in_order()
     await sequences.insert(events, [stored("a", 1), stored("a", 2)])
     async with InMemoryEventStreamRepository() as empty:
@@ -73,16 +71,18 @@ async def test_what_is_remembered_of_another_store_refuses_nothing(events: Event
 
 
 @pytest.mark.parametrize("make", [in_order, snapshots])
-async def test_a_version_stands_once_in_one_call_too(events: EventStreamRepository, make: type) -> None:
+async def test_a_duplicate_version_in_one_call_is_rejected(
+    events: EventStreamRepository, make: type
+) -> None:
     with pytest.raises(IntegrityError):
         await make().insert(events, [stored("a", 1), stored("a", 1)])
     assert await events.count_streams() == 0
 
 
-async def test_an_event_of_somebody_else_has_its_version_in_our_stream(
+async def test_a_foreign_event_takes_its_stream_version(
     events: EventStreamRepository,
 ) -> None:
-    """What was appended by hand under the same name does not hide what follows."""
+    """An event appended directly to the same stream does not hide later events."""
     await events.append_to_stream("{Shop}/a", NewEvent.json("Repaired"))
     sequences = in_order()
     with pytest.raises(IntegrityError):
@@ -92,7 +92,7 @@ async def test_an_event_of_somebody_else_has_its_version_in_our_stream(
 
 
 class Counting(InMemoryEventStreamRepository):
-    """Counts the events that reads of streams gave."""
+    """Counts the events that stream reads return."""
 
     given = 0
 
@@ -105,14 +105,14 @@ class Counting(InMemoryEventStreamRepository):
 @pytest.mark.parametrize(
     ("make", "wanted", "most"),
     [
-        (snapshots, Range(desc=True, most=1), 1),  # as an aggregate is loaded
-        (in_order, Range(gt=98), 4),  # as one that is cached is brought up to date
+        (snapshots, Range(desc=True, most=1), 1),  # as when loading an aggregate
+        (in_order, Range(gt=98), 4),  # as when updating a cached aggregate
         (in_order, Range(lte=3), 4),
         (in_order, Range(lte=3, desc=True, most=1), 2),
         (in_order, Range(gt=50, most=2), 4),
     ],
 )
-async def test_little_is_read_that_is_not_wanted(make: Any, wanted: Range, most: int) -> None:
+async def test_few_unneeded_events_are_read(make: Any, wanted: Range, most: int) -> None:
     async with Counting() as events:
         await make().insert(events, [stored("a", version) for version in range(1, 101)])
         assert await versions(events, make(), wanted) == chosen(list(range(1, 101)), wanted)
@@ -127,7 +127,7 @@ def ranges(random: Random) -> Range:
 
 
 def chosen(there: list[int], wanted: Range) -> list[int]:
-    """The same over a list."""
+    """The same selection applied to a list, as the reference model."""
     found = [version for version in sorted(there, reverse=wanted.desc) if wanted.holds(version)]
     return found[: wanted.most]
 
@@ -137,7 +137,8 @@ def chosen(there: list[int], wanted: Range) -> list[int]:
 async def test_any_range_of_any_history_equals_the_model(
     events: EventStreamRepository, seed: int, late: bool
 ) -> None:
-    """With gaps, beginning anywhere, from two memories of which one is always behind."""
+    """Histories have gaps, start at any version, and are written through two caches, one of them always
+    stale."""
     random = Random(seed)
     recorders = [snapshots(), snapshots()] if late else [in_order(), in_order()]
     there: list[int] = []

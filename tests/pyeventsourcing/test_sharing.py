@@ -1,4 +1,4 @@
-"""One open repository for everybody in a process, however they come and go."""
+"""All leases in a process share one open repository, in whatever order they are opened and closed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from allsource.storage.repository import EventStreamRepository
 
 
 async def append(events: EventStreamRepository) -> int:
-    """The version that one more event gets."""
+    """Append one event and return its version."""
     return (await events.append_to_stream("a", NewEvent.json("Tested"))).streams[0].last_version
 
 
@@ -31,7 +31,7 @@ def address(tmp_path: Path) -> str:
     return f"rocksdb://{tmp_path}/store"
 
 
-def test_all_leases_of_an_address_have_one_repository(address: str) -> None:
+def test_all_leases_of_an_address_share_one_repository(address: str) -> None:
     one, other = Lease(address), Lease(address)
     assert (one.ask(append), other.ask(append)) == (1, 2)
     one.close()
@@ -43,7 +43,7 @@ def test_all_leases_of_an_address_have_one_repository(address: str) -> None:
 
 
 @pytest.mark.parametrize("place", ["memory", "rocksdb"])
-def test_it_closes_with_the_last_lease_and_opens_again(address: str, place: str) -> None:
+def test_the_repository_closes_with_the_last_lease_and_can_reopen(address: str, place: str) -> None:
     address = address if place == "rocksdb" else "memory://"
     first = Lease(address)
     assert first.ask(append) == 1
@@ -57,7 +57,7 @@ def test_it_closes_with_the_last_lease_and_opens_again(address: str, place: str)
     third.close()
 
 
-def test_what_cannot_be_opened_says_so_each_time(tmp_path: Path) -> None:
+def test_a_failed_open_raises_on_every_attempt(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     lease = Lease(f"rocksdb://{tmp_path}/file")
     for _ in range(2):
@@ -70,7 +70,7 @@ def test_what_cannot_be_opened_says_so_each_time(tmp_path: Path) -> None:
     nowhere.close()
 
 
-def test_ctrl_c_when_it_has_just_opened_leaves_it_closed(
+def test_ctrl_c_right_after_opening_closes_the_repository(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(thread: LoopThread, call: Coroutine[Any, Any, Any]) -> None:
@@ -86,14 +86,14 @@ def test_ctrl_c_when_it_has_just_opened_leaves_it_closed(
     assert lease.ask(append) == 1
 
 
-def test_a_lease_may_end_in_the_thread_that_serves_it(address: str) -> None:
-    """The garbage collector runs in any thread, also in those for which closing waits."""
+def test_a_lease_can_be_released_in_the_thread_that_serves_it(address: str) -> None:
+    """The garbage collector can run in any thread, including those that closing waits for."""
     last = Lease(address)
 
     async def drop(events: EventStreamRepository) -> None:
         last.close()
 
-    with suppress(OperationalError):  # the answer, or the end: whichever comes first
+    with suppress(OperationalError):  # the result or the close, whichever comes first
         last.ask(drop)
     with pytest.raises(OperationalError, match="closed"):
         last.ask(append)
@@ -102,7 +102,7 @@ def test_a_lease_may_end_in_the_thread_that_serves_it(address: str) -> None:
     again.close()
 
 
-def test_threads_that_open_at_once_open_once(address: str) -> None:
+def test_concurrent_threads_open_the_repository_once(address: str) -> None:
     leases = [Lease(address) for _ in range(8)]
     found: list[int] = []
     threads = [threading.Thread(target=lambda one=one: found.append(one.ask(append))) for one in leases]
@@ -116,7 +116,7 @@ def test_threads_that_open_at_once_open_once(address: str) -> None:
 
 
 def program(text: str, *arguments: str) -> str:
-    """What a program of its own prints; it must end, and well."""
+    """Run a separate program and return its output. It must exit successfully."""
     run = subprocess.run(
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", dedent(text), *arguments],
         capture_output=True,
@@ -128,7 +128,7 @@ def program(text: str, *arguments: str) -> str:
     return run.stdout
 
 
-def test_a_program_that_closes_nothing_ends_all_the_same(address: str) -> None:
+def test_a_program_that_closes_nothing_still_exits(address: str) -> None:
     text = """
         import sys
         from allsource.eventsourcing import AllsourceApplicationRecorder as Recorder
@@ -141,8 +141,8 @@ def test_a_program_that_closes_nothing_ends_all_the_same(address: str) -> None:
     assert program(text, "memory://") == "[1]\n"
 
 
-def test_a_child_of_a_fork_opens_anew(address: str) -> None:
-    """As web servers do it: the application is made first, and perhaps used; then come the workers."""
+def test_a_forked_child_reopens_the_repository(address: str) -> None:
+    """Web servers create the application, perhaps use it, and then fork their workers."""
     text = """
         import os, sys
         from allsource.eventsourcing import AllsourceApplicationRecorder as Recorder

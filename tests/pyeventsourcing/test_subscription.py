@@ -1,4 +1,4 @@
-"""An application's sequence for whoever iterates over it, and how that ends."""
+"""Iterating over an application's sequence, and how the iteration ends."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def thread() -> Iterator[ThreadPoolExecutor]:
         yield executor
 
 
-def test_it_waits_for_what_others_record(
+def test_a_subscription_waits_for_events_from_other_writers(
     recorder: AllsourceApplicationRecorder, lease: Lease, thread: ThreadPoolExecutor
 ) -> None:
     recorder.insert_events([stored("a", version) for version in range(1, 4)])
@@ -48,14 +48,14 @@ def test_it_waits_for_what_others_record(
         assert found.result(PATIENCE_S) == list(range(3, 1204))
 
 
-def test_topics_that_never_come_hide_nothing(recorder: AllsourceApplicationRecorder) -> None:
+def test_topics_that_never_occur_hide_no_events(recorder: AllsourceApplicationRecorder) -> None:
     recorder.insert_events([stored("a", 1), stored("a", 2, "Paid"), stored("a", 3)])
     with recorder.subscribe(topics=["Paid"]) as subscription:
         assert (next(subscription).id, recorder.insert_events([stored("a", 4, "Paid")])) == (2, [4])
         assert next(subscription).id == 4
 
 
-def test_whoever_waits_is_told_to_stop(
+def test_stopping_ends_a_waiting_subscription(
     recorder: AllsourceApplicationRecorder, thread: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     recorder.insert_events([stored("a", 1)])
@@ -76,7 +76,7 @@ def test_whoever_waits_is_told_to_stop(
     assert list(subscription) == []
 
 
-def test_a_store_that_is_closed_ends_it_with_an_error(
+def test_closing_the_store_ends_a_subscription_with_an_error(
     recorder: AllsourceApplicationRecorder, lease: Lease, thread: ThreadPoolExecutor
 ) -> None:
     recorder.insert_events([stored("a", 1)])

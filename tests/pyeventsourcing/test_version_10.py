@@ -1,4 +1,4 @@
-"""The tests that meet the library, with its next version, which `scripts/test` has put beside the other."""
+"""Reruns the tests that use the library with version 10, which `scripts/test` installs separately."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MODULES = ("library_recorders", "async_recorders", "library_applications", "mapp
     not (NEXT / "pin").exists(), reason="the pre-release is not installed: scripts/test does"
 )
 @pytest.mark.timeout(900)  # many tests in one
-def test_everything_holds_for_version_10() -> None:
+def test_the_tests_pass_with_version_10() -> None:
     environment = {**os.environ, "PYTHONPATH": str(NEXT)}
     for variable in ("PYTEST_XDIST_WORKER", "PYTEST_ADDOPTS"):
         environment.pop(variable, None)
