@@ -554,7 +554,7 @@ async def test_a_node_is_not_silent_while_a_request_is_still_being_sent(
     ready: Client, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Guards against a large append on a slow link restarting every three seconds and never arriving."""
-    monkeypatch.setattr("allsource.client.monitor.Watch.tick", lambda watch, now: None)  # the test ticks
+    monkeypatch.setattr("allsource.client.monitor.ClusterMonitor.tick", lambda monitor, now: None)
     node = cluster.owner_of(partition_of("s"))
     node.service.meet = swallow([])
     node.freeze()

@@ -639,7 +639,7 @@ async def test_skip_moves_neither_past_the_end_nor_backwards(client: Client) -> 
     await append(client, range(5), streams=1)
     partition = partition_of("s0", client._feed.partition_count)
     group = client.group("g")
-    with pytest.raises(InvalidRequest, match="up to position 5"):
+    with pytest.raises(InvalidRequest, match="at position 5"):
         await group.skip(partition, 6)
     for position in (4, 2):
         await group.skip(partition, position)

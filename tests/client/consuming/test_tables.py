@@ -89,7 +89,7 @@ async def test_a_position_only_advances_and_only_for_the_newest_claim(kept: Sqli
         with pytest.raises(PartitionLost):
             await kept.advance(again)
     assert await table.claim("totals", 3, 6) == 10
-    with pytest.raises(PartitionLost, match="by now"):
+    with pytest.raises(PartitionLost, match="handled already"):
         await kept.advance(at(11, 5))
     await kept.advance(at(11, 6))
     assert await table.claim("another", 3, 1) is None
