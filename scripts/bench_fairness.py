@@ -1,32 +1,31 @@
 #!/usr/bin/env python3
-"""What a flood of one user's requests does to the latency of another, modest one.
+"""Measures how one user's flood of requests affects the latency of a light user.
 
     scripts/bench_fairness.py [--rounds N] [--seconds S] [--cpu] [--http] [--config FILE] [--only KIND ...]
 
-On a copy of a cluster with two users. The modest one appends an event and reads it again, one request after
-the other. Its latencies are measured beside a process of the other user that does as much as it can of one
-kind:
+It starts a temporary cluster with two users. The light user appends an event and reads it back, one request
+at a time. The other user runs one kind of flood in a separate process:
 
-  appends        as many single appends under way as a client has
+  appends        as many single appends in flight as a client allows
   batches        appends of 500 events
   reads          pages of 1000 events
-  subscriptions  everything that is stored, from the beginning, again and again, a hundred times at once
-  connections    a hundred connections that append and read
+  subscriptions  100 subscriptions that replay all stored events, repeatedly
+  connections    100 connections that append and read
 
-With `--http` the modest one asks the first node for everything, which has to forward most of it if there
-are several (`--config config/three-nodes.yaml`).
+With `--http`, the light user sends everything to the first node, which forwards most of it if there are
+several nodes (`--config config/three-nodes.yaml`).
 
-Shown are medians of all rounds in milliseconds, and of the ratios to the rounds before and after each, in
-which the modest one is alone on an idle machine.
+It prints the medians of all rounds in milliseconds, and the median ratios to the idle rounds before and
+after each flood.
 
-Users have machines of their own, and here they have not. So the loops of the nodes have the first core for
-themselves, if there are several, and both users the others. There the modest one and the nodes' sync
-threads go before the flood's process (SCHED_FIFO, for root): Linux lets even an idle-class process keep a
-core until the next tick, 4 ms. RocksDB's threads get no favour. Most of the slowest hundredth then seems
-to be the host of a virtual machine, which stops a busy core now and then.
+Real users have their own machines. To approximate that, the nodes' event loops get the first core, if there
+are several, and the users share the others. There, the light user and the nodes' sync threads have priority
+over the flood (SCHED_FIFO, as root), because Linux lets even an idle-class process keep a core until the
+next 4 ms tick. RocksDB's threads get no priority. Most of the remaining p99 appears to come from the
+hypervisor, which pauses a busy core now and then.
 
-`--cpu` shows in place of the latencies how long the nodes computed while the modest one waited. That is
-more than what was in its way: they also work for others while it waits for the disk.
+`--cpu` prints the nodes' CPU time while the light user waited, instead of the latencies. That overstates
+the interference, because the nodes also serve others while a request waits for the disk.
 """
 
 from __future__ import annotations

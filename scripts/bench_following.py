@@ -1,14 +1,14 @@
 #!/usr/bin/env python3
-"""What following events costs: how quickly they come, and what those who wait cost the nodes.
+"""Measures the throughput and latency of subscriptions, and the cost of idle ones.
 
     scripts/bench_following.py [--events N] [--idle N] [--config FILE]
 
-On a copy of a cluster, with this process as the client:
+It starts a temporary cluster, and this process is the client:
 
   catching up   N stored events through one subscription to everything, and through ten on one connection
-  live          from the acknowledgement of an append to its delivery, at a few hundred appends a second
-  frozen        the same beside readers that have asked for everything over HTTP, and read nothing any more
-  idle          N subscriptions that have nothing to wait for: memory and CPU time of the nodes for them
+  live          the delay from an append's acknowledgement to its delivery, at a few hundred appends/s
+  frozen        the same beside HTTP subscribers to everything that have stopped reading
+  idle          the nodes' memory and CPU time for N subscriptions that receive nothing
   group         N stored events through a consumer group of one member, in batches
 """
 

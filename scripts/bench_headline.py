@@ -1,14 +1,12 @@
 #!/usr/bin/env python3
-"""Both halves of a headline at once, on one node: events ingested in a second, while a reader asks for ten
-events of a stream again and again, and how long it waits for them.
+"""Measures ingest throughput on one node, and the latency of concurrent reads of ten events.
 
     scripts/bench_headline.py [--seconds S] [--batch N ...] [--store NAME ...] [--writers N] [--made N]
 
-For each store and size of the appends, one line. The events are made, packed, checked and stored within the
-time that is measured (`--made 2000000`: so many are made before it begins, and only the rest counts).
-`memory` and `rocksdb` are repositories in this process: a query that comes while the loop stores a batch
-waits for it. `node-...` is one node in a process of its own, with the writer in this process and the reader
-in a third.
+It prints one line for each store and append size. The measured time includes creating, packing, validating
+and storing the events; `--made 2000000` creates that many events in advance. `memory` and `rocksdb` are
+repositories in this process, so a read waits while the event loop stores a batch. `node-...` is one node in
+its own process, with the writer in this process and the reader in a third.
 """
 
 from __future__ import annotations

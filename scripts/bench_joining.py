@@ -1,15 +1,15 @@
 #!/usr/bin/env python3
-"""What writers notice when nodes join: two join three, which hold a million events.
+"""Measures append latency while two nodes join three that hold a million events.
 
     scripts/bench_joining.py [--rounds N] [--events N] [--config FILE] [--pause S]
 
-64 writers append one event after the other to a copy of the cluster in config/three-nodes.yaml. For
-comparison one of its nodes is killed first and started again. Shown is how long the appends of each phase
-waited, in milliseconds: medians of all rounds. An append that fails ends the bench.
+64 writers append single events to a temporary cluster like config/three-nodes.yaml. For comparison, one
+node is first killed and restarted. It prints the append latency of each phase in milliseconds, as medians
+of all rounds. A failed append ends the benchmark.
 
-Writers that never pause keep all cores of a small machine busy, so that whatever else is done there stands
-in their waits. `--pause` lets each rest after an append. The nodes are asked how far they are as often as
-`allsource cluster apply` asks them.
+Writers that never pause saturate the cores of a small machine, so any other work adds to their latency.
+`--pause` makes each writer sleep after an append. Progress is polled as often as `allsource cluster apply`
+polls it.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
 #!/usr/bin/env python3
-"""Two clusters that are measured in turn: of two checkouts, or with more and with less stored.
+"""Compares two clusters in alternating rounds: of two checkouts, or with different amounts of data.
 
     scripts/bench_pair.py --against CHECKOUT [--rounds N] [--seconds S] [--workload NAME ...]
     scripts/bench_pair.py --stored 100000 10000000 [--rounds N] [--seconds S]
 
-On a shared machine two runs of `allsource bench` differ by a third, which hides what most changes do. Here
-both clusters stay up, and take turns many times. Shown are the medians of each, and in brackets the median
-of the rounds' own ratios, the second cluster over the first. The one that waits takes 0.07 cores.
+On a shared machine, two runs of `allsource bench` differ by a third, which hides the effect of most
+changes. Here both clusters stay up and alternate many times. It prints the medians of each, and in brackets
+the median of each round's ratio of the second cluster to the first. The idle cluster uses 0.07 cores.
 
-`--against`: the first cluster and its client are those of another checkout, which has its `.venv` and the
-same workloads. `--stored`: both are this one's, filled as by `allsource bench --grow`. There the last row
-is the mean of all rounds of appends, since a median would leave out the compactions that they cause.
+`--against`: the first cluster and its client come from another checkout, which needs its own `.venv` and
+the same workloads. `--stored`: both come from this checkout, filled as by `allsource bench --grow`. The
+last row is then the mean of all append rounds, because a median would omit the compactions that they cause.
 """
 
 from __future__ import annotations

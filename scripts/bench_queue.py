@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Nanoseconds of the ingest queue and the metrics, beside what the standard library has.
+"""Measures the ingest queue and the metrics in nanoseconds per call, beside the standard library.
 
     scripts/bench_queue.py [--seconds N] [--json]
 

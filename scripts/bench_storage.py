@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measure the storage room: microseconds per operation, beside bare rocksdict doing the least it could.
+"""Measures storage in microseconds per operation, beside the equivalent bare rocksdict calls.
 
     scripts/bench_storage.py [--entries N] [--dir DIR] [--json]
 

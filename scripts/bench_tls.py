@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""What TLS and users cost: the same work on clusters that differ in nothing else.
+"""Measures the cost of TLS and authentication, with the same work on otherwise identical clusters.
 
     scripts/bench_tls.py [--rounds N] [--config FILE]
 
-There is a copy of a cluster as it is, one that speaks TLS (between its nodes too), and one whose client has
-a user's token besides. Each round starts one after the other, so that the machine is in no better mood for
-one of them. Shown are medians, and in brackets the ratio to the cluster as it is.
+It compares three temporary clusters: plain, with TLS (also between nodes), and with TLS and an access
+token. Each round runs all three, so that noise affects them equally. It prints medians, and in brackets
+the ratio to the plain cluster.
 """
 
 from __future__ import annotations

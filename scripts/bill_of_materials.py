@@ -1,4 +1,4 @@
-"""What allsource is made of: a bill of materials in CycloneDX 1.6 (JSON), for those who ask what they run.
+"""Prints allsource's software bill of materials in CycloneDX 1.6 (JSON).
 
 It lists each package that `requirements.lock` pins for this machine, with its declared licence and the
 SHA-256 of each file of its release. `scope` is `required` for runtime dependencies, `optional` for those of

@@ -424,7 +424,7 @@ def _append_or_read(item: list[Any], at: int) -> AppendRequest | ReadRequest:
     op = item[at]
     read = _READ_PASSED_ON.get(op) if type(op) is int else None
     if read is None:
-        raise malformed("only an append or a read may be passed on, and only once")
+        raise malformed("only an append or a read may be forwarded, and only once")
     request: AppendRequest | ReadRequest = read([*item[:2], *item[at:]])
     return request
 

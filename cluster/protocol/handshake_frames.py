@@ -170,10 +170,10 @@ class Transcript:
                 if not hmac.compare_digest(mac, self._mac(key, kind, body)):
                     return None
             case _:
-                raise malformed(f"a sealed frame of kind {kind} was expected")
+                raise malformed(f"an authenticated frame of kind {kind} was expected")
         frame = unpack(body)
         if frame[0] != kind:
-            raise malformed("a sealed body begins with its frame's kind")
+            raise malformed("an authenticated body must begin with its frame's kind")
         return frame
 
     def mask(self, key: str) -> bytes:
@@ -286,7 +286,7 @@ def read_welcome(frame: list[Any], role: Role) -> WelcomeBody:
         case [_, str(cluster_id), str(node_id), int(partitions), dict(limits), dict(addresses), *more]:
             check_uints((partitions,))
         case _:
-            raise malformed("a WELCOME of this shape is not known")
+            raise malformed("the WELCOME has an unknown layout")
     body = WelcomeBody(
         _name(cluster_id),
         _named(node_id),
@@ -363,7 +363,7 @@ def _read_origin(more: list[Any]) -> Origin | None:
 
 def _text(value: Any) -> str:
     if type(value) is not str or not value.isprintable():
-        raise malformed("an origin holds printable text")
+        raise malformed("an origin must be printable text")
     return value
 
 

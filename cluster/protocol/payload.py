@@ -108,7 +108,7 @@ def _walk(payload: bytes | memoryview) -> None:
                 )
             pending.append(inside)
     except (ValueError, IndexError, msgpack.OutOfData) as error:
-        raise malformed("not one msgpack value: incomplete input") from error
+        raise malformed("not one msgpack value: the input is truncated") from error
 
 
 def malformed(what: str) -> ProtocolError:

@@ -130,7 +130,7 @@ class Shape:
         for (called, test), value in zip(self._tests.items(), values, strict=True):
             if not test(value):
                 raise malformed(f"{called} is {shown(value)}; {shape}")
-        raise AssertionError("an item that is of the shape was refused")
+        raise AssertionError("an item that matches the shape was rejected")
 
     def source(self, item: str) -> Source:
         """The decoder source for the list in the variable `item`."""

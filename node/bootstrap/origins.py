@@ -217,7 +217,7 @@ class Origins:
         if has_founded:
             self._stop(reason)
         else:
-            self._log.error("this node does not found a cluster", reason=reason)
+            self._log.error("the cluster already exists; not creating another", reason=reason)
 
     def _is_unused(self) -> bool:
         """Whether this cluster has neither stored an event nor changed its members since its founding."""

@@ -80,10 +80,13 @@ class PeerEvents:
             case JoinState.FORMING if self._bootstrap.joins:
                 self.ask_to_join()
             case JoinState.FORMING if self._bootstrap.conflict:
-                self._log.error("this node does not found a cluster", reason=self._bootstrap.conflict)
+                self._log.error(
+                    "the cluster already exists; not creating another", reason=self._bootstrap.conflict
+                )
             case JoinState.FORMING:
                 self._log.info(
-                    "first start of this node: meeting the others", missing=self._bootstrap.missing()
+                    "first start of this node: waiting for the other nodes",
+                    missing=self._bootstrap.missing(),
                 )
             case JoinState.REMOVED:
                 pass  # `build_node` refuses to start such a node
@@ -160,7 +163,7 @@ class PeerEvents:
     def _report_disagreement(self, peer: str, reason: str) -> None:
         if self._part.complaints.get(peer) != reason:
             self._part.complaints[peer] = reason
-            self._log.error("no agreement with a peer", peer=peer, reason=reason)
+            self._log.error("a peer handshake was rejected", peer=peer, reason=reason)
 
     def joined(self) -> None:
         """The cluster has added this node."""

@@ -147,7 +147,7 @@ def _expected_tag(draft: AppendDraft) -> int:
     if expected is None:
         return ANY
     if type(expected) is not int or not 0 <= expected <= NUMBER_MAX:
-        raise InvalidRequest(f"expected_tag: must be a number from 0, not {shown(expected)}")
+        raise InvalidRequest(f"expected_tag: must be a non-negative integer, not {shown(expected)}")
     return expected
 
 
@@ -156,7 +156,7 @@ def _partition(draft: AppendDraft) -> int:
     if partition is None:
         return NO_PARTITION
     if type(partition) is not int or not 0 <= partition <= NUMBER_MAX:
-        raise InvalidRequest(f"partition: must be a number from 0, not {shown(partition)}")
+        raise InvalidRequest(f"partition: must be a non-negative integer, not {shown(partition)}")
     return partition
 
 

@@ -167,7 +167,7 @@ def _without_surrogates(text: bytes) -> bytes | None:
     escapes = text.count(b"\\ud") + text.count(b"\\uD")
     if escapes > SURROGATES_MAX:
         raise InvalidRequest(
-            f"not valid JSON, or half a surrogate pair among more than {SURROGATES_MAX} such escapes"
+            f"not valid JSON, or an unpaired surrogate among more than {SURROGATES_MAX} such escapes"
         )
     plain, behind = bytearray(text), 0
     for escape in _SURROGATE.finditer(text) if escapes else ():

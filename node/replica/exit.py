@@ -80,7 +80,7 @@ def _exit_if_resource_failed(log: FilteringBoundLogger, error: BaseException) ->
     next start finds out whether the interrupted write was stored."""
     if isinstance(error, DiskRanFull | DiskFull):
         why = error.message
-        end_process(EXIT_STORAGE, lambda: log.critical("the disk ran full; exiting", reason=why))
+        end_process(EXIT_STORAGE, lambda: log.critical("the disk is full; exiting", reason=why))
     elif type(error) is Unavailable or isinstance(error.__cause__, Unavailable):
         end_process(
             EXIT_UNAVAILABLE,

@@ -129,7 +129,7 @@ def packed_parts(
 ) -> tuple[AppendPart, ...]:
     """The events for several streams, packed."""
     if isinstance(parts, str | bytes) or not isinstance(parts, Iterable):
-        raise InvalidRequest(f"parts must be several StreamAppend, not {shown(parts)}")
+        raise InvalidRequest(f"parts must be a list of StreamAppend, not {shown(parts)}")
     return tuple(append_parts("parts", parts, compress=compress))
 
 
@@ -158,7 +158,7 @@ def marks_alone(partition: int, marks: Iterable[tuple[str, int, int]], partition
 def marks_of(marks: Iterable[tuple[str, int, int]]) -> tuple[Mark, ...]:
     """The marks that an append moves."""
     if isinstance(marks, str | bytes) or not isinstance(marks, Iterable):
-        raise InvalidRequest(f"marks must be several Mark, not {shown(marks)}")
+        raise InvalidRequest(f"marks must be a list of Mark, not {shown(marks)}")
     found = []
     for number, mark in enumerate(marks):
         if not isinstance(mark, tuple | list) or len(mark) != 3:

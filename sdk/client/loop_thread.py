@@ -87,7 +87,7 @@ class LoopThread:
         if self._is_left_behind:  # the lock may also be held forever in this process
             call.close()
             raise InvalidRequest(
-                f"this {self._called} was opened before the process forked, and works in the parent alone: "
+                f"this {self._called} was opened before the process forked, and works only in the parent: "
                 "open another one here"
             )
         with self._life:

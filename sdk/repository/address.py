@@ -44,7 +44,7 @@ def read_cluster_address(text: str, environment: Mapping[str, str]) -> ClusterAd
     `InvalidRequest`."""
     scheme, separator, rest = text.partition("://")
     if scheme.lower() != SCHEME or not separator:
-        raise InvalidRequest(f"the address of a cluster has another form: {_FORM}")
+        raise InvalidRequest(f"invalid cluster address: {_FORM}")
     if "#" in rest:
         raise InvalidRequest(f"the address has a #: {_FORM}; in a value it is written %23")
     place, _, query = rest.partition("?")
@@ -79,7 +79,7 @@ def read_cluster_address(text: str, environment: Mapping[str, str]) -> ClusterAd
 def _hosts(text: str) -> Iterator[str]:
     text = text.removesuffix("/")
     if "@" in text:
-        raise InvalidRequest(f"the address has an @: {_FORM}; the secret is an option behind the ?")
+        raise InvalidRequest(f"the address has an @: {_FORM}; the secret is an option after the ?")
     if "=" in text or "&" in text:
         raise InvalidRequest(f"the address has options without a ? before them: {_FORM}")
     if "/" in text:
@@ -100,7 +100,7 @@ def _options(query: str) -> Iterator[tuple[str, str]]:
             raise InvalidRequest("an option of the address is name=value; in a value, & is written %26")
         if name not in _OPTIONS:
             raise InvalidRequest(
-                f"the address has an option that is unknown; known are {', '.join(_OPTIONS)}"
+                f"the address has an unknown option; the options are {', '.join(_OPTIONS)}"
             )
         if name in seen:
             raise InvalidRequest(f"the address has the option {name} twice")

@@ -42,7 +42,9 @@ def instrument(events: E, *, tracer_provider: TracerProvider | None = None) -> E
     the global one. Raises `InvalidRequest` for any other kind of object.
     """
     if not hasattr(events, "read_stream"):
-        raise InvalidRequest(f"a client or a repository can be instrumented, not a {type(events).__name__}")
+        raise InvalidRequest(
+            f"only a client or a repository can be instrumented, not a {type(events).__name__}"
+        )
     tracer = trace.get_tracer("allsource", tracer_provider=tracer_provider)
     appends: tuple[str, ...] = APPENDS
     reads: tuple[str, ...] = READS

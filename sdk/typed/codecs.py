@@ -74,9 +74,7 @@ class _Pydantic(Generic[T]):
     def encode(self, value: T) -> bytes:
         data = self._adapter.dump_json(value, by_alias=True, warnings=False)
         if _SECRET in data and not is_same(self, value, data):
-            raise ValueError(
-                "a SecretStr is written as stars: give its field a serializer that says what to store"
-            )
+            raise ValueError("a SecretStr is serialized as asterisks: give its field a serializer")
         _check_numbers(self, value, data, partial(self._adapter.dump_python, warnings=False))
         return data
 

@@ -109,7 +109,7 @@ def read_format(directory: Path) -> Format | None:
         if version in (_CHECKPOINT, _CHECKPOINT_1) or (version == _SWITCHING and "checkpoint" in value):
             value["checkpoint"] = CheckpointMark(**value["checkpoint"])
         elif "checkpoint" in value:
-            raise TypeError(f"format {version} knows no checkpoints")
+            raise TypeError(f"format {version} has no checkpoints")
         return Format(**value, layout=layout)
     except (TypeError, KeyError) as error:
         raise Corrupt(f"{path} lacks or has unknown fields ({error}); {BEGIN_ANEW}") from error

@@ -336,7 +336,7 @@ def check_marks(marks: Sequence[tuple[Any, object, object]]) -> None:
         for what, number in (("position", position), ("generation", generation)):
             if type(number) is not int or not 0 <= number <= NUMBER_MAX:
                 raise InvalidRequest(
-                    f"mark {name!r}: its {what} must be a whole number from 0, not {shown(number)}"
+                    f"mark {name!r}: its {what} must be a non-negative integer, not {shown(number)}"
                 )
     if len({name for name, _, _ in marks}) != len(marks):
         raise InvalidRequest("an append can move each mark only once")
@@ -346,7 +346,7 @@ def check_expected_tag(request: AppendRequest) -> None:
     """Raise `InvalidRequest` unless `expected_tag` is valid for this append."""
     expected = _unchecked_tag(request)
     if type(expected) is not int or not 0 <= expected <= NUMBER_MAX:
-        raise InvalidRequest(f"expected_tag must be a whole number from 0, not {shown(expected)}")
+        raise InvalidRequest(f"expected_tag must be a non-negative integer, not {shown(expected)}")
     tags = {tag_of(part.stream) for part in request.parts}
     if len(tags) != 1 or "" in tags:
         raise InvalidRequest("expected_tag requires that all streams of the append have the same {tag}")

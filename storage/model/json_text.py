@@ -27,7 +27,7 @@ _AROUND_SHOWN = 30
 def json_of(value: Any, what: str = "the value", lenient: bool = False) -> bytes:
     """A Python value as compact JSON in UTF-8. Raises `InvalidRequest`, which calls the value `what`.
 
-    `lenient`: with a `DeprecationWarning`, turn keys into strings and escape half a surrogate pair, as
+    `lenient`: with a `DeprecationWarning`, turn keys into strings and escape an unpaired surrogate, as
     release 8472666 did. Two keys that become the same string are still refused.
     """
     try:
@@ -72,7 +72,7 @@ def _encode_strictly(value: Any, what: str) -> bytes:
     try:
         raw = _encode(value).encode()
     except UnicodeEncodeError:
-        raise InvalidRequest(f"{what} is not JSON: a string holds half a surrogate pair") from None
+        raise InvalidRequest(f"{what} is not JSON: a string holds an unpaired surrogate") from None
     except RecursionError:
         raise InvalidRequest(f"{what} is not JSON: it is nested too deeply") from None
     except (TypeError, ValueError) as error:

@@ -124,7 +124,7 @@ def selection_of(
 def types_of(name: str, types: Iterable[str], most: int | None = TYPES_MAX) -> tuple[str, ...]:
     """Event types that an argument names, each once; raises `InvalidRequest`."""
     if isinstance(types, str | bytes) or not isinstance(types, Iterable):
-        raise InvalidRequest(f"{name} must be several event types, not {shown(types)}")
+        raise InvalidRequest(f"{name} must be a list of event types, not {shown(types)}")
     found = tuple(dict.fromkeys(types))
     for one in found:
         check_event_type(one)

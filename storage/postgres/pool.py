@@ -141,7 +141,7 @@ class Pool:
             except connection_errors() as error:
                 if left == 0 or not is_lost(error):
                     raise explain(error, self._target) from error
-        raise AssertionError("the last try returns or raises")
+        raise AssertionError("the last attempt returns or raises")
 
     async def transaction(self, work: Callable[[Any], Awaitable[T]]) -> T:
         """Run `work` in one transaction. Every error except `OutcomeUnknown` means that it had no

@@ -134,7 +134,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
                     raise explain(error, self.target) from error
             await asyncio.sleep(wait)
             wait *= 2
-        raise AssertionError("the last try returns or raises")
+        raise AssertionError("the last attempt returns or raises")
 
     # -- reading
 

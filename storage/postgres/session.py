@@ -154,7 +154,7 @@ class Session:
                 if left == 0 or not is_lost(error):
                     raise
                 self._reader.terminate()
-        raise AssertionError("the last try returns or raises")
+        raise AssertionError("the last attempt returns or raises")
 
     def _call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:

@@ -1,4 +1,4 @@
-"""`scripts/simulate`: run many schedules, or one with its whole story."""
+"""`scripts/simulate`: run many schedules, or one with its full trace."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ def _options() -> argparse.ArgumentParser:
     parser.add_argument("--start", type=int, default=0, help="the first seed (default: 0)")
     parser.add_argument("--jobs", type=int, default=2, help="processes (default: 2)")
     parser.add_argument("--seed", type=int, help="run this schedule alone")
-    parser.add_argument("--trace", action="store_true", help="with --seed: tell everything that happens")
+    parser.add_argument("--trace", action="store_true", help="with --seed: print every event")
     parser.add_argument("--shrink", action="store_true", help="with --seed: find a smaller failing plan")
     parser.add_argument("--mutant", choices=MUTANTS, default="", help="break a rule on purpose")
-    parser.add_argument("--theme", choices=THEMES, default="", help="this kind of schedule alone")
+    parser.add_argument("--theme", choices=THEMES, default="", help="only this kind of schedule")
     return parser
 
 

@@ -1,8 +1,8 @@
-"""What strangers and misbehaving clients do to a node, again and again, each kind in a task of its own.
+"""Attacks a node as unauthenticated and misbehaving clients would, with one task for each kind of abuse.
 
-It runs in a process of its own (`python -m tests.soak.abuse`): what the abuser's interpreter does must not
-be taken for the cluster's. Every kind is bounded: so many connections and bytes, so many rounds a second.
-A kind that the cluster refuses goes on: being refused is what it is for.
+It runs in its own process (`python -m tests.soak.abuse`), so that its resource use is not attributed to the
+cluster. Each kind has limits on its connections, bytes and rounds per second, and continues when the
+cluster rejects it.
 """
 
 from __future__ import annotations

@@ -214,7 +214,7 @@ def test_a_secret_is_not_stored_as_asterisks() -> None:
     types = types_of(Login, StoredLogin)
     token = pydantic.SecretStr("hunter2")
     with pytest.raises(
-        InvalidRequest, match="this Login cannot be stored: a SecretStr is written as stars"
+        InvalidRequest, match="this Login cannot be stored: a SecretStr is serialized as asterisks"
     ) as caught:
         types.to_event(Login(user="ada", token=token))
     assert "hunter2" not in caught.value.message

@@ -80,7 +80,7 @@ class Reader:
 
     def __init__(self, transport: asyncio.WriteTransport | None) -> None:
         if transport is None:
-            raise ConnectionResetError("the client has gone")
+            raise ConnectionResetError("the client has disconnected")
         self._transport = transport
 
     async def take(self, writing: Awaitable[None]) -> None:

@@ -50,7 +50,7 @@ class Consumer(Generic[_H]):
         """Raises `InvalidRequest` unless the handler is an `async def`."""
         if not is_async(handler):
             raise InvalidRequest(
-                f"{shown(handler)} is no `async def`: make the handler one, or use `BlockingClient`, which "
+                f"{shown(handler)} is not an `async def`: make it one, or use `BlockingClient`, which "
                 "takes plain functions"
             )
         self.handler = handler
@@ -87,7 +87,7 @@ class Consumer(Generic[_H]):
         Cancelling it cancels the handlers in progress, and another member handles their events again.
         """
         if self._is_running:
-            raise InvalidRequest("this consumer runs already")
+            raise InvalidRequest("this consumer is already running")
         self._is_running = True
         self.member = self.member or _new_name()
         try:

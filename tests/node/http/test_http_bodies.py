@@ -206,7 +206,7 @@ def test_a_lone_surrogate_in_an_id_or_a_type_is_rejected(field: str, value: str)
 def test_lone_surrogates_in_data_are_kept_up_to_a_limit() -> None:
     half = b'"' + b"\\ud800" * SURROGATES_MAX + b'"'
     assert json_bodies.one_stream(around(half), 9).streams[0].events[0].data.raw == half
-    with pytest.raises(InvalidRequest, match="half a surrogate pair"):
+    with pytest.raises(InvalidRequest, match="an unpaired surrogate"):
         json_bodies.one_stream(around(half[:-1] + b'\\ud800"'), 9)
 
 

@@ -60,8 +60,8 @@ def test_json_round_trips(value: object) -> None:
         ({"1": 1, 1: 2}, "a key must be a string, not 1"),
         (({None: 1},), "a key must be a string, not None"),
         ({True: 1}, "a key must be a string, not True"),
-        ("\ud800", "half a surrogate pair"),
-        ({"\udfff": 1}, "half a surrogate pair"),
+        ("\ud800", "an unpaired surrogate"),
+        ({"\udfff": 1}, "an unpaired surrogate"),
         pytest.param(10**5000, "4300 digits", id="huge"),
     ],
 )
