@@ -178,6 +178,8 @@ class Group:
             leadership.end_transfer()
         lasts_until = leadership.quorum_lasts_until(now)
         if now >= lasts_until:
+            if not self.committed_in_term:  # the same votes would elect it again and again (rule 35)
+                self._candidacy.failed_to_replicate(now)
             self._follow(self.term, None, now)
         elif leadership.cannot_replicate(self.commit, now):
             self._candidacy.failed_to_replicate(now)  # heard, but not able to replicate (rule 35)

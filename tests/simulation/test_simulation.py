@@ -32,6 +32,11 @@ def test_many_schedules_hold(start: int) -> None:
     assert not failures, "\n".join(describe_failure(outcome) for outcome in failures)
 
 
+def test_a_node_that_gets_votes_but_no_heartbeats_does_not_keep_a_majority_from_committing() -> None:
+    outcome = run_seed(2948)
+    assert not outcome.failed, describe_failure(outcome)
+
+
 def test_a_read_confirmed_just_before_its_replica_is_replaced_is_not_served_by_the_new_one() -> None:
     """Guards against a bug in the simulation's model service. The real service does not have it."""
     outcome = run_seed(2405818)
