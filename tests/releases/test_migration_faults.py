@@ -9,8 +9,9 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from itertools import count
+from time import monotonic
 
 import pytest
 from rocksdict import Options, Rdict
@@ -79,6 +80,19 @@ def state_of(directory):
     return layout, frozenset(names), (directory / "SYNCED").read_bytes()
 
 
+def copy_at_one_instant(source, target):
+    """RocksDB creates and deletes files in the background, so copy until no file came or went meanwhile."""
+    deadline = monotonic() + 60
+    while monotonic() < deadline:
+        shutil.rmtree(target, ignore_errors=True)
+        before = set(source.rglob("*"))
+        with suppress(shutil.Error):
+            shutil.copytree(source, target, symlinks=True)
+            if set(source.rglob("*")) == before:
+                return target
+    raise AssertionError("the files keep changing")
+
+
 def test_a_crash_before_any_step_loses_nothing(directory, recorded, tmp_path):
     shutil.rmtree(directory / "checkpoints")
     original = contents(directory)
@@ -86,7 +100,7 @@ def test_a_crash_before_any_step_loses_nothing(directory, recorded, tmp_path):
 
     def copy_as_killed():
         if (state := state_of(directory)) not in crashes:
-            crashes[state] = shutil.copytree(directory, tmp_path / f"crash-{len(crashes)}", symlinks=True)
+            crashes[state] = copy_at_one_instant(directory, tmp_path / f"crash-{len(crashes)}")
 
     with before_each_step(copy_as_killed):
         open_node("c", data_dir=directory).close()
