@@ -83,7 +83,8 @@ class Origins:
         self._disconnect = disconnect
         self._is_connected = is_connected
         self._has_no_events = has_no_events
-        self._told_clients = bootstrap.founding_id
+        self._has_uninformed_clients = False
+        """Whether a client connected before the founding id was known, and must repeat its handshake."""
         self._reported: set[str] = set()
         """The founding ids of other clusters that the log has mentioned."""
 
@@ -115,6 +116,7 @@ class Origins:
         """See `OriginCheck.welcome_client`. A wiped node would show a client a cluster of its own."""
         if self._bootstrap.conflict:
             raise ProtocolError(_WIPED, self._bootstrap.conflict)
+        self._has_uninformed_clients |= not self._bootstrap.founding_id
         return self._bootstrap.founding_id
 
     # -- what peers say
@@ -249,8 +251,8 @@ class Origins:
                 first = map_in(pages.read_stream(_FIRST_MAP, bootstrap.map.control, commit))
                 if not first.copy_offset:  # a forced recovery may have written a later map in its place
                     self._learn(founding_id(first))
-        if bootstrap.founding_id != self._told_clients:
-            self._told_clients = bootstrap.founding_id
+        if bootstrap.founding_id and self._has_uninformed_clients:
+            self._has_uninformed_clients = False
             self._disconnect(False)
 
     def _learn(self, found: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 from dataclasses import replace
+from types import SimpleNamespace
 
 import aiohttp
 import click
@@ -18,6 +19,7 @@ from allsource.cluster.membership import changes
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.load import load_settings
 from allsource.node.assembly import open_node_storage
+from allsource.node.bootstrap.origins import Origins
 from allsource.node.daemon import start_node
 from allsource.repository.cluster import ClusterRepository
 from allsource.storage.model.errors import ForeignDirectory, Unavailable
@@ -400,6 +402,19 @@ async def test_a_client_that_connects_before_the_founding_still_compares(site):
             async with asyncio.timeout(DEADLINE_S):
                 while True:
                     await client.cluster()
+
+
+@pytest.mark.parametrize(("id_at_handshake", "disconnects"), [("", [False]), ("f1", [])])
+def test_clients_are_disconnected_only_if_one_has_missed_the_founding_id(id_at_handshake, disconnects):
+    bootstrap, calls = SimpleNamespace(founding_id="", conflict=""), []
+    unused = dict.fromkeys(("join", "stop", "is_connected", "has_no_events"))
+    origins = Origins(bootstrap, None, None, disconnect=calls.append, **unused)
+    bootstrap.founding_id = id_at_handshake
+    assert origins.welcome_client() == id_at_handshake
+    bootstrap.founding_id = "f1"
+    for _ in range(2):
+        origins.look(None, 0)
+    assert calls == disconnects
 
 
 async def test_an_http_caller_can_name_its_cluster(two):
