@@ -9,8 +9,8 @@ changes. Here both clusters stay up and alternate many times. It prints the medi
 the median of each round's ratio of the second cluster to the first. The idle cluster uses 0.07 cores.
 
 `--against`: the first cluster and its client come from another checkout, which needs its own `.venv` and
-the same workloads. `--stored`: both come from this checkout, filled as by `allsource bench --grow`. The
-last row is then the mean of all append rounds, because a median would omit the compactions that they cause.
+this script. `--stored`: both come from this checkout, filled as by `allsource bench --grow`. The last row
+is then the mean of all append rounds, because a median would omit the compactions that they cause.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from functools import partial
 from pathlib import Path
 from statistics import mean, median
 
+from allsource.cli.bench.growth import Growth
 from allsource.cli.bench.measure import Measured
 from allsource.cli.bench.workloads import WORKLOADS, Bench
 from allsource.cli.control.cluster import ClusterProcess
@@ -61,8 +62,6 @@ async def serve(config: Path, seconds: float, stored: int) -> None:
             bench = Bench(client, cluster, list(cluster.nodes.values()), seconds, WARM_UP_S)
             workloads = {name: partial(run, bench) for name, run in WORKLOADS.items()}
             if stored:
-                from allsource.cli.bench.growth import Growth  # which older checkouts lack
-
                 growth = Growth(bench)
                 await growth.fill(stored, math.inf)
                 workloads = {"reread": growth.rereads, "read": growth.reads, "append": growth.appends}
@@ -77,7 +76,8 @@ async def serve(config: Path, seconds: float, stored: int) -> None:
 @contextmanager
 def side(checkout: Path, seconds: float, stored: int) -> Iterator[Side]:
     """A cluster of that checkout, and its client."""
-    command = [checkout / ".venv/bin/python", __file__, "--serve", checkout, str(seconds), str(stored)]
+    script = checkout / "scripts/bench_pair.py"  # its own, because modules move between commits
+    command = [checkout / ".venv/bin/python", script, "--serve", checkout, str(seconds), str(stored)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
 
         def answer() -> str:
