@@ -78,7 +78,8 @@ async def compare_seeds(seeds: Sequence[Address], dialler: Dialler, news: asynci
 def two_clusters(dialler: Dialler) -> ConnectionRefused | None:
     """The error for all calls while a node of a second cluster answers; None if none does."""
     for (host, port), failure in dialler.failures.items():
-        if isinstance(failure, TwoClusters) and not dialler.is_connected((host, port)):
+        is_other = isinstance(failure.__cause__, TwoClusters) and not dialler.is_connected((host, port))
+        if is_other and isinstance(failure, ProtocolError):
             return ConnectionRefused(f"{host}:{port}: {failure.message}", reason=failure.code)
     return None
 

@@ -10,8 +10,9 @@ from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.origin import WRONG_CLUSTER, NoOriginCheck, Origin
 
 
-class TwoClusters(ProtocolError):
-    """A node belongs to another cluster than the first node that the client reached."""
+class TwoClusters(Exception):
+    """The cause of a `ProtocolError`: a node belongs to another cluster than the first node that the client
+    reached. It is not a subclass, because compiled code accepts no subclass of `ProtocolError`."""
 
 
 class SameCluster(NoOriginCheck):
@@ -31,10 +32,10 @@ class SameCluster(NoOriginCheck):
                 WRONG_CLUSTER,
                 f"node {node_id} belongs to the cluster with founding id {found}, not {self.founding_id}",
             )
-        raise TwoClusters(
+        raise ProtocolError(
             WRONG_CLUSTER,
             f"node {node_id} belongs to another cluster (founding id {found}) than the one this client "
             f"reached first ({self.founding_id}). If the cluster was re-created on purpose, open a new "
             "client. Otherwise a node was wiped and has founded a second cluster: stop that node, and "
             "replace it with `allsource cluster replace`",
-        )
+        ) from TwoClusters()
