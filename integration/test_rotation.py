@@ -60,8 +60,10 @@ heartbeat."""
 def next_version(directory: Path) -> Path:
     """Copy the source and modify it as the next version might. Return the entry for PYTHONPATH."""
     package = directory / "later" / "allsource"
-    for folder in ("client", "cluster", "config", "node", "storage"):
-        shutil.copytree(ROOT / folder, package / folder, ignore=shutil.ignore_patterns("__pycache__"))
+    caches = shutil.ignore_patterns("__pycache__")
+    shutil.copytree(ROOT / "sdk", package, ignore=caches)
+    for folder in ("cli", "cluster", "config", "node", "storage"):
+        shutil.copytree(ROOT / folder, package / folder, ignore=caches)
     for name, old, new in LATER:
         text = (package / name).read_text()
         assert old in text, f"{name} has changed: say here what the next version may change"
