@@ -57,7 +57,7 @@ def test_the_secret_may_come_from_the_environment(monkeypatch: pytest.MonkeyPatc
 
 
 WRONG = {
-    "allsource:a:1": "form",
+    "allsource:a:1": "invalid cluster address",
     "allsource:///?secret=hunter2": "names no node",
     "allsource://?secret=hunter2": "names no node",
     "allsource://a?secret=hunter2": "host:port",
