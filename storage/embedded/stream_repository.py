@@ -347,15 +347,16 @@ class EventStreamRepository(ABC):
 
     async def get_mark(self, partition: int, name: str) -> Mark | None:
         """The mark of a partition, None if it was never set."""
-        check_name(name, "a mark")
-        found = await self._mark(checked_partition(partition, self.partition_count), name)
-        return None if found is None else Mark(name, found.position, found.generation)
+        return await self._find_mark(partition, name)
 
     async def read_mark(self, partition: int, name: str) -> Mark:
         """Return a mark of a partition, with position and generation 0 if it was never set."""
+        return await self._find_mark(partition, name) or Mark(name, 0, 0)
+
+    async def _find_mark(self, partition: int, name: str) -> Mark | None:
         check_name(name, "a mark")
         found = await self._mark(checked_partition(partition, self.partition_count), name)
-        return Mark(name, 0, 0) if found is None else Mark(name, found.position, found.generation)
+        return None if found is None else Mark(name, found.position, found.generation)
 
     @abstractmethod
     async def _mark(self, partition: int, name: str) -> MarkAt | None: ...
