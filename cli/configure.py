@@ -41,7 +41,7 @@ def check(file: Path, as_json: bool) -> int:
     """
     try:
         settings = _load(file)
-        if faults := _faults_beside(settings):
+        if faults := _referenced_file_errors(settings):
             raise ConfigFault(file, faults)
     except ConfigFault as fault:
         if not as_json:
@@ -82,7 +82,7 @@ def _load(file: Path) -> Settings:
     return settings
 
 
-def _faults_beside(settings: Settings) -> list[Fault]:
+def _referenced_file_errors(settings: Settings) -> list[Fault]:
     """Errors in the files that the settings name, for those that exist on this machine."""
     missing = _missing(settings).keys()
     found: dict[Fault, None] = {}  # nodes may share a file

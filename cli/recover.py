@@ -131,12 +131,12 @@ def unsafe_recover(
         say(line)
     say(f"start it: {to_type('node', file, '--id', node_id)}")
     awaited = {one.id for one in newest.members if is_awaited(one)}  # as after an earlier run with the map
-    for line in _afterwards(file, node_id, chosen, gone, may_return=with_map or awaited.issuperset(gone)):
+    for line in _next_steps(file, node_id, chosen, gone, may_return=with_map or awaited.issuperset(gone)):
         say(line)
     return 0
 
 
-class _Kept(NamedTuple):
+class _LocalReplica(NamedTuple):
     """The node's replica of a partition."""
 
     state: PartitionState
@@ -191,23 +191,25 @@ def _open(settings: Settings, file: Path, node_id: str) -> Storage:
     return open_node_storage(settings, node_id)
 
 
-def _kept(storage: Storage, partition: int, replica: str) -> _Kept:
+def _kept(storage: Storage, partition: int, replica: str) -> _LocalReplica:
     try:
         damage = remembered(storage, partition)
-        return _Kept(storage.load(partition), replica, "" if damage.startswith(SURPLUS) else damage)
+        return _LocalReplica(storage.load(partition), replica, "" if damage.startswith(SURPLUS) else damage)
     except Corrupt as fault:
-        return _Kept(PartitionState(partition), replica, fault.message)
+        return _LocalReplica(PartitionState(partition), replica, fault.message)
 
 
-def _empty(newest: ClusterMap, node_id: str, kept: Collection[int], gone: Collection[str]) -> list[_Kept]:
+def _empty(
+    newest: ClusterMap, node_id: str, kept: Collection[int], gone: Collection[str]
+) -> list[_LocalReplica]:
     """An empty replica of each partition that neither this node nor, by the map, any remaining node
     stores."""
     replica = replica_name(node_id, newest.spare_number)
     lost = without_copy(newest, [*gone, node_id]) if gone else []
-    return [_Kept(PartitionState(p), replica, "", is_new=True) for p in lost if p not in kept]
+    return [_LocalReplica(PartitionState(p), replica, "", is_new=True) for p in lost if p not in kept]
 
 
-def _numbers(some: Iterable[_Kept]) -> list[int]:
+def _numbers(some: Iterable[_LocalReplica]) -> list[int]:
     return [one.state.partition for one in some]
 
 
@@ -215,7 +217,7 @@ def _listed(items: Iterable[object], between: str = ", ") -> str:
     return between.join(map(str, items))
 
 
-def _show(node_id: str, kept: Sequence[_Kept], newest: ClusterMap) -> None:
+def _show(node_id: str, kept: Sequence[_LocalReplica], newest: ClusterMap) -> None:
     note(_WARNING)
     control = newest.control
     rows = [
@@ -233,7 +235,9 @@ def _show(node_id: str, kept: Sequence[_Kept], newest: ClusterMap) -> None:
     echo_table(f"replicas on {node_id}, with version {newest.version} of the cluster map", columns, rows)
 
 
-def _chosen(kept: Sequence[_Kept], empty: Sequence[_Kept], given: str | None, *, sure: bool) -> list[_Kept]:
+def _chosen(
+    kept: Sequence[_LocalReplica], empty: Sequence[_LocalReplica], given: str | None, *, sure: bool
+) -> list[_LocalReplica]:
     """The partitions to recover; raises `UsageError` or `Abort`. `all` includes none of `empty`."""
     if given is None:
         require_terminal("name the partitions to recover with --partitions")
@@ -305,7 +309,7 @@ def _declared_lost(storage: Storage, newest: ClusterMap) -> list[str]:
     return [one.id for one, lost in declared if lost is not None and one.replica_id in ("", lost.decode())]
 
 
-def _recover(storage: Storage, node_id: str, one: _Kept, highest_term: int) -> None:
+def _recover(storage: Storage, node_id: str, one: _LocalReplica, highest_term: int) -> None:
     """Durably make this replica the only member of its group. An empty replica knows no term of its
     partition, so it uses the `highest_term` of the other partitions: an earlier recovery may have raised
     them all."""
@@ -331,7 +335,7 @@ def _undecided(
     node_id: str,
     newest: ClusterMap,
     gone: Sequence[str],
-    left: Sequence[_Kept],
+    left: Sequence[_LocalReplica],
     kept: Collection[int],
 ) -> Iterator[str]:
     """Describe the partitions that still cannot accept appends if the nodes `gone` are lost. `left`: the
@@ -349,8 +353,8 @@ def _undecided(
         )
 
 
-def _afterwards(
-    file: Path, node_id: str, chosen: Sequence[_Kept], gone: Sequence[str], *, may_return: bool
+def _next_steps(
+    file: Path, node_id: str, chosen: Sequence[_LocalReplica], gone: Sequence[str], *, may_return: bool
 ) -> Iterator[str]:
     """How the recovered partitions get their other replicas back. `may_return`: the cluster map accepts
     empty data directories for the nodes `gone`."""

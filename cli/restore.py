@@ -90,7 +90,7 @@ def restore(
     events, point = sum(one.events for one in done), restoring.point
     omitted = sum(one.omitted for one in done)
     rewound = sorted({group for one in done for group in one.rewound})
-    obstacles = list(_obstacles(settings, file, [place.node_id for place in places]))
+    obstacles = list(_missing_prerequisites(settings, file, [place.node_id for place in places]))
     if as_json:
         echo_json(
             {
@@ -140,7 +140,7 @@ def _guarantee(point: RestorePoint, omitted: int, rewound: Sequence[str]) -> Ite
         )
 
 
-def _obstacles(settings: Settings, file: Path, node_ids: Sequence[str]) -> Iterator[str]:
+def _missing_prerequisites(settings: Settings, file: Path, node_ids: Sequence[str]) -> Iterator[str]:
     """Describe problems with the files that these nodes need and that checkpoints do not contain."""
     if settings.tls.is_on:
         from allsource.cli.certs.checking import check

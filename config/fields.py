@@ -59,7 +59,7 @@ def fields_of(cls: type) -> dict[str, SettingField]:
     return found
 
 
-def all_knobs() -> Iterator[tuple[str, SettingField]]:
+def all_settings() -> Iterator[tuple[str, SettingField]]:
     """Every setting with its dotted key (`limits.event_bytes_max`), except the per-node settings."""
     for key, setting in fields_of(Settings).items():
         yield key, setting

@@ -23,12 +23,12 @@ from typing import Any, NamedTuple
 
 from allsource.config.client_secret import derived_client_secret
 from allsource.config.document import ConfigFault, Fault, Item, Items, Keys, Text, read_document
-from allsource.config.fields import NODES, SECTIONS, SettingField, all_knobs, fields_of, keys_of
+from allsource.config.fields import NODES, SECTIONS, SettingField, all_settings, fields_of, keys_of
 from allsource.config.rules import contradictions, with_room_for_frames
 from allsource.config.schema import (
+    DeprecatedUse,
     NodeSettings,
     Settings,
-    Waiver,
     default_cluster_id,
     default_replication_factor,
 )
@@ -72,7 +72,7 @@ def load_unfinished(path: Path) -> Settings:
     return load_settings(path, overrides={"insecure": "true"})
 
 
-class _Given(NamedTuple):
+class _Override(NamedTuple):
     """A value from outside the file, and the name of its source for error messages."""
 
     text: str
@@ -90,7 +90,7 @@ class _Reader:
         self._folder = folder
         self._env = env
         self._as_client = as_client
-        self._waived: list[Waiver] = []
+        self._waived: list[DeprecatedUse] = []
         self._faulty: set[str] = set()
         self._lines: dict[str, int] = {}
         self._outside = dict(self._outside_values(env, overrides))
@@ -103,7 +103,7 @@ class _Reader:
             values[section] = cls(**self._settings_of(cls, keys, section))
         values["cluster_id"] = values["cluster_id"] or default_cluster_id(values["cluster_name"])
         values["nodes"] = self._nodes(top, values["cluster_name"], values["cluster_id"])
-        values["left_out"] = frozenset(key for key, _ in all_knobs()) - {*self._lines, *self._outside}
+        values["left_out"] = frozenset(key for key, _ in all_settings()) - {*self._lines, *self._outside}
         values["client_secret"] = values["client_secret"] or derived_client_secret(values["secret"])
         if values["previous_secret"] and not values["previous_client_secret"]:
             values["previous_client_secret"] = derived_client_secret(values["previous_secret"])
@@ -154,7 +154,7 @@ class _Reader:
         written = Path(values["data_dir"])
         values["data_dir"] = data_dir_of(self._folder, written, cluster_id, values["id"])
         if values["data_dir"] != self._folder / written and not self._waived:
-            self._waived.append(Waiver("data_dir"))
+            self._waived.append(DeprecatedUse("data_dir"))
         return NodeSettings(**values)
 
     def _settings_of(self, cls: type, keys: Keys, prefix: str) -> dict[str, Any]:
@@ -224,20 +224,25 @@ class _Reader:
 
     def _outside_values(
         self, env: Mapping[str, str], overrides: Mapping[str, str]
-    ) -> Iterator[tuple[str, _Given]]:
-        by_variable = {ENVIRONMENT_PREFIX + key.replace(".", "__").upper(): key for key, _ in all_knobs()}
+    ) -> Iterator[tuple[str, _Override]]:
+        by_variable = {
+            ENVIRONMENT_PREFIX + key.replace(".", "__").upper(): key for key, _ in all_settings()
+        }
         for variable in sorted(env):
             if variable in by_variable:
-                yield by_variable[variable], _Given(env[variable], f"the environment variable {variable}")
+                yield (
+                    by_variable[variable],
+                    _Override(env[variable], f"the environment variable {variable}"),
+                )
             elif variable.startswith(ENVIRONMENT_PREFIX):
                 hint = _did_you_mean(variable, by_variable)
                 self.faults.append(
                     Fault(0, "", f"the environment variable {variable} matches no setting{hint}")
                 )
-        known = [key for key, _ in all_knobs()]
+        known = [key for key, _ in all_settings()]
         for key, text in overrides.items():
             if key in known:
-                yield key, _Given(text, "an override")
+                yield key, _Override(text, "an override")
             else:
                 self.faults.append(Fault(0, key, f"unknown key in an override{_did_you_mean(key, known)}"))
 
@@ -246,7 +251,7 @@ class _Reader:
             if not self._faulty.isdisjoint(keys):
                 continue
             if form and self._may_be_upgraded(settings):
-                self._waived.append(Waiver(form, f"{keys[0]}: {message}"))
+                self._waived.append(DeprecatedUse(form, f"{keys[0]}: {message}"))
             else:
                 self.faults.append(Fault(self._line_of(keys), keys[0], message))
 
@@ -283,7 +288,7 @@ def _listed(cls: type) -> str:
 
 def _unknown(name: str, cls: type) -> str:
     """The message for a key that `cls` does not have: the section it belongs in, or a similar key."""
-    homes = [key for key, setting in all_knobs() if setting.key == name]
+    homes = [key for key, setting in all_settings() if setting.key == name]
     if homes:
         return f"unknown key here; did you mean {homes[0]}?"
     if cls is not NodeSettings and name in fields_of(NodeSettings):

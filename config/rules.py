@@ -43,7 +43,7 @@ def contradictions(settings: Settings) -> Iterator[Contradiction]:
     yield from _storage(settings)
     yield from _secrets(settings)
     yield from _tls(settings.tls)
-    yield from _openness(settings)
+    yield from _check_exposure(settings)
     yield from _replication(settings)
     yield from _nodes(settings.nodes)
 
@@ -161,7 +161,7 @@ def _tls(tls: TlsSettings) -> Iterator[Contradiction]:
         )
 
 
-def _openness(settings: Settings) -> Iterator[Contradiction]:
+def _check_exposure(settings: Settings) -> Iterator[Contradiction]:
     """Exposing a cluster to the network requires an explicit `insecure: true`."""
     if (told := exposure_of(settings)) and not settings.insecure:
         node = reachable_nodes(settings)[0]

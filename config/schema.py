@@ -25,6 +25,7 @@ from allsource.config.values import (
     KIB,
     MIB,
     TIB,
+    Boolean,
     Choice,
     Count,
     Directory,
@@ -36,7 +37,6 @@ from allsource.config.values import (
     Name,
     Secret,
     Size,
-    Truth,
     Uuid,
     file_of,
 )
@@ -253,7 +253,7 @@ class LogSettings:
     """The lowest level that is written. `info` logs every change of state, but no individual requests."""
 
 
-class Waiver(NamedTuple):
+class DeprecatedUse(NamedTuple):
     """A deprecated form in a configuration file."""
 
     form: str
@@ -292,7 +292,7 @@ class Settings:
     """The old client secret, accepted until all clients have the new one. By default it is derived from
     `previous_secret`, if that is set."""
 
-    insecure: Annotated[bool, Truth()] = False
+    insecure: Annotated[bool, Boolean()] = False
     """Whether nodes may listen on addresses that other machines can reach although `tls` or `auth` is
     missing. The log, `allsource status` and `launch` then report what is exposed."""
 
@@ -329,7 +329,7 @@ class Settings:
 
     left_out: frozenset[str] = field(default=frozenset(), compare=False, repr=False)
     """The dotted keys for which the loader used a default. Not a key of the file."""
-    waived: tuple[Waiver, ...] = field(default=(), compare=False)
+    waived: tuple[DeprecatedUse, ...] = field(default=(), compare=False)
     """What the loader accepted for a cluster upgraded from release 8472666. Not a key of the file."""
 
     @property

@@ -143,7 +143,7 @@ class Choice:
 
 
 @dataclass(frozen=True)
-class Truth:
+class Boolean:
     """A boolean."""
 
     allowed = "true or false"

@@ -25,7 +25,7 @@ from allsource.cluster.budgets.fair_share import FairShares
 from allsource.cluster.membership.addresses import AddressBook, Endpoint
 from allsource.cluster.membership.changes import members_of
 from allsource.cluster.membership.cluster_map import ClusterMap
-from allsource.cluster.protocol.certificate_names import Certified
+from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.cluster.protocol.handshake import AcceptorConfig, DiallerConfig, Hello
 from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.cluster.protocol.incarnations import LogEnd
@@ -177,7 +177,7 @@ def build_node(
         log,
         log_ends=lambda: part.now.log_ends(),
         acknowledged_by=lambda peer: part.now.acknowledged_by(peer),
-        takes_part=lambda: part.member is not None,
+        is_serving=lambda: part.member is not None,
         removed=left,
     )
 
@@ -186,8 +186,8 @@ def build_node(
         links.set_members(bootstrap.addresses)
         server.look_again(bootstrap.refusal_of)
 
-    def taken_in(by_map: ClusterMap) -> None:
-        incarnation_check.taken_in(by_map)
+    def on_admitted(by_map: ClusterMap) -> None:
+        incarnation_check.on_admitted(by_map)
         links.set_members(bootstrap.addresses)
         peer_events.joined()
 
@@ -199,7 +199,7 @@ def build_node(
         """A peer that connects to this node is up, so connect back to it without the usual backoff."""
         if hello.listens_at is not None:
             links.announced(hello.node_id, book.announce(hello.node_id, Endpoint(*hello.listens_at)))
-        links.nudge(hello.node_id, again=again)
+        links.peer_dialled_in(hello.node_id, again=again)
 
     def disconnect(peers_too: bool) -> None:
         for connection in server.connections:
@@ -231,7 +231,7 @@ def build_node(
         settings.secret,
         _join_request(settings, node_id, identity),
         log,
-        taken_in=taken_in,
+        on_admitted=on_admitted,
         certificates=certificates,
     )
     peer_events = PeerEvents(
@@ -276,11 +276,11 @@ def build_node(
         outgoing_bytes_max=_outgoing_bytes_max(settings.limits),
         held_bytes_max=settings.limits.held_bytes_max,
         connections_max=caps.clients,
-        unauthenticated_max=caps.strangers,
+        unauthenticated_max=caps.unauthenticated,
         on_fault=Faults(log, instruments, clocks.steady).met,
         on_refusal=incarnation_check.refused_by,
         on_violation=ProtocolViolations(log, instruments, clocks.steady).heard,
-        on_trouble=partial(_log_rejected_connection, ClientErrorLog(log)),
+        on_error=partial(_log_rejected_connection, ClientErrorLog(log)),
         certificates=certificates,
         on_wrong_secret=lambda origin: audit.on_rejected("", origin, "connect", "wrong key or token"),
         shares=shares,
@@ -333,7 +333,9 @@ def _certificates(settings: Settings, node_id: str, log: FilteringBoundLogger) -
             log.error("the changed certificates are invalid; keeping the old ones", reason=error.message)
 
     files = CertificateFiles(*tls.files(node_id))
-    return NodeCertificates(files, Certified(settings.cluster_name, "node", node_id), on_change=changed)
+    return NodeCertificates(
+        files, CertificateSubject(settings.cluster_name, "node", node_id), on_change=changed
+    )
 
 
 def _log_rejected_connection(error_log: ClientErrorLog, why: str, origin: str) -> None:
@@ -354,12 +356,12 @@ class NodeRemoved(StorageFault):
 
 def _check_join_state(bootstrap: Bootstrap) -> None:
     """Refuse to start with a data directory that no longer belongs to a member."""
-    if bootstrap.standing is JoinState.REMOVED:
+    if bootstrap.join_state is JoinState.REMOVED:
         raise NodeRemoved(
             "the cluster has removed this node, and nothing in its data directory is needed any more. "
             "To join again, start the node with an empty data directory"
         )
-    if bootstrap.conflict and bootstrap.standing is not JoinState.FORMING:
+    if bootstrap.conflict and bootstrap.join_state is not JoinState.FORMING:
         raise ForeignDirectory(bootstrap.conflict)
 
 

@@ -123,7 +123,7 @@ async def _run(
         if not signals.stop.is_set():
             log.error("this node must not serve; stopping", reason=reason)
             why_refused = reason
-            signals.hurry.set()  # skip the requests in flight
+            signals.force_stop.set()  # skip the requests in flight
             signals.stop.set()
 
     if settings.auth.users_file or settings.tls.is_on:
@@ -156,11 +156,11 @@ async def _run(
     await signals.stop.wait()
     log.info("stopping")
     leaving = asyncio.create_task(node.leave(LEAVE_TIMEOUT_S))
-    hurried = asyncio.create_task(signals.hurry.wait())
-    await asyncio.wait((leaving, hurried), return_when=asyncio.FIRST_COMPLETED)
+    forced = asyncio.create_task(signals.force_stop.wait())
+    await asyncio.wait((leaving, forced), return_when=asyncio.FIRST_COMPLETED)
     leaving.cancel()
-    hurried.cancel()
-    await asyncio.wait((leaving, hurried))
+    forced.cancel()
+    await asyncio.wait((leaving, forced))
     await node.stop()
     log.info("stopped")
     if why_refused:
@@ -190,7 +190,7 @@ class Node:
     def look_again(self) -> None:
         """Reload the users file and the certificates, if they have changed."""
         if self.parts.users is not None:
-            self.parts.users.hurry()
+            self.parts.users.reload_now()
         if (certificates := self.parts.certificates) is not None:
             # Each new connection checks the files, but there may be none for hours. Checks are at least
             # LOOK_S apart, and the last one may have been a moment ago.
@@ -389,7 +389,7 @@ class _Signals:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.stop = asyncio.Event()
-        self.hurry = asyncio.Event()
+        self.force_stop = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._arrived)
         if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # `nohup` ignores it
@@ -402,4 +402,4 @@ class _Signals:
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, look_again)
 
     def _arrived(self) -> None:
-        (self.hurry if self.stop.is_set() else self.stop).set()
+        (self.force_stop if self.stop.is_set() else self.stop).set()

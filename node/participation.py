@@ -128,7 +128,7 @@ class Participation:
         `Bootstrap`."""
         self._missing = missing
         self._conflict = conflict
-        self.complaints: dict[str, str] = {}
+        self.peer_errors: dict[str, str] = {}
         """By peer: why the handshake with it failed."""
         self.view = NodeStatus(
             settings, node_id, storage, queue, lambda: self.member, newest_map, founding_id
@@ -163,11 +163,11 @@ class Participation:
 
     def _why_not_joined(self) -> list[str]:
         if conflict := self._conflict():
-            return [conflict, *(_why(peer, self.complaints) for peer in self.complaints)]
-        return [_why(peer, self.complaints) for peer in self._missing()]
+            return [conflict, *(_why(peer, self.peer_errors) for peer in self.peer_errors)]
+        return [_why(peer, self.peer_errors) for peer in self._missing()]
 
 
-def _why(peer: str, complaints: Mapping[str, str]) -> str:
-    if complaint := complaints.get(peer):
+def _why(peer: str, peer_errors: Mapping[str, str]) -> str:
+    if complaint := peer_errors.get(peer):
         return f"no agreement with {peer}: {complaint}"
     return f"the cluster is starting for the first time, and this node has not met {peer} yet"

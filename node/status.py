@@ -296,7 +296,7 @@ class NodeStatus:
     def waiting_reads(self) -> int:
         """The number of long polls waiting here."""
         member = self._member()
-        return member.service.watchers.count if member is not None else 0
+        return member.service.long_polls.count if member is not None else 0
 
     def group_figures(self) -> Mapping[str, GroupMetrics]:
         """Metrics of the consumer groups that this node coordinates, including those without members."""

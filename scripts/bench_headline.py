@@ -200,8 +200,8 @@ if __name__ == "__main__":
     else:
         parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
         parser.add_argument("--seconds", type=float, default=5.0)
-        parser.add_argument("--writers", type=int, default=8, help="appends under way at a time")
-        parser.add_argument("--made", type=int, default=0, help="events that are made beforehand")
+        parser.add_argument("--writers", type=int, default=8, help="appends in flight")
+        parser.add_argument("--made", type=int, default=0, help="events to create in advance")
         parser.add_argument("--batch", type=int, nargs="+", default=[100, 1000, 10_000])
         parser.add_argument("--store", nargs="+", choices=STORES, default=list(STORES))
         options = parser.parse_args()

@@ -154,7 +154,7 @@ if __name__ == "__main__":
     )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--events", type=int, default=1_000_000)
-    parser.add_argument("--config", type=Path, default=THREE_NODES, help="another file of three nodes")
+    parser.add_argument("--config", type=Path, default=THREE_NODES, help="a config file with three nodes")
     parser.add_argument("--pause", type=float, default=0.0, metavar="S")
     given = parser.parse_args()
     run_loop(main(given.config, given.rounds, given.events, given.pause))

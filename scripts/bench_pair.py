@@ -29,7 +29,7 @@ from pathlib import Path
 from statistics import mean, median
 
 from allsource.cli.bench.growth import Growth
-from allsource.cli.bench.measure import Measured
+from allsource.cli.bench.measure import WorkloadResult
 from allsource.cli.bench.workloads import WORKLOADS, Bench
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.scratch import Scratch
@@ -47,7 +47,7 @@ Side = Callable[[str], Figures]
 """Measures one round of a workload."""
 
 
-def figures_of(measured: Measured) -> Figures:
+def figures_of(measured: WorkloadResult) -> Figures:
     units = max(1, measured.units)  # a stall may outlast a round
     cpu_us = [1e6 * (cpu or 0) / units for cpu in (measured.server_cpu, measured.client_cpu)]
     return [measured.per_second, 1e3 * measured.latency(50), 1e3 * measured.latency(99), *cpu_us]
@@ -154,6 +154,6 @@ if __name__ == "__main__":
             choices=WORKLOADS,
             metavar="NAME",
             default=["1-writer", "64-writers", "64-writers-exact", "1024-in-flight"],
-            help="as for `allsource bench`; by default those of single appends",
+            help="as for `allsource bench`; default: the single-append workloads",
         )
         main(parser.parse_args())

@@ -218,9 +218,9 @@ async def drop(dsn: str) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--dsn", help=f"a database to measure in; not the one with your schema {SCHEMA}")
+    parser.add_argument("--dsn", help=f"the database to use; not one that holds your {SCHEMA} schema")
     parser.add_argument("--rounds", type=int, default=200, help="calls of each kind (default 200)")
-    parser.add_argument("--json", action="store_true", help="figures for programs")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
     chosen = parser.parse_args()
     server, dsn = None, chosen.dsn
     if dsn is None:

@@ -241,8 +241,8 @@ def show(title: str, figures: list[Figure]) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
-    parser.add_argument("--seconds", type=float, default=40, help="for all of it, about (default 40)")
-    parser.add_argument("--json", action="store_true", help="figures for programs")
+    parser.add_argument("--seconds", type=float, default=40, help="approximate total time (default 40)")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
     chosen = parser.parse_args()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     tables = {

@@ -288,8 +288,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--backend", default="rocksdb", choices=("rocksdb", "memory"))
     parser.add_argument("--entries", type=int, default=20_000, help="entries to write (default 20000)")
-    parser.add_argument("--dir", type=Path, default=None, help="where to write (default: a temporary one)")
-    parser.add_argument("--json", action="store_true", help="figures for programs")
+    parser.add_argument("--dir", type=Path, default=None, help="data directory (default: temporary)")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON")
     chosen = parser.parse_args()
     root = Path(tempfile.mkdtemp(prefix="bench-storage-", dir=chosen.dir))
     try:

@@ -21,7 +21,7 @@ import yaml
 
 from allsource.cli.app import run
 from allsource.cli.bench.events import Events
-from allsource.cli.bench.measure import Measured, Operation, closed_loop
+from allsource.cli.bench.measure import Operation, WorkloadResult, closed_loop
 from allsource.cli.certs.places import proposed_places
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.scratch import Scratch
@@ -58,7 +58,7 @@ async def measure(cluster: ClusterProcess, secret: str) -> Figures:
         await client.read_stream("one", limit=1)
         return 1
 
-    async def loop(operation: Operation, workers: int) -> Measured:
+    async def loop(operation: Operation, workers: int) -> WorkloadResult:
         return await closed_loop(
             "", "", operation, workers=workers, seconds=LASTS_S, warm_up_s=0.5, nodes=nodes
         )

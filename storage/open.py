@@ -18,7 +18,7 @@ from allsource.storage.model.partition import PARTITION_COUNT
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class StorageOptions:
     """The options for opening a storage. A value of 0 selects the backend's default."""
 
     cluster_id: str
@@ -60,7 +60,7 @@ def open_storage(
     if durability not in ("fsync", "os"):
         raise StorageFault(f'unknown durability {durability!r}; choose "fsync" or "os"')
     return opener(
-        Wanted(
+        StorageOptions(
             cluster_id=cluster_id,
             node_id=node_id,
             data_dir=None if data_dir is None else Path(data_dir),
@@ -92,13 +92,13 @@ def check_rocksdb_can_run() -> None:
     _rocksdb_began_in = os.getpid()
 
 
-def _open_memory(wanted: Wanted) -> Storage:
+def _open_memory(wanted: StorageOptions) -> Storage:
     return MemoryStorage(
         cluster_id=wanted.cluster_id, node_id=wanted.node_id, partition_count=wanted.partitions
     )
 
 
-def _open_rocksdb(wanted: Wanted) -> Storage:
+def _open_rocksdb(wanted: StorageOptions) -> Storage:
     from allsource.storage.rocksdb.options import RocksOptions
     from allsource.storage.rocksdb.storage import claim_and_open
 
@@ -121,7 +121,7 @@ def _open_rocksdb(wanted: Wanted) -> Storage:
     )
 
 
-def _open_postgres(wanted: Wanted) -> Storage:
+def _open_postgres(wanted: StorageOptions) -> Storage:
     from allsource.storage.postgres.driver import node_target
     from allsource.storage.postgres.storage import PostgresStorage
 
@@ -136,7 +136,7 @@ def _open_postgres(wanted: Wanted) -> Storage:
     )
 
 
-BACKENDS: dict[str, Callable[[Wanted], Storage]] = {
+BACKENDS: dict[str, Callable[[StorageOptions], Storage]] = {
     "memory": _open_memory,
     "postgres": _open_postgres,
     "rocksdb": _open_rocksdb,

@@ -13,8 +13,8 @@ import click
 
 from allsource.cli.bench.environment import machine_facts
 from allsource.cli.bench.growth import COLUMNS as GROWTH
-from allsource.cli.bench.growth import Grown, grow, sizes
-from allsource.cli.bench.measure import Measured, median_round
+from allsource.cli.bench.growth import GrowthResult, grow, sizes
+from allsource.cli.bench.measure import WorkloadResult, median_round
 from allsource.cli.bench.report import (
     COLUMNS,
     RATIOS,
@@ -147,7 +147,9 @@ def bench(
     return 0
 
 
-def _print_growth(facts: dict[str, str], grown: list[Grown], *, json_: bool, markdown_: bool) -> None:
+def _print_growth(
+    facts: dict[str, str], grown: list[GrowthResult], *, json_: bool, markdown_: bool
+) -> None:
     rows = [one.row() for one in grown]
     if json_:
         echo_json({"facts": facts, "growth": [one.as_json() for one in grown]})
@@ -174,8 +176,8 @@ async def _with_cluster(
         return found
 
 
-async def _run(bench: Bench, *, names: list[str], rounds: int) -> list[Measured]:
-    found: dict[str, list[Measured]] = {name: [] for name in names}
+async def _run(bench: Bench, *, names: list[str], rounds: int) -> list[WorkloadResult]:
+    found: dict[str, list[WorkloadResult]] = {name: [] for name in names}
     for _ in range(rounds):
         for name in names:
             note(f"{name}: {(WORKLOADS[name].__doc__ or '').splitlines()[0]}")

@@ -20,7 +20,7 @@ from typing import Any
 
 import click
 
-from allsource.cli.bench.measure import Measured, Meter
+from allsource.cli.bench.measure import Meter, WorkloadResult
 from allsource.cli.bench.workloads import Bench, Killed, kill_owner
 from allsource.cli.numbers import show_ms, show_rate
 from allsource.cli.output import note
@@ -65,13 +65,13 @@ def sizes(context: click.Context, option: click.Parameter, value: str | None) ->
 
 
 @dataclass(frozen=True, slots=True)
-class Grown:
+class GrowthResult:
     """The results at one size. `memory_mib` is for the largest node, and `disk_mib` is the total."""
 
     events: int
-    appends: Measured
-    rereads: Measured
-    reads: Measured
+    appends: WorkloadResult
+    rereads: WorkloadResult
+    reads: WorkloadResult
     memory_mib: int
     disk_mib: int
     killed: Killed
@@ -103,7 +103,7 @@ class Grown:
         }
 
 
-def _shown(measured: Measured) -> list[str]:
+def _shown(measured: WorkloadResult) -> list[str]:
     cpu = measured.cpu_per_1000(measured.server_cpu)
     return [
         show_rate(measured.per_second),
@@ -112,7 +112,7 @@ def _shown(measured: Measured) -> list[str]:
     ]
 
 
-def _figures(measured: Measured) -> dict[str, float | None]:
+def _figures(measured: WorkloadResult) -> dict[str, float | None]:
     cpu = measured.cpu_per_1000(measured.server_cpu)
     return {
         "per_second": round(measured.per_second, 1),
@@ -121,7 +121,7 @@ def _figures(measured: Measured) -> dict[str, float | None]:
     }
 
 
-async def grow(bench: Bench, wanted: Sequence[int], minutes: float) -> list[Grown]:
+async def grow(bench: Bench, wanted: Sequence[int], minutes: float) -> list[GrowthResult]:
     """Fill the cluster to each size and measure. After `minutes`, the size reached is the last one."""
     growth, end = Growth(bench), time.monotonic() + 60 * minutes
     found = []
@@ -171,10 +171,10 @@ class Growth:
         """The streams that one append creates, all in one partition."""
         return [f"grow-{self._bench.run}-{{{append}}}-{number}" for number in range(_STREAMS_AT_ONCE)]
 
-    async def measure(self) -> Grown:
+    async def measure(self) -> GrowthResult:
         """Run all measurements at the current size."""
         bench = self._bench
-        return Grown(
+        return GrowthResult(
             self._appends * _APPEND_EVENTS,
             await self.appends(),
             await self.rereads(),
@@ -184,7 +184,7 @@ class Growth:
             await kill_owner(bench, bench.cluster.ids[0]),
         )
 
-    async def appends(self) -> Measured:
+    async def appends(self) -> WorkloadResult:
         """Measure single-event appends to new streams."""
         bench = self._bench
 
@@ -195,15 +195,15 @@ class Growth:
 
         return await bench.loop("append", "append", _WORKERS, append)
 
-    async def rereads(self) -> Measured:
+    async def rereads(self) -> WorkloadResult:
         """Measure reads of the thousand oldest streams."""
         return await self._reads("reread", min(_APPENDS_REREAD, self._appends))
 
-    async def reads(self) -> Measured:
+    async def reads(self) -> WorkloadResult:
         """Measure reads of random streams."""
         return await self._reads("read", self._appends)
 
-    async def _reads(self, name: str, appends: int) -> Measured:
+    async def _reads(self, name: str, appends: int) -> WorkloadResult:
         bench, random = self._bench, self._random
 
         async def read(worker: int) -> int:

@@ -15,7 +15,7 @@ Operation = Callable[[int], Awaitable[int]]
 
 
 @dataclass(frozen=True, slots=True)
-class Measured:
+class WorkloadResult:
     """The result of a workload. Times are in seconds; `server_cpu` is the sum over all servers."""
 
     workload: str
@@ -42,7 +42,7 @@ class Measured:
         return percentile(self.latencies, percent)
 
 
-def median_round(rounds: Sequence[Measured]) -> Measured:
+def median_round(rounds: Sequence[WorkloadResult]) -> WorkloadResult:
     """The round with the median rate; the slower one if there are two."""
     return sorted(rounds, key=lambda measured: measured.per_second)[(len(rounds) - 1) // 2]
 
@@ -75,7 +75,7 @@ async def closed_loop(
     warm_up_s: float,
     nodes: Sequence[Node],
     clock: Callable[[], float] = time.perf_counter,
-) -> Measured:
+) -> WorkloadResult:
     """Run `workers` loops that each repeat the operation as soon as it returns. `clock` gives seconds.
 
     An operation counts if it ends within `seconds` after the warm-up, whenever it began. Otherwise a short
@@ -105,4 +105,4 @@ async def closed_loop(
     measuring = asyncio.create_task(measure())
     await asyncio.gather(measuring, *map(work, range(workers)))
     server_cpu, client_cpu = measuring.result()
-    return Measured(workload, unit, units, seconds, latencies, server_cpu, client_cpu)
+    return WorkloadResult(workload, unit, units, seconds, latencies, server_cpu, client_cpu)

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from allsource.cli.bench.measure import Measured
+from allsource.cli.bench.measure import WorkloadResult
 from allsource.cli.numbers import show_ms, show_rate
 from allsource.cli.output import markdown_table
 
@@ -23,7 +23,7 @@ COLUMNS = (
 )
 
 
-def row(measured: Measured) -> list[str]:
+def row(measured: WorkloadResult) -> list[str]:
     """A workload's line. CPU time is per 1000 of the unit that the throughput counts."""
     return [
         measured.workload,
@@ -36,7 +36,7 @@ def row(measured: Measured) -> list[str]:
     ]
 
 
-def as_json(measured: Measured) -> dict[str, Any]:
+def as_json(measured: WorkloadResult) -> dict[str, Any]:
     """A workload's results as JSON."""
     servers = measured.cpu_per_1000(measured.server_cpu)
     client = measured.cpu_per_1000(measured.client_cpu)
@@ -69,7 +69,7 @@ def earlier_figures(name: str, text: str) -> dict[str, dict[str, Any]]:
         ) from error
 
 
-def ratios(measured: Measured, before: Mapping[str, Mapping[str, Any]]) -> list[str]:
+def ratios(measured: WorkloadResult, before: Mapping[str, Mapping[str, Any]]) -> list[str]:
     """A workload's row of `RATIOS`: each result divided by the earlier one."""
     earlier, today = before.get(measured.workload, {}), as_json(measured)
     return [measured.workload, *(_ratio(today[figure], earlier.get(figure)) for figure in _COMPARED)]

@@ -16,7 +16,7 @@ from random import Random
 from typing import NamedTuple
 
 from allsource.cli.bench.events import Events
-from allsource.cli.bench.measure import Measured, Meter, Operation, closed_loop
+from allsource.cli.bench.measure import Meter, Operation, WorkloadResult, closed_loop
 from allsource.cli.control.cluster import ClusterProcess, Node
 from allsource.client import Client
 from allsource.client.arguments import Consistency
@@ -53,7 +53,7 @@ class Bench:
     singles: list[str] = field(default_factory=list)
     """Streams of ten events each, from ten appends, once made."""
 
-    async def loop(self, name: str, unit: str, workers: int, operation: Operation) -> Measured:
+    async def loop(self, name: str, unit: str, workers: int, operation: Operation) -> WorkloadResult:
         """`closed_loop` with this bench's settings."""
         return await closed_loop(
             name,
@@ -66,7 +66,7 @@ class Bench:
         )
 
 
-async def _append(bench: Bench, name: str, workers: int) -> Measured:
+async def _append(bench: Bench, name: str, workers: int) -> WorkloadResult:
     append, run, event = bench.client.append, bench.run, bench.events.next
     streams = [f"bench-{run}-{name}-{worker}" for worker in range(workers)]
 
@@ -79,17 +79,17 @@ async def _append(bench: Bench, name: str, workers: int) -> Measured:
     return measured
 
 
-async def one_writer(bench: Bench) -> Measured:
+async def one_writer(bench: Bench) -> WorkloadResult:
     """One writer, one event at a time."""
     return await _append(bench, "1-writer", 1)
 
 
-async def writers_64(bench: Bench) -> Measured:
+async def writers_64(bench: Bench) -> WorkloadResult:
     """64 closed-loop writers, one event each."""
     return await _append(bench, "64-writers", 64)
 
 
-async def writers_64_exact(bench: Bench) -> Measured:
+async def writers_64_exact(bench: Bench) -> WorkloadResult:
     """64 closed-loop writers, one event each, exact versions over 5,000 streams."""
     append, event = bench.client.append, bench.events.next
     random = Random(1)
@@ -112,12 +112,12 @@ async def writers_64_exact(bench: Bench) -> Measured:
     return measured
 
 
-async def in_flight_1024(bench: Bench) -> Measured:
+async def in_flight_1024(bench: Bench) -> WorkloadResult:
     """1024 appends in flight, one event each."""
     return await _append(bench, "1024-in-flight", 1024)
 
 
-async def _batches(bench: Bench, size: int) -> Measured:
+async def _batches(bench: Bench, size: int) -> WorkloadResult:
     turn = 0
 
     async def one(worker: int) -> int:
@@ -132,19 +132,19 @@ async def _batches(bench: Bench, size: int) -> Measured:
     return measured
 
 
-async def batches(bench: Bench) -> Measured:
+async def batches(bench: Bench) -> WorkloadResult:
     """Appends of 1000 events, 8 in flight; counted in events."""
     return await _batches(bench, _BATCH)
 
 
-async def small_batches(bench: Bench) -> Measured:
+async def small_batches(bench: Bench) -> WorkloadResult:
     """Appends of 100 events, 8 in flight; counted in events."""
     return await _batches(bench, _SMALL_BATCH)
 
 
 async def _read(
     bench: Bench, name: str, workers: int, consistency: Consistency, streams: list[str]
-) -> Measured:
+) -> WorkloadResult:
     random = Random(1)
     read = bench.client.read_stream
 
@@ -181,32 +181,32 @@ async def _streams_of_ten(bench: Bench, name: str, appends: list[int]) -> list[s
     return streams
 
 
-async def read_one(bench: Bench) -> Measured:
+async def read_one(bench: Bench) -> WorkloadResult:
     """Read a 10-event stream, one at a time, linearizable."""
     return await _read(bench, "read-1", 1, "linearizable", await _readable(bench))
 
 
-async def read_one_local(bench: Bench) -> Measured:
+async def read_one_local(bench: Bench) -> WorkloadResult:
     """Read a 10-event stream, one at a time, from any replica."""
     return await _read(bench, "read-1-local", 1, "local", await _readable(bench))
 
 
-async def read_64(bench: Bench) -> Measured:
+async def read_64(bench: Bench) -> WorkloadResult:
     """Read a 10-event stream, 64 at a time, linearizable."""
     return await _read(bench, "read-64", 64, "linearizable", await _readable(bench))
 
 
-async def read_64_local(bench: Bench) -> Measured:
+async def read_64_local(bench: Bench) -> WorkloadResult:
     """Read a 10-event stream, 64 at a time, from any replica."""
     return await _read(bench, "read-64-local", 64, "local", await _readable(bench))
 
 
-async def read_64_singles(bench: Bench) -> Measured:
+async def read_64_singles(bench: Bench) -> WorkloadResult:
     """Read a stream of ten single appends, 64 at a time, linearizable."""
     return await _read(bench, "read-64-singles", 64, "linearizable", await _singles(bench))
 
 
-async def scan(bench: Bench) -> Measured:
+async def scan(bench: Bench) -> WorkloadResult:
     """Read every event of every partition once; counted in events, latency of the whole."""
     while bench.written < _SCAN_EVENTS_MIN:
         appends = [
@@ -221,17 +221,19 @@ async def scan(bench: Bench) -> Measured:
         events += 1
     seconds = time.perf_counter() - begun
     servers, client = meter.read()
-    return Measured("scan", "event", events, seconds, [seconds], servers, client)
+    return WorkloadResult("scan", "event", events, seconds, [seconds], servers, client)
 
 
-async def kill(bench: Bench) -> Measured:
+async def kill(bench: Bench) -> WorkloadResult:
     """Kill leaders with SIGKILL under 64 writers; reports the longest write latency of each kill."""
     begun, client_cpu = time.perf_counter(), time.process_time()
     longest = []
     for victim in (bench.cluster.ids * _KILLS)[:_KILLS]:
         longest.append((await kill_owner(bench, victim)).longest_wait_s)
     seconds = time.perf_counter() - begun
-    return Measured("kill-owner", "kill", _KILLS, seconds, longest, None, time.process_time() - client_cpu)
+    return WorkloadResult(
+        "kill-owner", "kill", _KILLS, seconds, longest, None, time.process_time() - client_cpu
+    )
 
 
 class Killed(NamedTuple):
@@ -270,7 +272,7 @@ async def kill_owner(bench: Bench, victim: str) -> Killed:
     return Killed(max(latencies), restart_s)
 
 
-WORKLOADS: dict[str, Callable[[Bench], Awaitable[Measured]]] = {
+WORKLOADS: dict[str, Callable[[Bench], Awaitable[WorkloadResult]]] = {
     "1-writer": one_writer,
     "64-writers": writers_64,
     "64-writers-exact": writers_64_exact,

@@ -15,9 +15,9 @@ from allsource.cli.certs.files import BadFile, read_certificates, read_key
 from allsource.cli.certs.handshake import Peer, mutual_handshake
 from allsource.cli.certs.inspection import date_problem, name_problems
 from allsource.cli.certs.issue import is_wildcard
-from allsource.cli.certs.places import Places, Side
+from allsource.cli.certs.places import Side, TlsPaths
 from allsource.cli.output import shown, to_type
-from allsource.cluster.protocol.certificate_names import Certified
+from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.file_permissions import is_open_to_others
 from allsource.config.schema import NodeSettings
 
@@ -31,7 +31,7 @@ _PURPOSE = 26
 """The code for a certificate with the wrong purpose."""
 
 
-class Seen(NamedTuple):
+class CheckedCertificate(NamedTuple):
     """A certificate that was checked."""
 
     of: str
@@ -57,7 +57,7 @@ class Findings:
 
     def __init__(self, of: str, remedy: str) -> None:
         """`remedy` is the default advice for a fault."""
-        self.seen: list[Seen] = []
+        self.seen: list[CheckedCertificate] = []
         self.faults: list[Fault] = []
         self._of = of
         self._remedy = remedy
@@ -65,7 +65,7 @@ class Findings:
     def saw(self, path: Path, certificate: x509.Certificate) -> None:
         """Record a certificate."""
         issuer = certificate.issuer.rfc4514_string()
-        self.seen.append(Seen(self._of, path, certificate.not_valid_after_utc, issuer))
+        self.seen.append(CheckedCertificate(self._of, path, certificate.not_valid_after_utc, issuer))
 
     def add_fault(self, path: Path, trouble: str, remedy: str = "") -> None:
         """Record a fault."""
@@ -86,7 +86,7 @@ class Findings:
         return None
 
 
-def check(places: Places, node_ids: Sequence[str], now: datetime) -> list[Findings]:
+def check(places: TlsPaths, node_ids: Sequence[str], now: datetime) -> list[Findings]:
     """Check the trusted CAs and the certificates of these nodes (by default all)."""
     authorities = [_check_authorities(places, side, now) for side in places.sides]
     usable = {one.path for one in authorities[0].seen}
@@ -96,7 +96,7 @@ def check(places: Places, node_ids: Sequence[str], now: datetime) -> list[Findin
     ]
 
 
-def _check_authorities(places: Places, side: Side, now: datetime) -> Findings:
+def _check_authorities(places: TlsPaths, side: Side, now: datetime) -> Findings:
     findings = Findings(f"trusted for {side}", f"run: {to_type('certs', 'init', places.file)}")
     for path in places.trusted(side):
         known = findings.read(read_certificates, path) or []
@@ -111,14 +111,14 @@ def _check_authorities(places: Places, side: Side, now: datetime) -> Findings:
     return findings
 
 
-def _check_node(places: Places, node: NodeSettings, authorities: set[Path], now: datetime) -> Findings:
+def _check_node(places: TlsPaths, node: NodeSettings, authorities: set[Path], now: datetime) -> Findings:
     """`authorities`: the readable files of the nodes' CAs."""
     findings = Findings(node.id, f"run: {to_type('certs', 'node', places.file, node.id)}")
     cert, key = places.pair(node.id)
     chain, private = findings.read(read_certificates, cert), findings.read(read_key, key)
     if chain is not None:
         findings.saw(cert, chain[0])
-        whom = Certified(places.settings.cluster_name, "node", node.id)
+        whom = CertificateSubject(places.settings.cluster_name, "node", node.id)
         host = None if is_wildcard(node.host) else node.host
         for trouble in (date_problem(chain[0], now), *name_problems(chain[0], whom, host)):
             if trouble:

@@ -56,16 +56,16 @@ def read_key(path: Path) -> PrivateKeyTypes:
 
 def read_authority(path: Path) -> Authority:
     """Read a CA that `write_authority` wrote. Raises `OSError`, `BadFile`."""
-    key, (certificate, *vouched) = read_key(path), read_certificates(path)
+    key, (certificate, *cross_signed) = read_key(path), read_certificates(path)
     if not isinstance(key, ec.EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
         raise BadFile(path, "is not a CA created by `allsource certs`")
-    return Authority(key, certificate, tuple(vouched))
+    return Authority(key, certificate, tuple(cross_signed))
 
 
 def write_authority(path: Path, authority: Authority) -> None:
     """Write a CA to one file that only this user can read. Raises `OSError`."""
     path.parent.mkdir(mode=DIRECTORY_MODE, parents=True, exist_ok=True)
-    certificates = certificates_pem([authority.certificate, *authority.vouched])
+    certificates = certificates_pem([authority.certificate, *authority.cross_signed])
     put(NewFile(path, key_pem(authority.key) + certificates, FILE_MODE))
 
 

@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 
 from cryptography import x509
 
-from allsource.cluster.protocol.certificate_names import Certified
+from allsource.cluster.protocol.certificate_names import CertificateSubject
 
 SOON = timedelta(days=30)
 """A certificate that expires within this time should be replaced now."""
@@ -26,7 +26,9 @@ def date_problem(certificate: x509.Certificate, now: datetime) -> str | None:
     return None
 
 
-def name_problems(certificate: x509.Certificate, whom: Certified, host: str | None) -> Iterator[str]:
+def name_problems(
+    certificate: x509.Certificate, whom: CertificateSubject, host: str | None
+) -> Iterator[str]:
     """Describe the names that the certificate lacks. `host` is the node's address, or None if unknown."""
     if whom.uri not in (uris := uris_in(certificate)):
         yield f"does not name {whom.name}: it needs the URI {whom.uri}, and has {_listed(uris)}"

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from allsource.cluster.protocol.certificate_names import Certified
+from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.values import is_loopback
 
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
@@ -64,7 +64,7 @@ class Authority(NamedTuple):
     key: ec.EllipticCurvePrivateKey
     certificate: x509.Certificate
     """The self-signed certificate that others trust."""
-    vouched: tuple[x509.Certificate, ...] = ()
+    cross_signed: tuple[x509.Certificate, ...] = ()
     """The chain to earlier CAs: this CA signed by its predecessor, and so on. It is included with issued
     certificates, for peers that trust only an older CA."""
 
@@ -84,14 +84,14 @@ def create_authority(
         return Authority(key, certificate)
     shorter = Period(period.begin, min(period.end, predecessor.certificate.not_valid_after_utc))
     before = predecessor.certificate.subject
-    vouched = _signed(predecessor.key, before, name, key.public_key(), shorter, _AUTHORITY)
-    return Authority(key, certificate, (vouched, *predecessor.vouched))
+    cross_signed = _signed(predecessor.key, before, name, key.public_key(), shorter, _AUTHORITY)
+    return Authority(key, certificate, (cross_signed, *predecessor.cross_signed))
 
 
 def issue(
     authority: Authority,
     public_key: ec.EllipticCurvePublicKey,
-    whom: Certified,
+    whom: CertificateSubject,
     hosts: Iterable[str],
     period: Period,
 ) -> list[x509.Certificate]:
@@ -104,7 +104,7 @@ def issue(
     ]
     issuer, subject = authority.certificate.subject, _name(whom.cluster_name, whom.name)
     certificate = _signed(authority.key, issuer, subject, public_key, period, extensions)
-    return [certificate, *(one for one in authority.vouched if one.not_valid_after_utc > period.begin)]
+    return [certificate, *(one for one in authority.cross_signed if one.not_valid_after_utc > period.begin)]
 
 
 def hosts_of(host: str, further: Sequence[str]) -> list[str]:

@@ -23,9 +23,9 @@ from allsource.cli.certs.files import (
 )
 from allsource.cli.certs.inspection import hosts_in, uris_in
 from allsource.cli.certs.issue import Authority, Period, create_authority, hosts_of, is_wildcard, issue
-from allsource.cli.certs.places import Pair, Places, Side
+from allsource.cli.certs.places import Pair, Side, TlsPaths
 from allsource.cli.output import shown, to_type
-from allsource.cluster.protocol.certificate_names import Certified
+from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.schema import NodeSettings
 
 AUTHORITY_DAYS = 3650
@@ -53,9 +53,9 @@ class Done(NamedTuple):
     """The expiry of the new certificate; None if the file is unchanged."""
 
 
-def make_missing(places: Places, terms: Terms) -> list[Done]:
+def make_missing(places: TlsPaths, terms: Terms) -> list[Done]:
     """Create the missing CAs and node certificates. Never replaces a file."""
-    places.require_apart()
+    places.require_distinct()
     hosts = {
         node.id: _hosts(node, terms.further)
         for node in places.settings.nodes
@@ -72,9 +72,9 @@ def make_missing(places: Places, terms: Terms) -> list[Done]:
     return done
 
 
-def renew(places: Places, node_ids: Sequence[str], terms: Terms) -> list[Done]:
+def renew(places: TlsPaths, node_ids: Sequence[str], terms: Terms) -> list[Done]:
     """Replace the certificates and keys of these nodes."""
-    places.require_apart()
+    places.require_distinct()
     signer_of(places, "nodes")
     hosts = {}
     for node in places.nodes(node_ids):
@@ -83,14 +83,14 @@ def renew(places: Places, node_ids: Sequence[str], terms: Terms) -> list[Done]:
     return [_make_node(places, node_id, names, terms) for node_id, names in hosts.items()]
 
 
-def make_client(places: Places, name: str, folder: Path, terms: Terms) -> Done:
+def make_client(places: TlsPaths, name: str, folder: Path, terms: Terms) -> Done:
     """Create a client's certificate and key. Existing files are replaced only if they are that client's."""
     if "clients" not in places.sides:
         raise click.UsageError(
             f"{places.file} has no `tls.ca`, so its nodes do not request client certificates. Set `tls.ca`"
             f" to a path for the clients' CA, then run: {to_type('certs', 'init', places.file)}"
         )
-    whom = Certified(places.settings.cluster_name, "user", name)
+    whom = CertificateSubject(places.settings.cluster_name, "user", name)
     pair = Pair(folder / f"{name}.pem", folder / f"{name}.key")
     before = _before(pair.cert)
     is_same_client = before is not None and whom.uri in uris_in(before)
@@ -102,7 +102,7 @@ def make_client(places: Places, name: str, folder: Path, terms: Terms) -> Done:
     return _make_pair(places, "clients", pair, whom, (), terms)
 
 
-def signer_of(places: Places, side: Side) -> Authority:
+def signer_of(places: TlsPaths, side: Side) -> Authority:
     """The current CA of this side. Raises `ClickException` if it is missing or not trusted."""
     file = places.authority(side)
     try:
@@ -139,7 +139,7 @@ def trust(side: Side, path: Path, authorities: bytes) -> Done:
     return Done(f"trusted for {side}", path, until)
 
 
-def _make_authority(places: Places, side: Side, terms: Terms) -> Iterator[Done]:
+def _make_authority(places: TlsPaths, side: Side, terms: Terms) -> Iterator[Done]:
     """Create one side's CA and its trust files, where missing."""
     file, trusted = places.authority(side), places.trusted(side)
     there = [path for path in trusted if path.exists()]
@@ -158,13 +158,13 @@ def _make_authority(places: Places, side: Side, terms: Terms) -> Iterator[Done]:
             yield trust(side, path, certificates_pem([read_authority(file).certificate]))
 
 
-def _make_node(places: Places, node_id: str, hosts: Sequence[str], terms: Terms) -> Done:
-    whom = Certified(places.settings.cluster_name, "node", node_id)
+def _make_node(places: TlsPaths, node_id: str, hosts: Sequence[str], terms: Terms) -> Done:
+    whom = CertificateSubject(places.settings.cluster_name, "node", node_id)
     return _make_pair(places, "nodes", places.pair(node_id), whom, hosts, terms)
 
 
 def _make_pair(
-    places: Places, side: Side, pair: Pair, whom: Certified, hosts: Sequence[str], terms: Terms
+    places: TlsPaths, side: Side, pair: Pair, whom: CertificateSubject, hosts: Sequence[str], terms: Terms
 ) -> Done:
     authority = signer_of(places, side)
     wished, last = period(terms.days, terms.now), authority.certificate.not_valid_after_utc

@@ -27,7 +27,7 @@ class Pair(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Places:
+class TlsPaths:
     """The paths of one cluster's TLS files."""
 
     file: Path
@@ -64,7 +64,7 @@ class Places:
         except LookupError as error:
             raise click.UsageError(str(error)) from None
 
-    def require_apart(self) -> None:
+    def require_distinct(self) -> None:
         """Raise `UsageError` if the settings use one path for files that must be separate."""
         tls = self.settings.tls
         for key, path in (("cert", tls.cert), ("key", tls.key)):
@@ -80,7 +80,7 @@ class Places:
             )
 
 
-def places_of(file: Path, authorities: Path | None = None) -> Places:
+def places_of(file: Path, authorities: Path | None = None) -> TlsPaths:
     """The paths in a config file. Raises `UsageError` if it has no `tls` section."""
     settings = load_unfinished(file)
     if not settings.tls.is_on:
@@ -88,10 +88,10 @@ def places_of(file: Path, authorities: Path | None = None) -> Places:
             f"{file} has no `tls` section, so its nodes use no certificates;"
             f" `{to_type('certs', 'init', file)}` creates them and prints the section to add"
         )
-    return Places(file, settings, authorities or _authorities(file, settings))
+    return TlsPaths(file, settings, authorities or _authorities(file, settings))
 
 
-def proposed_places(file: Path, authorities: Path | None = None) -> Places:
+def proposed_places(file: Path, authorities: Path | None = None) -> TlsPaths:
     """The paths in a config file, or proposed ones (see `unwritten`) if it has no `tls` section."""
     settings = load_unfinished(file)
     unwritten = {} if settings.tls.is_on else _proposed(settings.cluster_name)
@@ -99,7 +99,7 @@ def proposed_places(file: Path, authorities: Path | None = None) -> Places:
         folder = _folder(file)
         tls = TlsSettings(**{key: str(folder / path) for key, path in unwritten.items()})
         settings = replace(settings, tls=tls)
-    return Places(file, settings, authorities or _authorities(file, settings), unwritten)
+    return TlsPaths(file, settings, authorities or _authorities(file, settings), unwritten)
 
 
 def _proposed(cluster_name: str) -> dict[str, str]:

@@ -26,11 +26,11 @@ from allsource.cli.certs.files import (
 )
 from allsource.cli.certs.issue import Authority, create_authority
 from allsource.cli.certs.making import AUTHORITY_DAYS, Done, new_key, period, signer_of, trust
-from allsource.cli.certs.places import Places, Side
+from allsource.cli.certs.places import Side, TlsPaths
 from allsource.cli.output import to_type
 
 
-def start_rotation(places: Places, side: Side, now: datetime) -> tuple[list[Done], bool]:
+def start_rotation(places: TlsPaths, side: Side, now: datetime) -> tuple[list[Done], bool]:
     """Create a CA that signs from now on and is trusted along with the earlier ones. Also returns whether
     the previous CA cross-signed it. If not, because that CA is lost or expired, peers reject the new
     certificates until they trust the new CA."""
@@ -46,7 +46,7 @@ def start_rotation(places: Places, side: Side, now: datetime) -> tuple[list[Done
     return [Done(f"signs for {side}", places.authority(side), lasts.end), *done], predecessor is not None
 
 
-def to_drop(places: Places, side: Side) -> list[x509.Certificate]:
+def to_drop(places: TlsPaths, side: Side) -> list[x509.Certificate]:
     """The trusted CAs other than the current one. Raises `ClickException` if a node still has a certificate
     from one of them."""
     newest = signer_of(places, side).certificate
@@ -57,7 +57,7 @@ def to_drop(places: Places, side: Side) -> list[x509.Certificate]:
     return old
 
 
-def drop(places: Places, side: Side) -> list[Done]:
+def drop(places: TlsPaths, side: Side) -> list[Done]:
     """Trust only the current CA."""
     newest = certificates_pem([signer_of(places, side).certificate])
     return [trust(side, path, newest) for path in places.trusted(side)]
@@ -71,7 +71,7 @@ def _predecessor(path: Path, now: datetime) -> Authority | None:
     return predecessor if predecessor.certificate.not_valid_after_utc > now else None
 
 
-def _require_renewed(places: Places, newest: x509.Certificate) -> None:
+def _require_renewed(places: TlsPaths, newest: x509.Certificate) -> None:
     late = [
         node.id
         for node in places.settings.nodes

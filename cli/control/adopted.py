@@ -83,7 +83,7 @@ def _stat(pid: int) -> list[str]:
     return stat[stat.rindex(")") + 2 :].split()
 
 
-def _lives(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     """Whether the process exists and is not merely waiting to be reaped by its parent."""
     fields = _stat(pid)
     return bool(fields) and fields[0] not in "ZX"
@@ -112,7 +112,7 @@ class AdoptedNode:
     @property
     def running(self) -> bool:
         """Whether the process exists and is not merely waiting to be reaped by its parent."""
-        return _lives(self.pid)
+        return _is_alive(self.pid)
 
     @property
     def exit_status(self) -> None:
@@ -141,8 +141,8 @@ class AdoptedNode:
         known = self._restarter
         if known is None:
             return _wait(self._listens, _SUPERVISOR_S)
-        _wait(lambda: self._listens() or not _lives(known), _LISTENS_S)
-        return self._listens() or _lives(known)
+        _wait(lambda: self._listens() or not _is_alive(known), _LISTENS_S)
+        return self._listens() or _is_alive(known)
 
     def kill(self) -> None:
         """`kill -9`."""

@@ -184,14 +184,14 @@ def together(statuses: Sequence[ClusterStatus]) -> ClusterStatus | None:
         return None
     by_node = {one.node: one for one in statuses}
 
-    def as_its_owner_says(one: PartitionStatus) -> PartitionStatus:
+    def leader_view(one: PartitionStatus) -> PartitionStatus:
         owner = by_node.get(one.owner or "")
         return replace(one, replicas=owner.partitions[one.partition].replicas) if owner else one
 
     moves = {move.partition: move for one in statuses for move in one.moves}
     return replace(
         newest,
-        partitions=tuple(map(as_its_owner_says, newest.partitions)),
+        partitions=tuple(map(leader_view, newest.partitions)),
         moves=tuple(moves[partition] for partition in sorted(moves)),
     )
 

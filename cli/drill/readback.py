@@ -84,7 +84,7 @@ class DirectReader:
         return list(self._session.receive(data))
 
 
-class Copies(NamedTuple):
+class ReadBackResult(NamedTuple):
     """The result of reading back."""
 
     logs: Mapping[int, Log]
@@ -95,7 +95,7 @@ class Copies(NamedTuple):
     """The differences between them."""
 
 
-async def read_back(cluster: ClusterProcess) -> Copies:
+async def read_back(cluster: ClusterProcess) -> ReadBackResult:
     """Read every partition linearizably and from each replica, and compare the results.
 
     Writes must have stopped, and all replicas that are not permanently lost must have caught up.
@@ -115,4 +115,4 @@ async def read_back(cluster: ClusterProcess) -> Copies:
             copies = {node: await readers[node].log(partition, local=True) for node in group}
             faults += compare(partition, {"the owner": logs[partition], **copies})
             compared += len(copies) + 1
-        return Copies(logs, compared, faults)
+        return ReadBackResult(logs, compared, faults)

@@ -47,7 +47,7 @@ class Report:
         """The write outages of partitions whose leader failed, over all rounds, in seconds."""
         return [round_.takeover[p] for round_ in self.rounds for p in round_.owned]
 
-    def bystanders(self) -> list[float]:
+    def other_outages(self) -> list[float]:
         """The write outages of the other partitions, over all rounds."""
         return [s for r in self.rounds for p, s in r.takeover.items() if p not in r.owned]
 
@@ -81,7 +81,7 @@ def verdict_lines(report: Report) -> list[str]:
     """The report as text."""
     lines = [_outage_line("time without writes, leader failed", report.takeovers())]
     lines.append(_outage_line("time without writes, leader returned", report.returns()))
-    lines.append(_outage_line("time without writes, other partitions", report.bystanders()))
+    lines.append(_outage_line("time without writes, other partitions", report.other_outages()))
     outcomes = ", ".join(f"{number:,} {name}" for name, number in report.attempts.items())
     lines.append(f"writes: {outcomes}")
     lines.append(f"read back: {report.events:,} events; {report.replicas} copies of partitions compared")
@@ -125,7 +125,7 @@ def report_json(report: Report) -> dict[str, Any]:
         "without_writes_ms": {
             "owner_hurt": _summary(report.takeovers()),
             "given_back": _summary(report.returns()),
-            "other_partitions": _summary(report.bystanders()),
+            "other_partitions": _summary(report.other_outages()),
         },
         "writes": report.attempts,
         "events": report.events,

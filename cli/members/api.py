@@ -61,7 +61,7 @@ class ClusterApi:
             except Corrupt:  # another program at that port
                 continue
         if not found:
-            raise NoResponse(f"no node of the cluster responds; tried {self._asked()}")
+            raise NoResponse(f"no node of the cluster responds; tried {self._address_list()}")
         for one in found:
             _check_same(one, self._settings)
         newest = max(found, key=lambda one: one.version)
@@ -89,7 +89,7 @@ class ClusterApi:
         path, body = f"/v1/cluster/{name}", json.dumps(request).encode()
         headers = {"Content-Type": "application/json", **only_for(self.founding_id)}
         timeout = aiohttp.ClientTimeout(total=CHANGE_TIMEOUT_S, sock_connect=POLL_TIMEOUT_S)
-        refusal = f"no node of the cluster responds; tried {self._asked()}"
+        refusal = f"no node of the cluster responds; tried {self._address_list()}"
         for address in self._addresses.values():
             url = self._web.url(address, path)
             try:
@@ -110,7 +110,7 @@ class ClusterApi:
                 break
         raise click.ClickException(refusal)
 
-    def _asked(self) -> str:
+    def _address_list(self) -> str:
         return ", ".join(self._addresses.values())
 
     async def _ask_all(self, path: str) -> list[bytes]:

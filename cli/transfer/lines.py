@@ -82,7 +82,7 @@ class Stored(NamedTuple):
     event: NewEvent
 
 
-class _Line(msgspec.Struct):
+class _ExportLine(msgspec.Struct):
     id: str
     stream: str
     type: str
@@ -94,7 +94,7 @@ class _Line(msgspec.Struct):
 
 
 _raw = msgspec.json.Decoder(msgspec.Raw)
-_line = msgspec.json.Decoder(_Line)
+_line = msgspec.json.Decoder(_ExportLine)
 _header = msgspec.json.Decoder(Header)
 _mark = msgspec.json.Decoder(SectionEnd)
 _text = msgspec.json.Decoder(str)

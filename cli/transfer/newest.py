@@ -40,7 +40,7 @@ async def _page_before(
     client: Client, selection: Selection, track: Track, at: int, count: int
 ) -> StreamEvents | TagEvents | PartitionEvents:
     if track.kind == "stream":
-        limit = count if selection.takes_all else _LOOKED_AT
+        limit = count if selection.matches_all else _LOOKED_AT
         return await client.read_stream(track.name, from_version=at, limit=limit, backward=True)
     if track.kind == "tag":
         return await client.read_tag(

@@ -30,7 +30,7 @@ _LAST_LINE_MAX = 1 << 16
 """An upper bound for the length of a cursor line."""
 
 
-class Found(NamedTuple):
+class ExistingExport(NamedTuple):
     """The export that a file already contains."""
 
     header: Header
@@ -102,7 +102,7 @@ def sink_for(path: Path, file: BinaryIO) -> Sink:
     return PackedSink(file) if path.suffix == COMPRESSED else PlainSink(file)
 
 
-def what_is_in(path: Path, file: BinaryIO) -> Found | None:
+def what_is_in(path: Path, file: BinaryIO) -> ExistingExport | None:
     """Inspect an existing export; None if the file is empty. Raises `InvalidRequest` for other content."""
     size = file.seek(0, os.SEEK_END)
     if size == 0:
@@ -117,7 +117,7 @@ def what_is_in(path: Path, file: BinaryIO) -> Found | None:
     return found
 
 
-def _plain(file: BinaryIO, size: int) -> Found | None:
+def _plain(file: BinaryIO, size: int) -> ExistingExport | None:
     """Read the header, and search backward for the last complete cursor line."""
     header = header_in(file.readline(_LAST_LINE_MAX))
     if header is None:
@@ -127,7 +127,7 @@ def _plain(file: BinaryIO, size: int) -> Found | None:
         line = file.readline(_LAST_LINE_MAX)
         mark = section_end_in(line) if line.endswith(b"\n") else None
         if mark is not None:
-            return Found(header, mark, at + len(line))
+            return ExistingExport(header, mark, at + len(line))
     return None
 
 
@@ -146,17 +146,17 @@ def _section_end_offsets(file: BinaryIO, size: int) -> Iterator[int]:
         end, behind = start, block[: len(begin) - 1]
 
 
-def _packed(file: BinaryIO) -> Found | None:
+def _packed(file: BinaryIO) -> ExistingExport | None:
     """Read the header and the end of the last complete frame. This decompresses and so verifies all
     frames."""
     header: Header | None = None
-    found: Found | None = None
+    found: ExistingExport | None = None
     for first, last, end in _frames(file):
         header = header or header_in(first)
         mark = section_end_in(last)
         if header is None or mark is None:
             break
-        found = Found(header, mark, end)
+        found = ExistingExport(header, mark, end)
     return found
 
 

@@ -6,7 +6,7 @@ Every append has an expected version, so nothing is stored twice, however an ear
 On a version conflict the stream is read, and events that already exist are skipped. If the stream has other
 events:
 
-- in an export of whole streams, versions are known, so this raises `Occupied` unless `behind` is set;
+- in an export of whole streams, versions are known, so this raises `StreamMismatch` unless `behind` is set;
 - otherwise (`whole` is false: filtered by type or time), events are appended after the existing ones.
 """
 
@@ -48,7 +48,7 @@ _Answer = TypeVar("_Answer")
 _Arguments = ParamSpec("_Arguments")
 
 
-class Occupied(InvalidRequest):
+class StreamMismatch(InvalidRequest):
     """A stream has other events than the file."""
 
 
@@ -76,7 +76,7 @@ class Storing:
         self._waits = False
 
     async def store(self, events: Iterable[Stored]) -> None:
-        """Store the events durably. Raises `Occupied`, or `InvalidRequest` for an invalid event."""
+        """Store the events durably. Raises `StreamMismatch`, or `InvalidRequest` for an invalid event."""
         by_partition: dict[int, list[Stored]] = {}
         for one in events:
             if is_reserved(one.stream):
@@ -164,7 +164,7 @@ class Storing:
             self._places.popitem(last=False)
 
     async def _not_there(self, events: Sequence[Stored]) -> list[Stored]:
-        """The events that their streams do not have yet. Raises `Occupied`."""
+        """The events that their streams do not have yet. Raises `StreamMismatch`."""
         streams: dict[str, list[Stored]] = {}
         for one in events:
             streams.setdefault(one.stream, []).append(one)
@@ -181,13 +181,13 @@ class Storing:
         return left
 
     async def _find_existing(self, events: Sequence[Stored]) -> _Existing:
-        """Find which of these events their stream already has. Raises `Occupied`."""
+        """Find which of these events their stream already has. Raises `StreamMismatch`."""
         if self._whole and events[0].stream not in self._places:
             found = await self._at_their_versions(events)
             if found is not None:
                 return found
             if not self._behind:
-                raise Occupied(
+                raise StreamMismatch(
                     f"stream {events[0].stream!r} has other events in the cluster than in the file, at"
                     f" version {events[0].version} or before; pass --behind to append the file's events"
                     " after them"

@@ -43,7 +43,7 @@ class Caps(NamedTuple):
     http: int
     clients: int
     """Authenticated native clients."""
-    strangers: int
+    unauthenticated: int
     """Unauthenticated connections to the native port, in addition to `clients`."""
 
 
@@ -51,15 +51,15 @@ def caps_for(descriptors: int, nodes: int) -> Caps:
     """The connection limits for a node with this many descriptors, in a cluster of this many nodes. Raises
     `TooFewDescriptors`."""
     left = descriptors - database_files(descriptors) - RESERVED - PER_PEER * nodes
-    strangers = min(UNAUTHENTICATED_MAX, left // 4)
-    http = min(HTTP_MAX, (left - strangers) // 2)
-    clients = min(CLIENTS_MAX, left - strangers - http)
-    if min(strangers, http, clients) < _EACH_MIN:
+    unauthenticated = min(UNAUTHENTICATED_MAX, left // 4)
+    http = min(HTTP_MAX, (left - unauthenticated) // 2)
+    clients = min(CLIENTS_MAX, left - unauthenticated - http)
+    if min(unauthenticated, http, clients) < _EACH_MIN:
         raise TooFewDescriptors(
             f"the limit of {descriptors} open files is too low for {nodes} nodes; raise it to 65536 or "
             "more (ulimit -n, or LimitNOFILE= in systemd)"
         )
-    return Caps(http, clients, strangers)
+    return Caps(http, clients, unauthenticated)
 
 
 def wanted(soft: int, hard: int, unlimited: int) -> int:

@@ -30,7 +30,7 @@ class MemoryAccount:
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self.total = 0
-        self.is_tight = False
+        self.is_under_pressure = False
         """Whether over half the limit is used. A connection that already has buffered bytes should then get
         no more."""
         self._of: dict[MemoryUser, int] = {}
@@ -44,7 +44,7 @@ class MemoryAccount:
         else:
             of.pop(holder, None)
         if self.total > self.bytes_max:
-            self._relieve()
+            self._reduce_usage()
 
     def forget(self, holder: MemoryUser) -> None:
         """The connection has ended."""
@@ -61,9 +61,9 @@ class MemoryAccount:
 
     def _set_total(self, total: int) -> None:
         self.total = total
-        self.is_tight = total > self.bytes_max // 2
+        self.is_under_pressure = total > self.bytes_max // 2
 
-    def _relieve(self) -> None:
+    def _reduce_usage(self) -> None:
         self.recount()
         while self.total > self.bytes_max:
             worst = max(self._of, key=self._of.__getitem__)

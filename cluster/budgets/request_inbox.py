@@ -116,7 +116,7 @@ class RequestInbox:
         if self.in_flight + 1 == self.in_flight_max and (self._backlog or self._frames):
             self._schedule()
 
-    def rests(self, more: int) -> None:
+    def release_slots(self, more: int) -> None:
         """Release the slots of `more` requests that are now waiting as long polls. A negative number takes
         slots again."""
         was_full = self.in_flight == self.in_flight_max

@@ -45,7 +45,7 @@ NEVER_GIVEN = -(1 << 62)
 
 
 @dataclass(slots=True)
-class _Stay:
+class _Tenure:
     """This node's leadership of one partition."""
 
     least_us: int
@@ -72,7 +72,7 @@ class Balance:
         self._up_since: dict[str, int] = {}
         self._heard_by: set[str] = set()
         self._wanted_by: dict[str, set[int]] = {}
-        self._stays: dict[int, _Stay] = {}
+        self._tenures: dict[int, _Tenure] = {}
 
     # -- inputs
 
@@ -96,7 +96,7 @@ class Balance:
 
     def leads(self, partition: int, now: int) -> None:
         """This node has become the partition's leader."""
-        self._begin(self._stay(partition), now)
+        self._begin(self._tenure(partition), now)
 
     # -- decisions
 
@@ -110,7 +110,7 @@ class Balance:
         return (
             group.replica in configuration.voters
             and has_majority(configuration, agreeing)
-            and not group.lets_others_lead(now)
+            and not group.declines_leadership(now)
         )
 
     def successor(self, group: Group, now: int) -> str | None:
@@ -135,14 +135,14 @@ class Balance:
             return None
         if now - self._up_since.get(owner, now) < STAY_BEATS * self._config.heartbeat_us:
             return None
-        stay = self._stay(group.partition)
+        stay = self._tenure(group.partition)
         if stay.given_us > stay.began_us:  # a transfer in this term failed
             self._begin(stay, now)
         return owner if now - stay.began_us >= stay.least_us else None
 
     def given(self, partition: int, now: int) -> None:
         """This node is starting a leadership transfer."""
-        self._stay(partition).given_us = now
+        self._tenure(partition).given_us = now
 
     def fallback_successor(self, leadership: Leadership, partition: int) -> str | None:
         """The successor for a leader that must step down; None if there is no candidate.
@@ -154,10 +154,10 @@ class Balance:
         wanting = [node for node in succession if partition in self._wanted_by.get(node, ())]
         return leadership.best_successor((*wanting, *[node for node in succession if node not in wanting]))
 
-    def _stay(self, partition: int) -> _Stay:
-        return self._stays.setdefault(partition, _Stay(STAY_BEATS * self._config.heartbeat_us))
+    def _tenure(self, partition: int) -> _Tenure:
+        return self._tenures.setdefault(partition, _Tenure(STAY_BEATS * self._config.heartbeat_us))
 
-    def _begin(self, stay: _Stay, now: int) -> None:
+    def _begin(self, stay: _Tenure, now: int) -> None:
         suspicion_us = self._config.suspicion_us
         if now - stay.given_us < RETURN_SUSPICIONS * suspicion_us:
             stay.least_us = min(2 * stay.least_us, STAY_SUSPICIONS_MAX * suspicion_us)

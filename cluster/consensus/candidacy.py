@@ -64,7 +64,7 @@ class Candidacy:
 
     # -- deadlines
 
-    def lets_others_lead_for(self, now: int) -> int:
+    def declines_leadership_for(self, now: int) -> int:
         """How much longer this node declines the leadership after failing to replicate; 0 if it does
         not."""
         return max(0, self._wants_again_us - now)

@@ -97,9 +97,9 @@ class Group:
         """The highest commit index that a leader has reported. It may be past the end of this log."""
         self.now_out: list[tuple[str, Message]] = []
         self._saved = state.hard
-        self._told = RoleChange(self.partition, self.term, self.role, self.leader)
-        self._commit_told = self.commit
-        self._configuration_told: Configuration | None = None
+        self._reported_role = RoleChange(self.partition, self.term, self.role, self.leader)
+        self._reported_commit = self.commit
+        self._reported_configuration: Configuration | None = None
         self._campaign_soon(now)
 
     def bootstrap(self, entry: Entry) -> None:
@@ -145,14 +145,16 @@ class Group:
                 self._follow(line.term, None, now)  # it would reject our appends
         elif line.term == self.term:
             if line.leader == sender:
-                self._hear_leader(sender, now)
+                self._on_leader_contact(sender, now)
                 self._follow_commit(line.commit)
             elif self.leadership is not None:
-                self._hear_follower(self.leadership, sender, line, now)
+                self._on_follower_heartbeat(self.leadership, sender, line, now)
             elif self.leader == sender:
                 self._forget_leader(now)  # it stepped down or restarted
 
-    def _hear_follower(self, leadership: Leadership, sender: str, line: GroupBeat, now: int) -> None:
+    def _on_follower_heartbeat(
+        self, leadership: Leadership, sender: str, line: GroupBeat, now: int
+    ) -> None:
         replica = replica_name(sender, line.copy)
         if line.leader == self.node_id:
             leadership.heard(replica, now)
@@ -189,13 +191,13 @@ class Group:
 
     # ------------------------------------------------------------------ election timer and peer events
 
-    def lets_others_lead(self, now: int) -> bool:
+    def declines_leadership(self, now: int) -> bool:
         """Whether this node declines the leadership because it recently failed to replicate as leader."""
-        return self.lets_others_lead_for(now) > 0
+        return self.declines_leadership_for(now) > 0
 
-    def lets_others_lead_for(self, now: int) -> int:
-        """For how many more microseconds `lets_others_lead` is true; 0 if it is false."""
-        return self._candidacy.lets_others_lead_for(now)
+    def declines_leadership_for(self, now: int) -> int:
+        """For how many more microseconds `declines_leadership` is true; 0 if it is false."""
+        return self._candidacy.declines_leadership_for(now)
 
     def _tick_follower(self, now: int) -> None:
         if now < self._candidacy.may_campaign_us:
@@ -357,7 +359,7 @@ class Group:
         if ask.term < self.term or (ask.pre and ask.term == self.term):
             self._answer_vote(sender, ask, granted=False)
             return
-        if not ask.transfer and self._sticks_to_leader(now):
+        if not ask.transfer and self._has_live_leader(now):
             # Rule 12: a node that merely cannot hear a live leader must not depose it. A pre-vote gets a
             # rejection, so that the sender stops waiting; a real vote request must not change our term.
             if ask.pre:
@@ -382,7 +384,7 @@ class Group:
             # Rule 13: the candidate's log is older than ours, so campaign without waiting for our rank.
             self._wake(min(self.deadline, now + self._environment.jitter(2_000)))
 
-    def _sticks_to_leader(self, now: int) -> bool:
+    def _has_live_leader(self, now: int) -> bool:
         if self.leadership is not None:
             return now < self.leadership.quorum_lasts_until(now)
         return (
@@ -425,7 +427,7 @@ class Group:
             self._leader_contact_us = now
             self._await_leader(now)
 
-    def _hear_leader(self, sender: str, now: int) -> None:
+    def _on_leader_contact(self, sender: str, now: int) -> None:
         """Record a message or heartbeat from the current term's leader. A second leader is a protocol
         violation."""
         if self._led_by not in (None, sender):
@@ -456,7 +458,7 @@ class Group:
             return
         if message.term > self.term:
             self._follow(message.term, sender, now)
-        self._hear_leader(sender, now)
+        self._on_leader_contact(sender, now)
         prev = message.prev_index
         if self.log.term_at(prev) != message.prev_term:
             if prev <= self.commit and not was_forced_since(message.term, self.log.last_term):
@@ -525,7 +527,7 @@ class Group:
     def _on_commit_notice(self, sender: str, notice: CommitNotice, now: int) -> None:
         check_commit(notice)
         if notice.term == self.term:
-            self._hear_leader(sender, now)
+            self._on_leader_contact(sender, now)
             self._follow_commit(notice.commit)
 
     def _follow_commit(self, commit: int) -> None:
@@ -630,7 +632,7 @@ class Group:
             if reply.index > self.commit:
                 self._try_commit(leadership, now)
         if leadership.successor == sender:
-            self._tell_successor(leadership, now)
+            self._send_timeout_now(leadership, now)
         if progress.next <= self.log.last_index:
             self._environment.touch(self.partition)
 
@@ -654,10 +656,10 @@ class Group:
         leadership = self.leadership
         if leadership is not None and leadership.successor is None:
             leadership.start_transfer(successor, now)
-            self._tell_successor(leadership, now)
+            self._send_timeout_now(leadership, now)
             self._environment.touch(self.partition)
 
-    def _tell_successor(self, leadership: Leadership, now: int) -> None:
+    def _send_timeout_now(self, leadership: Leadership, now: int) -> None:
         if leadership.successor is not None and leadership.successor_is_ready():
             leadership.told(now)
             self.now_out.append((leadership.successor, TimeoutNow(self.partition, self.term)))
@@ -712,25 +714,25 @@ class Group:
 
     def take_change(self) -> RoleChange | None:
         """The change of role, term or leader since the last call."""
-        told = self._told
+        told = self._reported_role
         if self.term == told.term and self.role is told.role and self.leader == told.leader:
             return None
-        self._told = RoleChange(self.partition, self.term, self.role, self.leader)
-        return self._told
+        self._reported_role = RoleChange(self.partition, self.term, self.role, self.leader)
+        return self._reported_role
 
     def take_configuration(self) -> Configuration | None:
         """The current configuration, if it changed since the last call."""
         configuration = self.log.configuration
-        if configuration is self._configuration_told:
+        if configuration is self._reported_configuration:
             return None
-        self._configuration_told = configuration
+        self._reported_configuration = configuration
         return configuration
 
     def take_commit(self) -> int | None:
         """The commit index if it moved since the last call."""
-        if self.commit == self._commit_told:
+        if self.commit == self._reported_commit:
             return None
-        self._commit_told = self.commit
+        self._reported_commit = self.commit
         return self.commit
 
 

@@ -43,7 +43,7 @@ class FollowerMetrics(NamedTuple):
     match."""
 
 
-class _Owed(NamedTuple):
+class _CommitStall(NamedTuple):
     """At `since_us` the log up to `last_index` was uncommitted, and nothing has been committed since."""
 
     last_index: int
@@ -66,7 +66,7 @@ class Leadership:
         self.successor: str | None = None
         """The target node of the leadership transfer in progress."""
         self.transfer_deadline = 0
-        self.told_successor = False
+        self.timeout_now_sent = False
         self.uncommitted_bytes = 0
         self._sizes: deque[tuple[int, int]] = deque()
         self._log = log
@@ -77,7 +77,7 @@ class Leadership:
         self._config: ConsensusConfig = environment.config
         self._configuration_index = -1
         self._seen_commit = -1
-        self._owed: _Owed | None = None
+        self._commit_stall: _CommitStall | None = None
         self._asked_us: int | None = None
         """Since when read rounds have waited for a majority without any being confirmed."""
         self.follow_configuration(now)
@@ -226,12 +226,12 @@ class Leadership:
         )
 
     def _entries_are_stalled(self, commit: int, now: int) -> bool:
-        if commit != self._seen_commit or self._owed is None:
+        if commit != self._seen_commit or self._commit_stall is None:
             self._seen_commit = commit
             last = self._log.last_index
-            self._owed = _Owed(last, now) if commit < last else None
+            self._commit_stall = _CommitStall(last, now) if commit < last else None
             return False
-        owed, since = self._owed
+        owed, since = self._commit_stall
         if now - since < self._config.suspicion_us:
             return False
         arrived = {
@@ -257,7 +257,7 @@ class Leadership:
             return now - since >= STUCK_SUSPICIONS_MAX * self._config.suspicion_us and not is_alone
         return True
 
-    def asked(self, now: int) -> int:
+    def read_round_sent(self, now: int) -> int:
         """Record that a read round was sent. Returns the time since which rounds have gone unconfirmed."""
         if self._asked_us is None:
             self._asked_us = now
@@ -271,8 +271,10 @@ class Leadership:
         """This process was paused for `gap`: do not count that time as the followers' silence (rule 26)."""
         for progress in self.progress.values():
             progress.discount_pause(gap, now)
-        if self._owed is not None:
-            self._owed = _Owed(self._owed.last_index, min(now, self._owed.since_us + gap))
+        if self._commit_stall is not None:
+            self._commit_stall = _CommitStall(
+                self._commit_stall.last_index, min(now, self._commit_stall.since_us + gap)
+            )
         if self._asked_us is not None:
             self._asked_us = min(now, self._asked_us + gap)
         self.transfer_deadline = min(now + self._config.suspicion_us, self.transfer_deadline + gap)
@@ -384,12 +386,12 @@ class Leadership:
         proposed during it would leave the successor with the shorter log and make it lose.
         """
         self.successor = successor
-        self.told_successor = False
+        self.timeout_now_sent = False
         self._transfer_moved(now)
 
     def told(self, now: int) -> None:
         """The successor has the whole log and was sent TimeoutNow."""
-        self.told_successor = True
+        self.timeout_now_sent = True
         self._transfer_moved(now)
 
     def _transfer_moved(self, now: int) -> None:
@@ -398,11 +400,11 @@ class Leadership:
     def end_transfer(self) -> None:
         """Abort a transfer that timed out, and accept proposals again."""
         self.successor = None
-        self.told_successor = False
+        self.timeout_now_sent = False
 
     def successor_is_ready(self) -> bool:
         """Whether to send the successor TimeoutNow now."""
-        if self.successor is None or self.told_successor:
+        if self.successor is None or self.timeout_now_sent:
             return False
         progress = self.voter_at(self.successor)
         return progress is not None and progress.match == self._log.last_index

@@ -180,7 +180,7 @@ class LinkHealth:
         if number is not None:
             self._out[peer] = number
 
-    def asked(self, peer: str, number: int) -> None:
+    def echo_received(self, peer: str, number: int) -> None:
         """Record an echo from the peer. Only the newest of a loop iteration gets a reply."""
         self._in[peer] = max(number, self._in.get(peer, 0))
 

@@ -257,16 +257,16 @@ class MultiRaft:
                 except Corrupt as error:  # a truncation reads the new last entry
                     self.quarantine(message.partition, error.message, now)
             else:
-                self._hear_node(sender, message, now)
+                self._on_node_message(sender, message, now)
 
-    def _hear_node(self, sender: str, message: NodeMessage, now: int) -> None:
+    def _on_node_message(self, sender: str, message: NodeMessage, now: int) -> None:
         if isinstance(message, ReadRound):
             self._on_read_round(sender, message)
         elif isinstance(message, ReadRoundReply):
             if self._rounds.on_reply(sender, message, now):
                 self._links.moved(sender, now)
         elif isinstance(message, Echo):
-            self._links.asked(sender, message.number)
+            self._links.echo_received(sender, message.number)
         else:
             check_echo(message, self._links.newest)
             if self._links.echoed(sender, message.number, now):

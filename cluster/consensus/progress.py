@@ -48,7 +48,7 @@ class Progress:
 
     __slots__ = (
         "_inflight",
-        "_room",
+        "_window_size",
         "arrived",
         "commit_sent",
         "contact_us",
@@ -77,7 +77,7 @@ class Progress:
         self.probe_sent_us: int | None = None
         self._inflight: deque[_Sent] = deque()
         self.inflight_bytes = 0
-        self._room = FIRST_WINDOW
+        self._window_size = FIRST_WINDOW
 
     def may_send(self, messages_max: int, bytes_max: int) -> bool:
         """Whether the window allows another message."""
@@ -86,7 +86,7 @@ class Progress:
         if self.state == PROBE:
             return self.probe_sent_us is None
         count = len(self._inflight)
-        return count < self._room and count < messages_max and self.inflight_bytes < bytes_max
+        return count < self._window_size and count < messages_max and self.inflight_bytes < bytes_max
 
     def sent(self, last_index: int, size: int, now: int) -> None:
         """Record that entries up to `last_index` (`size` bytes), or a probe, were sent."""
@@ -104,7 +104,7 @@ class Progress:
         before our last probe does not end the probe (rule 34)."""
         while self._inflight and self._inflight[0].last_index <= index:
             self.inflight_bytes -= self._inflight.popleft().size
-            self._room += 1
+            self._window_size += 1
         news = index > self.match
         if news:
             self.match = index
@@ -113,7 +113,7 @@ class Progress:
             self.next = self.match + 1
         if self.state == PROBE and index == self.match:
             self.state = REPLICATE
-            self._room = FIRST_WINDOW
+            self._window_size = FIRST_WINDOW
             self.probe_sent_us = None
             self.inflight_bytes = 0
             self.next = self.match + 1

@@ -39,7 +39,7 @@ class _Read(NativeStruct):
     index: int
 
 
-class _Early(NamedTuple):
+class _AwaitingCommit(NamedTuple):
     """A confirmed read that waits for a higher commit index. Sorts by that index."""
 
     must_see: int
@@ -76,7 +76,7 @@ class ReadRounds:
         self._retry_us = retry_us
         self._waiting: dict[int, list[_Read]] = {}
         self._rounds: dict[int, _Round] = {}
-        self._confirmed: dict[int, list[_Early]] = {}
+        self._confirmed: dict[int, list[_AwaitingCommit]] = {}
         """A heap per partition, so that a commit touches only the reads that it releases."""
         self._early = 0
         self._last_number = incarnation << INCARNATION_SHIFT
@@ -126,7 +126,7 @@ class ReadRounds:
             round_.shares[partition] = share
             # Wait as long again as rounds have already waited, so that slow replies can arrive before the
             # attempt times out.
-            round_.timeout_us = max(round_.timeout_us, now - group.leadership.asked(now))
+            round_.timeout_us = max(round_.timeout_us, now - group.leadership.read_round_sent(now))
             for peer in group.other_voters():
                 questions.setdefault(peer, []).append((partition, group.term))
         if round_.shares:
@@ -218,7 +218,7 @@ class ReadRounds:
             else:
                 self._early += 1
                 early = self._confirmed.setdefault(partition, [])
-                heapq.heappush(early, _Early(read.index, self._early, read))
+                heapq.heappush(early, _AwaitingCommit(read.index, self._early, read))
 
     def _drop_empty_rounds(self) -> None:
         for number in [n for n, round_ in self._rounds.items() if not round_.shares]:

@@ -181,7 +181,7 @@ def settle(now: ClusterMap) -> ClusterMap:
     return now if tuple(members) == now.members else _with_members(now, members, removed=gone)
 
 
-def acquainted(founding: ClusterMap, replica_ids: Mapping[str, str]) -> ClusterMap:
+def with_replica_ids(founding: ClusterMap, replica_ids: Mapping[str, str]) -> ClusterMap:
     """The founding map with the replica ids of the founders, who have met. Every change must start from
     this map, because a removed member is identified by its data directory."""
     members = tuple(changed(one, replica_id=replica_ids.get(one.id, "")) for one in founding.members)

@@ -23,7 +23,7 @@ FRESH_US = 30_000_000
 matter."""
 
 
-class _Told(NamedTuple):
+class _ClockReport(NamedTuple):
     """A peer's report of its time."""
 
     base_us: int
@@ -36,11 +36,11 @@ class ClusterClock:
     since 1970, `now` of a monotonic clock."""
 
     def __init__(self) -> None:
-        self._peers: dict[str, _Told] = {}
+        self._peers: dict[str, _ClockReport] = {}
 
     def heard(self, peer: str, told_us: int, now: int) -> None:
         """Record the time in a peer's heartbeat."""
-        self._peers[peer] = _Told(told_us - now, now)
+        self._peers[peer] = _ClockReport(told_us - now, now)
 
     def difference(self, wall_us: int, now: int) -> int:
         """How far this node's clock is ahead of the median of the recent reports and itself."""

@@ -18,7 +18,7 @@ from allsource.cluster.membership.cluster_map import ClusterMap, MemberState
 
 
 def founding_id(first: ClusterMap) -> str:
-    """The founding id, 32 hexadecimal digits, from the founding map with its replica ids (`acquainted`).
+    """The founding id, 32 hexadecimal digits, from the founding map as `with_replica_ids` returns it.
 
     Version 1 of the map gives the same result, even if it already holds a change: a member that the change
     added is `joining`, and a founder that it removed is in `removed`. A node that is no founder can

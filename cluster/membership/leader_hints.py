@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 
-class Followed(NamedTuple):
+class LeaderHint(NamedTuple):
     """A peer's report that it follows a leader in this term."""
 
     term: int
@@ -27,14 +27,14 @@ class LeaderHints:
     """The latest hint from each peer for each partition."""
 
     def __init__(self) -> None:
-        self._hints: dict[str, dict[int, Followed]] = {}
+        self._hints: dict[str, dict[int, LeaderHint]] = {}
         """By peer and partition."""
 
     def heard(self, peer: str, partition: int, leader: str, term: int) -> None:
         """Record from a heartbeat that the peer follows `leader` in this term; empty if it follows none."""
         hints = self._hints.setdefault(peer, {})
         if leader and leader != peer:
-            hints[partition] = Followed(term, peer, leader)
+            hints[partition] = LeaderHint(term, peer, leader)
         else:
             hints.pop(partition, None)
 
@@ -49,7 +49,7 @@ class LeaderHints:
         """The peer could not relay a request: discard its hint until its next heartbeat."""
         self._hints.get(peer, {}).pop(partition, None)
 
-    def of(self, partition: int) -> Iterator[Followed]:
+    def of(self, partition: int) -> Iterator[LeaderHint]:
         """The hints for a partition."""
         for hints in self._hints.values():
             if partition in hints:

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-from allsource.cluster.membership.leader_hints import Followed
+from allsource.cluster.membership.leader_hints import LeaderHint
 from allsource.cluster.membership.registry import Node, NodeRegistry
 from allsource.config import compat
 from allsource.storage.model.errors import NoMajority, NoOwner, NotOwner, Unavailable
@@ -257,10 +257,10 @@ class RequestRouter:
         assert node is not None, "replicas are members"
         return node
 
-    def _counts(self, said: Followed) -> bool:
+    def _counts(self, said: LeaderHint) -> bool:
         return said.leader != self.self_id and self.registry.is_healthy(said.peer)
 
-    def _bridge(self, followed: list[Followed]) -> Forward | None:
+    def _bridge(self, followed: list[LeaderHint]) -> Forward | None:
         """A relay through a reachable peer that follows the newest leader, if there is one."""
         reached = [one for one in followed if self.registry.is_reached(one.peer)]
         if not reached:

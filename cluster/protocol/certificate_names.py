@@ -17,7 +17,7 @@ _NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
 _URI = re.compile(rf"allsource://({_NAME})/(node|user)/({_NAME})", re.ASCII)
 
 
-class Certified(NamedTuple):
+class CertificateSubject(NamedTuple):
     """A node or a user of a cluster, as a certificate names it."""
 
     cluster_name: str
@@ -30,15 +30,15 @@ class Certified(NamedTuple):
         return f"allsource://{self.cluster_name}/{self.kind}/{self.name}"
 
 
-def read_certified(uri: str) -> Certified | None:
+def read_certified(uri: str) -> CertificateSubject | None:
     """The node or user that a URI names; None if it is another kind of URI."""
     found = _URI.fullmatch(uri)
     if found is None:
         return None
-    return Certified(found[1], "node" if found[2] == "node" else "user", found[3])
+    return CertificateSubject(found[1], "node" if found[2] == "node" else "user", found[3])
 
 
-class Shown(NamedTuple):
+class ProvenIdentities(NamedTuple):
     """The identities that a connection's certificate proves in one cluster."""
 
     nodes: frozenset[str] = frozenset()
@@ -51,11 +51,13 @@ class Shown(NamedTuple):
         return next(iter(self.users)) if len(self.users) == 1 else ""
 
 
-def shown_in(uris: Iterable[str], cluster_name: str, *, for_nodes: bool, for_users: bool) -> Shown:
+def shown_in(
+    uris: Iterable[str], cluster_name: str, *, for_nodes: bool, for_users: bool
+) -> ProvenIdentities:
     """The identities among a certificate's URIs, ignoring other clusters and the kinds of identity for
     which its CA is not trusted."""
     found = [one for uri in uris if (one := read_certified(uri)) and one.cluster_name == cluster_name]
-    return Shown(
+    return ProvenIdentities(
         frozenset(one.name for one in found if for_nodes and one.kind == "node"),
         frozenset(one.name for one in found if for_users and one.kind == "user"),
     )

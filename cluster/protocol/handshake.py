@@ -37,7 +37,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from allsource.cluster.protocol.access_token import AccessToken, read_access_token
-from allsource.cluster.protocol.certificate_names import Shown
+from allsource.cluster.protocol.certificate_names import ProvenIdentities
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake_frames import (
     NONCE_BYTES,
@@ -185,7 +185,7 @@ class AcceptorStep(NamedTuple):
     hello: Hello | None
 
 
-class _Met(NamedTuple):
+class _ReachedPeer(NamedTuple):
     """The peer that a dialler has reached, between its WELCOME and its ACCEPTED."""
 
     welcome: Welcome
@@ -206,7 +206,7 @@ class DiallerHandshake:
         self._transcript = Transcript()
         self._transcript.add(self._hello)
         self._challenge: Challenge | None = None
-        self._met: _Met | None = None
+        self._met: _ReachedPeer | None = None
 
     def start(self) -> bytes:
         """The first payload."""
@@ -261,7 +261,7 @@ class DiallerHandshake:
             config.origins.check_acceptor(body.node_id, Origin(body.founding_id, {}))
             return DiallerStep(None, welcome)
         asked = config.memory.remembered().get(body.node_id)
-        self._met = _Met(welcome, body.peer, asked)
+        self._met = _ReachedPeer(welcome, body.peer, asked)
         return DiallerStep(self._introduce(body, body.peer, asked), None)
 
     def _introduce(self, acceptor: WelcomeBody, peer: PeerPart, asked: Start | None) -> bytes:
@@ -286,7 +286,7 @@ class DiallerHandshake:
         )
         return self._transcript.seal(config.secret, identity.listed())
 
-    def _conclude(self, payload: bytes | memoryview, met: _Met) -> Welcome:
+    def _conclude(self, payload: bytes | memoryview, met: _ReachedPeer) -> Welcome:
         frame = self._transcript.open(self._config.secret, Kind.ACCEPTED, payload)
         if frame is None:
             raise malformed("the MAC of ACCEPTED is wrong")
@@ -307,10 +307,10 @@ class AcceptorHandshake:
         self._transcript = Transcript()
         self._opening: Opening | None = None
         self._version = 0
-        self._asked: dict[str, Start] = {}
+        self._remembered_starts: dict[str, Start] = {}
         self._key = ""
         """The key that the other side has proved."""
-        self.shown: Shown | None = None
+        self.shown: ProvenIdentities | None = None
         """The identities in the other side's certificate; None without TLS."""
         self.is_proved = False
         """Whether the other side has shown that it knows the key of its role."""
@@ -359,7 +359,7 @@ class AcceptorHandshake:
         self._transcript.add(payload)
         me, is_peer = config.identity, role == PEER
         if is_peer:
-            self._asked = dict(config.memory.remembered())
+            self._remembered_starts = dict(config.memory.remembered())
         welcome = WelcomeBody(
             me.cluster_id,
             me.node_id,
@@ -367,7 +367,7 @@ class AcceptorHandshake:
             config.limits,
             dict(config.founders if is_peer and config.founders else config.addresses),
             _peer_part(me, config.memory, config.origins.origin()) if is_peer else None,
-            {peer: start.incarnation for peer, start in self._asked.items()},
+            {peer: start.incarnation for peer, start in self._remembered_starts.items()},
             "" if is_peer else config.origins.welcome_client(),
         )
         hello = None
@@ -430,7 +430,7 @@ class AcceptorHandshake:
         if foreign is not None:
             raise foreign
         check_member(body.node_id, config.addresses)
-        asked = self._asked.get(body.node_id)
+        asked = self._remembered_starts.get(body.node_id)
         check_replica(body.node_id, start.replica_id, asked)
         check_history(body.node_id, asked, body.answer)
         config.origins.check_founder(body.node_id, body.peer.origin)

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Any
 
 from allsource.cluster.consensus.messages import Beat, Message
-from allsource.cluster.protocol.certificate_names import Shown
+from allsource.cluster.protocol.certificate_names import ProvenIdentities
 from allsource.cluster.protocol.codec import RequestItem, decode_requests, encode_result
 from allsource.cluster.protocol.fast_decode import quick_requests
 from allsource.cluster.protocol.frames import encode_frame
@@ -115,7 +115,7 @@ class ServerSession(Session[ServerEvent]):
         """The decoders of the frames that the other side may send, set once it has authenticated."""
         self._takes_requests = False
 
-    def show(self, shown: Shown) -> None:
+    def show(self, shown: ProvenIdentities) -> None:
         """Set the identities in the other side's TLS certificate. Call this before `receive`."""
         self._handshake.shown = shown
 

@@ -74,6 +74,6 @@ def span_of(page: Page, events: list[Event], first: int, selection: Selection) -
     """The span that a page covers, given its `events` and the number `first` at which the read started. A
     page that ends before `first` comes from a lagging replica."""
     newest = newest_of(page)
-    if not selection.takes_all:  # a node filters only whole chunks
+    if not selection.matches_all:  # a node filters only whole chunks
         events = [event for event in events if selection.matches(event)]
     return Span(first, max(first, page.next_from or newest + 1), newest, events)

@@ -232,7 +232,7 @@ class Replica:
         """
         return self._applied.get(partition, 0)
 
-    def told_commit(self, partition: int) -> int:
+    def leader_commit(self, partition: int) -> int:
         """The partition's commit index as reported by a live leader; -1 if this node hears none."""
         group = self.core.groups.get(partition)
         if group is None or group.leader is None:

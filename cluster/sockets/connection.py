@@ -52,7 +52,7 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         """How long the handshake may take."""
         return HANDSHAKE_TIMEOUT_S
 
-    def objection(self, transport: asyncio.BaseTransport) -> ProtocolError | None:
+    def rejection_reason(self, transport: asyncio.BaseTransport) -> ProtocolError | None:
         """A reason to drop the new connection before sending anything, or None."""
         return None
 
@@ -72,9 +72,9 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_WATER_BYTES)
         set_options(transport.get_extra_info("socket"))
-        objection = self.objection(transport)
-        if objection is not None:
-            self.drop(objection)
+        rejection_reason = self.rejection_reason(transport)
+        if rejection_reason is not None:
+            self.drop(rejection_reason)
             return
         self._handshake_timer = self._loop.call_later(self.handshake_timeout_s, self._handshake_overdue)
         self.flush()

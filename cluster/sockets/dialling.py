@@ -97,7 +97,7 @@ class Dialling(Generic[ConnectionT]):
             wait_s = self.redial.next_wait_s(self._options.jitter(), at_once=at_once)
             self._timer = self._loop.call_later(wait_s, self.dial)
 
-    def hurry(self) -> bool:
+    def dial_now(self) -> bool:
         """Make the scheduled attempt now. False if none was scheduled."""
         if self._timer is None:
             return False
@@ -132,7 +132,7 @@ class Dialling(Generic[ConnectionT]):
         self._stopped = True
         if self._timer is not None:
             self._timer.cancel()
-            self._timer = None  # `hurry` must not dial now
+            self._timer = None  # `dial_now` must not dial now
         if self._attempt is not None:
             self._attempt.cancel()
             await asyncio.wait([self._attempt])

@@ -24,15 +24,15 @@ class AcceptPolicy:
 
     is_full = False
 
-    def __init__(self, unauthenticated_max: int, on_trouble: Callable[[str, str], None]) -> None:
-        """`on_trouble` is called with the reason for a failed connection and its source."""
+    def __init__(self, unauthenticated_max: int, on_error: Callable[[str, str], None]) -> None:
+        """`on_error` is called with the reason for a failed connection and its source."""
         self.on_slot: Callable[[], None] = lambda: None
         self._unauthenticated: UnauthenticatedConnections[Unauthenticated] = UnauthenticatedConnections(
             unauthenticated_max
         )
-        self._on_trouble = on_trouble
+        self._on_error = on_error
 
-    def came(self, connection: Unauthenticated, origin: str) -> None:
+    def track_connection(self, connection: Unauthenticated, origin: str) -> None:
         """Track a new connection, and evict an old one if there are too many."""
         evicted = self._unauthenticated.add(connection, origin)
         if evicted is not None:
@@ -53,16 +53,16 @@ class AcceptPolicy:
     def release_slot(self) -> None:
         """Nothing to release: this policy does not count slots."""
 
-    def greet(self, pending: PendingHandshake) -> None:
+    def tls_started(self, pending: PendingHandshake) -> None:
         """A TLS handshake begins. It counts as an unauthenticated connection."""
-        self.came(pending, origin_of(pending.peername))
+        self.track_connection(pending, origin_of(pending.peername))
 
-    def greeted(self, pending: PendingHandshake, refusal: str) -> None:
+    def tls_ended(self, pending: PendingHandshake, refusal: str) -> None:
         """The TLS handshake has ended."""
         self.known(pending)
         if refusal:
-            self._on_trouble(refusal, origin_of(pending.peername))
+            self._on_error(refusal, origin_of(pending.peername))
 
     def cannot_accept(self, error: OSError) -> None:
         """The system's `accept` call failed."""
-        self._on_trouble(f"a connection could not be accepted: {error.strerror or error}", "")
+        self._on_error(f"a connection could not be accepted: {error.strerror or error}", "")

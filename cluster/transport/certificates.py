@@ -21,7 +21,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from allsource.cluster.protocol.certificate_names import Certified, Shown, shown_in
+from allsource.cluster.protocol.certificate_names import CertificateSubject, ProvenIdentities, shown_in
 from allsource.cluster.sockets.tls import trusting, why_no_tls
 from allsource.cluster.transport.tls_probe import greet
 from allsource.storage.model.errors import AllsourceError
@@ -89,7 +89,7 @@ class NodeCertificates:
     def __init__(
         self,
         files: CertificateFiles,
-        me: Certified,
+        me: CertificateSubject,
         *,
         on_change: Callable[[AllsourceError | None], None] = lambda _error: None,
         clock: Callable[[], float] = time.monotonic,
@@ -118,7 +118,7 @@ class NodeCertificates:
             self._look()
         return self._contexts
 
-    def shown_by(self, transport: asyncio.BaseTransport) -> Shown:
+    def shown_by(self, transport: asyncio.BaseTransport) -> ProvenIdentities:
         """The identities in the other side's certificate; none if it presented no certificate."""
         return _shown(transport.get_extra_info("ssl_object"), self._contexts, self._me.cluster_name)
 
@@ -153,10 +153,10 @@ class NodeCertificates:
             self._on_change(None)
 
 
-def _shown(connection: ssl.SSLObject, contexts: Contexts, cluster_name: str) -> Shown:
+def _shown(connection: ssl.SSLObject, contexts: Contexts, cluster_name: str) -> ProvenIdentities:
     certificate: Any = connection.getpeercert()
     if not certificate:
-        return Shown()
+        return ProvenIdentities()
     chain = _verified_chain(connection)
     return shown_in(
         [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"],

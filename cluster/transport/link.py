@@ -46,7 +46,7 @@ _ANOTHER_NODE = ("wrong_node", "self")
 """The error codes which mean that a different member listens at the address."""
 
 
-class News(Protocol):
+class LinkObserver(Protocol):
     """The receiver of a link's state changes."""
 
     def link_up(self, peer: str) -> None:
@@ -67,7 +67,7 @@ class LinkSettings:
     """What all links of a node have in common."""
 
     config: DiallerConfig
-    news: News
+    news: LinkObserver
     jitter: Callable[[], float]
     """Returns a random number from 0 to 1, to spread the redials."""
     outgoing_bytes_max: int
@@ -76,7 +76,7 @@ class LinkSettings:
     """None disables TLS."""
 
     @property
-    def manner(self) -> DialOptions:
+    def dial_options(self) -> DialOptions:
         """How to dial."""
         certificates = self.certificates
         tls = None if certificates is None else lambda: certificates.now.dialling
@@ -113,8 +113,8 @@ class LinkConnection(Connection[DiallerEvent]):
         self._link.opened(self)
         super().connection_made(transport)
 
-    def objection(self, transport: asyncio.BaseTransport) -> ProtocolError | None:
-        return self._link.objection(transport)
+    def rejection_reason(self, transport: asyncio.BaseTransport) -> ProtocolError | None:
+        return self._link.rejection_reason(transport)
 
     def request(self, request: Request, timeout_ms: int, reply: Reply) -> None:
         """Send a request. `reply` is called once, with its result or error.
@@ -205,7 +205,7 @@ class Link:
             self.address,
             self._make,
             self._failed,
-            settings.manner,
+            settings.dial_options,
             name=f"dial {peer} {channel}",
         )
         self._uses_previous = False
@@ -224,8 +224,8 @@ class Link:
         if list(candidates) != self._candidates:
             self._candidates = list(candidates)
             if self.connection is None:
-                self._aim()
-                self._dialling.hurry()
+                self._select_address()
+                self._dialling.dial_now()
 
     def prefer(self, address: Address) -> None:
         """The peer has announced this address: make the next attempt there."""
@@ -233,7 +233,7 @@ class Link:
         if self.connection is None:
             self.address = address
 
-    def _aim(self) -> None:
+    def _select_address(self) -> None:
         """Make the next attempt at the current address, or at the first candidate if that is obsolete."""
         if self.address not in self._candidates:
             self.address = self._candidates[0]
@@ -256,7 +256,7 @@ class Link:
         """The socket is connected, and the handshake begins."""
         self._dialling.opened(connection)
 
-    def objection(self, transport: asyncio.BaseTransport) -> ProtocolError | None:
+    def rejection_reason(self, transport: asyncio.BaseTransport) -> ProtocolError | None:
         """An error if the other side's certificate does not name this peer."""
         if self._certificates is None or self.peer in self._certificates.shown_by(transport).nodes:
             return None
@@ -295,7 +295,7 @@ class Link:
 
     def _lost(self, error: Exception | None) -> None:
         self._renews = False
-        self._aim()
+        self._select_address()
         self._dialling.redial.lost(self._loop.time() - self._up_since, error)
         if not self._dialling.is_at_work:
             self._dialling.retry()
@@ -306,7 +306,7 @@ class Link:
             # During a rotation of the cluster secret, a peer may know the new one, the old one, or both.
             self._uses_previous = not self._uses_previous
             if self._uses_previous:
-                self._dialling.hurry()
+                self._dialling.dial_now()
                 return
         self._try_next()
         if self._dialling.dialled != self.address:
@@ -330,10 +330,10 @@ class Link:
             if not self._dialling.is_at_work:
                 self.dial()
 
-    def nudge(self, *, again: bool = False) -> None:
+    def peer_dialled_in(self, *, again: bool = False) -> None:
         """The peer has just connected to us: dial it now, unless an attempt is in progress. `again`: its
         connection replaced an earlier one, so the path was broken for a while."""
-        if not self._dialling.hurry() and again and self._loop.time() - self._up_since >= STEADY_AFTER_S:
+        if not self._dialling.dial_now() and again and self._loop.time() - self._up_since >= STEADY_AFTER_S:
             self.renew()
 
     # -- closing

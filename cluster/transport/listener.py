@@ -23,7 +23,7 @@ from typing import NamedTuple, Protocol
 
 from allsource.cluster.sockets.tls import why_no_tls
 from allsource.cluster.transport.accept_budget import AcceptBudget
-from allsource.cluster.transport.tls_throttle import PIECES_PER_ITERATION, Turns, encrypt
+from allsource.cluster.transport.tls_throttle import PIECES_PER_ITERATION, IterationBudgets, encrypt
 
 ACCEPTS_PER_ITERATION = 8
 HANDSHAKES_PER_ITERATION = 4
@@ -85,11 +85,11 @@ class Acceptor(Protocol):
         """Release the slot of a connection that was never established."""
         ...
 
-    def greet(self, pending: PendingHandshake) -> None:
+    def tls_started(self, pending: PendingHandshake) -> None:
         """A TLS handshake begins."""
         ...
 
-    def greeted(self, pending: PendingHandshake, refusal: str) -> None:
+    def tls_ended(self, pending: PendingHandshake, refusal: str) -> None:
         """The TLS handshake has ended. `refusal` is the reason for a failure worth reporting, or empty."""
         ...
 
@@ -126,7 +126,7 @@ class Listener:
         self._encryption = encryption
         self._loop = asyncio.get_running_loop()
         self._handshakes = AcceptBudget(HANDSHAKES_PER_ITERATION, self._loop)
-        self._turns = Turns(self._handshakes, AcceptBudget(PIECES_PER_ITERATION, self._loop))
+        self._turns = IterationBudgets(self._handshakes, AcceptBudget(PIECES_PER_ITERATION, self._loop))
         self._sockets: list[socket.socket] = []
         self._pending: set[PendingHandshake] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -194,7 +194,9 @@ class Listener:
                 return
             accepted.setblocking(False)
             connecting = (
-                self._connect(accepted, self._make) if self._encryption is None else self._greet(accepted)
+                self._connect(accepted, self._make)
+                if self._encryption is None
+                else self._run_handshake(accepted)
             )
             task = self._loop.create_task(connecting)
             self._tasks.add(task)
@@ -217,24 +219,24 @@ class Listener:
             if context is not None:
                 raise
 
-    async def _greet(self, accepted: socket.socket) -> None:
+    async def _run_handshake(self, accepted: socket.socket) -> None:
         """Run the TLS handshake of an accepted connection, and report its outcome to the acceptor."""
         pending = PendingHandshake(accepted)
         self._pending.add(pending)
-        self._acceptor.greet(pending)
+        self._acceptor.tls_started(pending)
 
         def make() -> asyncio.Protocol:
-            self._acceptor.greeted(pending, "")  # first: the acceptor counts the connection as a new one
+            self._acceptor.tls_ended(pending, "")  # first: the acceptor counts the connection as a new one
             return self._make()
 
         try:
-            await self._shake_hands(pending, accepted, make)
+            await self._start_tls(pending, accepted, make)
         except OSError as error:
             refusal = "" if isinstance(error, ConnectionResetError) else why_no_tls(error)
-            self._acceptor.greeted(pending, refusal)
+            self._acceptor.tls_ended(pending, refusal)
         self._pending.discard(pending)
 
-    async def _shake_hands(
+    async def _start_tls(
         self, pending: PendingHandshake, accepted: socket.socket, make: Callable[[], asyncio.Protocol]
     ) -> None:
         assert self._encryption is not None

@@ -137,12 +137,12 @@ class PeerLinks:
         """Whether `connected` has been reported, and `lost` has not since."""
         return peer in self._connected
 
-    def nudge(self, peer: str, *, again: bool = False) -> None:
+    def peer_dialled_in(self, peer: str, *, again: bool = False) -> None:
         """The peer has just connected to us, so dial it without waiting for the backoff. `again`: its
         connection replaced an earlier one."""
         for links in (self._data, self._beat):
             if peer in links:  # not before `start`
-                links[peer].nudge(again=again)
+                links[peer].peer_dialled_in(again=again)
 
     def renew(self, peer: str) -> None:
         """The peer is silent or unreachable: dial new connections, which replace the old ones once they are

@@ -47,7 +47,7 @@ class Caller(Protocol):
         resumes."""
         ...
 
-    def rests(self, more: int) -> None:
+    def release_slots(self, more: int) -> None:
         """Release the slots of `more` requests that are now waiting as long polls. A negative number takes
         slots again."""
         ...
@@ -72,7 +72,7 @@ class Principal:
         self._link = link
         self._request_inbox = RequestInbox(self, turns, in_flight_max=None)
         self._request_inbox.share = share
-        self.rests = self._request_inbox.rests
+        self.release_slots = self._request_inbox.release_slots
         self.closing = False
         self._waiting: deque[int] = deque()
         """The sizes of the queued requests, in order."""

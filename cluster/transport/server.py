@@ -112,7 +112,7 @@ class Server:
         on_fault: Callable[[Exception], AllsourceError] = _unexpected,
         on_refusal: Callable[[str, ProtocolError], None] = lambda _peer, _error: None,
         on_violation: Callable[[str, ProtocolError], None] = lambda _peer, _error: None,
-        on_trouble: Callable[[str, str], None] = lambda _why, _origin: None,
+        on_error: Callable[[str, str], None] = lambda _why, _origin: None,
         certificates: NodeCertificates | None = None,
         on_wrong_secret: Callable[[str], None] = lambda _origin: None,
         shares: FairShares | None = None,
@@ -121,11 +121,11 @@ class Server:
         """A `port` of 0 lets the system choose. Without `certificates`, TLS is off.
 
         * `on_peer`: a peer has authenticated; the flag says whether it already had a connection.
-          `PeerLinks.nudge` uses this to dial back immediately.
+          `PeerLinks.peer_dialled_in` uses this to dial back immediately.
         * `on_fault`: the handler raised an unexpected exception. Returns the error to respond with.
         * `on_refusal`: an authenticated peer closed its connection with this error.
         * `on_violation`: a peer's connection was closed for a protocol violation.
-        * `on_trouble`: a new connection failed; the arguments are the reason and the source.
+        * `on_error`: a new connection failed; the arguments are the reason and the source.
         * `on_wrong_secret`: a connection from this source presented a wrong secret.
         * `shares`: the users' windows of requests in flight, shared with the other listeners.
         * `refusal_of`: returns the reason to reject an authenticated client, or None.
@@ -148,7 +148,7 @@ class Server:
         self._refusal_of = refusal_of
         self._connections_max = connections_max
         self._clients: set[ServerConnection] = set()
-        self._accept_policy = AcceptPolicy(unauthenticated_max, on_trouble)
+        self._accept_policy = AcceptPolicy(unauthenticated_max, on_error)
         self.certificates = certificates
         self._connections: set[ServerConnection] = set()
         self._peers: dict[_PeerChannel, ServerConnection] = {}
@@ -225,7 +225,7 @@ class Server:
         if self._listener is None or not self._listener.is_open:
             connection.drop()  # accepted in the iteration in which the listener closed
             return
-        self._accept_policy.came(connection, connection.origin)
+        self._accept_policy.track_connection(connection, connection.origin)
 
     def admitted(self, connection: ServerConnection, hello: Hello) -> None:
         """A handshake has succeeded. A peer's new connection replaces its old one."""

@@ -186,7 +186,7 @@ class ServerConnection(Connection[ServerEvent]):
         if self.closing:
             return True
         waits = self.write_paused or self._session.queued_bytes > WRITE_HIGH_WATER_BYTES
-        if not waits and self._server.memory.is_tight and self.outgoing_bytes() > 0:
+        if not waits and self._server.memory.is_under_pressure and self.outgoing_bytes() > 0:
             waits = True
             if self._drain_timer is None:  # a transport does not report when its buffer is empty
                 self._drain_timer = self._loop.call_later(DRAIN_POLL_S, self._poll_drained)
@@ -199,11 +199,11 @@ class ServerConnection(Connection[ServerEvent]):
         if self._waits_for_drain and not self.closing:
             self._on_drained()
 
-    def rests(self, more: int) -> None:
+    def release_slots(self, more: int) -> None:
         """Release the slots of `more` requests that are now waiting as long polls. A negative number takes
         slots again."""
         self._long_polls += more
-        self._request_inbox.rests(more)
+        self._request_inbox.release_slots(more)
 
     # -- from Connection
 

@@ -65,7 +65,7 @@ class Records:
         return found
 
 
-class Turns(NamedTuple):
+class IterationBudgets(NamedTuple):
     """The per-iteration budgets for pieces."""
 
     handshakes: AcceptBudget
@@ -78,7 +78,7 @@ class TlsThrottle(asyncio.BufferedProtocol):
     """Throttles the input to TLS. It replaces the TLS protocol on the socket's transport, and forwards to
     it."""
 
-    def __init__(self, turns: Turns) -> None:
+    def __init__(self, turns: IterationBudgets) -> None:
         self._turns = turns
         self._records = Records()
         self._transport: asyncio.Transport
@@ -89,7 +89,7 @@ class TlsThrottle(asyncio.BufferedProtocol):
         """Whether the TLS handshake has finished."""
         self._passed = 0
         """The bytes passed to TLS in pieces so far."""
-        self._room: memoryview = memoryview(b"")
+        self._buffer: memoryview = memoryview(b"")
         self._held = bytearray()
         self._waits = False
         """Whether a piece is queued for the budget."""
@@ -123,13 +123,13 @@ class TlsThrottle(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         if self._tls is not None and self._has_begun:
-            self._room = cast(memoryview, self._tls.get_buffer(sizehint))
+            self._buffer = cast(memoryview, self._tls.get_buffer(sizehint))
         else:
-            self._room = memoryview(bytearray(FIRST_BYTES))
-        return self._room
+            self._buffer = memoryview(bytearray(FIRST_BYTES))
+        return self._buffer
 
     def buffer_updated(self, nbytes: int) -> None:
-        arrived = self._room[:nbytes]
+        arrived = self._buffer[:nbytes]
         if self._tls is None or not self._has_begun:
             self._held += arrived
             self._transport.pause_reading()
@@ -239,7 +239,7 @@ async def encrypt(
     accepted: socket.socket,
     make: Callable[[], asyncio.Protocol],
     context: ssl.SSLContext,
-    turns: Turns,
+    turns: IterationBudgets,
     timeout_s: float,
 ) -> None:
     """Start TLS on an accepted connection, with the protocol that `make` creates. Raises `OSError` if the

@@ -60,7 +60,7 @@ class Accounts:
         """Count the connection for this user. At the connection limit, return an error instead."""
         if self._of_connection.get(connection) == name:
             return None
-        self.parted(connection)
+        self.disconnected(connection)
         most = self.limits_of(name).connections
         account = self._accounts.setdefault(name, _Account())
         if most is not None and account.connections >= most:
@@ -79,7 +79,7 @@ class Accounts:
         """The user for whom the connection is counted."""
         return self._of_connection.get(connection)
 
-    def parted(self, connection: Hashable) -> None:
+    def disconnected(self, connection: Hashable) -> None:
         """Stop counting the connection: it has closed or changed its user."""
         name = self._of_connection.pop(connection, None)
         if name is not None:

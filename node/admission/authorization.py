@@ -168,7 +168,7 @@ def _for_nodes(rights: Rights, request: PassOn | OnBehalf) -> MissingGrant | Non
     return CHECKS[type(request.request)](rights, request.request)
 
 
-def _anybody(rights: Rights, request: DescribeCluster | Ping) -> MissingGrant | None:
+def _allow_any_user(rights: Rights, request: DescribeCluster | Ping) -> MissingGrant | None:
     """Allow what every client needs for routing. `redaction` removes the privileged parts."""
     return None
 
@@ -182,8 +182,8 @@ CHECKS: Mapping[type[Request], Callable[[Rights, Any], MissingGrant | None]] = {
     MemberBeat: _beat,
     ListStreams: _read_all,
     ReadStats: _read_stats,
-    DescribeCluster: _anybody,
-    Ping: _anybody,
+    DescribeCluster: _allow_any_user,
+    Ping: _allow_any_user,
     PassOn: _for_nodes,
     OnBehalf: _for_nodes,
 }

@@ -37,7 +37,7 @@ BYTES_MAX = 1 << 20
 _DIGEST = re.compile("sha256:([0-9a-f]{64})")
 _USER_KEYS = ("name", "tokens", "certificate", "grants", "limits")
 _GRANT_KEYS = ("roles", "streams", "tags", "groups")
-_TRUTHS = {"true": True, "false": False}
+_BOOLEANS = {"true": True, "false": False}
 
 
 def read_users(path: Path) -> Users:
@@ -87,7 +87,7 @@ class _Reader:
         return User(
             self._name(keys, key),
             tuple(self._tokens(keys.values.get("tokens"), f"{key}.tokens")),
-            certificate is not None and self._truth(certificate, f"{key}.certificate"),
+            certificate is not None and self._boolean(certificate, f"{key}.certificate"),
             tuple(
                 self._grant(one, f"{key}.grants[{i}]")
                 for i, one in enumerate(self.items(keys.values.get("grants"), f"{key}.grants"))
@@ -148,10 +148,10 @@ class _Reader:
                 message = f"has more than {TOKENS_MAX}; remove those that are no longer used"
                 self._faults.append(Fault(one.line, key, message))
 
-    def _truth(self, item: Item, key: str) -> bool:
-        if _text(item) not in _TRUTHS:
+    def _boolean(self, item: Item, key: str) -> bool:
+        if _text(item) not in _BOOLEANS:
             self._fault(item, key, "true or false")
-        return _TRUTHS.get(_text(item), False)
+        return _BOOLEANS.get(_text(item), False)
 
     def _grant(self, item: Item, key: str) -> Grant:
         keys = self._keys(item, key, _GRANT_KEYS)

@@ -64,7 +64,7 @@ def redact(outcome: Result | AllsourceError) -> Result | AllsourceError:
         next_after = _AFTER_SYSTEM_STREAMS if outcome.next_after[:1] == OWN else outcome.next_after
         return outcome._replace(streams=shown, next_after=next_after)
     elif isinstance(outcome, ClusterView):
-        return ClusterView(_for_everybody(outcome.value))
+        return ClusterView(_public_status(outcome.value))
     return outcome
 
 
@@ -81,7 +81,7 @@ def _blank_chunk(count: int) -> Chunk:
     return chunk
 
 
-def _for_everybody(view: dict[str, Any]) -> dict[str, Any]:
+def _public_status(view: dict[str, Any]) -> dict[str, Any]:
     """The cluster status with addresses and leaders, but without sizes and positions."""
     partitions = [{**one, **_OF_PARTITION} for one in view["partitions"]]
     moves = [

@@ -59,7 +59,7 @@ class UsersWatcher:
         self.now = read_users(path)
         self.on_change: list[Callable[[Users, Users], None]] = []
         """Called with the old and the new users after each reload."""
-        self._hurry = asyncio.Event()
+        self._reload_requested = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -72,9 +72,9 @@ class UsersWatcher:
             self._task.cancel()
             await asyncio.wait((self._task,))
 
-    def hurry(self) -> None:
+    def reload_now(self) -> None:
         """Reload the file now, changed or not, so that the log reports the result."""
-        self._hurry.set()
+        self._reload_requested.set()
 
     def named(self, name: str) -> User | None:
         """The current entry of the user with this name."""
@@ -90,9 +90,9 @@ class UsersWatcher:
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(LOOK_S):
-                    await self._hurry.wait()
-            if self._hurry.is_set():
-                self._hurry.clear()
+                    await self._reload_requested.wait()
+            if self._reload_requested.is_set():
+                self._reload_requested.clear()
                 self._seen = _UNREAD
             try:
                 after = await asyncio.to_thread(self._read_if_changed)  # parsing many users is slow

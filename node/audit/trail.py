@@ -55,14 +55,14 @@ class AuditTrail:
         self._waiting: asyncio.Queue[Record] = asyncio.Queue(WAITING_MAX)
         self._missing = 0
         """Dropped records that no queued record reports yet."""
-        self._untold = 0
+        self._unreported = 0
         """Records taken that are neither stored nor reported as missing in the stream yet."""
         self._left_out, self._held_up = LogBackoff(steady_us), LogBackoff(steady_us)
         self._task: asyncio.Task[None] | None = None
 
     def take(self, kind: str, facts: Mapping[str, object]) -> None:
         """Queue a record, or drop it if it exceeds a limit. Never blocks or raises."""
-        self._untold += 1
+        self._unreported += 1
         if self._waiting.full() or not self._limiters[kind].takes(self._steady_us() / 1_000_000):
             self._leave_out(1)
             return
@@ -95,11 +95,11 @@ class AuditTrail:
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait((self._task,))
-        if self._untold:
+        if self._unreported:
             self._log.warning(
                 f"stopping before all records are stored in {AUDIT_STREAM}: the rest appear only in this "
                 "log",
-                records=self._untold,
+                records=self._unreported,
             )
 
     # -- the task
@@ -108,7 +108,7 @@ class AuditTrail:
         while True:
             record = await self._waiting.get()
             if await self._is_stored(record):
-                self._untold -= 1 + record.missing
+                self._unreported -= 1 + record.missing
             else:
                 self._leave_out(1 + record.missing)
             self._waiting.task_done()

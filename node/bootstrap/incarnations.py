@@ -39,17 +39,17 @@ class IncarnationCheck:
         *,
         log_ends: Callable[[], Sequence[LogEnd]],
         acknowledged_by: Callable[[str], Sequence[LogEnd]],
-        takes_part: Callable[[], bool],
+        is_serving: Callable[[], bool],
         removed: Callable[[str], None] = lambda reason: None,
     ) -> None:
         """`log_ends` returns where this node's logs ended at startup. `acknowledged_by` returns what a peer
-        has acknowledged to this node as its leader. `takes_part` returns whether this node is serving, and
+        has acknowledged to this node as its leader. `is_serving` returns whether this node is serving, and
         so could violate a Raft promise. `removed` is called with the reason when the cluster has removed
         this node."""
         self._bootstrap = bootstrap
         self._log = log
         self._acknowledged_by = acknowledged_by
-        self._takes_part = takes_part
+        self._is_serving = is_serving
         self._removed = removed
         self.log_ends = log_ends
         self.nonce_of = bootstrap.nonce_of
@@ -80,10 +80,10 @@ class IncarnationCheck:
             raise
         return None
 
-    def greeted(self, peer: str) -> bool:
+    def peer_accepted(self, peer: str) -> bool:
         """Record that a peer accepted this node's connections. True if the node may start serving now."""
         try:
-            return self._bootstrap.greeted(peer)
+            return self._bootstrap.peer_accepted(peer)
         except Exception as error:
             end_for_failed_sync(self._log, error)
             raise
@@ -104,10 +104,10 @@ class IncarnationCheck:
             end_for_failed_sync(self._log, error)
             raise
 
-    def taken_in(self, by_map: ClusterMap) -> None:
+    def on_admitted(self, by_map: ClusterMap) -> None:
         """Record that the cluster has added this node, which may serve from now on."""
         try:
-            self._bootstrap.taken_in(by_map)
+            self._bootstrap.on_admitted(by_map)
         except Exception as error:
             end_for_failed_sync(self._log, error)
             raise
@@ -124,7 +124,7 @@ class IncarnationCheck:
         except Exception as failure:
             end_for_failed_sync(self._log, failure)
             raise
-        if error.code == REGRESSED and self._takes_part():
+        if error.code == REGRESSED and self._is_serving():
             end_process(EXIT_STORAGE, lambda: self._log_stale_directory(peer, error.message))
 
     def _log_stale_directory(self, peer: str, reason: str) -> None:

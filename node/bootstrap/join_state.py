@@ -51,7 +51,7 @@ from contextlib import suppress
 from enum import Enum
 from typing import Protocol
 
-from allsource.cluster.membership.changes import acquainted, is_awaited
+from allsource.cluster.membership.changes import is_awaited, with_replica_ids
 from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.cluster.membership.founding import founding_id, founding_terms
 from allsource.cluster.membership.recovery import restored
@@ -69,7 +69,7 @@ from allsource.storage.model.forced import COPY_OFFSET, RESTORED
 from allsource.storage.model.identity import FOUNDING_ID
 
 _FORMED = "formed"
-_MAP = "map"
+MAP_KEY = "map"
 _FOUNDING = "founding"
 _PEER = "peer/"
 _START = "start/"
@@ -129,7 +129,7 @@ class Bootstrap:
         self._replica_id = replica_id
         if offset := meta.get_meta(COPY_OFFSET):
             founding = restored(founding, int(offset))
-        stored = meta.get_meta(_MAP)
+        stored = meta.get_meta(MAP_KEY)
         self.map = founding if stored is None else ClusterMap.decode(stored)
         """The newest cluster map known to this node."""
         self.addresses: dict[str, tuple[str, int]] = {}
@@ -186,7 +186,7 @@ class Bootstrap:
     # -- this node
 
     @property
-    def standing(self) -> JoinState:
+    def join_state(self) -> JoinState:
         """Whether this node may vote and serve."""
         if self._is_formed and self._is_removed():
             return JoinState.REMOVED
@@ -258,7 +258,7 @@ class Bootstrap:
         their node names."""
         gone = [peer for peer, start in self._known.items() if not _may_be(newer.member(peer), start)]
         forgotten = {key + peer: b"" for peer in gone for key in (_PEER, _DOUBT)}
-        self._meta.put_meta({_MAP: newer.encode(), **forgotten})
+        self._meta.put_meta({MAP_KEY: newer.encode(), **forgotten})
         self.map = newer
         self._look_up_members()
 
@@ -269,10 +269,10 @@ class Bootstrap:
             self._meta.put_meta({_JOINS: b"yes"})
             self.joins = True
 
-    def taken_in(self, by_map: ClusterMap) -> None:
+    def on_admitted(self, by_map: ClusterMap) -> None:
         """Record that the cluster has added this node with this map. The node may serve from now on."""
         assert not self._is_formed, "a node joins with an empty directory"
-        self._meta.put_meta({_FORMED: b"joined", _MAP: by_map.encode(), _CONFLICT: b""})
+        self._meta.put_meta({_FORMED: b"joined", MAP_KEY: by_map.encode(), _CONFLICT: b""})
         self.conflict = ""
         self._is_formed = True
         self.map = by_map
@@ -310,10 +310,10 @@ class Bootstrap:
         self._meta.put_meta({_PEER + peer: _pack_start(start)})
         self._known[peer] = start
 
-    def greeted(self, peer: str) -> bool:
+    def peer_accepted(self, peer: str) -> bool:
         """Record that a peer has accepted both of this node's connections and, if it is a founder, lists
         the same founders. Returns True if that allows this node to start serving."""
-        before = self.standing
+        before = self.join_state
         if peer in self._doubts:
             self._meta.put_meta({_DOUBT + peer: b""})
             del self._doubts[peer]
@@ -321,7 +321,7 @@ class Bootstrap:
             self._meta.put_meta({_AGREED + peer: self._agreement()})
             if not self._waits:
                 self.found_if_agreed()
-        return self.standing is JoinState.ADMITTED and before is not JoinState.ADMITTED
+        return self.join_state is JoinState.ADMITTED and before is not JoinState.ADMITTED
 
     def withdraw(self, peer: str) -> None:
         """A founder that had agreed refuses this node now: it has to be met again."""
@@ -351,7 +351,7 @@ class Bootstrap:
                 _FORMED: b"founded",
                 _FOUNDING: founding.encode(),
                 FOUNDING_ID: founding_id(founding).encode(),
-                _MAP: founding.encode(),
+                MAP_KEY: founding.encode(),
                 **founding_copies(kept, founding.copy_offset),
                 **founding_copies([founding.control]),
             }
@@ -364,7 +364,7 @@ class Bootstrap:
         """The founding map with the founders' replica ids. They are needed from the start, because the very
         first change may remove a data directory."""
         met = {peer: start.replica_id for peer, start in self._known.items()}
-        return acquainted(self.map, {self._node_id: self._replica_id, **met})
+        return with_replica_ids(self.map, {self._node_id: self._replica_id, **met})
 
 
 def _addresses_in(cluster: ClusterMap) -> dict[str, tuple[str, int]]:

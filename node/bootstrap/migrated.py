@@ -13,12 +13,10 @@ from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.membership.placement import replica_sets
 from allsource.config.schema import Settings
-from allsource.node.bootstrap.join_state import Meta
+from allsource.node.bootstrap.join_state import MAP_KEY, Meta
 from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import StorageFault
 
-_MAP = "map"
-"""Where `Bootstrap` stores the map, from the first start after the migration."""
 _SHAPE = "formed"
 """In format 1: JSON with the members in file order, the partitions and the replication factor."""
 
@@ -27,7 +25,7 @@ def founding_map_for(settings: Settings, meta: Meta) -> ClusterMap:
     """Version 0 of the map for a node's store. Raises `StorageFault` if the store is migrated, has
     no map yet, and the file describes a different cluster."""
     founding = founding_map(settings)
-    if meta.get_meta(MIGRATED_FROM) is None or meta.get_meta(_MAP) is not None:
+    if meta.get_meta(MIGRATED_FROM) is None or meta.get_meta(MAP_KEY) is not None:
         return founding
     order = [node.id for node in settings.nodes]
     if (stored := meta.get_meta(_SHAPE)) is not None:

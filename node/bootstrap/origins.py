@@ -99,7 +99,7 @@ class Origins:
             return origin
         met = bootstrap.remembered().get(dialled)
         origin = origin._replace(expects=met.replica_id if met is not None else member.replica_id)
-        if bootstrap.standing is JoinState.FORMING:
+        if bootstrap.join_state is JoinState.FORMING:
             return origin
         others = [one for one in bootstrap.map.members if one is not member]
         joined = self._joined()
@@ -137,7 +137,7 @@ class Origins:
             return
         if origin.members and origin.expects == me.replica_id and not bootstrap.may_found:
             self._learn(origin.founding_id)  # its cluster has this very directory as a member
-        if origin.members and bootstrap.standing is JoinState.FORMING:
+        if origin.members and bootstrap.join_state is JoinState.FORMING:
             self._dialled_by_member(node_id, origin)
         elif origin.members and self._is_of_another_founding(origin):
             # If this cluster has its own directory for the dialler, the dialler is the one left over.
@@ -162,7 +162,7 @@ class Origins:
 
     def check_founder(self, node_id: str, origin: Origin | None) -> None:
         """See `OriginCheck.check_founder`."""
-        is_forming = self._bootstrap.standing is JoinState.FORMING
+        is_forming = self._bootstrap.join_state is JoinState.FORMING
         theirs, peer_id = ({}, "") if origin is None else (origin.terms, origin.founding_id)
         if peer_id and not is_forming:  # the founding ids have been compared
             return
@@ -205,7 +205,7 @@ class Origins:
         bootstrap = self._bootstrap
         if bootstrap.conflict or bootstrap.ignores(theirs):
             return
-        has_founded = bootstrap.standing is not JoinState.FORMING
+        has_founded = bootstrap.join_state is not JoinState.FORMING
         if has_founded and quorum <= len(self._joined()) and not self._is_unused():
             self._report(who, theirs)
             return

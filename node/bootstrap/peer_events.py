@@ -66,12 +66,12 @@ class PeerEvents:
         if self._part.member is not None:  # a cluster has added it while it listened
             return
         self._incarnation_check.found_if_agreed()
-        match self._bootstrap.standing:
+        match self._bootstrap.join_state:
             case JoinState.ADMITTED:
                 self._start_serving()
             case JoinState.DOUBTED:
                 doubts = self._bootstrap.doubts()
-                self._part.complaints.update({peer: f"{REGRESSED}: {why}" for peer, why in doubts.items()})
+                self._part.peer_errors.update({peer: f"{REGRESSED}: {why}" for peer, why in doubts.items()})
                 self._log.error(
                     "not serving until its peers accept this node: they found that its data directory is "
                     "an older copy",
@@ -116,11 +116,11 @@ class PeerEvents:
         """Both of this node's connections to a peer have finished their handshakes."""
         assert welcome.start is not None, "a peer's welcome names its start"
         incarnation = self._incarnations[peer] = welcome.start.incarnation
-        self._part.complaints.pop(peer, None)
+        self._part.peer_errors.pop(peer, None)
         self._part.view.met(peer, incarnation)
         if self._founds_otherwise(peer, welcome):
             return
-        if self._incarnation_check.greeted(peer):
+        if self._incarnation_check.peer_accepted(peer):
             self._start_serving()
             self._log.info("all members have accepted this node")
         else:
@@ -129,7 +129,7 @@ class PeerEvents:
     def _founds_otherwise(self, peer: str, welcome: Welcome) -> bool:
         """Whether this node and the peer list different founders, and so would found different clusters."""
         ours = self._bootstrap.addresses.keys()
-        if self._bootstrap.standing is not JoinState.FORMING or welcome.addresses.keys() == ours:
+        if self._bootstrap.join_state is not JoinState.FORMING or welcome.addresses.keys() == ours:
             return False
         if self._bootstrap.joins:  # the response to its request to join is still in flight
             return True
@@ -153,19 +153,19 @@ class PeerEvents:
         self._part.now.refused(peer)
         if isinstance(error, ProtocolError):
             if error.code == NOT_A_MEMBER:  # one of the two nodes has an older map
-                if error.by_peer and self._bootstrap.standing is JoinState.FORMING:
+                if error.by_peer and self._bootstrap.join_state is JoinState.FORMING:
                     self.ask_to_join()
             elif error.code != REMOVED:  # logged once, when the node stops
                 self._report_disagreement(peer, str(error))
-            if error.code == FOUNDERS_DIFFER and self._bootstrap.standing is JoinState.FORMING:
+            if error.code == FOUNDERS_DIFFER and self._bootstrap.join_state is JoinState.FORMING:
                 self._stop(error.message)
 
     def _report_disagreement(self, peer: str, reason: str) -> None:
-        if self._part.complaints.get(peer) != reason:
-            self._part.complaints[peer] = reason
+        if self._part.peer_errors.get(peer) != reason:
+            self._part.peer_errors[peer] = reason
             self._log.error("a peer handshake was rejected", peer=peer, reason=reason)
 
     def joined(self) -> None:
         """The cluster has added this node."""
-        self._part.complaints.clear()
+        self._part.peer_errors.clear()
         self._start_serving()

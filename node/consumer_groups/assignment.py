@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 
-def deal(members: Collection[str], holders: Mapping[int, str], partitions: int) -> dict[int, str]:
+def assign_partitions(
+    members: Collection[str], holders: Mapping[int, str], partitions: int
+) -> dict[int, str]:
     """A member for each partition. Shares differ by at most one, and a holder keeps its partitions as far
     as its share allows. The result does not depend on the order of `members`."""
     if not members:

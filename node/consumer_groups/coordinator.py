@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-from allsource.node.consumer_groups.assignment import deal
+from allsource.node.consumer_groups.assignment import assign_partitions
 
 SESSION_US = 10_000_000
 SETTLING_US = 2_500_000
@@ -77,12 +77,12 @@ class GroupCoordinator:
         *,
         behind: int = 0,
         leaves: bool = False,
-        rests: bool = False,
+        is_paused: bool = False,
     ) -> Assignment:
         """Handle a member's heartbeat, and return its assignment.
 
         `behind` is the member's lag in positions. With `leaves`, it takes no new partitions, and is removed
-        once it holds none. With `rests`, the group is paused, and no member gets any partition.
+        once it holds none. With `is_paused`, the group is paused, and no member gets any partition.
         """
         self._grant_time_after_silence(now)
         self._forget_silent(now)
@@ -100,8 +100,8 @@ class GroupCoordinator:
         for partition in [p for p, holder in self._holders.items() if holder == name]:
             if partition not in holds and partition not in member.told:
                 del self._holders[partition]
-        staying = [] if rests else [name for name, one in self._members.items() if not one.leaves]
-        dealt = deal(staying, self._holders, self._partitions)
+        staying = [] if is_paused else [name for name, one in self._members.items() if not one.leaves]
+        dealt = assign_partitions(staying, self._holders, self._partitions)
         is_settled = now >= self._settled_at
         share = [
             partition

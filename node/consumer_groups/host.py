@@ -35,7 +35,7 @@ class Pages(Protocol):
     def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage: ...
 
 
-class _Kept(NamedTuple):
+class _HostedGroup(NamedTuple):
     """A group, the term in which this node coordinates it, and the user that it counts against."""
 
     term: int
@@ -54,7 +54,7 @@ class GroupHost:
         self._partitions = partitions
         self._term_of = term_of
         self._now_us = now_us
-        self._kept: dict[str, _Kept] = {}
+        self._kept: dict[str, _HostedGroup] = {}
         self._groups_of: Counter[str] = Counter()
         """The number of groups of each user."""
         self._look_at = 0
@@ -66,11 +66,11 @@ class GroupHost:
         term, now = self._term_of(partition), self._now_us()
         if now >= self._look_at:
             self._forget_silent(now)
-        rests = newest_type == PAUSED
+        is_paused = newest_type == PAUSED
         kept = self._kept.get(beat.group)
         if not beat.member:
             holders = kept.group.look(now).holders if kept is not None and kept.term == term else ()
-            return MemberShare(beat.group, rests, version, (), holders)
+            return MemberShare(beat.group, is_paused, version, (), holders)
         if kept is None or kept.term != term:
             group = self._begin(
                 beat.group, term, GroupCoordinator(self._partitions, now, is_new=not version), user
@@ -80,9 +80,9 @@ class GroupHost:
         if not group.has_room_for(beat.member):
             raise Overloaded(f"group {beat.group!r} has {MEMBERS_MAX} members, which is the limit")
         share = group.beat(
-            beat.member, beat.holds, now, behind=beat.behind, leaves=beat.leaves, rests=rests
+            beat.member, beat.holds, now, behind=beat.behind, leaves=beat.leaves, is_paused=is_paused
         )
-        return MemberShare(beat.group, rests, version, share.partitions, share.holders)
+        return MemberShare(beat.group, is_paused, version, share.partitions, share.holders)
 
     def figures(self) -> dict[str, GroupMetrics]:
         """The metrics of the groups coordinated here that have members."""
@@ -106,7 +106,7 @@ class GroupHost:
         if before is None:
             self._make_room(user)
             self._groups_of[user] += 1
-        self._kept[name] = _Kept(term, group, user if before is None else before.user)
+        self._kept[name] = _HostedGroup(term, group, user if before is None else before.user)
         return group
 
     def _make_room(self, user: str) -> None:

@@ -98,7 +98,7 @@ class UserAdmission:
 
         return Entry(left_ms, answered, self._name)
 
-    def rests(self, more: int) -> None:
+    def release_slots(self, more: int) -> None:
         """Release the slots of `more` requests that start a long poll; a negative number takes slots
         back."""
         if self._queue is not None:

@@ -155,7 +155,7 @@ def cluster_routes(
                     raise
                 user = WITH_CLUSTER_SECRET
             asked = body.decoded(kind)
-            what = f"{name} {_whom(asked)}"
+            what = f"{name} {_affected_members(asked)}"
             done = act(present(), asked)
             found = await audited(audit, request, what, done, user=user, repeats=name == "join")
             return _answer(request, found)
@@ -207,7 +207,7 @@ async def _join(controller: Controller, asked: Newcomer) -> ClusterMap:
     )
 
 
-def _whom(asked: msgspec.Struct) -> str:
+def _affected_members(asked: msgspec.Struct) -> str:
     """The members that a change is about."""
     listed = [one.id for one in asked.members] if isinstance(asked, ApplyMembers) else []
     return ", ".join(listed) or getattr(asked, "node", "") or getattr(asked, "id", "")

@@ -82,7 +82,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         self._listener = listener
         self._certificates = certificates
         self._clock = loop.time
-        self._watch = TimeoutWatch(listener.timeouts, loop.time())
+        self._timeout_watch = TimeoutWatch(listener.timeouts, loop.time())
         self._held = 0
         self._ahead = 0
         self._unsent = 0
@@ -174,7 +174,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
 
     def _account_for(self, size: int) -> bool:
         """Charge received bytes to the budget. Returns False if the connection is closed instead."""
-        phase = self._watch.phase
+        phase = self._timeout_watch.phase
         if phase is Phase.CLOSING or self._end is not None:
             return True  # discarded, or handled at once (WebSocket credit)
         if phase is Phase.IDLE:
@@ -184,7 +184,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
             if self._ahead > AHEAD_MAX:
                 self.drop("HTTP: a client pipelined too many bytes; connection closed")
                 return False
-        self._watch.moved(size)
+        self._timeout_watch.moved(size)
         if size > self._listener.budget.room():
             self._reject_over_budget()
             return False
@@ -195,7 +195,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         self._listener.error_log.client(
             "HTTP: memory limit reached; connection closed", held=self._listener.budget.held
         )
-        if self._watch.phase in (Phase.HEAD, Phase.BODY) and self.transport is not None:
+        if self._timeout_watch.phase in (Phase.HEAD, Phase.BODY) and self.transport is not None:
             self.transport.write(_NO_ROOM)  # no response has started
             self._enter(Phase.CLOSING)
             self.force_close()
@@ -207,7 +207,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         self._held = size
 
     def _enter(self, phase: Phase) -> None:
-        self._watch.enter(phase, self._clock())
+        self._timeout_watch.enter(phase, self._clock())
         makes_room = phase in (Phase.IDLE, Phase.HEAD)
         if phase is Phase.CLOSING and self.transport is not None:
             makes_room = not self.transport.get_write_buffer_size()  # TLS waits for close_notify
@@ -219,17 +219,17 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
         if transport is None:
             return
         unsent = transport.get_write_buffer_size()
-        if self._watch.phase is Phase.ANSWER:
-            self._watch.moved(max(0, self._unsent - unsent))
-        elif self._watch.phase in (Phase.IDLE, Phase.CLOSING):
+        if self._timeout_watch.phase is Phase.ANSWER:
+            self._timeout_watch.moved(max(0, self._unsent - unsent))
+        elif self._timeout_watch.phase in (Phase.IDLE, Phase.CLOSING):
             self._hold(unsent)
         self._unsent = unsent
-        if self._watch.is_overdue(now):
+        if self._timeout_watch.is_overdue(now):
             self.drop("HTTP: a connection was too slow")
 
     def drop(self, why: str) -> None:
         """Abort the connection, whatever its phase."""
-        self._listener.error_log.client(why, phase=self._watch.phase.value)
+        self._listener.error_log.client(why, phase=self._timeout_watch.phase.value)
         if self.transport is not None:
             self.transport.abort()
 

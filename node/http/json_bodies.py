@@ -27,50 +27,58 @@ _SHORT = 1024
 escape."""
 
 
-def _said(text: str, schema: schemas.Schema | None = None) -> msgspec.Meta:
+def _raw_value_schema(text: str, schema: schemas.Schema | None = None) -> msgspec.Meta:
     """The OpenAPI description of a value that is decoded raw and validated later."""
     return msgspec.Meta(description=text, extra_json_schema=schema)
 
 
-_Type = Annotated[Raw, _said(f"1 to {EVENT_TYPE_BYTES_MAX} bytes of UTF-8.", schemas.EVENT_TYPE)]
-_Data = Annotated[Raw, _said("Any JSON value. It is kept byte for byte.")]
-_Metadata = Annotated[Raw, _said("Any JSON value; null means no metadata.")]
+_Type = Annotated[
+    Raw, _raw_value_schema(f"1 to {EVENT_TYPE_BYTES_MAX} bytes of UTF-8.", schemas.EVENT_TYPE)
+]
+_Data = Annotated[Raw, _raw_value_schema("Any JSON value. It is kept byte for byte.")]
+_Metadata = Annotated[Raw, _raw_value_schema("Any JSON value; null means no metadata.")]
 _Id = Annotated[
     Raw,
-    _said(
+    _raw_value_schema(
         "A UUID that makes the append idempotent, with no time limit. Without it, a retry stores a "
         "second event.",
         schemas.EVENT_ID,
     ),
 ]
 _Encoding = Annotated[
-    Raw, _said("`base64`: the value is a string of base64-encoded bytes.", schemas.ENCODING)
+    Raw, _raw_value_schema("`base64`: the value is a string of base64-encoded bytes.", schemas.ENCODING)
 ]
-_Stream = Annotated[Raw, _said("1 to 128 bytes of UTF-8.", schemas.OWN_NAME)]
+_Stream = Annotated[Raw, _raw_value_schema("1 to 128 bytes of UTF-8.", schemas.OWN_NAME)]
 _Expected = Annotated[
-    Raw, _said("The version that the stream must have, else `wrong_expected_version`.", schemas.EXPECTED)
+    Raw,
+    _raw_value_schema(
+        "The version that the stream must have, else `wrong_expected_version`.", schemas.EXPECTED
+    ),
 ]
 _ExpectedTag = Annotated[
     Raw,
-    _said(
+    _raw_value_schema(
         "The number of the newest event of the streams' common `{tag}`, 0 for none; else "
         "`wrong_expected_tag`.",
         schemas.OPTIONAL_COUNT,
     ),
 ]
-_Mark = Annotated[Raw, _said("1 to 128 bytes of UTF-8.", schemas.NAME)]
+_Mark = Annotated[Raw, _raw_value_schema("1 to 128 bytes of UTF-8.", schemas.NAME)]
 _Position = Annotated[
-    Raw, _said("Must be past the mark's current position, else `mark_refused`.", schemas.COUNT)
+    Raw, _raw_value_schema("Must be past the mark's current position, else `mark_refused`.", schemas.COUNT)
 ]
 _Generation = Annotated[
     Raw,
-    _said(
+    _raw_value_schema(
         "A fencing token. A higher one than before allows any position; a lower one is rejected.",
         {**schemas.COUNT, "default": 0},
     ),
 ]
 _Partition = Annotated[
-    Raw, _said("The partition of the marks. Required if there are no streams.", schemas.OPTIONAL_COUNT)
+    Raw,
+    _raw_value_schema(
+        "The partition of the marks. Required if there are no streams.", schemas.OPTIONAL_COUNT
+    ),
 ]
 
 

@@ -119,11 +119,11 @@ class HttpListener:
         """The system refused to accept a connection."""
         self.error_log.defect("HTTP: a connection could not be accepted", error)
 
-    def greet(self, handshake: PendingHandshake) -> None:
+    def tls_started(self, handshake: PendingHandshake) -> None:
         """A TLS handshake starts. It can be evicted like a connection that waits for a request."""
         self.opened(handshake)
 
-    def greeted(self, handshake: PendingHandshake, refusal: str) -> None:
+    def tls_ended(self, handshake: PendingHandshake, refusal: str) -> None:
         """A TLS handshake has ended; `refusal` is empty on success."""
         self.connections.discard(handshake)
         self._waiting.pop(handshake, None)

@@ -61,14 +61,14 @@ _skip = msgspec.json.Decoder(msgspec.Raw).decode
 _T = TypeVar("_T", bound=msgspec.Struct)
 
 
-class _Room(threading.local):
+class _ItemBudget(threading.local):
     """How many more items the current thread's decoding may create."""
 
     left = 0
     most = 0
 
 
-_room = _Room()
+_item_budget = _ItemBudget()
 
 
 class Item(msgspec.Struct, forbid_unknown_fields=True, gc=False):
@@ -76,9 +76,9 @@ class Item(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     list's length only afterwards, and twelve megabytes can hold 600,000 small ones."""
 
     def __post_init__(self) -> None:
-        _room.left -= 1
-        if _room.left < 0:
-            raise too_many_events(_room.most, _room.most + 1)
+        _item_budget.left -= 1
+        if _item_budget.left < 0:
+            raise too_many_events(_item_budget.most, _item_budget.most + 1)
 
 
 class OpenItem(Item, forbid_unknown_fields=False):
@@ -103,7 +103,7 @@ def _shaped(text: bytes, shape: Any, items_max: int) -> tuple[Any, bytes]:
     """The decoded value, and the text that msgspec was given."""
     _check_utf8(text)
     try:
-        _room.most = items_max
+        _item_budget.most = items_max
         return _decode(text, _decoder(shape))
     except RecursionError as error:
         raise InvalidRequest("the JSON body is nested too deeply") from error
@@ -150,7 +150,7 @@ def _decoder(shape: Any) -> Any:
 def _decode(text: bytes, decoder: Any) -> tuple[Any, bytes]:
     """The decoded value, and the text that the decoder was given."""
     try:
-        _room.left = _room.most
+        _item_budget.left = _item_budget.most
         return decoder(text), text
     except msgspec.ValidationError:
         raise
@@ -158,7 +158,7 @@ def _decode(text: bytes, decoder: Any) -> tuple[Any, bytes]:
         plain = _without_surrogates(text)
         if plain is None:
             raise
-        _room.left = _room.most
+        _item_budget.left = _item_budget.most
         return decoder(plain), plain
 
 

@@ -27,7 +27,7 @@ class Connection(Hashable, Protocol):
 
     def reply(self, request_id: int, result: Result | AllsourceError) -> None: ...
 
-    def rests(self, more: int) -> None: ...
+    def release_slots(self, more: int) -> None: ...
 
 
 class _Answer:
@@ -93,7 +93,7 @@ class NativeHandler:
     def on_drain(self, connection: Connection) -> None:
         """A connection is writable again, or has closed."""
         if connection.closing and self._accounts is not None:
-            self._accounts.parted(connection)
+            self._accounts.disconnected(connection)
         self._part.now.on_drain(connection)
 
     def messages(self, peer: str, messages: list[Message]) -> None:

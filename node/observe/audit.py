@@ -50,7 +50,7 @@ class Audit:
         self._log = log
         self._keep = keep
         self._clock = clock
-        self._told: dict[str, _LastLogged] = {}
+        self._last_logged: dict[str, _LastLogged] = {}
 
     def acted(self, who: str, address: str, what: str, result: str, **facts: object) -> None:
         """Record an administrative action or an attempt at one. `result` is `done` or the failure."""
@@ -64,9 +64,9 @@ class Audit:
         `who` is the name that the caller claims.
         """
         now = self._clock()
-        if address not in self._told and not self._has_room(now):
+        if address not in self._last_logged and not self._has_room(now):
             address = OTHERS
-        at_s, times = self._told.get(address, _LastLogged(now - QUIET_S, 0))
+        at_s, times = self._last_logged.get(address, _LastLogged(now - QUIET_S, 0))
         times += 1
         if now - at_s >= QUIET_S:
             told = {
@@ -79,16 +79,16 @@ class Audit:
             self._log.warning("audit", **told)
             self._keep(TURNED_AWAY, told)
             at_s, times = now, 0
-        self._told[address] = _LastLogged(at_s, times)
+        self._last_logged[address] = _LastLogged(at_s, times)
 
     def _has_room(self, now: float) -> bool:
-        if len(self._told) >= ADDRESSES_MAX:
-            self._told = {
+        if len(self._last_logged) >= ADDRESSES_MAX:
+            self._last_logged = {
                 address: told
-                for address, told in self._told.items()
+                for address, told in self._last_logged.items()
                 if now - told.at_s < QUIET_S or address == OTHERS
             }
-        return len(self._told) < ADDRESSES_MAX
+        return len(self._last_logged) < ADDRESSES_MAX
 
 
 def default_audit() -> Audit:

@@ -14,14 +14,14 @@ WINDOW_S = 0.1
 """How long the first of several changes waits for the others."""
 
 
-class _Say(Protocol):
+class _LogFunction(Protocol):
     def __call__(self, event: str, /, *, partitions: list[int], terms: str) -> object: ...
 
 
 class LeadershipLog:
     """Batches leadership changes. `say` writes a log line; `later` schedules a callback in seconds."""
 
-    def __init__(self, say: _Say, later: Callable[[float, Callable[[], None]], object]) -> None:
+    def __init__(self, say: _LogFunction, later: Callable[[float, Callable[[], None]], object]) -> None:
         self._say = say
         self._later = later
         self._gained = True

@@ -42,18 +42,18 @@ class Joining:
         about: Mapping[str, Any],
         log: FilteringBoundLogger,
         *,
-        taken_in: Callable[[ClusterMap], None],
+        on_admitted: Callable[[ClusterMap], None],
         certificates: NodeCertificates | None = None,
     ) -> None:
-        """`addresses`: the HTTP addresses to ask, as `host:port`. `about`: the request's body. `taken_in`
-        receives the cluster map once this node has been added."""
+        """`addresses`: the HTTP addresses to ask, as `host:port`. `about`: the request's body.
+        `on_admitted` receives the cluster map once this node has been added."""
         self._refusals: dict[str, str] = {}
         """By address: the last reason why the request failed."""
         self._addresses = list(addresses)
         self._secret = secret
         self._body = msgspec.json.encode(dict(about))
         self._log = log
-        self._taken_in = taken_in
+        self._taken_in = on_admitted
         self._certificates = certificates
         self._scheme = "http" if certificates is None else "https"
         self._task: asyncio.Task[None] | None = None

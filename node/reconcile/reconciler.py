@@ -60,7 +60,7 @@ class Damage(Protocol):
 
     found: dict[int, str]
 
-    def mended(self, partition: int) -> None: ...
+    def replica_replaced(self, partition: int) -> None: ...
 
 
 class Reconciler:
@@ -105,7 +105,7 @@ class Reconciler:
         self._is_behind = True
         """Whether there may be replicas left to create."""
         self._released: dict[int, tuple[str, ...]] = {}
-        self._looks_behind = 0
+        self._checks_behind = 0
         """The number of consecutive checks in which a peer had a newer map."""
 
     def copy_of(self, partition: int) -> int | None:
@@ -124,8 +124,8 @@ class Reconciler:
         """Fetch a newer map from a peer if replication does not deliver it. After a long absence, a node
         may not know the control partition's current leader, and rejects its connections."""
         peer = self._ahead(self.map.version)
-        self._looks_behind = self._looks_behind + 1 if peer is not None else 0
-        if peer is not None and self._looks_behind % LOOKS_BEHIND == 0:
+        self._checks_behind = self._checks_behind + 1 if peer is not None else 0
+        if peer is not None and self._checks_behind % LOOKS_BEHIND == 0:
             self._ask(peer, NEWEST._replace(local=True), self._on_map_read)
 
     def _on_map_read(self, answer: object) -> None:
@@ -223,7 +223,7 @@ class Reconciler:
         for partition in erased:
             self._released.pop(partition, None)
             if partition in self._damage.found:
-                self._damage.mended(partition)
+                self._damage.replica_replaced(partition)
 
     def _number_to_begin(self, partition: int) -> int | None:
         """The number for a new local replica of the partition, or None if this node should have none."""

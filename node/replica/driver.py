@@ -89,7 +89,7 @@ class Driver(Generic[_W]):
         self._loop = loop
         self._clock = clock
         self._is_scheduled = False
-        self._pump_rests = False
+        self._batcher_paused = False
         """Whether the pump is pausing to let other work run. Turns propose nothing meanwhile."""
         self._stopped = False
         self._reported_stuck: DiskFull | None = None
@@ -126,7 +126,7 @@ class Driver(Generic[_W]):
         self.propose = self.replica.propose
         self.commit_index = self.replica.commit_index
         self.hosts = self.replica.hosts
-        self.told_commit = self.replica.told_commit
+        self.leader_commit = self.replica.leader_commit
         self.leader_of = self.replica.leader_of
         self.quorum_is_up = self.replica.quorum_is_up
         self.is_handing_over = self.replica.is_handing_over
@@ -282,11 +282,11 @@ class Driver(Generic[_W]):
             if outcome is not None:
                 act(outcome)
         if replica.stuck is None:
-            has_more = not self._pump_rests and self.work.pump()
+            has_more = not self._batcher_paused and self.work.pump()
             while (outcome := replica.carry_out()) is not None:
                 act(outcome)
             if has_more:
-                self._pump_rests = True
+                self._batcher_paused = True
                 self._loop.call_soon(self._rest, REST_ITERATIONS, self._clock() + REST_US)
         self._arm(replica.next_deadline)
         if replica.stuck is not self._reported_stuck:
@@ -295,8 +295,8 @@ class Driver(Generic[_W]):
 
     def _rest(self, iterations: int, until_us: int) -> None:
         """Resume the pump after `iterations` loop iterations or at `until_us`, whichever is first."""
-        self._pump_rests = iterations > 1 and self._clock() < until_us
-        if self._pump_rests:
+        self._batcher_paused = iterations > 1 and self._clock() < until_us
+        if self._batcher_paused:
             self._loop.call_soon(self._rest, iterations - 1, until_us)
         else:
             self.schedule()

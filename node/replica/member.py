@@ -102,7 +102,7 @@ class ServingNode:
     async def leave(self, timeout_s: float) -> None:
         """Reject new requests, finish those in flight, and transfer every leadership, as far as that is
         possible within `timeout_s`."""
-        self.service.close_intake()
+        self.service.stop_accepting()
         loop = asyncio.get_running_loop()
         end = loop.time() + timeout_s
         # This happens once, so polling is cheaper than a notification from every response.

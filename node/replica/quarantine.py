@@ -47,7 +47,7 @@ class Suspect(Protocol):
     @property
     def is_suspect(self) -> bool: ...
 
-    def mend(self, bytes_max: int) -> bool:
+    def repair_step(self, bytes_max: int) -> bool:
         """Do one step of repair. Returns False if nothing is left to do.
 
         Raises `DiskFull`, or `Corrupt` with the partition whose replica must be dropped first.
@@ -55,7 +55,7 @@ class Suspect(Protocol):
 
     def check_indexes(self, partition: int, start: bytes, bytes_max: int) -> tuple[int, bytes]:
         """Read some of a partition's index rows. Returns the bytes read and the next `start`, which is
-        empty at the end. After `Corrupt`, `mend` rebuilds that index."""
+        empty at the end. After `Corrupt`, `repair_step` rebuilds that index."""
 
 
 class DamagedPartitions:
@@ -86,7 +86,7 @@ class DamagedPartitions:
         self.found[partition] = reason
         self._store.put_meta({_key(partition): reason.encode()})
 
-    def mended(self, partition: int) -> None:
+    def replica_replaced(self, partition: int) -> None:
         """Forget a corrupt replica that was replaced. `LocalReplicas` has cleared the durable record."""
         self.found.pop(partition, None)
 

@@ -120,7 +120,7 @@ class Scrub:
         if self.unrepairable and self._next > 1:  # look for other repairs only between two partitions
             return 0
         try:
-            if storage.mend(TURN_BYTES):
+            if storage.repair_step(TURN_BYTES):
                 return TURN_BYTES / MEND_BYTES_PER_S
         except Corrupt as fault:
             if "partition" not in fault.details:

@@ -57,7 +57,7 @@ class Source(Protocol):
         can."""
         ...
 
-    def rests(self, more: int) -> None:
+    def release_slots(self, more: int) -> None:
         """Change the number of its requests that wait as long polls, and so cause no work, by `more`."""
         ...
 

@@ -255,7 +255,7 @@ class Service:
                 self._timer = self._loop.call_later(SWEEP_S, self._sweep)
 
     def _expire(self) -> None:
-        self._reads.watchers.look()
+        self._reads.long_polls.look()
         late = self._deadlines.expire(self._now_us())
         if late:
             self._reads.forget_finished()
@@ -290,9 +290,9 @@ class Service:
         return self._reads.groups
 
     @property
-    def watchers(self) -> LongPolls:
+    def long_polls(self) -> LongPolls:
         """The long polls on this node."""
-        return self._reads.watchers
+        return self._reads.long_polls
 
     # -- shutdown
 
@@ -301,11 +301,11 @@ class Service:
         """Whether the node is shutting down and rejects every new request."""
         return self._parking.is_closed
 
-    def close_intake(self) -> None:
+    def stop_accepting(self) -> None:
         """Reject new requests with a definite error. Also fail parked requests and long polls, which other
         nodes can serve."""
         self._parking.close()
-        self._reads.watchers.close()
+        self._reads.long_polls.close()
         for context in self._deadlines.contexts():
             if context.waits:  # a long poll that was forwarded to a peer
                 context.refuse(leaving())

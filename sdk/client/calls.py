@@ -68,7 +68,7 @@ ANSWER_OF: dict[type[Request], type[Any]] = {
 _BACKOFF_MAX_S = 0.25
 
 
-class Next(Enum):
+class RetryAction(Enum):
     """What to do with a call after an attempt has failed."""
 
     SETTLE = "the error is the call's answer"
@@ -171,31 +171,35 @@ class Call:
         return backoff_s(self.attempts + 1, jitter, _BACKOFF_MAX_S)
 
 
-def judge(call: Call, error: AllsourceError, node_id: str) -> Next:
+def judge(call: Call, error: AllsourceError, node_id: str) -> RetryAction:
     """Decide what to do after `node_id` responded to the current attempt with `error`. Updates the call."""
     call.last_error = error
     match error:
         case NotOwner():
-            return Next.ELSEWHERE
+            return RetryAction.ELSEWHERE
         case NoMajority():
             # This node may be cut off from a healthy quorum, so try the others first.
             call.refused_by = (call.refused_by or set()) | {node_id}
-            return Next.ELSEWHERE
+            return RetryAction.ELSEWHERE
         case ShuttingDown():
-            return Next.ELSEWHERE
+            return RetryAction.ELSEWHERE
         case OutcomeUnknown():
             call.may_have_happened |= call.writes
-            return Next.LATER
+            return RetryAction.LATER
         case Unavailable():
-            return Next.LATER
+            return RetryAction.LATER
         case AccessDenied() if (
             call.may_have_happened
         ):  # a grant was revoked, so the rejection proves nothing
-            return Next.LATER
+            return RetryAction.LATER
         case WrongExpectedVersion() | WrongExpectedTag() | MarkRefused():
-            return Next.SETTLE if not call.may_have_happened or settles(call.request, error) else Next.LATER
+            return (
+                RetryAction.SETTLE
+                if not call.may_have_happened or settles(call.request, error)
+                else RetryAction.LATER
+            )
         case _:
-            return Next.SETTLE
+            return RetryAction.SETTLE
 
 
 def asked_to_wait_s(error: AllsourceError) -> float:

@@ -509,7 +509,7 @@ class Client:
 
     def _scan(
         self, partitions: Iterable[int] | None, first: ReadPartition
-    ) -> AsyncGenerator[paging.Brought, None]:
+    ) -> AsyncGenerator[paging.FetchedPage, None]:
         chosen = arguments.partition_numbers(partitions)
         return paging.scan(
             lambda: range(self._open_dispatcher().map.partitions) if chosen is None else chosen,

@@ -53,7 +53,7 @@ class Listener(Protocol):
         ...
 
 
-class Life(Protocol):
+class ConnectionOwner(Protocol):
     """The owner of the connection, which redials when it closes."""
 
     def opened(self, connection: NodeConnection) -> None:
@@ -69,23 +69,23 @@ class NodeConnection(Connection[DiallerEvent]):
     """A connection to a node. `pending` holds the calls that await a response, oldest first, and `watching`
     holds the long polls."""
 
-    def __init__(self, config: DiallerConfig, listener: Listener, life: Life) -> None:
+    def __init__(self, config: DiallerConfig, listener: Listener, owner: ConnectionOwner) -> None:
         session = ClientSession(config, os.urandom(32))
         super().__init__(asyncio.get_running_loop(), session)
         self._session = session
         self._listener = listener
-        self._life = life
+        self._owner = owner
         self._outgoing: list[Call] = []
         self._why: Exception | None = None
         self.pending: dict[int, Call] = {}
         self.watching: dict[int, Call] = {}
-        self._owed_since = 0.0
-        self._owes = False
+        self._awaiting_since = 0.0
+        self._awaits_response = False
         self._written = 0
         """Bytes handed to the transport."""
         self._arrived = 0
         """How many of them the peer had acknowledged at the last check."""
-        self._asked: int | None = None
+        self._written_at_check: int | None = None
         """The value of `_written` at the first check since the node last responded."""
 
     @property
@@ -105,7 +105,7 @@ class NodeConnection(Connection[DiallerEvent]):
 
     def quiet_s(self, now: float) -> float:
         """How long long polls have waited here without any message from the node."""
-        return now - self._owed_since if self.watching else 0.0
+        return now - self._awaiting_since if self.watching else 0.0
 
     def silence_s(self, now: float) -> float:
         """How long the node has owed a response without sending anything.
@@ -114,25 +114,29 @@ class NodeConnection(Connection[DiallerEvent]):
         which its bytes keep arriving does not count. Bytes written later are ignored, because the kernel of
         a hung node accepts them too.
         """
-        if not self._owes:
+        if not self._awaits_response:
             return 0.0
-        if self._asked is None:
-            self._asked = self._written
+        if self._written_at_check is None:
+            self._written_at_check = self._written
         arrived = self._written - self.outgoing_bytes() - self._unacknowledged()
-        if min(arrived, self._asked) > self._arrived:
-            self._owed_since = now
+        if min(arrived, self._written_at_check) > self._arrived:
+            self._awaiting_since = now
         self._arrived = arrived
-        return now - self._owed_since
+        return now - self._awaiting_since
 
     def send(self, call: Call) -> None:
         """Send a call together with the others of this loop iteration."""
         if call.waits:
-            if not self._owes and not self.watching:
-                self._owed_since = self._loop.time()
+            if not self._awaits_response and not self.watching:
+                self._awaiting_since = self._loop.time()
             self.watching[call.id] = call
         else:
-            if not self._owes:
-                self._owes, self._owed_since, self._asked = True, self._loop.time(), None
+            if not self._awaits_response:
+                self._awaits_response, self._awaiting_since, self._written_at_check = (
+                    True,
+                    self._loop.time(),
+                    None,
+                )
             self.pending[call.id] = call
         self._outgoing.append(call)
         if not self._flush_scheduled:
@@ -156,15 +160,15 @@ class NodeConnection(Connection[DiallerEvent]):
     # -- from Connection
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._life.opened(self)
+        self._owner.opened(self)
         super().connection_made(transport)
 
     def data_received(self, data: bytes) -> None:
         if self.closing:
             return
-        self._owed_since, self._asked = self._loop.time(), None
+        self._awaiting_since, self._written_at_check = self._loop.time(), None
         super().data_received(data)
-        self._owes = bool(self.pending)
+        self._awaits_response = bool(self.pending)
 
     def on_event(self, event: DiallerEvent) -> None:
         if isinstance(event, Results):
@@ -192,7 +196,7 @@ class NodeConnection(Connection[DiallerEvent]):
 
     def on_lost(self, error: Exception | None) -> None:
         why = self._why or error or ConnectionResetError("the node closed the connection")
-        self._life.ended(self, why)
+        self._owner.ended(self, why)
         self._listener.lost(self, why)
 
     # -- within

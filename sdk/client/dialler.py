@@ -34,15 +34,17 @@ class Dialler:
         self.config = config
         self.listener = listener
         self._on_failure = on_failure
-        self.manner = DialOptions(random.random, CONNECT_TIMEOUT_S, None if tls is None else lambda: tls)
-        self._lines: dict[Address, _Line] = {}
+        self.dial_options = DialOptions(
+            random.random, CONNECT_TIMEOUT_S, None if tls is None else lambda: tls
+        )
+        self._lines: dict[Address, _AddressDialler] = {}
         self.failures: dict[Address, Exception] = {}
 
     def dial(self, addresses: Iterable[Address]) -> None:
         """Keep a connection to each of these addresses too."""
         for address in addresses:
             if address not in self._lines:
-                self._lines[address] = _Line(self, address)
+                self._lines[address] = _AddressDialler(self, address)
 
     def dial_members(self, addresses: Mapping[str, Address]) -> None:
         """Dial the members that are not yet connected under any address."""
@@ -59,7 +61,7 @@ class Dialler:
         await asyncio.gather(*[line.close() for line in self._lines.values()])
         self._lines.clear()
 
-    # -- called by `_Line`
+    # -- called by `_AddressDialler`
 
     def failed(self, address: Address, why: Exception) -> None:
         """Record that an attempt failed or a connection closed."""
@@ -69,7 +71,7 @@ class Dialler:
         self._on_failure()
 
 
-class _Line:
+class _AddressDialler:
     """One address, and the connection to it while there is one."""
 
     def __init__(self, dialler: Dialler, address: Address) -> None:
@@ -80,7 +82,7 @@ class _Line:
         self._closed = False
         self._gone = asyncio.Event()
         self._dialling: Dialling[NodeConnection] = Dialling(
-            address, self._make, self._failed, dialler.manner
+            address, self._make, self._failed, dialler.dial_options
         )
         self._dialling.dial()
 

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping
 
 from allsource.client.addresses import members_in
-from allsource.client.calls import Call, Next, asked_to_wait_s, error_at_deadline, judge
+from allsource.client.calls import Call, RetryAction, asked_to_wait_s, error_at_deadline, judge
 from allsource.client.cluster_map import Address, ClusterMap
 from allsource.client.connection import AlreadyConnected, NodeConnection
 from allsource.client.errors import ClientClosed, ConnectionRefused
@@ -39,23 +39,23 @@ class Dispatcher:
 
     def __init__(
         self,
-        gate: InflightLimit,
+        inflight: InflightLimit,
         on_members: Callable[[Mapping[str, Address]], None],
         shut_out: Callable[[], AllsourceError | None] = lambda: None,
     ) -> None:
         self.map = ClusterMap()
         self.routes = Routes(self.map)
-        self.gate = gate
+        self.inflight = inflight
         self.connected = asyncio.Event()
         """Set while at least one node is connected."""
         self._on_members = on_members
         self._shut_out = shut_out
-        self._watch = ClusterMonitor(self.routes, self)
+        self._monitor = ClusterMonitor(self.routes, self)
         self._loop = asyncio.get_running_loop()
         self._waiting: list[Call] = []
         self._ids = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._news_from: dict[int, NodeConnection] = {}
+        self._last_poll_replica: dict[int, NodeConnection] = {}
         """The replica that served each partition's last long poll. It gets the next one too, because
         another replica may be cut off and would wait before it reports that."""
         self._watched_at = 0.0
@@ -95,7 +95,7 @@ class Dispatcher:
     ) -> Call:
         """Send a call that the in-flight limit has admitted. Its `future` gets the result or an
         `AllsourceError`."""
-        self._watch.is_used = True
+        self._monitor.is_used = True
         call = self._new_call(request, partition, timeout_s, size, local)
         if self._closed:
             self._settle(call, ClientClosed("this client is closed"))
@@ -106,7 +106,7 @@ class Dispatcher:
     def watch(self, request: Request, partition: int, timeout_s: float, *, is_live: bool) -> Call:
         """Send a subscription's read, which does not count against the in-flight limit. `is_live`: the
         subscription has caught up, as far as is known."""
-        self.gate.watching += 1
+        self.inflight.watching += 1
         call = self._new_call(request, partition, timeout_s, 0, True)
         call.waits = True
         call.is_live = is_live
@@ -118,7 +118,7 @@ class Dispatcher:
 
     def ask(self, connection: NodeConnection, request: Request, timeout_s: float) -> Call:
         """Send an internal request to exactly this node, bypassing the in-flight limit."""
-        self.gate.calls += 1
+        self.inflight.calls += 1
         call = self._new_call(request, -1, timeout_s, 0, False)
         call.pinned = True
         self._hand_to(connection, call)
@@ -134,7 +134,7 @@ class Dispatcher:
 
     def _send(self, call: Call) -> None:
         if call.waits and not call.attempts:
-            connection = self._teller(call)
+            connection = self._subscription_node(call)
         elif call.local:
             connection = self.routes.replica(call.partition)
         else:
@@ -144,14 +144,14 @@ class Dispatcher:
         else:
             self._hand_to(connection, call)
 
-    def _teller(self, call: Call) -> NodeConnection | None:
+    def _subscription_node(self, call: Call) -> NodeConnection | None:
         """Choose the node for a subscription's read: the leader for new events, because followers learn of
         them some milliseconds later, and a follower for stored events, to spare the leader."""
         partition = call.partition
         owner = self.routes.leader(partition) if call.is_live else None
         if owner is not None and owner.node_id not in self.routes.silent:
             return owner
-        last, replicas = self._news_from.get(partition), self.routes.replicas
+        last, replicas = self._last_poll_replica.get(partition), self.routes.replicas
         if last is not None and partition < len(replicas) and last in replicas[partition]:
             return last
         return self.routes.replica(partition)
@@ -177,9 +177,9 @@ class Dispatcher:
 
     def _settle(self, call: Call, outcome: Result | AllsourceError) -> None:
         if call.waits:
-            self.gate.watching -= 1
+            self.inflight.watching -= 1
         else:
-            self.gate.leave(call.size)
+            self.inflight.leave(call.size)
         future = call.future
         if future.done():  # the caller was cancelled
             return
@@ -201,7 +201,7 @@ class Dispatcher:
         self.routes.relink()
         self.connected.set()
         self._retry_all()
-        self._watch.look_now()
+        self._monitor.look_now()
         self._on_members(welcome.addresses)
 
     def answered(
@@ -214,7 +214,7 @@ class Dispatcher:
                 continue  # it has expired, or was sent elsewhere
             if type(outcome) is call.answer:
                 if call.waits:
-                    self._news_from[call.partition] = connection
+                    self._last_poll_replica[call.partition] = connection
                 self._settle(call, call.own(outcome))
             elif isinstance(outcome, AllsourceError):
                 self._failed(call, outcome, connection)
@@ -233,7 +233,7 @@ class Dispatcher:
             del routes.open[node_id]
             routes.silent.discard(node_id)
             routes.relink()
-            self._watch.look_soon()
+            self._monitor.look_soon()
         if not routes.open:
             self.connected.clear()
         self.take_over(connection, connection.calls())
@@ -247,14 +247,14 @@ class Dispatcher:
             self._settle(call, error)
             return
         match judge(call, error, connection.node_id):
-            case Next.SETTLE:
+            case RetryAction.SETTLE:
                 self._settle(call, error)
-            case Next.LATER:
+            case RetryAction.LATER:
                 if (wait_s := asked_to_wait_s(error)) == 0:
-                    self._watch.look_soon()
+                    self._monitor.look_soon()
                 self._wait(call, wait_s)
-            case Next.ELSEWHERE:
-                self._watch.look_soon()
+            case RetryAction.ELSEWHERE:
+                self._monitor.look_soon()
                 self._pass_on(call, error, connection.node_id)
 
     def _pass_on(self, call: Call, error: AllsourceError, node_id: str) -> None:
@@ -332,11 +332,11 @@ class Dispatcher:
     def _sweep(self) -> None:
         now = self._loop.time()
         self._timer = None
-        self.gate.expire(now)
+        self.inflight.expire(now)
         self._end_late_calls(now)
         self._retry_due_calls(now)
-        self._watch.tick(now)
-        if (self.gate.calls or self.gate.watching) and not self._closed and self._timer is None:
+        self._monitor.tick(now)
+        if (self.inflight.calls or self.inflight.watching) and not self._closed and self._timer is None:
             self._timer = self._loop.call_later(SWEEP_S, self._sweep)
 
     def _end_late_calls(self, now: float) -> None:
@@ -370,7 +370,7 @@ class Dispatcher:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        self.gate.expire(float("inf"))
+        self.inflight.expire(float("inf"))
         for connection in list(self.routes.open.values()):
             self.take_over(connection, connection.calls())
         waiting, self._waiting = self._waiting, []

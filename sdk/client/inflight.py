@@ -13,7 +13,7 @@ from typing import NamedTuple
 from allsource.storage.model.errors import QueueFull
 
 
-class _Place(NamedTuple):
+class _QueuedCall(NamedTuple):
     """A call that waits to be admitted."""
 
     turn: asyncio.Future[None]
@@ -31,7 +31,7 @@ class InflightLimit:
         """The number of long polls, which do not count against the limit."""
         self._calls_max = calls_max
         self._bytes_max = bytes_max
-        self._waiting: deque[_Place] = deque()
+        self._waiting: deque[_QueuedCall] = deque()
 
     def try_enter(self, size: int) -> bool:
         """Admit a call at once if there is capacity and no other call waits."""
@@ -44,7 +44,7 @@ class InflightLimit:
     async def enter(self, size: int, deadline: float) -> None:
         """Wait for capacity. Raises `QueueFull` at `deadline` (see `expire`)."""
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.append(_Place(turn, size, deadline))
+        self._waiting.append(_QueuedCall(turn, size, deadline))
         try:
             await turn
         except asyncio.CancelledError:

@@ -21,7 +21,7 @@ class LoopThread:
     def __init__(self, called: str = "client") -> None:
         """`called`: the name of the object that users open and close, for messages."""
         self._called = called
-        self._life = threading.RLock()
+        self._lifecycle_lock = threading.RLock()
         """Held while a call is submitted and while the loop is removed, so that no call goes to a stopped
         loop. It is reentrant because the garbage collector may stop the thread while a caller holds it."""
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -30,7 +30,7 @@ class LoopThread:
 
     def start(self) -> None:
         """Start the thread. Raises `InvalidRequest` the second time."""
-        with self._life:
+        with self._lifecycle_lock:
             if self._thread is not None:
                 raise InvalidRequest(f"a {self._called} is opened once; make a new one to open it again")
             self._process = os.getpid()
@@ -45,7 +45,7 @@ class LoopThread:
         """
         if self._is_left_behind:
             return
-        with self._life:
+        with self._lifecycle_lock:
             loop, self._loop = self._loop, None
         if loop is None or self._thread is None:
             return
@@ -90,7 +90,7 @@ class LoopThread:
                 f"this {self._called} was opened before the process forked, and works only in the parent: "
                 "open another one here"
             )
-        with self._life:
+        with self._lifecycle_lock:
             if self._loop is None:
                 call.close()
                 raise Unavailable(
@@ -106,20 +106,20 @@ class LoopThread:
         Closing the iterator does not block: the garbage collector may do it in the loop's own thread.
         """
         try:
-            while handful := self.wait(_handful(found, at_once)):
-                yield from handful
+            while batch := self.wait(_take_batch(found, at_once)):
+                yield from batch
         finally:
             with suppress(AllsourceError):  # the loop is closed, or belongs to the parent process
                 self._begin(found.aclose())
 
 
-async def _handful(found: AsyncGenerator[_T, None], at_once: int) -> list[_T]:
-    handful: list[_T] = []
+async def _take_batch(found: AsyncGenerator[_T, None], at_once: int) -> list[_T]:
+    batch: list[_T] = []
     async for one in found:
-        handful.append(one)
-        if len(handful) == at_once:
+        batch.append(one)
+        if len(batch) == at_once:
             break
-    return handful
+    return batch
 
 
 def _run(loop: asyncio.AbstractEventLoop) -> None:

@@ -42,20 +42,20 @@ class ClusterMonitor:
     """Refreshes the map and probes silent nodes. `tick` is called every few hundredths of a second while
     calls are in flight."""
 
-    def __init__(self, routes: Routes, desk: Dispatching) -> None:
+    def __init__(self, routes: Routes, dispatcher: Dispatching) -> None:
         self._routes = routes
-        self._desk = desk
+        self._dispatcher = dispatcher
         self._loop = asyncio.get_running_loop()
         self._looked_at = 0.0
         self._look_at = 0.0
-        self._asked: set[str] = set()
+        self._awaiting_status: set[str] = set()
         self.is_used = False
         """Whether there was any call other than a long poll since the last refresh."""
 
     def look_now(self) -> None:
         """Refresh the map now, unless a refresh is in flight."""
         self._look_at = 0.0
-        if not self._asked:
+        if not self._awaiting_status:
             self._look(self._loop.time())
 
     def look_soon(self) -> None:
@@ -67,40 +67,40 @@ class ClusterMonitor:
         self._watch_silence(now)
         if self.is_used or any(one.pending for one in self._routes.open.values()):
             self._look_at = min(self._look_at, self._looked_at + _LOOK_EVERY_S)
-        if now >= self._look_at and not (self._asked - self._routes.silent):
+        if now >= self._look_at and not (self._awaiting_status - self._routes.silent):
             self._look(now)
 
     def _look(self, now: float) -> None:
         connection = self._routes.other()
-        if connection is not None and connection.node_id not in self._asked:
+        if connection is not None and connection.node_id not in self._awaiting_status:
             self._looked_at, self._look_at = now, now + _LOOK_SELDOM_S
             self.is_used = False
             self._ask(connection)
 
     def _ask(self, connection: NodeConnection) -> None:
         node_id = connection.node_id
-        self._asked.add(node_id)
-        call = self._desk.ask(connection, DescribeCluster(), _LOOK_TIMEOUT_S)
-        call.future.add_done_callback(partial(self._told, node_id))
+        self._awaiting_status.add(node_id)
+        call = self._dispatcher.ask(connection, DescribeCluster(), _LOOK_TIMEOUT_S)
+        call.future.add_done_callback(partial(self._on_status, node_id))
 
     def _ping(self, connection: NodeConnection) -> None:
         """Ask the node for any response."""
         node_id = connection.node_id
-        self._asked.add(node_id)
-        call = self._desk.ask(connection, Ping(), _LOOK_TIMEOUT_S)
+        self._awaiting_status.add(node_id)
+        call = self._dispatcher.ask(connection, Ping(), _LOOK_TIMEOUT_S)
         call.future.add_done_callback(partial(self._heard, node_id))
 
     def _heard(self, node_id: str, answer: asyncio.Future[Pong]) -> None:
-        self._asked.discard(node_id)
+        self._awaiting_status.discard(node_id)
         if not answer.cancelled():
             answer.exception()  # a node that does not respond is already treated as silent
 
-    def _told(self, node_id: str, answer: asyncio.Future[ClusterView]) -> None:
-        self._asked.discard(node_id)
+    def _on_status(self, node_id: str, answer: asyncio.Future[ClusterView]) -> None:
+        self._awaiting_status.discard(node_id)
         if answer.cancelled() or answer.exception() is not None:
             self.look_soon()
             return
-        self._desk.learn_view(answer.result())
+        self._dispatcher.learn_view(answer.result())
         if not self._routes.all_owners_are_connected():
             self.look_soon()
 
@@ -112,13 +112,13 @@ class ClusterMonitor:
             self._routes.silent = silent
             self._routes.relink()
         quiet = {node for node, c in self._routes.open.items() if c.quiet_s(now) > QUIET_S}
-        for node in fresh - self._asked:
+        for node in fresh - self._awaiting_status:
             self._ask(self._routes.open[node])  # any response will do
-        for node in quiet - self._asked:
+        for node in quiet - self._awaiting_status:
             self._ping(self._routes.open[node])
         if silent:
             self.look_soon()
-            self._desk.leave_silent()
+            self._dispatcher.leave_silent()
         for node, silence_s in silences.items():
             if silence_s > DEAD_S:
                 self._routes.open[node].drop(TimeoutError(f"node {node} has been silent for {DEAD_S:g} s"))

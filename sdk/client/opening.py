@@ -27,7 +27,7 @@ COMPARE_S = 0.25
 """How long the other addresses have to answer after the first one, so that a client that is given nodes of
 two clusters fails before its first call."""
 
-_LASTING = frozenset(
+_PERMANENT = frozenset(
     ("frame_too_large", "malformed", "tls", "tls_needed", "version", "wrong_cluster", "wrong_secret")
 )
 """The protocol's codes for permanent rejections. Others, such as too many connections, are temporary."""
@@ -48,7 +48,7 @@ async def connect_to_one(
     end = loop.time() + timeout_s
     dialler.dial(seeds)
     while not connected.is_set():
-        refused = [seed for seed in seeds if _lasting(dialler.failures.get(seed))]
+        refused = [seed for seed in seeds if _is_permanent(dialler.failures.get(seed))]
         if len(refused) == len(seeds):
             break
         if refused:
@@ -88,19 +88,19 @@ def shut_out(dialler: Dialler) -> AllsourceError | None:
     """Why every node now rejects a client that was connected, for example a revoked token. None if some
     node may still accept it."""
     tried = [address for address, why in dialler.failures.items() if not isinstance(why, AlreadyConnected)]
-    if not tried or not all(_lasting(dialler.failures[address]) for address in tried):
+    if not tried or not all(_is_permanent(dialler.failures[address]) for address in tried):
         return None
     return _why_not(tried, dialler, 0)
 
 
-def _lasting(failure: Exception | None) -> bool:
-    return isinstance(failure, ProtocolError) and failure.code in _LASTING
+def _is_permanent(failure: Exception | None) -> bool:
+    return isinstance(failure, ProtocolError) and failure.code in _PERMANENT
 
 
 def _why_not(seeds: Sequence[Address], dialler: Dialler, timeout_s: float) -> AllsourceError:
     failures = [dialler.failures.get(seed) for seed in seeds]
     for (host, port), failure in zip(seeds, failures, strict=True):
-        if isinstance(failure, ProtocolError) and failure.code in _LASTING:
+        if isinstance(failure, ProtocolError) and failure.code in _PERMANENT:
             return ConnectionRefused(f"{host}:{port}: {failure.message}", reason=failure.code)
     reasons = "; ".join(
         f"{host}:{port}: {failure or 'no answer'}"

@@ -22,14 +22,14 @@ PAGES_AHEAD = 16
 """Partitions that a scan reads at the same time."""
 
 
-class Brought(NamedTuple):
+class FetchedPage(NamedTuple):
     """A page, and the call that fetched it."""
 
     call: Call
     page: PartitionPage
 
 
-class _Asked(NamedTuple):
+class _PendingPage(NamedTuple):
     """A page in flight, its starting position, and the partition's end according to the first page (0 for
     the first page itself)."""
 
@@ -65,29 +65,29 @@ async def scan(
     partitions: Callable[[], Iterable[int]],
     first: ReadPartition,
     start: Callable[[ReadPartition], Awaitable[Call]],
-) -> AsyncGenerator[Brought, None]:
+) -> AsyncGenerator[FetchedPage, None]:
     """Every page of these partitions, with its call. `first` is the template for every read."""
     todo = deque((partition, 1, 0) for partition in partitions())
-    ahead: deque[_Asked] = deque()
+    ahead: deque[_PendingPage] = deque()
     try:
         while todo or ahead:
             while todo and len(ahead) < PAGES_AHEAD:
                 partition, position, end = todo.popleft()
                 read = first._replace(partition=partition, from_position=position)
-                ahead.append(_Asked(await start(read), position, end))
+                ahead.append(_PendingPage(await start(read), position, end))
             call, position, end = ahead.popleft()
             found: PartitionPage = await call.future
             end = end or found.last_position
             if found.next_from <= end:
                 check_advance(position, found.next_from)
                 todo.appendleft((found.partition, found.next_from, end))
-            yield Brought(call, found)
+            yield FetchedPage(call, found)
     finally:
         abandon(asked.call for asked in ahead)
 
 
 async def events_of(
-    pages: AsyncGenerator[Brought, None],
+    pages: AsyncGenerator[FetchedPage, None],
 ) -> AsyncGenerator[Event, None]:
     """The events of pages, one by one."""
     async with aclosing(pages):
@@ -97,7 +97,7 @@ async def events_of(
 
 
 async def without_calls(
-    pages: AsyncGenerator[Brought, None],
+    pages: AsyncGenerator[FetchedPage, None],
 ) -> AsyncGenerator[PartitionPage, None]:
     """The pages without their calls."""
     async with aclosing(pages):

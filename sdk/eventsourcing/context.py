@@ -13,7 +13,7 @@ from eventsourcing.persistence import Notification, StoredEvent, Tracking
 
 from allsource.eventsourcing.library import tracked
 from allsource.eventsourcing.mapping import notification, stored_event
-from allsource.eventsourcing.retrying import surely
+from allsource.eventsourcing.retrying import append_idempotently
 from allsource.eventsourcing.sequences import Range, Sequences
 from allsource.storage.model.entry import Mark
 from allsource.storage.repository import EventStreamRepository
@@ -87,7 +87,7 @@ class Context:
         """Move the mark for a source. Raises `IntegrityError` unless the position is past the stored
         one."""
         partition = self.sequences.partition(events)
-        await surely(partial(events.move_marks, partition, [self._mark(tracking)]))
+        await append_idempotently(partial(events.move_marks, partition, [self._mark(tracking)]))
 
     async def max_tracking_id(self, events: EventStreamRepository, source: str) -> int | None:
         """The position in this source's sequence; None if there is none."""

@@ -13,7 +13,7 @@ PAUSES_S = (0.1, 0.2, 0.4, 0.8)
 """The delay before each retry. Each attempt may also take the repository's full timeout."""
 
 
-async def surely(append: Callable[[], Awaitable[AppendResult]]) -> AppendResult:
+async def append_idempotently(append: Callable[[], Awaitable[AppendResult]]) -> AppendResult:
     """Make an idempotent append and return its result.
 
     Raises `OutcomeUnknown` if the outcome stays unknown, and `IntegrityError` if an append from before this

@@ -24,7 +24,7 @@ from eventsourcing.persistence import StoredEvent
 
 from allsource.eventsourcing.library import IntegrityError
 from allsource.eventsourcing.mapping import behind, new_event, versions_of
-from allsource.eventsourcing.retrying import surely
+from allsource.eventsourcing.retrying import append_idempotently
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import NotFound, WrongExpectedVersion
@@ -103,7 +103,7 @@ class Sequences:
                     heads[one.stream] = await self._head(events, one, read=is_sure)
             try:
                 appends = await self._arranged(events, new, heads)
-                result = await surely(partial(events.append, *appends, marks=marks))
+                result = await append_idempotently(partial(events.append, *appends, marks=marks))
             except (IntegrityError, WrongExpectedVersion) as error:
                 if is_sure and isinstance(error, IntegrityError):
                     raise

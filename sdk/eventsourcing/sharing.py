@@ -47,7 +47,7 @@ class _Opened(NamedTuple):
 
 
 @dataclass(eq=False, slots=True)
-class _Life:
+class _ProcessState:
     """The state of a shared repository in one process."""
 
     lock: threading.RLock = field(default_factory=threading.RLock)
@@ -61,18 +61,20 @@ class _Shared:
     def __init__(self, address: str) -> None:
         self._address = address
         self._leases: set[int] = set()
-        self._lives: dict[int, _Life] = {}
+        self._process_states: dict[int, _ProcessState] = {}
         """By process id. A parent's entry is never dropped: closing it would disturb the parent, and its
         lock may be held by a thread that does not exist in the child."""
 
     @property
-    def _life(self) -> _Life:
+    def _process_state(self) -> _ProcessState:
         process = os.getpid()
-        return self._lives.get(process) or self._lives.setdefault(process, _Life())  # atomically
+        return self._process_states.get(process) or self._process_states.setdefault(
+            process, _ProcessState()
+        )  # atomically
 
     def open(self) -> _Opened:
         """Open the repository if necessary, which may take a while."""
-        life = self._life
+        life = self._process_state
         with life.lock:
             if life.opened is None:
                 repository, thread = open_repository(self._address), LoopThread("application")
@@ -87,10 +89,10 @@ class _Shared:
 
     @property
     def opened(self) -> _Opened | None:
-        return self._life.opened
+        return self._process_state.opened
 
     def take(self, lease: int) -> None:
-        with self._life.lock:
+        with self._process_state.lock:
             self._leases.add(lease)
 
     def give_back(self, lease: int) -> None:
@@ -100,13 +102,13 @@ class _Shared:
             self._give_back(lease)
 
     def _give_back(self, lease: int) -> None:
-        with self._life.lock:
+        with self._process_state.lock:
             self._leases.discard(lease)
             if not self._leases:
                 self.close()
 
     def close(self) -> None:
-        life = self._life
+        life = self._process_state
         with life.lock:
             opened, life.opened = life.opened, None
             if opened is not None:
@@ -131,20 +133,20 @@ class Lease:
 
     def ask(self, question: Question[_P, _T], *given: _P.args, **named: _P.kwargs) -> _T:
         """Run a call in the repository's loop and return its result. Raises the library's errors."""
-        with self._asked() as shared:
+        with self._in_use() as shared:
             thread, repository = shared.opened or shared.open()
             return thread.wait(question(repository, *given, **named))
 
     async def answer(self, question: Question[_P, _T], *given: _P.args, **named: _P.kwargs) -> _T:
         """The same, for a coroutine of any event loop."""
-        with self._asked() as shared:
+        with self._in_use() as shared:
             opened = shared.opened
             if opened is None:
                 opened = await asyncio.to_thread(shared.open)
             return await opened.thread.answer(question(opened.repository, *given, **named))
 
     @contextmanager
-    def _asked(self) -> Iterator[_Shared]:
+    def _in_use(self) -> Iterator[_Shared]:
         if self._shared is None:
             raise OperationalError("this application is closed; make a new one")
         try:

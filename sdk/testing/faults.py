@@ -54,7 +54,7 @@ class Unknown:
 
 
 class Faults:
-    """The faults of one node. Call `stand_before` once, then set the faults."""
+    """The faults of one node. Call `intercept` once, then set the faults."""
 
     def __init__(self) -> None:
         self.delay_s = 0.0
@@ -70,7 +70,7 @@ class Faults:
         self._submit: Submit
         self._loop: asyncio.AbstractEventLoop
 
-    def stand_before(self, member: ServingNode) -> None:
+    def intercept(self, member: ServingNode) -> None:
         """Intercept the node's requests from now on."""
         self._loop = asyncio.get_running_loop()
         self._member, self._submit = member, member.submit
@@ -87,18 +87,18 @@ class Faults:
             return
         member = self._member
         self._seen = [member.driver.commit_index(partition) for partition in range(partitions)]
-        member.service.watchers.committed = _no_news  # type: ignore[method-assign]  # until `catch_up`
+        member.service.long_polls.committed = _ignore_commit  # type: ignore[method-assign]  # until `catch_up`
 
     def catch_up(self) -> None:
         """End a `lag`. Nested lags end with the last one."""
         self._lags -= 1
         if self._lags:
             return
-        watchers, seen, held = self._member.service.watchers, self._seen or (), self._held
+        long_polls, seen, held = self._member.service.long_polls, self._seen or (), self._held
         self._seen, self._held = None, []
-        del watchers.committed
+        del long_polls.committed
         for partition in range(len(seen)):
-            watchers.committed(partition, self._member.driver.commit_index(partition))
+            long_polls.committed(partition, self._member.driver.commit_index(partition))
         for submit in held:
             submit()
 
@@ -170,5 +170,5 @@ class Faults:
         reply(answer)
 
 
-def _no_news(partition: int, commit: int) -> None:
+def _ignore_commit(partition: int, commit: int) -> None:
     """Replaces `LongPolls.committed` during a lag."""

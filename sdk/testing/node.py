@@ -87,11 +87,11 @@ class MemoryNode:
     def away(self) -> Iterator[None]:
         """Make the node unreachable inside the block: connections close, and new ones are refused. It keeps
         its data. Calls in flight have an unknown outcome."""
-        self._thread.wait(self._close_doors())
+        self._thread.wait(self._close_listeners())
         try:
             yield
         finally:
-            self._thread.wait(self._open_doors())
+            self._thread.wait(self._open_listeners())
 
     @contextmanager
     def slow(self, delay_s: float) -> Iterator[None]:
@@ -135,7 +135,7 @@ class MemoryNode:
         while part.waits_for():  # noqa: ASYNC110 (for some milliseconds: it elects itself)
             await asyncio.sleep(0.001)
         assert part.member is not None
-        self._faults.stand_before(part.member)
+        self._faults.intercept(part.member)
 
     def _settings(self) -> Settings:
         port, http_port = free_ports(2)
@@ -156,7 +156,7 @@ class MemoryNode:
         if self._node is not None:
             await self._node.stop()
 
-    async def _close_doors(self) -> None:
+    async def _close_listeners(self) -> None:
         assert self._node is not None
         self._away += 1
         if self._away > 1:
@@ -164,7 +164,7 @@ class MemoryNode:
         await self._node.parts.server.close()
         await self._node.parts.http.stop()
 
-    async def _open_doors(self) -> None:
+    async def _open_listeners(self) -> None:
         assert self._node is not None
         self._away -= 1
         if self._away:

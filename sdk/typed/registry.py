@@ -22,7 +22,7 @@ from allsource.storage.model.events import JSON, Event, NewEvent, check_event_ty
 from allsource.storage.model.json_text import json_of
 from allsource.typed.codecs import Codec, codec_for, encoded, fault
 from allsource.typed.errors import UnreadableEvent
-from allsource.typed.upcasting import Schema, Step, Upcaster, Way, plan
+from allsource.typed.upcasting import Schema, Step, UpcastChain, Upcaster, plan
 
 SCHEMA_VERSION = "schema_version"
 """The key in an event's metadata."""
@@ -81,7 +81,7 @@ class EventTypes(Generic[V]):
         self._registered: dict[str, _Registered] = {}
         self._types: dict[type[Any], str] = {}
         self._steps: dict[Schema, Step] = {}
-        self._ways: dict[Schema, Way] = {}
+        self._upcast_chains: dict[Schema, UpcastChain] = {}
         self._codecs: dict[str, Codec[Any]] = {}
         self._closed = False
 
@@ -145,7 +145,7 @@ class EventTypes(Generic[V]):
         for way in ways.values():
             if codecs[way.to.type].encoding != JSON:
                 raise InvalidRequest(f"upcasters convert JSON, and the data of {way.to.type} is binary")
-        self._ways, self._codecs, self._closed = ways, codecs, True
+        self._upcast_chains, self._codecs, self._closed = ways, codecs, True
 
     def _check_open(self) -> None:
         if self._closed:
@@ -159,7 +159,7 @@ class EventTypes(Generic[V]):
         """The stored event types of these classes (by default all), including former names, for filters."""
         self.close()
         wanted = {self._type_of(cls) for cls in classes} or self._registered.keys()
-        former = [old.type for old, way in self._ways.items() if way.to.type in wanted]
+        former = [old.type for old, way in self._upcast_chains.items() if way.to.type in wanted]
         return tuple(sorted({*wanted, *former}))
 
     def knows(self, value: object) -> bool:
@@ -188,7 +188,7 @@ class EventTypes(Generic[V]):
         if known is not None and known.schema == schema:
             data = event.data
         else:
-            schema, data = self._lifted(event, schema)
+            schema, data = self._upcast(event, schema)
         codec = self._codecs[schema.type]
         if event.encoding != codec.encoding:
             raise UnreadableEvent(event, "its data is binary, and should be JSON, or the other way round")
@@ -237,9 +237,9 @@ class EventTypes(Generic[V]):
 
         return recorded_blocking
 
-    def _lifted(self, event: Event | NewEvent, schema: Schema) -> tuple[Schema, bytes]:
+    def _upcast(self, event: Event | NewEvent, schema: Schema) -> tuple[Schema, bytes]:
         """Upcast an old event's data. Returns the data and its current schema."""
-        way = self._ways.get(schema)
+        way = self._upcast_chains.get(schema)
         if way is None:
             raise UnreadableEvent(event, self._why_unknown(schema))
         if event.encoding != JSON:

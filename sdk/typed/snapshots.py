@@ -42,7 +42,7 @@ class Loaded(NamedTuple, Generic[S]):
     version: int
 
 
-class _Of(msgspec.Struct):
+class _SnapshotMetadata(msgspec.Struct):
     """The metadata of a snapshot."""
 
     version: int
@@ -185,7 +185,7 @@ class Snapshots(Generic[S, V]):
         return Loaded(state, last.version if last is not None else 0), last
 
     async def _save(self, stream: str, loaded: Loaded[S], last: Event, number: Expectation) -> None:
-        of = _Of(loaded.version, last.uuid.hex)
+        of = _SnapshotMetadata(loaded.version, last.uuid.hex)
         data = encoded(self._codec, loaded.state)
         if not is_same(
             self._codec, loaded.state, data
@@ -207,4 +207,4 @@ class Snapshots(Generic[S, V]):
 
 
 _log = logging.getLogger("allsource.typed")
-_decode = msgspec.json.Decoder(_Of).decode
+_decode = msgspec.json.Decoder(_SnapshotMetadata).decode

@@ -32,14 +32,14 @@ class Step(NamedTuple):
     to: Schema
 
 
-class Way(NamedTuple):
+class UpcastChain(NamedTuple):
     """The upcasters from an old schema to the current one, in order."""
 
     upcasters: tuple[Upcaster, ...]
     to: Schema
 
 
-def plan(current: Mapping[str, int], steps: Mapping[Schema, Step]) -> dict[Schema, Way]:
+def plan(current: Mapping[str, int], steps: Mapping[Schema, Step]) -> dict[Schema, UpcastChain]:
     """Find the chain of upcasters for each old schema. `current` has the newest version of each type with a
     class.
 
@@ -61,7 +61,7 @@ def plan(current: Mapping[str, int], steps: Mapping[Schema, Step]) -> dict[Schem
             faults.append(f"the upcasters from {start} form a cycle")
         elif current.get(at.type) != at.version:
             faults.append(f"the upcasters from {start} end at {at}, which has no class and no upcaster")
-        ways[start] = Way(tuple(steps[schema].upcaster for schema in passed), at)
+        ways[start] = UpcastChain(tuple(steps[schema].upcaster for schema in passed), at)
     if faults:
         raise InvalidRequest("the event types do not fit together: " + "; ".join(dict.fromkeys(faults)))
     return ways

@@ -27,7 +27,14 @@ from allsource.storage.embedded.queries import (
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.interface import Storage
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
-from allsource.storage.model.append import AppendRequest, Known, Unmet, decide, result_of, result_of_retry
+from allsource.storage.model.append import (
+    AppendRequest,
+    DuplicateIds,
+    ExpectationFailed,
+    decide,
+    result_of,
+    result_of_retry,
+)
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, Place, make_entry
 from allsource.storage.model.errors import EventIdConflict, NotFound, StorageFault
@@ -118,14 +125,14 @@ class LogRepository(EventStreamRepository):
         self._end(partition)
         # Callers act on every outcome, so the entry that decides the outcome must be durable first.
         match decide(request, checked, _Log(storage, partition)):
-            case Known((index, ordinal)):
+            case DuplicateIds((index, ordinal)):
                 await self._wait_until_durable(partition, index)
                 entry = storage.entries_at(partition, [index])[0]
                 answer = result_of_retry(request, entry.stored(ordinal), entry.content(ordinal))
                 if isinstance(answer, EventIdConflict):
                     raise answer
                 return answer
-            case Unmet(error, index):
+            case ExpectationFailed(error, index):
                 await self._wait_until_durable(partition, index)
                 raise error
             case decided:
@@ -193,7 +200,7 @@ class LogRepository(EventStreamRepository):
             await self._wait_until_durable(partition, max(piece.index for piece in slices))
             in_time = [piece for piece in slices if until_us is None or piece.timestamp_us <= until_us]
             for piece, entry in self._entries_of(partition, in_time):
-                wanted_here = _Wanted(version, most - len(found), backward)
+                wanted_here = _SliceRange(version, most - len(found), backward)
                 found += _events_of(entry, piece.part, wanted_here, piece.first_version)
                 if len(found) >= most:
                     break
@@ -240,7 +247,9 @@ class LogRepository(EventStreamRepository):
             for piece, entry in self._entries_of(partition, slices):
                 if types is not None and set(entry.parts[piece.part].types).isdisjoint(types):
                     continue
-                wanted_here = _Wanted(number, most - len(found) if types is None else NO_LIMIT, backward)
+                wanted_here = _SliceRange(
+                    number, most - len(found) if types is None else NO_LIMIT, backward
+                )
                 events = _events_of(entry, piece.part, wanted_here, piece.first_number)
                 found += [event for event in events if types is None or event.type in types]
                 if len(found) >= most:
@@ -426,7 +435,7 @@ def _close_again(opening: Future[Storage]) -> None:
         opening.result().close()
 
 
-class _Wanted(NamedTuple):
+class _SliceRange(NamedTuple):
     """Which events of a slice a reader wants: up to `most` from version (or tag number) `start` on."""
 
     start: int
@@ -434,7 +443,7 @@ class _Wanted(NamedTuple):
     backward: bool
 
 
-def _events_of(entry: Entry, part_number: int, wanted: _Wanted, first: int) -> list[Event]:
+def _events_of(entry: Entry, part_number: int, wanted: _SliceRange, first: int) -> list[Event]:
     """The wanted events of one part of an entry, in reading order. `first` is the version or tag number of
     the part's first event. Only chunks that hold a wanted event are unpacked."""
     placed = entry.placed()[part_number]

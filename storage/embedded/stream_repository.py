@@ -59,7 +59,7 @@ from allsource.storage.model.partition import EntityId, check_name, partition_of
 from allsource.storage.model.streams import EventStream
 from allsource.storage.model.subscriptions import selection_of
 from allsource.storage.subscriptions.outputs import IN_BATCH_HANDLER, append_each_once
-from allsource.storage.subscriptions.repository_feed import News, RepositoryFeed
+from allsource.storage.subscriptions.repository_feed import AppendNotifier, RepositoryFeed
 from allsource.storage.subscriptions.subscription import Start, Subscription
 
 _PAGE_EVENTS = 100
@@ -82,7 +82,7 @@ class EventStreamRepository(ABC):
     ) -> None:
         """`clock_us` supplies event timestamps, in microseconds since 1970."""
         self._limits = limits or Limits()
-        self._news = News()
+        self._news = AppendNotifier()
         self._clock_us = clock_us
 
     @abstractmethod

@@ -16,8 +16,8 @@ The order of the checks is part of the contract (RULES.md rule 27):
 `decide` checks 2 and 3 against a `Log`, whose contents the caller defines. A partition's leader includes
 uncommitted entries (`node.requests.write.log_view`). An embedded repository includes unsynced writes.
 PostgreSQL uses what a transaction sees while it holds the partition's lock. In the first two cases the
-entry that decided the outcome can still be lost, so the decision names that entry (`Known.place`,
-`Unmet.index`) and the caller responds once it is safe.
+entry that decided the outcome can still be lost, so the decision names that entry (`DuplicateIds.place`,
+`ExpectationFailed.index`) and the caller responds once it is safe.
 
 The writer of the log assigns positions, because it knows where the log ends.
 
@@ -371,14 +371,14 @@ def too_many_bytes(most: int, actual: int) -> TooLarge:
 
 
 @dataclass(slots=True, frozen=True)
-class Known:
+class DuplicateIds:
     """Some of these event ids are in the log already; the oldest append that has one is at `place`."""
 
     place: Place
 
 
 @dataclass(slots=True, frozen=True)
-class Unmet:
+class ExpectationFailed:
     """An expectation is not met. The caller may report `error` once it is sure that the entry at `index`,
     which caused the rejection, cannot be lost, and that no other leader has appended to this log."""
 
@@ -386,7 +386,9 @@ class Unmet:
     index: int
 
 
-def decide(request: AppendRequest, checked: Sequence[CheckedEvents], log: Log) -> NewAppend | Known | Unmet:
+def decide(
+    request: AppendRequest, checked: Sequence[CheckedEvents], log: Log
+) -> NewAppend | DuplicateIds | ExpectationFailed:
     """Return the append with its versions, or the reason not to write it. `checked` is the result of
     `check_append`."""
     known: Place | None = None
@@ -395,14 +397,14 @@ def decide(request: AppendRequest, checked: Sequence[CheckedEvents], log: Log) -
         if place is not None and (known is None or place < known):
             known = place
     if known is not None:
-        return Known(known)
+        return DuplicateIds(known)
     if request.marks and (settled := _decide_marks(request, log)) is not None:
         return settled
     if request.expected_tag != ANY:
         tag = tag_of(request.parts[0].stream)
         number, index = log.tag(tag)
         if number != request.expected_tag:
-            return Unmet(WrongExpectedTag(tag, request.expected_tag, number), index)
+            return ExpectationFailed(WrongExpectedTag(tag, request.expected_tag, number), index)
     decided: list[Part] = []
     data: list[bytes] = []
     numbers: dict[str, int] = {}
@@ -415,7 +417,7 @@ def decide(request: AppendRequest, checked: Sequence[CheckedEvents], log: Log) -
             version = versions.get(stream, version)
             versions[stream] = version + count
         if expected != ANY and not is_met(expected, version):
-            return Unmet(WrongExpectedVersion(stream, show_expected(expected), version), index)
+            return ExpectationFailed(WrongExpectedVersion(stream, show_expected(expected), version), index)
         first_number = 0
         if "{" in stream and (tag := tag_of(stream)):
             first_number = (numbers.get(tag) or log.tag(tag)[0]) + 1
@@ -426,17 +428,19 @@ def decide(request: AppendRequest, checked: Sequence[CheckedEvents], log: Log) -
     return NewAppend(Append(tuple(decided), request.marks), tuple(data))
 
 
-def _decide_marks(request: AppendRequest, log: Log) -> Known | Unmet | None:
+def _decide_marks(request: AppendRequest, log: Log) -> DuplicateIds | ExpectationFailed | None:
     """None if every mark may be moved."""
     stored = [log.mark(mark.name) for mark in request.marks]
     if not request.parts and all(
         before is not None and before[:2] == mark[1:]
         for before, mark in zip(stored, request.marks, strict=True)
     ):
-        return Known(max(Place(before.index, before.ordinal) for before in stored if before is not None))
+        return DuplicateIds(
+            max(Place(before.index, before.ordinal) for before in stored if before is not None)
+        )
     for before, (name, position, generation) in zip(stored, request.marks, strict=True):
         if before is not None and not moves(before, position, generation):
-            return Unmet(MarkRefused(name, before.position, before.generation), before.index)
+            return ExpectationFailed(MarkRefused(name, before.position, before.generation), before.index)
     return None
 
 
@@ -488,7 +492,7 @@ def _last_tag_number(parts: Sequence[Part], count: int) -> int:
 def result_of_retry(
     request: AppendRequest, stored: StoredAppend, content: Sequence[Sequence[Chunk]]
 ) -> AppendResult | EventIdConflict:
-    """The outcome of an append whose ids are `Known`. `content` holds the chunks of each stored part.
+    """The outcome of an append with `DuplicateIds`. `content` holds the chunks of each stored part.
 
     A retry gets the original result. It must have exactly the same events; the order of its streams and its
     marks do not matter. Raises `Corrupt` if the stored data is corrupt.

@@ -144,7 +144,7 @@ def unpack_chunk(chunk: Chunk) -> list[PackedEvent]:
     """Return `(id, type, data, metadata, encoding)` for each event of a stored chunk. Raises `Corrupt`."""
     try:
         events = _decode_events(_raw(chunk))
-    except (*_UNREADABLE, _NotItsSize, zstandard.ZstdError) as error:
+    except (*_UNREADABLE, _SizeMismatch, zstandard.ZstdError) as error:
         raise Corrupt(f"a log entry holds unreadable events: {error}") from error
     if len(events) != chunk.count:
         raise Corrupt(f"a log entry holds {len(events)} events but declares {chunk.count}")
@@ -212,7 +212,7 @@ def decode_chunk(
     ]
 
 
-class _NotItsSize(ValueError):
+class _SizeMismatch(ValueError):
     """A compressed chunk's size differs from its declared size."""
 
 
@@ -223,7 +223,9 @@ def _raw(chunk: Chunk) -> bytes:
     # Check first: the decompressor allocates the size that the frame declares, ignoring any limit.
     claimed = zstandard.frame_content_size(chunk.data)
     if claimed != chunk.raw_size or claimed > EVENT_RAW_MAX:
-        raise _NotItsSize(f"the chunk declares {chunk.raw_size} bytes, but its zstd frame claims {claimed}")
+        raise _SizeMismatch(
+            f"the chunk declares {chunk.raw_size} bytes, but its zstd frame claims {claimed}"
+        )
     return _decompressed_by_zstd(chunk.data)
 
 
@@ -364,7 +366,7 @@ def _checked_chunk(chunk: Chunk, events_max: int, event_bytes_max: int) -> list[
 def _decompressed(chunk: Chunk) -> bytes:
     try:
         return _raw(chunk)
-    except (_NotItsSize, zstandard.ZstdError) as error:
+    except (_SizeMismatch, zstandard.ZstdError) as error:
         raise InvalidRequest(f"a compressed chunk cannot be unpacked: {error}") from error
 
 

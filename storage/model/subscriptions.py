@@ -76,7 +76,7 @@ class Selection(NamedTuple):
         return [Track("partition", partition) for partition in range(partition_count)]
 
     @property
-    def takes_all(self) -> bool:
+    def matches_all(self) -> bool:
         """Whether every event of its tracks is wanted."""
         return not (self.prefix or self.types or self.not_types)
 
@@ -155,7 +155,7 @@ class Span(NamedTuple):
         number = first
         if self.first != first or self.next < first:
             raise Corrupt(f"{track}: asked from {first} on, and got {self.first} to before {self.next}")
-        gapless = selection.takes_all
+        gapless = selection.matches_all
         for event in self.events:
             at = track.number_of(event)
             if at < number or (gapless and at > number):

@@ -20,8 +20,8 @@ from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.append import (
     STREAMS_MAX,
     AppendRequest,
-    Known,
-    Unmet,
+    DuplicateIds,
+    ExpectationFailed,
     decide,
     result_of,
     result_of_retry,
@@ -108,7 +108,7 @@ class Appending:
             return None
         position, version = before
         decided = decide(self.request, self.checked, _Log({stream: version}, None, {}, {}))
-        if isinstance(decided, Unmet):
+        if isinstance(decided, ExpectationFailed):
             raise decided.error
         assert isinstance(decided, NewAppend), "the unique index of ids accepted the append"
         return result_of(
@@ -118,13 +118,13 @@ class Appending:
     async def _decide_then_write(self, connection: Any) -> AppendResult:
         log, position, timestamp_us = await self._look(connection)
         match decide(self.request, self.checked, log):
-            case Known(place):
+            case DuplicateIds(place):
                 stored, content = await self._stored(connection, place.index)
                 answer = result_of_retry(self.request, stored, content)
                 if isinstance(answer, EventIdConflict):
                     raise answer
                 return answer
-            case Unmet(error):
+            case ExpectationFailed(error):
                 raise error
             case NewAppend() as decided:
                 new = StoredAppend(self.partition, 0, position + 1, decided.append.parts)

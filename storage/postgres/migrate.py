@@ -51,7 +51,7 @@ class Migration:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class SchemaOwner:
     """The expected owner of a schema."""
 
     kind: str
@@ -72,7 +72,7 @@ def migrations() -> list[Migration]:
 
 
 async def prepare(
-    connection: Any, target: Target, wanted: Wanted, *, lock_timeout_s: float = LOCK_TIMEOUT_S
+    connection: Any, target: Target, wanted: SchemaOwner, *, lock_timeout_s: float = LOCK_TIMEOUT_S
 ) -> Identity:
     """Create or upgrade the schema, check its owner, and return its identity.
 
@@ -183,7 +183,7 @@ async def _migrate(connection: Any, partitions: int) -> None:
         )
 
 
-async def _owner(connection: Any, target: Target, wanted: Wanted) -> Identity:
+async def _owner(connection: Any, target: Target, wanted: SchemaOwner) -> Identity:
     await connection.execute(
         "INSERT INTO store (log_format, kind, partitions, cluster_id, node_id, replica_id)"
         " VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT DO NOTHING",
@@ -199,7 +199,7 @@ async def _owner(connection: Any, target: Target, wanted: Wanted) -> Identity:
     return Identity(row["cluster_id"], row["node_id"], row["replica_id"], row["incarnation"])
 
 
-def _check_owner(row: Any, target: Target, wanted: Wanted) -> None:
+def _check_owner(row: Any, target: Target, wanted: SchemaOwner) -> None:
     for column, what in (
         ("kind", "kind of use"),
         ("partitions", "partition count"),

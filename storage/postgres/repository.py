@@ -47,7 +47,7 @@ from allsource.storage.postgres.driver import (
     is_transient,
     parse_target,
 )
-from allsource.storage.postgres.migrate import REPOSITORY, Wanted, prepare
+from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.tables import EVENT_COLUMNS, events_of
 
@@ -95,7 +95,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         """Make or update the schema, then connect."""
         connection = await connect(self.target)
         try:
-            await prepare(connection, self.target, Wanted(REPOSITORY, PARTITION_COUNT))
+            await prepare(connection, self.target, SchemaOwner(REPOSITORY, PARTITION_COUNT))
         except connection_errors() as error:
             raise explain(error, self.target) from error
         finally:

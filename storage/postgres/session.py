@@ -31,7 +31,7 @@ from allsource.storage.postgres.driver import (
 from allsource.storage.postgres.erasing import STRIDE, Erasing, named, partition_of, read_log_ids
 from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter, tag_key
 from allsource.storage.postgres.migrate import LOCK_TIMEOUT_S as LOCK_TIMEOUT_S
-from allsource.storage.postgres.migrate import Wanted, prepare, take_schema
+from allsource.storage.postgres.migrate import SchemaOwner, prepare, take_schema
 from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.projection import Projection
 
@@ -62,7 +62,7 @@ class Session:
     projection: Projection
 
     def __init__(
-        self, target: Target, wanted: Wanted, *, fsync: bool, lock_timeout_s: float = LOCK_TIMEOUT_S
+        self, target: Target, wanted: SchemaOwner, *, fsync: bool, lock_timeout_s: float = LOCK_TIMEOUT_S
     ) -> None:
         """Create or upgrade the schema, and lock it. Raises `StorageFault`, a subclass, or
         `Unavailable`."""
@@ -82,7 +82,7 @@ class Session:
             self.close()
             raise
 
-    async def _open(self, wanted: Wanted, commit: str, lock_timeout_s: float) -> None:
+    async def _open(self, wanted: SchemaOwner, commit: str, lock_timeout_s: float) -> None:
         self._writer = await connect(self.target, synchronous_commit=commit)
         identity = await prepare(self._writer, self.target, wanted, lock_timeout_s=lock_timeout_s)
         await take_schema(self._writer, self.target, lock_timeout_s)

@@ -50,7 +50,7 @@ from allsource.storage.model.writes import check_continues, combined
 from allsource.storage.postgres import log_indexes, log_tables
 from allsource.storage.postgres.driver import NO_CHECKPOINTS, Target
 from allsource.storage.postgres.log_tables import Loaded
-from allsource.storage.postgres.migrate import NODE, Wanted
+from allsource.storage.postgres.migrate import NODE, SchemaOwner
 from allsource.storage.postgres.overlay import Layer, Overlay, PartitionLayer, page
 from allsource.storage.postgres.partition_log import PartitionLog
 from allsource.storage.postgres.session import LOCK_TIMEOUT_S, Session
@@ -84,7 +84,7 @@ class PostgresStorage:
         """Connect, create or upgrade the schema, and lock it. Raises `StorageFault` or a subclass."""
         session = Session(
             target,
-            Wanted(NODE, partition_count, cluster_id, node_id),
+            SchemaOwner(NODE, partition_count, cluster_id, node_id),
             fsync=durability == "fsync",
             lock_timeout_s=lock_timeout_s,
         )

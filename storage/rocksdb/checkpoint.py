@@ -56,7 +56,7 @@ def take_checkpoint(
     with built_at(target) as place:
         sequence = database.db.latest_sequence_number()
         near = can_link(database.path / "CURRENT", place)
-        _check_room(database, place, disk_free_bytes_min, near=near)
+        _check_free_space(database, place, disk_free_bytes_min, near=near)
         try:
             _flush_the_bulk(database)
             if near:
@@ -90,7 +90,7 @@ def _link_files(database: Database, path: Path) -> None:
     Checkpoint(database.db).create_checkpoint(str(path))
 
 
-def _check_room(database: Database, place: Path, disk_free_bytes_min: int, *, near: bool) -> None:
+def _check_free_space(database: Database, place: Path, disk_free_bytes_min: int, *, near: bool) -> None:
     """Check that there is space for the flush and, on another file system, for a full copy."""
     memtables = _memtable_bytes(database)
     free = free_bytes(database.path)

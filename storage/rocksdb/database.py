@@ -244,7 +244,7 @@ def open_recovered(
             return database
         database.close()
     aside = path.with_name("wal-before-recovery")
-    _keep_aside(path, aside)
+    _back_up_logs(path, aside)
     if replay.unsynced:
         for log in reversed(replay.unsynced):
             log.unlink()
@@ -284,7 +284,7 @@ def _check_end(database: Database, mark: SyncedMark, logs: Path) -> None:
         )
 
 
-def _keep_aside(path: Path, aside: Path) -> None:
+def _back_up_logs(path: Path, aside: Path) -> None:
     """Hard-link or copy the write-ahead logs into `aside`, where recovery cannot delete them.
 
     Links are enough, because recovery never changes a log in place. Files from an earlier failed start are

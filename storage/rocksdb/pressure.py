@@ -44,17 +44,17 @@ _INODES_MIN = 128
 _INODES_RESERVE = 40
 
 
-class Room(NamedTuple):
+class FreeSpace(NamedTuple):
     """The free bytes and inodes that this user has on a file system."""
 
     free_bytes: int
     inodes: int
 
 
-def room(path: Path) -> Room:
+def room(path: Path) -> FreeSpace:
     """The free space on the file system of `path`. Dynamically allocated inodes count as unlimited."""
     stat = os.statvfs(path)
-    return Room(stat.f_bavail * stat.f_frsize, stat.f_favail if stat.f_files else _UNKNOWN)
+    return FreeSpace(stat.f_bavail * stat.f_frsize, stat.f_favail if stat.f_files else _UNKNOWN)
 
 
 def free_bytes(path: Path) -> int:
@@ -71,7 +71,7 @@ class Pressure:
         disk_free_bytes_min: int,
         *,
         clock: Callable[[], float] = monotonic,
-        measure: Callable[[Path], Room] = room,
+        measure: Callable[[Path], FreeSpace] = room,
     ) -> None:
         self.uncompacted: Collection[str] = ()
         """The families that may not be compacted."""
@@ -90,7 +90,7 @@ class Pressure:
         if now >= self._look_at:
             self._look_at = now + _LOOK_EVERY_S
             self._look_at_disk(now)
-            self._refusal = self._room() or self._stall()
+            self._refusal = self._low_space() or self._stall()
         return self._refusal
 
     def refuses(self, size: int) -> str | None:
@@ -117,7 +117,7 @@ class Pressure:
                 # Keep the last measurement. If the disk has failed, the next write or sync reports it.
                 return
 
-    def _room(self) -> Refusal | None:
+    def _low_space(self) -> Refusal | None:
         if self._inodes < _INODES_MIN:
             left = f"{self._inodes} inodes free (files it can hold)"
         elif self._free < self._disk_free_bytes_min:

@@ -91,7 +91,7 @@ class Damage:
             with suppress(OSError):
                 self._directory.suspect(fault.message)
 
-    def mend(self, bytes_max: int, sync: Callable[[], None]) -> bool:
+    def repair_step(self, bytes_max: int, sync: Callable[[], None]) -> bool:
         """Copy the next part of the first corrupt family. Returns False if no corrupt family remains."""
         if not self.families:
             return False

@@ -606,7 +606,7 @@ class RocksStorage:
             self._damage.note(fault)
 
     @named_faults
-    def mend(self, bytes_max: int) -> bool:
+    def repair_step(self, bytes_max: int) -> bool:
         """Copy about `bytes_max` of a corrupt column family. Returns False if nothing is left to repair.
 
         Call it from the writing thread. Raises `Corrupt`, with the partition in its details, if live data
@@ -624,7 +624,7 @@ class RocksStorage:
         if not self._checkpointing.acquire(blocking=False):  # a checkpoint iterates over the families
             return True
         try:
-            return self._damage.mend(bytes_max, self._sync)
+            return self._damage.repair_step(bytes_max, self._sync)
         finally:
             self._checkpointing.release()
 

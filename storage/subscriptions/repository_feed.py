@@ -19,7 +19,7 @@ WAIT_S = 30.0
 """The long-poll timeout, after which the feed returns an empty span."""
 
 
-class News:
+class AppendNotifier:
     """Notifies waiting subscriptions of appends."""
 
     def __init__(self) -> None:
@@ -73,7 +73,11 @@ class RepositoryFeed:
     """Always false: a closed repository raises `StorageFault` itself."""
 
     def __init__(
-        self, repository: Repository, news: News, look_every_s: float, lineage_of: Callable[[int], Lineage]
+        self,
+        repository: Repository,
+        news: AppendNotifier,
+        look_every_s: float,
+        lineage_of: Callable[[int], Lineage],
     ) -> None:
         """`lineage_of`: the lineage of a partition, by position."""
         self._lineage_of = lineage_of
@@ -98,7 +102,7 @@ class RepositoryFeed:
             return Span(first, first, await self.newest(track), [])
         following = track.number_of(found[-1]) + 1
         newest = following - 1 if len(found) < limit else following  # a full page: there may be more
-        if not selection.takes_all:
+        if not selection.matches_all:
             found = [event for event in found if selection.matches(event)]
         return Span(first, following, newest, found)
 

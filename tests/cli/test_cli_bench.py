@@ -16,8 +16,8 @@ from allsource.cli.bench.command import bench
 from allsource.cli.bench.environment import machine_facts
 from allsource.cli.bench.events import Events
 from allsource.cli.bench.growth import COLUMNS as GROWTH
-from allsource.cli.bench.growth import Grown, sizes
-from allsource.cli.bench.measure import Measured, Meter, closed_loop, median_round
+from allsource.cli.bench.growth import GrowthResult, sizes
+from allsource.cli.bench.measure import Meter, WorkloadResult, closed_loop, median_round
 from allsource.cli.bench.report import (
     COLUMNS,
     RATIOS,
@@ -117,7 +117,7 @@ def test_a_meter_measures_servers_and_client_separately() -> None:
     assert servers == pytest.approx(2 * client, abs=0.08)
 
 
-MEASURED = Measured("64-writers", "append", 20_000, 2.0, [0.001] * 98 + [0.005, 0.2], 4.0, 1.0)
+MEASURED = WorkloadResult("64-writers", "append", 20_000, 2.0, [0.001] * 98 + [0.005, 0.2], 4.0, 1.0)
 
 
 def test_a_row_has_every_figure() -> None:
@@ -126,10 +126,10 @@ def test_a_row_has_every_figure() -> None:
 
 
 def test_figures_that_are_not_known_are_not_made_up() -> None:
-    elsewhere = Measured("scan", "event", 10, 1.0, [1.0], None, 0.0)
+    elsewhere = WorkloadResult("scan", "event", 10, 1.0, [1.0], None, 0.0)
     assert row(elsewhere)[5] == "-"
     assert as_json(elsewhere)["server_cpu_s_per_1000"] is None
-    assert Measured("w", "e", 0, 1.0, [], 1.0, 1.0).cpu_per_1000(1.0) is None
+    assert WorkloadResult("w", "e", 0, 1.0, [], 1.0, 1.0).cpu_per_1000(1.0) is None
 
 
 def test_json_has_milliseconds_and_rates() -> None:
@@ -162,7 +162,7 @@ def test_events_are_like_those_of_applications() -> None:
 
 
 def test_of_several_rounds_the_median_is_shown() -> None:
-    rounds = [Measured("w", "e", units, 1.0, [], None, 0.0) for units in (9, 3, 5, 4)]
+    rounds = [WorkloadResult("w", "e", units, 1.0, [], None, 0.0) for units in (9, 3, 5, 4)]
     assert median_round(rounds).units == 4
     assert median_round(rounds[:3]).units == 5
     assert median_round(rounds[:1]).units == 9
@@ -173,7 +173,7 @@ def test_figures_are_compared_with_an_earlier_run() -> None:
     before = earlier_figures("old.json", json.dumps({"facts": {}, "results": [earlier]}))
     assert ratios(MEASURED, before) == ["64-writers", "2.00", "0.25", "1.00", "-", "1.00"]
     assert len(RATIOS) == 6
-    unknown = Measured("scan", "event", 10, 1.0, [1.0], None, 0.0)
+    unknown = WorkloadResult("scan", "event", 10, 1.0, [1.0], None, 0.0)
     assert ratios(unknown, before) == ["scan", *["-"] * 5]
 
 
@@ -199,7 +199,7 @@ def test_growth_sizes_are_parsed() -> None:
 
 
 def test_a_measurement_at_a_size_is_a_row_and_an_object() -> None:
-    grown = Grown(1_000_000, MEASURED, MEASURED, MEASURED, 90, 1200, Killed(0.05, 1.5))
+    grown = GrowthResult(1_000_000, MEASURED, MEASURED, MEASURED, 90, 1200, Killed(0.05, 1.5))
     assert len(grown.row()) == len(GROWTH)
     assert grown.row()[:2] == ["1,000,000", "10,000"]
     found = grown.as_json()

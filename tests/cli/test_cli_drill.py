@@ -186,7 +186,7 @@ def a_report(**changes: object) -> Report:
 def test_silences_are_split_by_whether_the_leader_was_hit() -> None:
     report = a_report()
     assert report.takeovers() == [0.1, 0.1, 0.3]
-    assert report.bystanders() == [0.01] * 5
+    assert report.other_outages() == [0.01] * 5
     assert report.returns() == [0.02] * 3
 
 

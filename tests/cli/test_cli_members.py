@@ -189,7 +189,7 @@ def file(toy: ToyCluster, tmp_path: Path) -> Iterator[Path]:
     path.write_text(yaml(ports[0], (1, 2, 3)))
     settings = load_settings(path)
     known = {f"n{i}": f"disk of n{i}" for i in (1, 2, 3)}
-    toy.map = changes.acquainted(changes.founding_map(settings), known)
+    toy.map = changes.with_replica_ids(changes.founding_map(settings), known)
     yield path
     loop.call_soon_threadsafe(stopped.set)
     thread.join()

@@ -15,7 +15,7 @@ from allsource.cli import recover
 from allsource.cli.app import run
 from allsource.cluster.consensus.messages import AppendReply
 from allsource.cluster.consensus.validation import SURPLUS, ProtocolViolation
-from allsource.cluster.membership.changes import acquainted, founding_map, is_awaited, lose
+from allsource.cluster.membership.changes import founding_map, is_awaited, lose, with_replica_ids
 from allsource.cluster.membership.cluster_map import CONTROL_STREAM
 from allsource.cluster.membership.recovery import MISSED_VERSIONS_MAX
 from allsource.config.load import load_settings
@@ -141,7 +141,7 @@ def test_the_log_of_a_returning_lost_voter_does_not_match_the_recovered_log(file
 
 def test_the_map_gives_a_lost_node_new_replicas(file: Path) -> None:
     storage = opened(file)
-    founding = acquainted(founding_map(load_settings(file)), {"n1": "the old disk of n1"})
+    founding = with_replica_ids(founding_map(load_settings(file)), {"n1": "the old disk of n1"})
     storage.put_meta({"map": founding.encode()})
     storage.close()
     names, version = {"n1"}, 0
@@ -278,7 +278,7 @@ def test_nodes_that_the_recovered_map_awaits_need_no_replace(
 
 
 def test_the_recovered_map_continues_one_that_the_node_knows_and_its_log_lacks(file: Path) -> None:
-    heard = lose(acquainted(founding_map(load_settings(file)), {"n3": "the old disk of n3"}), "n3")
+    heard = lose(with_replica_ids(founding_map(load_settings(file)), {"n3": "the old disk of n3"}), "n3")
     storage = opened(file)
     storage.put_meta({"map": heard.encode()})
     storage.close()

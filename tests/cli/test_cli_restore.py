@@ -308,7 +308,7 @@ def test_founders_of_a_restored_cluster_have_names_that_its_logs_never_had(tmp_p
         storage = opened(file, node)
         bootstrap = Bootstrap(storage, node, storage.identity.replica_id, founding, incarnation=1)
         for peer in bootstrap.missing():
-            bootstrap.greeted(peer)
+            bootstrap.peer_accepted(peer)
         for partition in range(PARTITIONS):
             *before, now = (set(one.configuration.voters) for one in storage.load(partition).configurations)
             assert now == set(bootstrap.map.replicas[partition])

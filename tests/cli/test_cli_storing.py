@@ -12,7 +12,7 @@ import structlog
 from allsource.cli.transfer.lines import Stored
 from allsource.cli.transfer.newest import newest_events
 from allsource.cli.transfer.selection import EndPositions
-from allsource.cli.transfer.storing import Occupied, Storing, appends_of
+from allsource.cli.transfer.storing import Storing, StreamMismatch, appends_of
 from allsource.client import Client, EventIdConflict, NewEvent
 from allsource.storage.model.subscriptions import selection_of
 from tests.node.test_daemon import Nodes, settings_in
@@ -90,7 +90,7 @@ async def test_a_stream_with_other_events_stops_the_import_or_is_appended_to(cli
     own = NewEvent.json("Own", None)
     await client.append("s", own)
     given = events("s", 12)
-    with pytest.raises(Occupied, match="stream 's' has other events"):
+    with pytest.raises(StreamMismatch, match="stream 's' has other events"):
         await store(client, given)
     assert await ids(client, "s") == [own.id]
     assert await store(client, given[:9], behind=True) == (9, 0)
@@ -102,7 +102,7 @@ async def test_a_stream_with_other_events_stops_the_import_or_is_appended_to(cli
 
 
 async def test_a_gap_in_whole_streams_is_noticed(client: Client) -> None:
-    with pytest.raises(Occupied):
+    with pytest.raises(StreamMismatch):
         await store(client, [*events("s", 2), *events("s", 2, first=4)])
     assert len(await ids(client, "s")) == 2
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from allsource.client.calls import Call, Next, error_at_deadline, judge
+from allsource.client.calls import Call, RetryAction, error_at_deadline, judge
 from allsource.client.cluster_map import ClusterMap
 from allsource.client.inflight import InflightLimit
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest, ReadStream, Request
@@ -40,36 +40,36 @@ NOT_THERE = errors.WrongExpectedVersion("s", "exists", 0)
 @pytest.mark.parametrize(
     ("request_", "attempted", "error", "next_"),
     [
-        (APPEND, False, CONFLICT, Next.SETTLE),
-        (APPEND, True, CONFLICT, Next.SETTLE),
-        (APPEND, False, NOT_YET, Next.SETTLE),
-        (APPEND, True, NOT_YET, Next.LATER),
-        (APPEND, False, NOT_THERE, Next.SETTLE),
-        (APPEND, True, NOT_THERE, Next.LATER),
-        (APPEND, False, TAG_CONFLICT, Next.SETTLE),
-        (APPEND, True, TAG_CONFLICT, Next.SETTLE),
-        (APPEND, False, TAG_NOT_YET, Next.SETTLE),
-        (APPEND, True, TAG_NOT_YET, Next.LATER),
-        (APPEND, False, REFUSED, Next.SETTLE),
-        (APPEND, True, REFUSED, Next.SETTLE),
-        (MARKS_ALONE, False, REFUSED, Next.SETTLE),
-        (MARKS_ALONE, True, REFUSED, Next.LATER),
-        (APPEND, True, errors.InvalidRequest("m"), Next.SETTLE),
-        (APPEND, True, errors.EventIdConflict("m"), Next.SETTLE),
-        (READ, False, errors.NotFound("m"), Next.SETTLE),
-        (APPEND, False, errors.StorageFault("m"), Next.SETTLE),
-        (APPEND, False, errors.NotOwner("m"), Next.ELSEWHERE),
-        (APPEND, False, errors.ShuttingDown("m"), Next.ELSEWHERE),
-        (APPEND, False, errors.NoMajority("m"), Next.ELSEWHERE),
-        (APPEND, False, errors.NoOwner("m"), Next.LATER),
-        (APPEND, False, errors.QueueFull("m"), Next.LATER),
-        (APPEND, False, errors.DiskFull("m"), Next.LATER),
-        (APPEND, False, errors.OutcomeUnknown("m"), Next.LATER),
-        (READ, False, errors.OutcomeUnknown("m"), Next.LATER),
+        (APPEND, False, CONFLICT, RetryAction.SETTLE),
+        (APPEND, True, CONFLICT, RetryAction.SETTLE),
+        (APPEND, False, NOT_YET, RetryAction.SETTLE),
+        (APPEND, True, NOT_YET, RetryAction.LATER),
+        (APPEND, False, NOT_THERE, RetryAction.SETTLE),
+        (APPEND, True, NOT_THERE, RetryAction.LATER),
+        (APPEND, False, TAG_CONFLICT, RetryAction.SETTLE),
+        (APPEND, True, TAG_CONFLICT, RetryAction.SETTLE),
+        (APPEND, False, TAG_NOT_YET, RetryAction.SETTLE),
+        (APPEND, True, TAG_NOT_YET, RetryAction.LATER),
+        (APPEND, False, REFUSED, RetryAction.SETTLE),
+        (APPEND, True, REFUSED, RetryAction.SETTLE),
+        (MARKS_ALONE, False, REFUSED, RetryAction.SETTLE),
+        (MARKS_ALONE, True, REFUSED, RetryAction.LATER),
+        (APPEND, True, errors.InvalidRequest("m"), RetryAction.SETTLE),
+        (APPEND, True, errors.EventIdConflict("m"), RetryAction.SETTLE),
+        (READ, False, errors.NotFound("m"), RetryAction.SETTLE),
+        (APPEND, False, errors.StorageFault("m"), RetryAction.SETTLE),
+        (APPEND, False, errors.NotOwner("m"), RetryAction.ELSEWHERE),
+        (APPEND, False, errors.ShuttingDown("m"), RetryAction.ELSEWHERE),
+        (APPEND, False, errors.NoMajority("m"), RetryAction.ELSEWHERE),
+        (APPEND, False, errors.NoOwner("m"), RetryAction.LATER),
+        (APPEND, False, errors.QueueFull("m"), RetryAction.LATER),
+        (APPEND, False, errors.DiskFull("m"), RetryAction.LATER),
+        (APPEND, False, errors.OutcomeUnknown("m"), RetryAction.LATER),
+        (READ, False, errors.OutcomeUnknown("m"), RetryAction.LATER),
     ],
 )
 def test_error_classification(
-    request_: Request, attempted: bool, error: AllsourceError, next_: Next
+    request_: Request, attempted: bool, error: AllsourceError, next_: RetryAction
 ) -> None:
     assert judge(call_of(request_, attempted=attempted), error, "n1") is next_
 

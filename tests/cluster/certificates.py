@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from allsource.cli.certs.issue import LOOPBACK, Authority, Period, create_authority, issue
-from allsource.cluster.protocol.certificate_names import Certified
+from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.cluster.transport.certificates import CertificateFiles
 
 CLUSTER = "shop"
@@ -40,7 +40,7 @@ class Office:
 
     def certify(
         self,
-        whom: Certified,
+        whom: CertificateSubject,
         *,
         by: Authority | None = None,
         hosts: Sequence[str] = LOOPBACK,
@@ -56,5 +56,5 @@ class Office:
 
     def files(self, node: str, *, by: Authority | None = None, period: Period = VALID) -> CertificateFiles:
         """A node's TLS files, with newly issued certificates."""
-        cert, key = self.certify(Certified(CLUSTER, "node", node), by=by, period=period)
+        cert, key = self.certify(CertificateSubject(CLUSTER, "node", node), by=by, period=period)
         return CertificateFiles(cert, key, self.place / "nodes-ca.pem", self.place / "clients-ca.pem")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from allsource.config.fields import SettingField, all_knobs, fields_of
+from allsource.config.fields import SettingField, all_settings, fields_of
 from allsource.config.schema import NodeSettings
 from allsource.config.values import Count, Duration, File, Name, Secret, Size, Uuid
 from tests.examples import page
@@ -27,7 +27,7 @@ COMPUTED = {
 
 
 def expected_rows() -> list[tuple[str, str, str]]:
-    knobs = [*all_knobs(), *((f"nodes[].{key}", knob) for key, knob in fields_of(NodeSettings).items())]
+    knobs = [*all_settings(), *((f"nodes[].{key}", knob) for key, knob in fields_of(NodeSettings).items())]
     return [(key, default(key, knob), allowed(knob)) for key, knob in knobs]
 
 

@@ -246,8 +246,8 @@ async def test_a_wiped_node_does_not_participate(three: Nodes, tmp_path: Path) -
     )
     newcomer = three.running["n3"] = await start_node(wiped, "n3", structlog.get_logger())
     part = newcomer.parts.part
-    await until(lambda: {"n1", "n2"} <= part.complaints.keys())
-    assert "identity_changed" in part.complaints["n1"]
+    await until(lambda: {"n1", "n2"} <= part.peer_errors.keys())
+    assert "identity_changed" in part.peer_errors["n1"]
     assert part.member is None
     status, answer = await three.http("n3", "/health/ready")
     assert status == 503
@@ -261,9 +261,9 @@ async def test_a_node_with_another_secret_is_rejected(three: Nodes, tmp_path: Pa
     await three.stop("n3")
     settings = replace(three.settings, secret="another secret")
     stranger = three.running["n3"] = await start_node(settings, "n3", structlog.get_logger())
-    complaints = stranger.parts.part.complaints
-    await until(lambda: {"n1", "n2"} <= complaints.keys())
-    assert "wrong_secret" in complaints["n1"]
+    peer_errors = stranger.parts.part.peer_errors
+    await until(lambda: {"n1", "n2"} <= peer_errors.keys())
+    assert "wrong_secret" in peer_errors["n1"]
 
 
 # -- refusals to start
@@ -340,7 +340,7 @@ async def test_a_late_founder_starts_with_the_same_voters_as_the_others(
     nodes.settings = more
     await nodes.start("n3")
     late = nodes.running["n3"].parts.part
-    await until(lambda: "a cluster of n1, n2, n3, and" in late.complaints.get("n2", ""))
+    await until(lambda: "a cluster of n1, n2, n3, and" in late.peer_errors.get("n2", ""))
     await nodes.stop("n3")
     nodes.settings = settings
     await nodes.start("n3")

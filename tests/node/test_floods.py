@@ -42,7 +42,7 @@ TURN_S_MAX = 0.25
 """A node may be silent for twice this long (the suspicion timeout) before failover."""
 
 
-class Turns:
+class IterationBudgets:
     """Measures this thread's CPU time for each loop iteration."""
 
     def __init__(self) -> None:
@@ -148,7 +148,7 @@ async def until(condition: Callable[[], bool]) -> None:
 async def test_a_frame_of_thousands_of_page_reads_does_not_block_the_loop(
     settings: Settings, request_: Request
 ) -> None:
-    turns = Turns()
+    turns = IterationBudgets()
     flood = Flood(settings, [request_] * 4000)
     await until(lambda: flood.answers >= 200)
     flood.stop()
@@ -167,7 +167,7 @@ async def test_excess_appends_are_rejected_instead_of_timing_out_as_unknown(
         [AppendRequest((AppendPart(f"s-{flood}-{number}", -1, chunks),)) for number in range(3400)]
         for flood in range(20)
     ]
-    turns = Turns()
+    turns = IterationBudgets()
     floods = [Flood(settings, requests, timeout_ms=1000) for requests in asked]
     await until(lambda: all(flood.ended.is_set() for flood in floods))
     turns.stop()

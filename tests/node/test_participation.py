@@ -79,7 +79,7 @@ class Case:
                 structlog.get_logger(),
                 log_ends=list,
                 acknowledged_by=lambda peer: [],
-                takes_part=lambda: self.part.member is not None,
+                is_serving=lambda: self.part.member is not None,
             ),
             self.part,
             lambda: self.member,
@@ -110,7 +110,7 @@ def test_an_unjoined_node_rejects_requests_with_the_reason_and_shows_its_status(
     assert isinstance(case.ask(DescribeCluster()), ClusterView)
     case.part.now.messages("n2", [])
     case.part.now.save_commits()
-    assert (case.part.member, case.bootstrap.standing) == (None, JoinState.FORMING)
+    assert (case.part.member, case.bootstrap.join_state) == (None, JoinState.FORMING)
     assert len(case.part.waits_for()) == 2
 
 
@@ -154,7 +154,7 @@ def test_a_node_rejected_as_stale_reports_why_until_the_same_peer_accepts_it() -
     doubted = Case(storage)
     refusal = ProtocolError(REGRESSED, "an older copy", by_peer=True)
     doubted.peer_events.refused("n2", refusal)
-    assert doubted.bootstrap.standing is JoinState.DOUBTED
+    assert doubted.bootstrap.join_state is JoinState.DOUBTED
     doubted.peer_events.join()
     assert doubted.part.member is None
     [why] = doubted.part.waits_for()
@@ -182,8 +182,8 @@ def test_an_unknown_node_asks_to_join_and_serves_once_admitted() -> None:
     assert case.part.member is None
     grown: Any = Welcome(1, "n1", "n2", "n3", "n4")
     case.peer_events.connected("n3", grown)
-    assert case.part.complaints == {}, "n3 knows already that n1 was taken in"
-    case.bootstrap.taken_in(case.bootstrap.map)
+    assert case.part.peer_errors == {}, "n3 knows already that n1 was taken in"
+    case.bootstrap.on_admitted(case.bootstrap.map)
     case.peer_events.joined()
     assert case.part.member is case.member
     case.peer_events.refused("n2", ProtocolError(NOT_A_MEMBER, "not known there yet", by_peer=True))
@@ -203,6 +203,6 @@ def test_a_replacement_node_does_not_start_as_the_lost_founder() -> None:
     again.meet("n2")
     again.meet("n3")
     assert (again.part.member, again.asked) == (None, 1)
-    again.bootstrap.taken_in(again.bootstrap.map)
+    again.bootstrap.on_admitted(again.bootstrap.map)
     again.peer_events.joined()
     assert again.part.member is again.member

@@ -135,7 +135,7 @@ async def test_a_leaving_node_is_not_ready() -> None:
     async with Cluster(1) as cluster:
         view = cluster.views["n1"]
         await until(lambda: view.is_ready)
-        cluster.members["n1"].service.close_intake()
+        cluster.members["n1"].service.stop_accepting()
         assert view.waits_for() == ["this node is shutting down"]
 
 

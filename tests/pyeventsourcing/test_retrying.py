@@ -9,7 +9,7 @@ import pytest
 
 from allsource.eventsourcing import retrying
 from allsource.eventsourcing.library import IntegrityError
-from allsource.eventsourcing.retrying import surely
+from allsource.eventsourcing.retrying import append_idempotently
 from allsource.storage.model.answers import AppendResult
 from allsource.storage.model.errors import NoOwner, OutcomeUnknown, WrongExpectedVersion
 
@@ -49,7 +49,7 @@ async def test_an_append_is_retried_until_its_outcome_is_known(
     outcomes: list[Any], answer: AppendResult
 ) -> None:
     append, left = answering(*outcomes)
-    assert await surely(append) == answer
+    assert await append_idempotently(append) == answer
     assert left == []
 
 
@@ -68,5 +68,5 @@ async def test_each_sequence_of_outcomes_raises_the_right_error(
 ) -> None:
     append, left = answering(*outcomes)
     with pytest.raises(error):
-        await surely(append)
+        await append_idempotently(append)
     assert len(left) <= 1

@@ -159,14 +159,14 @@ def command_items(command: Any, path: str = "allsource") -> Iterator[str]:
 
 def setting_items() -> Iterator[str]:
     try:
-        from allsource.config.fields import all_knobs, fields_of
+        from allsource.config.fields import all_settings, fields_of
     except ImportError:
-        from allsource.config.knobs import all_knobs
+        from allsource.config.knobs import all_settings
         from allsource.config.knobs import knobs_of as fields_of
     from allsource.config.schema import NodeSettings
 
     nodes = [(f"nodes[].{key}", knob) for key, knob in fields_of(NodeSettings).items()]
-    for key, knob in [*all_knobs(), *nodes]:
+    for key, knob in [*all_settings(), *nodes]:
         yield f"setting {key}"
         yield from (f"setting {key} {word}" for word in getattr(knob.kind, "words", ()))
 

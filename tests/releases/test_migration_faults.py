@@ -144,7 +144,9 @@ def test_a_full_disk_at_any_step_loses_nothing(directory, recorded):
 def test_it_stops_before_the_disk_is_full_and_frees_what_it_used(directory, recorded, monkeypatch):
     original = contents(directory)
     with monkeypatch.context() as patch:
-        patch.setitem(pressure.Pressure.__init__.__kwdefaults__, "measure", lambda _: pressure.Room(1, 999))
+        patch.setitem(
+            pressure.Pressure.__init__.__kwdefaults__, "measure", lambda _: pressure.FreeSpace(1, 999)
+        )
         with pytest.raises(DiskFull, match="MiB of free space"):
             open_node("c", data_dir=directory)
     assert contents(directory) == original

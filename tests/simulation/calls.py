@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 import msgpack
 
-from allsource.client.calls import Call, Next, error_at_deadline, judge
+from allsource.client.calls import Call, RetryAction, error_at_deadline, judge
 from allsource.client.cluster_map import ClusterMap
 from allsource.client.errors import ClientClosed
 from allsource.client.inflight import InflightLimit
@@ -164,7 +164,7 @@ class Calls:
         elif not isinstance(outcome, AllsourceError):
             call.future.set_result(call.own(outcome))
             return
-        elif judge(call, outcome, node) is Next.SETTLE:
+        elif judge(call, outcome, node) is RetryAction.SETTLE:
             call.future.set_exception(outcome)
             return
         call.sent_at = 0.0

@@ -96,7 +96,7 @@ FOLLOWING_MUTANTS = {
     ),
     "follow-cut-off": (
         "A replica that hears nothing keeps those who wait for news",
-        lambda: _patched(Replica, "told_commit", lambda _self, _partition: 0),
+        lambda: _patched(Replica, "leader_commit", lambda _self, _partition: 0),
     ),
 }
 """By name: what is broken, and how to break it temporarily. The theme `followed` targets these."""

@@ -139,7 +139,7 @@ _beat = Group.beat
 
 def _notice_commits_unverified(self: Group, sender: str, notice: CommitNotice, now: int) -> None:
     if notice.term == self.term and self.leadership is None:
-        self._hear_leader(sender, now)
+        self._on_leader_contact(sender, now)
         self._advance_commit(min(notice.commit, self.log.last_index))
 
 
@@ -193,7 +193,7 @@ def _no_back_off() -> Iterator[None]:
 
 def _start_by_the_clock(self: Leadership, successor: str, now: int) -> None:
     self.successor = successor
-    self.told_successor = False
+    self.timeout_now_sent = False
     self.transfer_deadline = now + self._config.suspicion_us
 
 
@@ -273,7 +273,7 @@ def _any_beat_vouches(self: Group, sender: str, line: GroupBeat, now: int) -> No
     """A node follows any peer that claims to lead, in any term (rule 25)."""
     _beat(self, sender, line, now)
     if line.leader == sender and line.term < self.term and self.leadership is None:
-        self._hear_leader(sender, now)
+        self._on_leader_contact(sender, now)
 
 
 def _never_gives_up(_self: Leadership, _commit: int, _now: int) -> bool:
@@ -368,7 +368,7 @@ MUTANTS: dict[str, Mutant] = {
     ),
     "rule-12-no-stickiness": Mutant(
         "A voter deposes a living leader for anybody",
-        broken=_patched(Group, "_sticks_to_leader", _never_sticks),
+        broken=_patched(Group, "_has_live_leader", _never_sticks),
         theme="calm",
     ),
     "rule-13-no-back-off": Mutant(

@@ -268,7 +268,7 @@ class NodeCode(Door):
     # -- from the shell
 
     def leaving(self) -> None:
-        self._real.close_intake()
+        self._real.stop_accepting()
 
     def pump(self) -> bool:
         return self._batcher.pump()

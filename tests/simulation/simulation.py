@@ -474,7 +474,7 @@ class Simulation:
         that it should lead nor for those of a node that yields (rules 35 and 36)."""
         return max(
             (
-                group.lets_others_lead_for(node.clock())
+                group.declines_leadership_for(node.clock())
                 for node in self._here()
                 for group in node.core.groups.values()
             ),

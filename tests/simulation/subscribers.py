@@ -49,7 +49,7 @@ class Connection:
     def accepts_responses(self) -> bool:
         return True
 
-    def rests(self, more: int) -> None:
+    def release_slots(self, more: int) -> None:
         pass
 
 

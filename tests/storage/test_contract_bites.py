@@ -18,7 +18,7 @@ from allsource.storage.embedded import log_repository
 from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.answers import AppendResult, StreamAppend
-from allsource.storage.model.append import AppendRequest, Known, Log, Unmet, decide
+from allsource.storage.model.append import AppendRequest, DuplicateIds, ExpectationFailed, Log, decide
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Append, Entry, NewAppend, Part, Place
 from allsource.storage.model.errors import AllsourceError, WrongExpectedVersion
@@ -345,7 +345,7 @@ def test_broken_repositories_fail_the_contract(mutant: type[LogRepository]) -> N
 # -- the decision to append
 
 
-Decision = NewAppend | Known | Unmet
+Decision = NewAppend | DuplicateIds | ExpectationFailed
 Checked = Sequence[CheckedEvents]
 
 
@@ -368,14 +368,14 @@ def versions_come_first(request: AppendRequest, checked: Checked, log: Log) -> D
         version, index = log.head(part.stream)
         if not is_met(part.expected, version):
             error = WrongExpectedVersion(part.stream, show_expected(part.expected), version)
-            return Unmet(error, index)
+            return ExpectationFailed(error, index)
     return decide(request, checked, log)
 
 
 def looks_at_the_first_id_alone(request: AppendRequest, checked: Checked, log: Log) -> Decision:
     """The ids of further streams are not known."""
     place = log.place_of_append(checked[0].first_id)
-    return forgets_retries(request, checked, log) if place is None else Known(place)
+    return forgets_retries(request, checked, log) if place is None else DuplicateIds(place)
 
 
 def expects_of_the_first_stream_alone(request: AppendRequest, checked: Checked, log: Log) -> Decision:
@@ -420,7 +420,7 @@ def counts_each_stream_for_itself(request: AppendRequest, checked: Checked, log:
 def names_the_newest(request: AppendRequest, checked: Checked, log: Log) -> Decision:
     """Of several appends with these ids the newest is named."""
     places = [place for part in checked if (place := log.place_of_append(part.first_id)) is not None]
-    return Known(max(places)) if places else decide(request, checked, log)
+    return DuplicateIds(max(places)) if places else decide(request, checked, log)
 
 
 DECISION_MUTANTS: list[Callable[[AppendRequest, Checked, Log], Decision]] = [

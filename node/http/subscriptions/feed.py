@@ -94,8 +94,8 @@ class ServiceFeed:
         """Always true: the feed limits its own buffering."""
         return True
 
-    def rests(self, more: int) -> None:
-        self._user_admission.rests(more)
+    def release_slots(self, more: int) -> None:
+        self._user_admission.release_slots(more)
 
     def close(self) -> None:
         """The client has gone."""
@@ -114,7 +114,7 @@ class ServiceFeed:
         if page is None:
             async with self._turn:  # many tracks may have events: read one page at a time
                 while page is None:
-                    await self._room()
+                    await self._wait_for_capacity()
                     page = await self._ask(asked, WAIT_MS, place)
         assert isinstance(page, Page)
         size = sum([run.chunk.raw_size for run in page.runs])
@@ -143,7 +143,7 @@ class ServiceFeed:
     def _has_room(self) -> bool:
         return self._held < AHEAD_BYTES and self._context.has_room_ahead()
 
-    async def _room(self) -> None:
+    async def _wait_for_capacity(self) -> None:
         """Wait until another page may be buffered."""
         while not self._has_room():
             self._sent.clear()

@@ -14,7 +14,7 @@ from allsource.storage.model.entry import Part
 class Filter:
     """A filter by event type and stream prefix. Without arguments, it matches everything."""
 
-    __slots__ = ("_not_types", "_prefix", "_types", "takes_all")
+    __slots__ = ("_not_types", "_prefix", "_types", "matches_all")
 
     def __init__(
         self, types: Collection[str] = (), not_types: Collection[str] = (), prefix: str = ""
@@ -22,11 +22,11 @@ class Filter:
         self._types = frozenset(types)
         self._not_types = frozenset(not_types)
         self._prefix = prefix
-        self.takes_all = not (types or not_types or prefix)
+        self.matches_all = not (types or not_types or prefix)
 
     def wants(self, part: Part) -> bool:
         """Whether this part may contain a matching event."""
-        if self.takes_all:
+        if self.matches_all:
             return True
         return (
             part.stream.startswith(self._prefix)

@@ -55,7 +55,7 @@ class Core(Protocol):
 
     def commit_index(self, partition: int) -> int: ...
 
-    def told_commit(self, partition: int) -> int:
+    def leader_commit(self, partition: int) -> int:
         """The partition's commit index as reported by a live leader, or -1 if no leader is heard."""
         ...
 
@@ -86,7 +86,7 @@ class LongPolls:
         self._pages = pages
         self._ready = ready
         self._now_us = now_us
-        self._partitions: dict[int, _Watched] = {}
+        self._partitions: dict[int, _PolledPartition] = {}
         self._due: dict[int, dict[RequestContext, None]] = {}
         """The waiters by the time at which they return even without events, in units of `LOOK_US`."""
         self._of_source: dict[Source, dict[RequestContext, None]] = {}
@@ -116,13 +116,13 @@ class LongPolls:
             self._ready(context, commit)
             return
         if partition in self._stale:
-            told = self._core.told_commit(partition)
+            told = self._core.leader_commit(partition)
             if told > commit:
                 context.refuse(_stale_replica(partition))
                 return
             if told >= 0:
                 self._stale.discard(partition)
-        while (evicted := self._limit.gives_way(context)) is not None:
+        while (evicted := self._limit.eviction_candidate(context)) is not None:
             if evicted is not context:
                 self._remove_waiter(evicted)
             evicted.finish(Overloaded("too many long polls are waiting on this node; try another node"))
@@ -133,13 +133,13 @@ class LongPolls:
             context.passed_over_us = self._now_us()
         watched = self._partitions.get(partition)
         if watched is None:
-            watched = self._partitions[partition] = _Watched(bound, self._now_us())
+            watched = self._partitions[partition] = _PolledPartition(bound, self._now_us())
         watched.by_interest.setdefault(_interest_of(context), {})[context] = None
         self._due.setdefault(_due_at(context), {})[context] = None
         self._limit.add(context)
         if source is not None:
             self._of_source.setdefault(source, {})[context] = None
-            source.rests(1)
+            source.release_slots(1)
 
     def committed(self, partition: int, commit: int) -> None:
         """Handle a new commit index: wake the reads that the new entries concern."""
@@ -189,7 +189,7 @@ class LongPolls:
                 if self._remove_waiter(context):
                     self._ready(context, self._core.commit_index(context.partition))
         for partition, watched in list(self._partitions.items()):
-            told = self._core.told_commit(partition)
+            told = self._core.leader_commit(partition)
             if told >= 0 and self._core.commit_index(partition) >= watched.told:
                 watched.current_at = now
             elif now - watched.current_at > CUT_OFF_US:
@@ -218,11 +218,11 @@ class LongPolls:
         _remove(self._due, _due_at(context), context)
         if source is not None:
             _remove(self._of_source, source, context)
-            source.rests(-1)
+            source.release_slots(-1)
         return True
 
 
-class _Watched:
+class _PolledPartition:
     """The state of a partition that has waiters."""
 
     __slots__ = ("by_interest", "current_at", "seen", "told")

@@ -110,7 +110,7 @@ class Pages:
         if request.until_us and info.updated_us > request.until_us:
             last = last_of(newest_slice(axis, last, lambda found: is_until(found, request.until_us)))
         page = self._page(partition, request)
-        if request.forward and page.takes_all and not page.is_full:
+        if request.forward and page.matches_all and not page.is_full:
             next_from = self._rereads.forward(page, axis, max(request.from_version, 1), last)
         else:
             next_from = _collect(page, axis, request.forward, request.from_version, last)

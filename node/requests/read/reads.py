@@ -76,7 +76,7 @@ class Confirmer(Protocol):
 
     def commit_index(self, partition: int) -> int: ...
 
-    def told_commit(self, partition: int) -> int: ...
+    def leader_commit(self, partition: int) -> int: ...
 
     def lineage(self, partition: int) -> Lineage: ...
 
@@ -91,7 +91,7 @@ class Barrier(Protocol):
         this node was the leader when the barrier was requested."""
 
 
-class _Behind(NamedTuple):
+class _WaitingRead(NamedTuple):
     """A local read that waits for an entry. It is kept in a min-heap by log index."""
 
     log_index: int
@@ -117,7 +117,7 @@ class Reads:
         on_fault: OnFault = not_expected,
         waiting_bytes_max: int = BYTES_MAX,
     ) -> None:
-        self.watchers = LongPolls(
+        self.long_polls = LongPolls(
             core, pages, ready=self._ready, now_us=now_us, bytes_max=waiting_bytes_max
         )
         self._instruments = instruments
@@ -131,7 +131,7 @@ class Reads:
         self._queues: dict[Source | str, _ReadQueue] = {}
         """One queue per connection, or per user for callers with one request at a time (HTTP)."""
         self._ready_count = 0
-        self._waiting: dict[int, list[_Behind]] = {}
+        self._waiting: dict[int, list[_WaitingRead]] = {}
         self._waiting_count = 0
         self._order = 0
 
@@ -163,11 +163,11 @@ class Reads:
             self._waiting_count += 1
             context.stage = Stage.TOKEN
             waiting = self._waiting.setdefault(partition, [])
-            heapq.heappush(waiting, _Behind(context.min_index, self._order, context))
+            heapq.heappush(waiting, _WaitingRead(context.min_index, self._order, context))
 
     def committed(self, partition: int, commit: int) -> None:
         """Handle a new commit index: serve the local reads that waited for it."""
-        self.watchers.committed(partition, commit)
+        self.long_polls.committed(partition, commit)
         waiting = self._waiting.get(partition)
         if waiting is None:
             return
@@ -179,7 +179,7 @@ class Reads:
 
     def damaged(self, partition: int) -> None:
         """Route the partition's waiting reads elsewhere, because this replica will not catch up."""
-        self.watchers.damaged(partition)
+        self.long_polls.damaged(partition)
         waiting = self._waiting.pop(partition, [])
         self._waiting_count -= len(waiting)
         for behind in waiting:
@@ -236,7 +236,7 @@ class Reads:
     def on_drain(self, source: Source) -> None:
         """Handle a connection that can accept responses again, or has closed."""
         if source.closing:
-            self.watchers.forget(source)
+            self.long_polls.forget(source)
         queue = self._queues.get(source)
         if queue is not None:
             self._turns.add(queue, queue.user)
@@ -283,11 +283,11 @@ class Reads:
             answer = self._on_fault(error)
         if not context.waits:
             self._instruments.read_took(self._now_us() - context.started_us)
-        elif _is_empty_at_end(answer) and self.watchers.may_wait(context):
+        elif _is_empty_at_end(answer) and self.long_polls.may_wait(context):
             resumed = _read_after(request, answer)
             if resumed == request or context.has_waited:  # else report the filtered events now
                 context.request = resumed
-                self.watchers.wait(context, bound, passed_over=resumed != request)
+                self.long_polls.wait(context, bound, passed_over=resumed != request)
                 return
         if context.source is None and isinstance(answer, Page):
             self._turns.charge(RENDERING_US_PER_EVENT * sum(run.take for run in answer.runs))

@@ -24,7 +24,7 @@ _RUN_BYTES = 600
 """Approximate memory of a run without its events, assuming the longest possible stream name."""
 
 
-class _Shown(NativeStruct, frozen=True):
+class _CachedPage(NativeStruct, frozen=True):
     """A cached page: the runs of `count` events from `first_version` on, which take `size` bytes of a
     page."""
 
@@ -41,7 +41,7 @@ class Rereads:
     """The last unfiltered forward page of each recently read stream."""
 
     def __init__(self, bytes_max: int = BYTES_MAX) -> None:
-        self._shown: Recent[str, _Shown] = Recent(bytes_max, _Shown.memory_bytes)
+        self._shown: Recent[str, _CachedPage] = Recent(bytes_max, _CachedPage.memory_bytes)
         self._admission: Doorkeeper[str] = Doorkeeper(bytes_max)
         self._page_bytes_max = bytes_max // _PAGE_SHARE
 
@@ -59,7 +59,7 @@ class Rereads:
         next_from = page.forward(axis, first + known, last)
         count = events_left - page.events_left
         if count > known and _ends_with_its_chunk(page.runs[-1]):
-            shown = _Shown(first, count, bytes_left - page.bytes_left, tuple(page.runs))
+            shown = _CachedPage(first, count, bytes_left - page.bytes_left, tuple(page.runs))
             size = shown.memory_bytes()
             if size <= self._page_bytes_max and (known or self._admission.admits(axis.name, size)):
                 self._shown.put(axis.name, shown)

@@ -110,8 +110,8 @@ class RunsOfPage:
         "_fetched_bytes",
         "_partition",
         "_work_left",
+        "matches_all",
         "runs",
-        "takes_all",
         "wants",
     )
 
@@ -128,10 +128,10 @@ class RunsOfPage:
         self._partition = partition
         self._events_left = min(limit, limits.read_events_max)
         self._bytes_left = limits.read_bytes_max
-        self._work_left = WORK_BYTES_MAX if wanted.takes_all else WORK_BYTES_MAX // _FILTERED_SHARE
+        self._work_left = WORK_BYTES_MAX if wanted.matches_all else WORK_BYTES_MAX // _FILTERED_SHARE
         self.wants = wanted.wants
         """Whether a part passes the page's filter."""
-        self.takes_all = wanted.takes_all
+        self.matches_all = wanted.matches_all
         self._fetched = self._fetched_bytes = 0
 
     @property
@@ -168,7 +168,7 @@ class RunsOfPage:
         """Collect the events from `number` to `last`. Returns the next number to read, or 0 at the end."""
         at_once = _SLICES_AT_FIRST
         while number <= last and not self.is_full:
-            stop = min(last, number + self._events_left - 1) if self.takes_all else last
+            stop = min(last, number + self._events_left - 1) if self.matches_all else last
             slices = axis.slices(number, forward=True, slices_max=min(at_once, stop - number + 1))
             at_once = _SLICES_AT_ONCE
             before = number
@@ -188,7 +188,7 @@ class RunsOfPage:
         """Collect events backward from `number`. Returns the next number to read, or 0 at the end."""
         at_once = _SLICES_AT_FIRST
         while number >= 1 and not self.is_full:
-            stop = max(1, number - self._events_left + 1) if self.takes_all else 1
+            stop = max(1, number - self._events_left + 1) if self.matches_all else 1
             slices = axis.slices(number, forward=False, slices_max=min(at_once, number - stop + 1))
             at_once = _SLICES_AT_ONCE
             before = number

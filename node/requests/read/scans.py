@@ -64,7 +64,7 @@ class Scan:
             position = self._entry(index).first_position
         bytes_max = _BYTES_AT_FIRST
         while position <= last and index <= bound and not page.is_full:
-            end = index + (page.events_left if page.takes_all else _ENTRIES_AT_ONCE)
+            end = index + (page.events_left if page.matches_all else _ENTRIES_AT_ONCE)
             entries = self._log.entries(
                 self._partition, index, min(bound, end - 1), min(bytes_max, page.bytes_left)
             )
@@ -89,7 +89,7 @@ class Scan:
             index = self._first_at(until_us + 1, 1, index) - 1
             position = self._entry(index).next_position - 1 if index else 0
         while position >= 1 and not page.is_full:
-            at_once = min(page.events_left, _ENTRIES_AT_ONCE) if page.takes_all else _ENTRIES_AT_ONCE
+            at_once = min(page.events_left, _ENTRIES_AT_ONCE) if page.matches_all else _ENTRIES_AT_ONCE
             for entry in page.fetch(range(index, max(0, index - at_once), -1)):
                 if entry.timestamp_us < self._since_us:
                     return 0

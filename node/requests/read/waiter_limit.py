@@ -20,7 +20,7 @@ class WaiterLimit:
         self._of_user: dict[str, dict[RequestContext, None]] = {}
         self._size_of_user: dict[str, int] = {}
 
-    def gives_way(self, context: RequestContext) -> RequestContext | None:
+    def eviction_candidate(self, context: RequestContext) -> RequestContext | None:
         """The read to evict before this one can be added, which may be this one. None if it fits."""
         if self.count < self._count_max and self.size + context.size <= self._bytes_max:
             return None

@@ -30,7 +30,13 @@ from allsource.node.requests.write.responder import Confirmer, Responder
 from allsource.node.requests.write.service_rate import ServiceRate
 from allsource.node.requests.write.tag_quota import LIMIT, counted
 from allsource.storage.interface import Refusal
-from allsource.storage.model.append import Known, Unmet, check_append, check_append_in_steps, decide
+from allsource.storage.model.append import (
+    DuplicateIds,
+    ExpectationFailed,
+    check_append,
+    check_append_in_steps,
+    decide,
+)
 from allsource.storage.model.chunks import CheckedEvents
 from allsource.storage.model.entry import Entry, NewAppend
 from allsource.storage.model.errors import (
@@ -289,13 +295,13 @@ class Batcher:
             return
         if type(decision) is NewAppend:
             self._join(backlog, decision, context)
-        elif isinstance(decision, Known):
+        elif isinstance(decision, DuplicateIds):
             if self._is_proposed(backlog, decision.place.index):
                 self._responder.again(backlog, decision.place, context)
             else:
                 self._retry(context)
         else:
-            assert isinstance(decision, Unmet)
+            assert isinstance(decision, ExpectationFailed)
             if self._is_proposed(backlog, decision.index):
                 # The state behind the rejection may never commit, or this node may have been deposed
                 # without knowing. A definite rejection needs the same proof as a linearizable read.

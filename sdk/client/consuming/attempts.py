@@ -9,7 +9,7 @@ from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.errors import HandlerFailed, PartitionLost
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.parking import Parking
-from allsource.client.consuming.retry import GivenUp, pause
+from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.storage.model.events import Event
 
 CAREFUL_EVENTS = 100
@@ -56,7 +56,7 @@ class Attempts:
 
     async def handle(self, events: list[Event]) -> bool:
         """Handle or park events. Returns False if they are left to the next member, possibly after a
-        `failure`. Raises `PartitionLost` and `GivenUp`."""
+        `failure`. Raises `PartitionLost` and `RetryAbandoned`."""
         if self._careful:
             self._careful -= 1
         ended, self._ended_before = self._ended_before, 0
@@ -87,7 +87,7 @@ class Attempts:
 
     async def _attempt(self, events: list[Event], *, is_replay: bool = False) -> BaseException | None:
         """Call the handler up to the allowed number of times. Returns its last error, or None on success.
-        Raises `GivenUp` instead of calling it once the partition is being released."""
+        Raises `RetryAbandoned` instead of calling it once the partition is being released."""
         retry, claim = self._options.retry, self._claim
         position = events[-1].position
         attempt = 1
@@ -96,11 +96,11 @@ class Attempts:
             try:
                 async with self._places:
                     if self._given_up.is_set():
-                        raise GivenUp
+                        raise RetryAbandoned
                     if is_replay and attempt == 1:
                         await self._parking.replay_begins(events[0])
                     await self._handle(events, context)
-            except (PartitionLost, GivenUp):
+            except (PartitionLost, RetryAbandoned):
                 raise
             except (Exception, asyncio.CancelledError) as error:
                 if _is_cancelled():

@@ -18,7 +18,7 @@ from typing import Any, Generic, TypeVar
 from allsource.client.consuming.errors import HandlerFailed
 from allsource.client.consuming.options import Context, Handle, Options
 from allsource.client.consuming.partition_worker import PartitionWorker
-from allsource.client.consuming.retry import GivenUp, persist
+from allsource.client.consuming.retry import RetryAbandoned, persist
 from allsource.client.consuming.store import Access
 from allsource.client.errors import ClientClosed
 from allsource.cluster.protocol.requests import MemberShare
@@ -59,7 +59,7 @@ class Consumer(Generic[_H]):
         the consumer before it forks its workers."""
         self._access = access
         self._options = options
-        self._holdings: dict[int, asyncio.Task[None]] = {}
+        self._worker_tasks: dict[int, asyncio.Task[None]] = {}
         self._held: dict[int, PartitionWorker] = {}
         self._stop = asyncio.Event()
         self._news = asyncio.Event()
@@ -72,7 +72,7 @@ class Consumer(Generic[_H]):
     @property
     def partitions(self) -> tuple[int, ...]:
         """The partitions that this member holds now."""
-        return tuple(sorted(self._holdings))
+        return tuple(sorted(self._worker_tasks))
 
     def stop(self) -> None:
         """Finish the events in progress and let `run` return, even if it has not started yet. If the
@@ -93,10 +93,10 @@ class Consumer(Generic[_H]):
         try:
             await self._work()
         finally:
-            for task in self._holdings.values():
+            for task in self._worker_tasks.values():
                 task.cancel()
-            await asyncio.gather(*self._holdings.values(), return_exceptions=True)
-            self._holdings.clear()
+            await asyncio.gather(*self._worker_tasks.values(), return_exceptions=True)
+            self._worker_tasks.clear()
             self._held.clear()
             self._stop.clear()
             self._failure = None
@@ -107,39 +107,39 @@ class Consumer(Generic[_H]):
         try:
             share = await persist(self._beat, self._stop)
             await self._create()
-        except GivenUp:
+        except RetryAbandoned:
             return
         version = share.version
         while True:
             if self._stop.is_set():
                 share = share._replace(partitions=())
-                if not self._holdings:
+                if not self._worker_tasks:
                     return
             if share.version != version:  # the group was changed, and perhaps its marks
                 version = share.version
                 for holding in self._held.values():
                     holding.look_at_claim()
-                with suppress(GivenUp):
+                with suppress(RetryAbandoned):
                     await self._create()  # a deleted group continues while it has members
             self._take_up(share)
             self._news.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(BEAT_S):
                     await self._news.wait()
-            self._look_after_holdings()
+            self._reap_workers()
             try:
                 share = await self._beat()
             except ClientClosed:
                 raise
             except (Unavailable, OutcomeUnknown):  # no coordinator: keep the current partitions
-                share = share._replace(partitions=tuple(self._holdings))
+                share = share._replace(partitions=tuple(self._worker_tasks))
 
     async def _beat(self) -> MemberShare:
         behind = sum([holding.behind for holding in self._held.values()])
         return await self._access.beat(
             self._options.group,
             self.member,
-            sorted(self._holdings),
+            sorted(self._worker_tasks),
             behind=behind,
             leaves=self._stop.is_set(),
         )
@@ -166,28 +166,28 @@ class Consumer(Generic[_H]):
     def _take_up(self, share: MemberShare) -> None:
         """Claim newly assigned partitions, and release those that are no longer assigned."""
         for partition in share.partitions:
-            if partition not in self._holdings:
+            if partition not in self._worker_tasks:
                 holding = PartitionWorker(self._access, self._options, self._handle, partition)
                 task = asyncio.create_task(holding.run())
                 task.add_done_callback(lambda _: self._news.set())
-                self._holdings[partition], self._held[partition] = task, holding
+                self._worker_tasks[partition], self._held[partition] = task, holding
         for partition, holding in self._held.items():
             if partition not in share.partitions:
                 holding.give_up()
 
-    def _look_after_holdings(self) -> None:
+    def _reap_workers(self) -> None:
         """Remove finished workers and raise their errors. After a handler failure, the other workers first
         finish their events in progress."""
-        for partition, task in list(self._holdings.items()):
+        for partition, task in list(self._worker_tasks.items()):
             if task.done():
-                del self._holdings[partition], self._held[partition]
+                del self._worker_tasks[partition], self._held[partition]
                 try:
                     task.result()
                 except HandlerFailed as failure:
                     _log.error("%s", failure.message)
                     self._failure = self._failure or failure
                     self.stop()
-        if self._failure is not None and not self._holdings:
+        if self._failure is not None and not self._worker_tasks:
             raise self._failure
 
     @property

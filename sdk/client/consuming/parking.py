@@ -49,8 +49,8 @@ async def links_that_count(store: Store, links: str) -> AsyncGenerator[Event, No
 
 class Parking:
     """The parked events of one partition. `links` is the group's stream for them, and `mark` the claim's
-    `parking`. Writes raise `PartitionLost` if another member has claimed the partition since, and `GivenUp`
-    (see `persist`)."""
+    `parking`. Writes raise `PartitionLost` if another member has claimed the partition since, and
+    `RetryAbandoned` (see `persist`)."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class Parking:
         self.links = links
         self.by_stream: dict[str, dict[int, None]] = {}
         """Positions of events that wait for a replay, by their stream, in order."""
-        self.asked: list[str] = []
+        self.replay_requested: list[str] = []
         """Streams whose replay was requested before the claim and is not finished."""
 
     async def load(self) -> int:
@@ -94,13 +94,13 @@ class Parking:
                     del parked[stream]
                     asked.discard(stream)
         self.by_stream = {stream: dict.fromkeys(sorted(parked[stream])) for stream in parked}
-        self.asked = [stream for stream in parked if stream in asked]
+        self.replay_requested = [stream for stream in parked if stream in asked]
         left = sum(map(len, parked.values()))
         if count - left > STALE_LINKS_MAX and left <= ANEW_MAX:
-            return await self._begin_anew(version)
+            return await self._rewrite_links(version)
         return version
 
-    async def _begin_anew(self, version: int) -> int:
+    async def _rewrite_links(self, version: int) -> int:
         """Invalidate the links up to this version and rewrite the live ones. Returns the new last
         version."""
         left: dict[int, NewEvent] = {}
@@ -109,7 +109,7 @@ class Parking:
                 position, stream = link.json()["position"], link.json()["stream"]
                 if position in self.by_stream.get(stream, ()):
                     left[position] = NewEvent.json(PARKED, link.json())
-        asked = [NewEvent.json(REPLAY_ASKED, {"stream": stream}) for stream in self.asked]
+        asked = [NewEvent.json(REPLAY_ASKED, {"stream": stream}) for stream in self.replay_requested]
         links = [NewEvent.json(DELETED, {}), *left.values(), *asked]
         with suppress(WrongExpectedVersion, TooLarge):  # or the next claim does it
             await self._append(links, version)

@@ -29,7 +29,7 @@ from allsource.client.consuming.errors import PartitionLost
 from allsource.client.consuming.options import Handle, Options
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.progress import Progress
-from allsource.client.consuming.retry import GivenUp, persist
+from allsource.client.consuming.retry import RetryAbandoned, persist
 from allsource.client.consuming.store import Access
 from allsource.client.consuming.tables import RetryingTable, ahead_of_store
 from allsource.storage.model.entry import Mark
@@ -72,8 +72,8 @@ class PartitionWorker:
         """The partition's lineage, read before the claim."""
         self._attempt: Mark | None = None
         """The last attempt that was recorded."""
-        self._room = asyncio.Semaphore(options.concurrency * AHEAD)
-        self._lanes: dict[str, deque[Event]] = {}
+        self._prefetch_slots = asyncio.Semaphore(options.concurrency * AHEAD)
+        self._stream_queues: dict[str, deque[Event]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._handle = handle
 
@@ -96,7 +96,7 @@ class PartitionWorker:
             await self._hold()
         except PartitionLost as lost:
             _log.info("group %s: %s", self._options.group, lost.message)
-        except GivenUp:
+        except RetryAbandoned:
             pass
         except BaseExceptionGroup as group:
             first = _first_of(group)
@@ -117,7 +117,7 @@ class PartitionWorker:
                     work.create_task(self._keep_marking()),
                     work.create_task(self._replay_when_asked(links_read, work)),
                 ]
-                with suppress(GivenUp):  # the events in progress still finish
+                with suppress(RetryAbandoned):  # the events in progress still finish
                     await self._follow(work)
                 while self._tasks:
                     await asyncio.wait(self._tasks)
@@ -128,7 +128,7 @@ class PartitionWorker:
         finally:  # also after a failure or cancellation
             with suppress(TimeoutError):
                 async with asyncio.timeout(LAST_MARK_S):
-                    await self._say_last()
+                    await self._save_final_position()
 
     async def _claimed(self) -> Claim:
         options, partition = self._options, self._track.partition
@@ -214,16 +214,16 @@ class PartitionWorker:
                 if not await self._one_after_another([event], work):
                     return False
                 continue
-            await self._room.acquire()
+            await self._prefetch_slots.acquire()
             if self._given_up.is_set():
                 return False
             self._progress.begin(event.position)
             await self._write_attempt()
-            lane = self._lanes.get(event.stream)
-            if lane is not None:
-                lane.append(event)
+            stream_queue = self._stream_queues.get(event.stream)
+            if stream_queue is not None:
+                stream_queue.append(event)
                 continue
-            self._lanes[event.stream] = deque([event])
+            self._stream_queues[event.stream] = deque([event])
             self._begin(self._drain(event.stream), work)
         return True
 
@@ -236,19 +236,19 @@ class PartitionWorker:
 
     async def _drain(self, stream: str) -> None:
         """Handle the queued events of one stream."""
-        lane = self._lanes[stream]
-        while lane:
-            event = lane.popleft()
+        stream_queue = self._stream_queues[stream]
+        while stream_queue:
+            event = stream_queue.popleft()
             try:
                 is_done = await self._attempts.handle([event])
-            except GivenUp:
+            except RetryAbandoned:
                 is_done = False
             if not is_done:
-                self._room.release()  # wakes `_side_by_side`, so that it sees the release
+                self._prefetch_slots.release()  # wakes `_side_by_side`, so that it sees the release
                 return  # keep the queue, so that later events of this stream do not start
             self._progress.done(event.position)
-            self._room.release()
-        del self._lanes[stream]
+            self._prefetch_slots.release()
+        del self._stream_queues[stream]
 
     # -- marks
 
@@ -260,7 +260,7 @@ class PartitionWorker:
                 await self._check_claim()
             await self._move_mark()
 
-    async def _say_last(self) -> None:
+    async def _save_final_position(self) -> None:
         """Record the final position, and that the last attempt did not crash this process."""
         attempt = self._attempt
         await self._move_mark(*([attempt_ended(attempt)] if attempt is not None else []))
@@ -311,7 +311,7 @@ class PartitionWorker:
         links = self._store.subscribe(stream=self._links, after=write_cursor({track: links_read + 1}))
         links.trusts_cursor = True  # read under this claim
         async with links:
-            for stream in self._parking.asked:
+            for stream in self._parking.replay_requested:
                 await self._begin(self._replay(stream), work)
             async for link in links:
                 if link.type == REPLAY_ASKED:
@@ -321,7 +321,7 @@ class PartitionWorker:
 
     async def _replay(self, stream: str) -> None:
         """Replay a stream's parked events in order, until one fails again."""
-        with suppress(GivenUp):
+        with suppress(RetryAbandoned):
             while position := await self._parking.next_of(stream):
                 page = await persist(
                     lambda: self._store.read_partition(

@@ -15,7 +15,7 @@ _T = TypeVar("_T")
 FIRST_S, MOST_S = 0.05, 2.0
 
 
-class GivenUp(Exception):
+class RetryAbandoned(Exception):
     """The cluster or a table's database is unreachable while the partition is being released. The remaining
     work is left to the next member."""
 
@@ -24,7 +24,7 @@ async def persist(call: Callable[[], Awaitable[_T]], given_up: asyncio.Event | N
     """Make an idempotent call, and retry it after `Unavailable` and `OutcomeUnknown` unless the client is
     closed.
 
-    Once `given_up` is set, these two errors raise `GivenUp` instead.
+    Once `given_up` is set, these two errors raise `RetryAbandoned` instead.
     """
     wait_s = FIRST_S
     while True:
@@ -36,7 +36,7 @@ async def persist(call: Callable[[], Awaitable[_T]], given_up: asyncio.Event | N
             if given_up is None:
                 await asyncio.sleep(wait_s)
             elif given_up.is_set():
-                raise GivenUp from away
+                raise RetryAbandoned from away
             else:
                 await pause(wait_s, given_up)
             wait_s = min(2 * wait_s, MOST_S)

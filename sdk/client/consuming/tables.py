@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 from allsource.client.consuming.errors import HandlerFailed, PartitionLost
 from allsource.client.consuming.options import Backoff, Context, Table
-from allsource.client.consuming.retry import GivenUp, pause
+from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest
 from allsource.storage.model.history import Lineage, common_end, lineage_of
 
@@ -67,7 +67,7 @@ class LineageTable(Protocol):
 
 class RetryingTable:
     """Retries a table's calls with the handler's backoff. Raises `HandlerFailed` after the last attempt,
-    and `GivenUp` if the partition is being released."""
+    and `RetryAbandoned` if the partition is being released."""
 
     def __init__(self, table: Table, retry: Backoff, given_up: asyncio.Event, lineage: Lineage) -> None:
         """`lineage`: of the partition that will be claimed."""
@@ -79,9 +79,11 @@ class RetryingTable:
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
         """See `Table`. Raises `HandlerFailed` if the position is among events that were lost."""
         table = self._table
-        position = await self._insist(lambda: table.claim(group, partition, generation), group, partition)
+        position = await self._with_retries(
+            lambda: table.claim(group, partition, generation), group, partition
+        )
         if isinstance(table, LineageTable):
-            await self._insist(
+            await self._with_retries(
                 lambda: self._check_history(table, group, partition, generation, position), group, partition
             )
         return position
@@ -99,11 +101,11 @@ class RetryingTable:
 
     async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
         """See `Table`."""
-        await self._insist(
+        await self._with_retries(
             lambda: self._table.begin(group, partition, generation, position), group, partition
         )
 
-    async def _insist(self, call: Callable[[], Awaitable[_T]], group: str, partition: int) -> _T:
+    async def _with_retries(self, call: Callable[[], Awaitable[_T]], group: str, partition: int) -> _T:
         attempt = 1
         while True:
             try:
@@ -113,7 +115,7 @@ class RetryingTable:
             except Exception as error:  # whatever the database's library raises
                 why = f"group {group!r}: the table failed at the claim of partition {partition}: {error!r}"
                 if self._given_up.is_set():
-                    raise GivenUp from error
+                    raise RetryAbandoned from error
                 if attempt >= self._retry.attempts:
                     raise HandlerFailed(why, partition=partition) from error
                 _log.warning("%s (attempt %d)", why, attempt)

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from allsource.cli.app import run
-from allsource.cli.certs.places import Places, places_of
+from allsource.cli.certs.places import TlsPaths, places_of
 
 HEAD = "cluster_name: shop\nsecret: long enough\n"
 TLS = (
@@ -34,7 +34,7 @@ class Cluster:
         self.file.write_text(f"{HEAD}{tls}nodes:\n{nodes}")
 
     @property
-    def places(self) -> Places:
+    def places(self) -> TlsPaths:
         """Where its certificates are."""
         return places_of(self.file)
 

@@ -18,7 +18,7 @@ from allsource.cli.certs import issue
 from allsource.cli.certs.files import write_authority, write_pair
 from allsource.cli.certs.issue import Authority, Period, create_authority
 from allsource.cli.certs.making import new_key, signer_of
-from allsource.cluster.protocol.certificate_names import Certified
+from allsource.cluster.protocol.certificate_names import CertificateSubject
 from tests.cli.certs.conftest import Cluster
 
 NOW = datetime.now(UTC)
@@ -27,7 +27,7 @@ RENEW = "allsource certs node"
 
 def lasting(cluster: Cluster, begin: int, end: int, authority: Authority | None = None) -> None:
     """Give n1 a certificate whose validity starts and ends the given numbers of days from now."""
-    key, whom = new_key(), Certified("shop", "node", "n1")
+    key, whom = new_key(), CertificateSubject("shop", "node", "n1")
     period = Period(NOW + timedelta(days=begin), NOW + timedelta(days=end))
     signer = authority or signer_of(cluster.places, "nodes")
     chain = issue.issue(signer, key.public_key(), whom, ["127.0.0.1"], period)

@@ -146,7 +146,7 @@ async def test_handlers_run_up_to_the_concurrency_limit_and_none_starts_after_st
         running_one = running.start(handle)
         await until(lambda: bool(begun))
         holding = handle._held[begun[0].partition]
-        await until(lambda: len(holding._lanes) == 10)
+        await until(lambda: len(holding._stream_queues) == 10)
         handle.stop()
         await until(holding._given_up.is_set)
         go_on.set()
@@ -377,10 +377,10 @@ async def test_a_replay_requested_without_members_is_done_by_the_next_member(
         if how == "stops":
             handle.stop()
 
-    async def asked() -> list[str]:
+    async def replay_requested() -> list[str]:
         parking = Parking(client, parked_stream("g", parked[0].partition, 8), Mark("none", 0, 0))
         await parking.load()
-        return parking.asked
+        return parking.replay_requested
 
     group = client.group("g")
     await client.append("s", [NewEvent.json("T", number) for number in range(4)])
@@ -388,11 +388,11 @@ async def test_a_replay_requested_without_members_is_done_by_the_next_member(
         running.start(handle)
         parked = await until_parked(client, 1, 2, 3, 4)
     how = "dies"
-    assert (await group.replay(), await asked()) == (4, ["s"])
+    assert (await group.replay(), await replay_requested()) == (4, ["s"])
     async with Running() as running:
         running.start(handle)
         await died.wait()
-    assert (handled, await asked()) == ([0], [])
+    assert (handled, await replay_requested()) == ([0], [])
     how = "stops"
     assert await group.replay() == 3
     while len(handled) < 4:
@@ -408,7 +408,7 @@ async def test_an_event_that_crashes_its_process_is_identified_and_parked(
     async def nothing(self: PartitionWorker) -> None:
         """Simulate a killed process."""
 
-    monkeypatch.setattr(PartitionWorker, "_say_last", nothing)
+    monkeypatch.setattr(PartitionWorker, "_save_final_position", nothing)
     handled: list[int] = []
     died = asyncio.Event()
 
@@ -450,7 +450,7 @@ async def test_a_consumer_stops_although_failing_events_fill_its_capacity(client
         running_one = running.start(handle)
         await tried.wait()
         holding = handle._held[partition_of("s0", client._feed.partition_count)]
-        await until(lambda: holding._room.locked())
+        await until(lambda: holding._prefetch_slots.locked())
         handle.stop()
         async with asyncio.timeout(20):
             await running_one

@@ -404,6 +404,6 @@ async def test_a_claim_reads_only_the_currently_parked_events(
     assert count == 5, "forgotten, the three that are left, a replay"
     parking = await claimed()
     assert parking.by_stream == {"s": dict.fromkeys(event.position for event in events[6:])}
-    assert parking.asked == ["s"], "it was under way"
+    assert parking.replay_requested == ["s"], "it was under way"
     assert await client.group("g").parked() == left
     assert [one.version for one in left] == [7, 8, 9]

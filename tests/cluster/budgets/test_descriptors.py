@@ -24,7 +24,7 @@ UNLIMITED = -1
 @pytest.mark.parametrize("descriptors", [512, 1024, 4096, 65_536, 1 << 20, 1 << 30])
 def test_the_shares_never_exceed_the_limit(descriptors: int, nodes: int) -> None:
     caps = caps_for(descriptors, nodes)
-    sockets = caps.http + caps.clients + caps.strangers + PER_PEER * nodes
+    sockets = caps.http + caps.clients + caps.unauthenticated + PER_PEER * nodes
     assert sockets + database_files(descriptors) + RESERVED <= descriptors
     assert min(caps) >= 16
 

@@ -22,7 +22,7 @@ def test_the_total_is_bounded_and_the_largest_buffers_are_dropped() -> None:
     holdings = MemoryAccount(100)
     callers = [Caller(holdings, size) for size in (10, 60, 20, 5)]
     assert [caller.dropped for caller in callers] == [False] * 4
-    assert holdings.is_tight
+    assert holdings.is_under_pressure
     late = Caller(holdings, 50)
     assert [caller.dropped for caller in (*callers, late)] == [False, True, False, False, False]
     assert holdings.total == 85

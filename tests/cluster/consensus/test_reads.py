@@ -239,7 +239,7 @@ def test_a_reply_also_confirms_earlier_rounds() -> None:
     leadership = bench.group.leadership
     assert leadership is not None
     # No round is outstanding. A leftover first round would depose the leader (seed 509494).
-    assert leadership.asked(7) == 7
+    assert leadership.read_round_sent(7) == 7
 
 
 def test_a_round_with_late_replies_does_not_block_others() -> None:

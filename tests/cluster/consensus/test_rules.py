@@ -749,7 +749,7 @@ def test_rule_35_an_idle_leader_steps_down_if_live_peers_are_unreachable(
     bench.node.unreachable = set(down)
     bench.pass_time(1)
     assert (bench.group.leadership is not None) is leads
-    assert bench.group.lets_others_lead(bench.now) is not leads
+    assert bench.group.declines_leadership(bench.now) is not leads
 
 
 @pytest.mark.parametrize("commits", [False, True])
@@ -762,7 +762,7 @@ def test_rule_35_a_leader_that_loses_its_quorum_before_a_commit_lets_others_lead
     bench.node.unreachable = {"b", "c"}
     bench.pass_time(bench.node.config.suspicion_us + 1)
     assert bench.group.leadership is None
-    assert bench.group.lets_others_lead(bench.now) is not commits
+    assert bench.group.declines_leadership(bench.now) is not commits
 
 
 def test_rule_35_a_vote_proves_that_the_voters_link_works() -> None:

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from allsource.cluster.membership.changes import (
-    acquainted,
     apply,
     by_id,
     founding_map,
@@ -22,6 +21,7 @@ from allsource.cluster.membership.changes import (
     replace,
     settle,
     take_out,
+    with_replica_ids,
 )
 from allsource.cluster.membership.cluster_map import ClusterMap, Member, MemberState
 from allsource.cluster.membership.plan import Move, difference
@@ -44,7 +44,7 @@ def founded(*numbers: int, factor: int = 3) -> ClusterMap:
         replication_factor=factor,
         nodes=tuple(NodeSettings(f"n{i}", "10.0.0.1", 7000 + i, 8000 + i, Path("unused")) for i in numbers),
     )
-    return acquainted(founding_map(settings), {f"n{i}": f"disk-{i}" for i in numbers})
+    return with_replica_ids(founding_map(settings), {f"n{i}": f"disk-{i}" for i in numbers})
 
 
 def here(number: int, disk: str = "") -> Member:

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from allsource.cluster.protocol.access_token import AccessToken, read_access_token
-from allsource.cluster.protocol.certificate_names import Shown
+from allsource.cluster.protocol.certificate_names import ProvenIdentities
 from allsource.cluster.protocol.frames import ProtocolError
 from allsource.cluster.protocol.handshake import (
     AcceptorConfig,
@@ -56,7 +56,7 @@ def meet(secret: str, accept: AcceptorConfig, certified: str = "") -> Hello:
         DiallerHandshake(DiallerConfig.client(secret), NONCE_1),
         AcceptorHandshake(accept, NONCE_2),
     )
-    other.shown = Shown(users=frozenset([certified] if certified else []))
+    other.shown = ProvenIdentities(users=frozenset([certified] if certified else []))
     proof, _ = one.receive(other.receive(one.start())[0])
     assert proof is not None
     welcome, hello = other.receive(proof)

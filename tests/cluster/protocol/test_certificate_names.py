@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from allsource.cluster.protocol.certificate_names import Certified, Shown, read_certified, shown_in
+from allsource.cluster.protocol.certificate_names import (
+    CertificateSubject,
+    ProvenIdentities,
+    read_certified,
+    shown_in,
+)
 
 
 @pytest.mark.parametrize(
-    "one", [Certified("shop", "node", "n1"), Certified("my.shop", "user", "order-desk_2")]
+    "one", [CertificateSubject("shop", "node", "n1"), CertificateSubject("my.shop", "user", "order-desk_2")]
 )
-def test_a_name_round_trips(one: Certified) -> None:
+def test_a_name_round_trips(one: CertificateSubject) -> None:
     assert read_certified(one.uri) == one
 
 
@@ -38,8 +43,10 @@ def test_a_name_is_valid_only_in_its_cluster_and_within_the_role_of_its_ca() -> 
         "allsource://shop/user/ada",
         "allsource://x/node/n2",
     ]
-    assert shown_in(uris, "shop", for_nodes=True, for_users=True) == Shown(
+    assert shown_in(uris, "shop", for_nodes=True, for_users=True) == ProvenIdentities(
         frozenset({"n1"}), frozenset({"ada"})
     )
-    assert shown_in(uris, "shop", for_nodes=False, for_users=True) == Shown(users=frozenset({"ada"}))
-    assert shown_in(uris, "shop", for_nodes=True, for_users=False) == Shown(frozenset({"n1"}))
+    assert shown_in(uris, "shop", for_nodes=False, for_users=True) == ProvenIdentities(
+        users=frozenset({"ada"})
+    )
+    assert shown_in(uris, "shop", for_nodes=True, for_users=False) == ProvenIdentities(frozenset({"n1"}))

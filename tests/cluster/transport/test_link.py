@@ -59,13 +59,13 @@ async def linked(handler: Recorder, monkeypatch: pytest.MonkeyPatch) -> AsyncIte
     original = dialling.connect
 
     async def connect(
-        loop: Any, make: Callable[[], Any], found: Any, address: Any, manner: dialling.DialOptions
+        loop: Any, make: Callable[[], Any], found: Any, address: Any, dial_options: dialling.DialOptions
     ) -> None:
         cut.dialled += 1
         if route.is_cut:
-            await asyncio.sleep(manner.connect_timeout_s)
+            await asyncio.sleep(dial_options.connect_timeout_s)
             raise TimeoutError
-        await original(loop, make, found, address, manner)
+        await original(loop, make, found, address, dial_options)
 
     monkeypatch.setattr(dialling, "connect", connect)
     links.start()
@@ -168,15 +168,15 @@ async def test_a_peer_that_replaces_an_old_connection_is_redialled(
         both = (cut.links._data["n2"], cut.links._beat["n2"])
         for one in both:
             one._up_since = asyncio.get_running_loop().time()  # however long a busy machine took
-        cut.links.nudge("n2", again=True)
+        cut.links.peer_dialled_in("n2", again=True)
         await asyncio.sleep(0)
         assert cut.connections == young
         assert cut.dialled == 2
         for one in both:
             one._up_since -= STEADY_AFTER_S
-        cut.links.nudge("n2")
+        cut.links.peer_dialled_in("n2")
         assert cut.dialled == 2, "a first connection says nothing of ours"
-        cut.links.nudge("n2", again=True)
+        cut.links.peer_dialled_in("n2", again=True)
         await until(lambda: not set(cut.connections) & set(young))
 
 

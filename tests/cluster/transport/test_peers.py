@@ -109,11 +109,11 @@ async def test_a_peer_that_connects_is_dialled_back_immediately(monkeypatch: pyt
         refused = told.told("refused")
         await until(lambda: told.told("refused") >= refused + 2)  # one of each channel
         server = await serve(Recorder(), port=port)
-        links.nudge("n2")
+        links.peer_dialled_in("n2")
         await until(lambda: told.told("connected"))
-        links.nudge("n2")
+        links.peer_dialled_in("n2")
         assert links.is_connected("n2"), "a link that is up is left alone"
-    links.nudge("n2")  # closed: nothing may be dialled any more
+    links.peer_dialled_in("n2")  # closed: nothing may be dialled any more
     await until(lambda: not server.connections)
     await server.close()
 

@@ -604,7 +604,7 @@ async def test_a_client_that_drained_its_buffer_resumes_under_memory_pressure(
     (connection,) = server.connections
     unread = [100]
     monkeypatch.setattr(connection, "outgoing_bytes", lambda: unread[0])
-    server.memory.is_tight = True
+    server.memory.is_under_pressure = True
     caller.session.request(1, 5000, ReadPartition(0))
     caller.flush()
     await until(lambda: connection._waits_for_drain)

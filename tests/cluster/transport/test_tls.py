@@ -12,7 +12,7 @@ from typing import NoReturn
 
 import pytest
 
-from allsource.cluster.protocol.certificate_names import Certified
+from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.cluster.protocol.requests import ClusterView, DescribeCluster
 from allsource.cluster.sockets.tls import trusting
 from allsource.cluster.transport import certificates as certificates_module
@@ -41,7 +41,9 @@ def certificates(
     files: CertificateFiles, clock: Callable[[], float] = lambda: 0.0, node: str = ""
 ) -> NodeCertificates:
     """The TLS certificates of the node that the certificate names, unless another node is given."""
-    return NodeCertificates(files, Certified(CLUSTER, "node", node or files.cert.stem), clock=clock)
+    return NodeCertificates(
+        files, CertificateSubject(CLUSTER, "node", node or files.cert.stem), clock=clock
+    )
 
 
 def forged(monkeypatch: pytest.MonkeyPatch, files: CertificateFiles) -> NodeCertificates:
@@ -123,7 +125,7 @@ async def test_new_files_are_reloaded_and_invalid_ones_are_reported_once(office:
     now, changes = [0.0], []
     files = office.files("n1")
     held = NodeCertificates(
-        files, Certified(CLUSTER, "node", "n1"), on_change=changes.append, clock=lambda: now[0]
+        files, CertificateSubject(CLUSTER, "node", "n1"), on_change=changes.append, clock=lambda: now[0]
     )
     before = held.now
 
@@ -150,7 +152,7 @@ async def test_invalid_files_are_retried_even_if_unchanged(
     now, changes = [0.0], []
     files = office.files("n1")
     held = NodeCertificates(
-        files, Certified(CLUSTER, "node", "n1"), on_change=changes.append, clock=lambda: now[0]
+        files, CertificateSubject(CLUSTER, "node", "n1"), on_change=changes.append, clock=lambda: now[0]
     )
     before = held.now
     office.files("n1")
@@ -309,7 +311,7 @@ async def test_a_stalled_handshake_times_out(office: Office, monkeypatch: pytest
     server = await serve(
         Recorder(),
         certificates=certificates(office.files("n2")),
-        on_trouble=lambda why, _origin: troubles.append(why),
+        on_error=lambda why, _origin: troubles.append(why),
     )
     for beginning in (b"", b"\x16", b"\x16\x03\x01\x02\x00\x01"):
         reader, writer = await knock(server)
@@ -337,7 +339,7 @@ async def test_rejected_handshakes_are_logged(office: Office, monkeypatch: pytes
     server = await serve(
         handler,
         certificates=certificates(office.files("n2")),
-        on_trouble=lambda *what: troubles.append(what),
+        on_error=lambda *what: troubles.append(what),
     )
     foreign = Office(office.place / "foreign")
     for files, reason in (
@@ -362,6 +364,6 @@ async def test_rejected_handshakes_are_logged(office: Office, monkeypatch: pytes
 async def test_a_user_is_not_a_node(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds even for a user certificate from the node CA, which should never issue one."""
     files = office.files("n1")
-    cert, key = office.certify(Certified(CLUSTER, "user", "impostor"))
+    cert, key = office.certify(CertificateSubject(CLUSTER, "user", "impostor"))
     dials = forged(monkeypatch, files._replace(cert=cert, key=key))
     assert await refusal(certificates(office.files("n2")), dials) == "wrong_certificate"

@@ -13,11 +13,17 @@ from typing import cast
 import pytest
 import uvloop
 
-from allsource.cluster.protocol.certificate_names import Certified
+from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.cluster.sockets.tls import trusting
 from allsource.cluster.transport.accept_budget import AcceptBudget
 from allsource.cluster.transport.certificates import NodeCertificates
-from allsource.cluster.transport.tls_throttle import FULL_BYTES, PIECE_BYTES, Records, Turns, encrypt
+from allsource.cluster.transport.tls_throttle import (
+    FULL_BYTES,
+    PIECE_BYTES,
+    IterationBudgets,
+    Records,
+    encrypt,
+)
 from tests.cluster.certificates import CLUSTER, Office
 
 SMALL, LARGE = 20_000, 4 << 20
@@ -38,8 +44,8 @@ def test_records_are_counted_wherever_the_bytes_are_split() -> None:
         assert found == len(sizes)
 
 
-def turns() -> Turns:
-    return Turns(*[AcceptBudget(1, asyncio.get_running_loop()) for _ in range(2)])
+def turns() -> IterationBudgets:
+    return IterationBudgets(*[AcceptBudget(1, asyncio.get_running_loop()) for _ in range(2)])
 
 
 class Reader(asyncio.Protocol):
@@ -95,7 +101,7 @@ def test_small_records_are_throttled_and_large_ones_are_not(
     """OpenSSL may need 40 us for a 27-byte record, so an unthrottled burst could block the loop for a
     second."""
     office = Office(tmp_path)
-    held = NodeCertificates(office.files("n1"), Certified(CLUSTER, "node", "n1")).now
+    held = NodeCertificates(office.files("n1"), CertificateSubject(CLUSTER, "node", "n1")).now
     trust = trusting(office.place / "nodes-ca.pem")
 
     async def read(pieces: list[bytes]) -> Reader:
@@ -130,8 +136,8 @@ def test_small_records_are_throttled_and_large_ones_are_not(
 async def test_a_chain_of_a_hundred_certificates_is_rejected(tmp_path: Path) -> None:
     """Each takes a third of a millisecond to check, even if one would have been enough."""
     office = Office(tmp_path)
-    held = NodeCertificates(office.files("n1"), Certified(CLUSTER, "node", "n1")).now
-    cert, key = office.certify(Certified(CLUSTER, "user", "orders"), by=office.clients)
+    held = NodeCertificates(office.files("n1"), CertificateSubject(CLUSTER, "node", "n1")).now
+    cert, key = office.certify(CertificateSubject(CLUSTER, "user", "orders"), by=office.clients)
     trust = trusting(office.place / "nodes-ca.pem")
     made: list[Reader] = []
 

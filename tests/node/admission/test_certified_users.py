@@ -14,7 +14,7 @@ import structlog
 
 from allsource.cli.targets import TlsFiles, find_target
 from allsource.client import AccessDenied, Client, ConnectionRefused, NewEvent, tls_context
-from allsource.cluster.protocol.certificate_names import Certified
+from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.schema import AuthSettings, NodeSettings, TlsSettings
 from allsource.node.daemon import start_node
 from tests.cluster.certificates import CLUSTER, Office
@@ -53,7 +53,7 @@ async def node(tmp_path: Path, office: Office) -> AsyncIterator[NodeSettings]:
 
 
 async def test_a_certificate_authenticates_as_its_user(node: NodeSettings, office: Office) -> None:
-    papers = office.certify(Certified(CLUSTER, "user", "orders"), by=office.clients)
+    papers = office.certify(CertificateSubject(CLUSTER, "user", "orders"), by=office.clients)
     tls = tls_context(office.place / "nodes-ca.pem", *papers)
     address = f"127.0.0.1:{node.port}"
     async with Client(address, secret="", tls=tls) as orders:
@@ -71,7 +71,7 @@ async def test_a_certificate_authenticates_as_its_user(node: NodeSettings, offic
 
 
 async def test_the_command_line_presents_a_certificate(node: NodeSettings, office: Office) -> None:
-    cert, key = office.certify(Certified(CLUSTER, "user", "watch"), by=office.clients)
+    cert, key = office.certify(CertificateSubject(CLUSTER, "user", "watch"), by=office.clients)
     options = ["--node", f"127.0.0.1:{node.port}", "--cert", str(cert), "--key", str(key)]
     options += ["--ca", str(office.place / "nodes-ca.pem")]
     for command, expected in {
@@ -91,7 +91,7 @@ async def test_the_command_line_presents_a_certificate(node: NodeSettings, offic
 async def test_a_certificate_of_an_unknown_user_gives_no_access(node: NodeSettings, office: Office) -> None:
     """Nor does the certificate of a user for whom the users file does not enable certificates."""
     for name in ("nobody", "billing"):
-        papers = office.certify(Certified(CLUSTER, "user", name), by=office.clients)
+        papers = office.certify(CertificateSubject(CLUSTER, "user", name), by=office.clients)
         tls = tls_context(office.place / "nodes-ca.pem", *papers)
         with pytest.raises(ConnectionRefused):
             async with Client(f"127.0.0.1:{node.port}", secret="", tls=tls):

@@ -124,9 +124,9 @@ def test_connections_are_counted_once_each() -> None:
     refused = accounts.connected("c", "orders")
     assert refused is not None
     assert refused.details["limit"] == "connections"
-    accounts.parted("c")
-    accounts.parted("b")
-    accounts.parted("b")
+    accounts.disconnected("c")
+    accounts.disconnected("b")
+    accounts.disconnected("b")
     assert accounts.connected("c", "orders") is None
     assert accounts.connected("d", "orders") is not None
 
@@ -163,7 +163,7 @@ class Limited:
         users = self.nodes.running["n1"].parts.users
         assert users is not None
         before = users.now
-        users.hurry()
+        users.reload_now()
         await until(lambda: users.now is not before)
 
 

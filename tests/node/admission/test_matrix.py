@@ -73,7 +73,7 @@ class Connection:
     def accepts_responses(self) -> bool:
         return True
 
-    def rests(self, more: int) -> None: ...
+    def release_slots(self, more: int) -> None: ...
 
     def reply(self, request_id: int, result: Result | AllsourceError) -> None:
         self.told.append(result)

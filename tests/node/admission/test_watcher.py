@@ -49,7 +49,7 @@ async def test_a_changed_file_is_reloaded(watcher: UsersWatcher, file: Path, hea
     told: list[tuple[int, int]] = []
     watcher.on_change.append(lambda before, after: told.append((len(before), len(after))))
     write_users(file, {"name": "orders"}, {"name": "billing"})
-    watcher.hurry()
+    watcher.reload_now()
     await until(lambda: told)
     assert names(watcher) == ["orders", "billing"]
     assert told == [(1, 2)]
@@ -61,19 +61,19 @@ async def test_an_invalid_file_changes_nothing_and_is_logged_once(
     watcher: UsersWatcher, file: Path, heard: LogCapture
 ) -> None:
     write_users(file, {"name": "a b"})
-    watcher.hurry()
+    watcher.reload_now()
     await until(lambda: heard.entries)
     assert "found 'a b'" in heard.entries[0]["fault"]
     assert names(watcher) == ["orders"]
     for _ in range(3):
         assert watcher._read_if_changed() is None
     os.unlink(file)
-    watcher.hurry()
+    watcher.reload_now()
     await until(lambda: len(heard.entries) == 2)
     assert "cannot be read" in heard.entries[1]["fault"]
     assert names(watcher) == ["orders"]
     write_users(file, {"name": "billing"})
-    watcher.hurry()
+    watcher.reload_now()
     await until(lambda: names(watcher) == ["billing"])
 
 
@@ -99,12 +99,12 @@ async def test_a_requested_reload_logs_its_result(
     watcher: UsersWatcher, file: Path, heard: LogCapture
 ) -> None:
     """SIGHUP logs a result even if the file is unchanged, or still has the same errors."""
-    watcher.hurry()
+    watcher.reload_now()
     await until(lambda: len(heard.entries) == 1)
     assert (heard.entries[0]["result"], heard.entries[0]["users"]) == ("done", "as before")
     write_users(file, {"name": "a b"})
     for told in (2, 3):
-        watcher.hurry()
+        watcher.reload_now()
         await until(lambda told=told: len(heard.entries) == told)
         assert "found 'a b'" in heard.entries[-1]["fault"]
 
@@ -119,10 +119,10 @@ async def test_the_watcher_survives_a_failure_to_start_a_thread(
 
     with monkeypatch.context() as patch:
         patch.setattr(module.asyncio, "to_thread", no_thread)
-        watcher.hurry()
+        watcher.reload_now()
         await until(lambda: heard.entries)
     write_users(file, {"name": "billing"})
-    watcher.hurry()
+    watcher.reload_now()
     await until(lambda: names(watcher) == ["billing"])
 
 
@@ -133,7 +133,7 @@ async def test_a_file_that_is_being_written_is_reloaded_later(
     monkeypatch.setattr(module.time, "sleep", lambda _: write_users(file, {"name": "whole"}, {"name": "x"}))
     assert watcher._read_if_changed() is None
     monkeypatch.undo()
-    watcher.hurry()
+    watcher.reload_now()
     await until(lambda: names(watcher) == ["whole", "x"])
 
 

@@ -30,11 +30,11 @@ class Store:
         """The responses to the next appends. Appends after those are stored."""
         self.asked: list[AppendRequest] = []
         self.stored: list[Mapping[str, Any]] = []
-        self.takes_part = True
+        self.is_serving = True
         self.log = LogCapture()
         self.trail = AuditTrail(
             "n1",
-            lambda: self.submit if self.takes_part else None,
+            lambda: self.submit if self.is_serving else None,
             structlog.wrap_logger(None, processors=[self.log]),
             steady_us=lambda: self.now_us,
             wall_us=lambda: 0,
@@ -93,12 +93,12 @@ async def test_a_retry_sends_the_same_events() -> None:
 
 async def test_a_node_that_has_not_joined_yet_keeps_its_records() -> None:
     store = Store()
-    store.takes_part = False
+    store.is_serving = False
     store.trail.take(DONE, {"what": "x"})
     async with running(store) as trail:
         await trail.flush(0.01)
         assert store.stored == []
-        store.takes_part = True
+        store.is_serving = True
         await trail.flush(60)
     assert len(store.stored) == 1
 
@@ -203,7 +203,7 @@ async def test_without_a_majority_records_wait_and_are_then_stored_once() -> Non
         cluster.kill("n3")
         trail.take(DONE, {"what": "alone"})
         await trail.flush(0.2)
-        assert trail._untold, "nobody can have stored it"
+        assert trail._unreported, "nobody can have stored it"
         cluster.start("n2")
         await trail.flush(60)
         assert await read(cluster, "n2") == ["before", "alone"]

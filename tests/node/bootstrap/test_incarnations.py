@@ -48,14 +48,14 @@ class Case:
         self.disk = Disk()
         self.bootstrap = self.start()
         self.bootstrap.remember("n2", OLD)
-        self.bootstrap.greeted("n2")
-        self.takes_part = True
+        self.bootstrap.peer_accepted("n2")
+        self.is_serving = True
         self.incarnation_check = IncarnationCheck(
             self.bootstrap,
             log or structlog.get_logger(),
             log_ends=list,
             acknowledged_by=lambda peer: acknowledged or [],
-            takes_part=lambda: self.takes_part,
+            is_serving=lambda: self.is_serving,
         )
 
     def start(self) -> Bootstrap:
@@ -123,9 +123,9 @@ def test_a_failed_write_during_bootstrap_ends_the_process(exits: list[int], log:
     case.bootstrap.doubt("n2", "an older copy")
     case.disk.fails = StorageFault("the sync failed")
     with pytest.raises(StorageFault):
-        case.incarnation_check.greeted("n2")
+        case.incarnation_check.peer_accepted("n2")
     assert exits == [EXIT_SYNC_FAILED]
-    assert case.bootstrap.standing is not JoinState.ADMITTED
+    assert case.bootstrap.join_state is not JoinState.ADMITTED
 
 
 @pytest.mark.parametrize("step", ["joins", "taken in"])
@@ -136,13 +136,13 @@ def test_a_node_without_disk_space_to_join_exits_with_the_reason(
     disk = Disk()
     bootstrap = Bootstrap(disk, "n1", "r1", founded_by("n1", "n2"), incarnation=1)
     newcomer = IncarnationCheck(
-        bootstrap, log, log_ends=list, acknowledged_by=lambda peer: [], takes_part=lambda: False
+        bootstrap, log, log_ends=list, acknowledged_by=lambda peer: [], is_serving=lambda: False
     )
     disk.fails = DiskRanFull("no space left")
     with pytest.raises(DiskRanFull):
-        newcomer.joins() if step == "joins" else newcomer.taken_in(bootstrap.map)
+        newcomer.joins() if step == "joins" else newcomer.on_admitted(bootstrap.map)
     assert exits == [EXIT_STORAGE]
-    assert bootstrap.standing is JoinState.FORMING
+    assert bootstrap.join_state is JoinState.FORMING
 
 
 def test_a_full_disk_postpones_the_handshake(exits: list[int]) -> None:
@@ -159,7 +159,7 @@ def test_a_node_rejected_as_stale_records_that_and_exits(exits: list[int], log: 
     case.incarnation_check.refused_by("n2", VERDICT)
     assert exits == [EXIT_STORAGE]
     again = case.start()
-    assert again.standing is not JoinState.ADMITTED
+    assert again.join_state is not JoinState.ADMITTED
     assert again.doubts() == {"n2": VERDICT.message}
 
 
@@ -181,14 +181,14 @@ def test_a_full_disk_is_not_reported_as_a_failed_sync(exits: list[int], log: Any
 
 def test_an_unjoined_node_that_is_rejected_as_stale_waits(exits: list[int]) -> None:
     case = Case()
-    case.takes_part = False
+    case.is_serving = False
     case.incarnation_check.refused_by("n2", VERDICT)
     assert exits == []
-    assert case.bootstrap.standing is not JoinState.ADMITTED
+    assert case.bootstrap.join_state is not JoinState.ADMITTED
 
 
 def test_other_rejections_do_not_mark_the_node_as_stale(exits: list[int]) -> None:
     case = Case()
     case.incarnation_check.refused_by("n2", ProtocolError("superseded", "connected again", by_peer=True))
     assert exits == []
-    assert case.bootstrap.standing is JoinState.ADMITTED
+    assert case.bootstrap.join_state is JoinState.ADMITTED

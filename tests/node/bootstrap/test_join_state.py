@@ -33,11 +33,11 @@ def of(replica_id: str, incarnation: int = 1) -> Start:
 def meet(bootstrap: Bootstrap, peer: str, start: Start) -> bool:
     """Run a complete outgoing handshake. Return True if it allows the node to start serving."""
     bootstrap.remember(peer, start)
-    return bootstrap.greeted(peer)
+    return bootstrap.peer_accepted(peer)
 
 
 def test_a_sole_member_is_bootstrapped_immediately() -> None:
-    assert start(MemoryStorage(), members=("n1",)).standing is JoinState.ADMITTED
+    assert start(MemoryStorage(), members=("n1",)).join_state is JoinState.ADMITTED
 
 
 def test_a_node_is_bootstrapped_permanently_once_it_has_met_all_peers() -> None:
@@ -48,10 +48,10 @@ def test_a_node_is_bootstrapped_permanently_once_it_has_met_all_peers() -> None:
     assert not meet(bootstrap, "n3", of("r3"))
     assert bootstrap.missing() == ["n2"]
     assert meet(bootstrap, "n2", of("r2")), "this meeting formed the cluster"
-    assert bootstrap.standing is JoinState.ADMITTED
+    assert bootstrap.join_state is JoinState.ADMITTED
     assert not meet(bootstrap, "n2", of("r2")), "only once"
     again = start(storage)
-    assert again.standing is JoinState.ADMITTED
+    assert again.join_state is JoinState.ADMITTED
     assert again.missing() == []
 
 
@@ -98,18 +98,18 @@ def test_a_node_rejected_as_stale_waits_until_that_peer_accepts_it() -> None:
     bootstrap.doubt("n2", "it is an older copy")
     storage.crash()
     again = start(storage)
-    assert again.standing is not JoinState.ADMITTED
+    assert again.join_state is not JoinState.ADMITTED
     assert again.missing() == ["n2"]
     assert again.doubts() == {"n2": "it is an older copy"}
     assert not meet(again, "n3", of("r3")), "another one's word does not count"
     assert meet(again, "n2", of("r2"))
-    assert start(storage).standing is JoinState.ADMITTED
+    assert start(storage).join_state is JoinState.ADMITTED
 
 
 def test_an_unknown_peer_cannot_mark_the_node_as_stale() -> None:
     bootstrap = start(MemoryStorage(), members=("n1",))
     bootstrap.doubt("n9", "it is an older copy")
-    assert bootstrap.standing is JoinState.ADMITTED
+    assert bootstrap.join_state is JoinState.ADMITTED
 
 
 def formed(storage: MemoryStorage) -> Bootstrap:
@@ -117,7 +117,7 @@ def formed(storage: MemoryStorage) -> Bootstrap:
     bootstrap = start(storage)
     meet(bootstrap, "n2", of("r2"))
     meet(bootstrap, "n3", of("r3"))
-    assert bootstrap.standing is JoinState.ADMITTED
+    assert bootstrap.join_state is JoinState.ADMITTED
     return bootstrap
 
 
@@ -125,7 +125,7 @@ def test_a_bootstrapped_node_uses_the_map_and_not_a_changed_config_file() -> Non
     storage = MemoryStorage()
     founded = formed(storage).map
     again = start(storage, members=("n1", "n2", "n3", "n4"))
-    assert again.standing is JoinState.ADMITTED
+    assert again.join_state is JoinState.ADMITTED
     assert again.map == founded
     assert list(again.addresses) == ["n1", "n2", "n3"]
 
@@ -208,10 +208,12 @@ def test_a_directory_that_the_map_does_not_name_is_forgotten(change: Change) -> 
     removing only the one that n3 knows, after which this node would reject every successor."""
     storage = MemoryStorage()
     bootstrap = formed(storage)
-    theirs = changes.acquainted(bootstrap.map, {"n1": storage.identity.replica_id, "n2": "r2a", "n3": "r3"})
+    theirs = changes.with_replica_ids(
+        bootstrap.map, {"n1": storage.identity.replica_id, "n2": "r2a", "n3": "r3"}
+    )
     bootstrap.adopt(change(theirs))
     assert bootstrap.remembered() == {"n3": of("r3")}
-    bootstrap.adopt(changes.acquainted(replace(theirs, version=5), {"n2": "r2b", "n3": "r3"}))
+    bootstrap.adopt(changes.with_replica_ids(replace(theirs, version=5), {"n2": "r2b", "n3": "r3"}))
     assert bootstrap.remembered() == {"n3": of("r3")}
 
 
@@ -231,17 +233,17 @@ def test_a_removed_node_no_longer_participates() -> None:
     storage = MemoryStorage()
     bootstrap = formed(storage)
     bootstrap.adopt(without(bootstrap.map, "n1", storage.identity.replica_id))
-    assert bootstrap.standing is start(storage).standing is JoinState.REMOVED
+    assert bootstrap.join_state is start(storage).join_state is JoinState.REMOVED
 
 
 def test_an_admitted_node_participates_without_any_handshake() -> None:
     storage = MemoryStorage(node_id="n4")
     bootstrap = start(storage, "n4", ("n1", "n4"))
-    assert bootstrap.standing is JoinState.FORMING
+    assert bootstrap.join_state is JoinState.FORMING
     founding = founded_by(*MEMBERS)
     member = Member("n4", "127.0.0.1", 1, 1, replica_id=storage.identity.replica_id)
-    bootstrap.taken_in(replace(founding, version=3, members=(*founding.members, member)))
-    assert bootstrap.standing is start(storage, "n4").standing is JoinState.ADMITTED
+    bootstrap.on_admitted(replace(founding, version=3, members=(*founding.members, member)))
+    assert bootstrap.join_state is start(storage, "n4").join_state is JoinState.ADMITTED
     assert LocalReplicas(storage, 9).kept == {}, "it founded nothing"
 
 
@@ -250,7 +252,7 @@ def test_a_node_configured_to_join_founds_no_cluster() -> None:
     bootstrap = Bootstrap(
         storage, "n1", storage.identity.replica_id, founded_by("n1"), incarnation=1, joins=True
     )
-    assert bootstrap.standing is JoinState.FORMING
+    assert bootstrap.join_state is JoinState.FORMING
 
 
 def test_a_node_that_has_asked_to_join_never_founds_a_cluster() -> None:
@@ -262,7 +264,7 @@ def test_a_node_that_has_asked_to_join_never_founds_a_cluster() -> None:
     assert again.joins
     assert not meet(again, "n2", of("r2"))
     assert not meet(again, "n3", of("r3"))
-    assert (again.standing, LocalReplicas(storage, 9).kept) == (JoinState.FORMING, {})
+    assert (again.join_state, LocalReplicas(storage, 9).kept) == (JoinState.FORMING, {})
 
 
 class Handshakes:
@@ -300,7 +302,7 @@ def test_a_wiped_node_never_bootstraps_again() -> None:
     cluster.dial_all()
     cluster.wipe("n2")
     cluster.dial_all()
-    assert cluster.nodes["n2"].standing is not JoinState.ADMITTED
+    assert cluster.nodes["n2"].join_state is not JoinState.ADMITTED
     assert cluster.nodes["n2"].missing() == ["n1", "n3"]
 
 
@@ -315,10 +317,10 @@ def test_a_wiped_node_that_may_have_voted_is_detected(order: tuple[tuple[str, st
         for other in MEMBERS:
             if node != other:
                 cluster.dial(node, other)
-        if sum(bootstrap.standing is JoinState.ADMITTED for bootstrap in cluster.nodes.values()) == 2:
+        if sum(bootstrap.join_state is JoinState.ADMITTED for bootstrap in cluster.nodes.values()) == 2:
             break
-    able = [node for node, bootstrap in cluster.nodes.items() if bootstrap.standing is JoinState.ADMITTED]
+    able = [node for node, bootstrap in cluster.nodes.items() if bootstrap.join_state is JoinState.ADMITTED]
     assert len(able) >= 2
     cluster.wipe(able[0])
     cluster.dial_all()
-    assert cluster.nodes[able[0]].standing is not JoinState.ADMITTED
+    assert cluster.nodes[able[0]].join_state is not JoinState.ADMITTED

@@ -161,8 +161,8 @@ async def test_all_founders_wiped_are_refused_by_a_later_member(site):
     await asyncio.gather(*(site.boot(node_id, listen_first_s=DEADLINE_S) for node_id in ("n1", "n2")))
     await site.stop("n3")
     for node_id, peer in (("n1", "n2"), ("n2", "n1")):
-        complaints = site.running[node_id].parts.part.complaints
-        await until(lambda: peer in complaints)  # noqa: B023
+        peer_errors = site.running[node_id].parts.part.peer_errors
+        await until(lambda: peer in peer_errors)  # noqa: B023
         assert site.is_told_to_replace(node_id)
         assert site.member(node_id) is None
 
@@ -202,14 +202,14 @@ async def test_a_second_cluster_stops_when_a_member_of_the_first_returns(grown):
     await grown.stop("n1")
     await grown.boot("n1")
     await grown.boot("n2")
-    complaints = grown.running["n2"].parts.part.complaints
-    await until(lambda: "wrong_cluster" in complaints.get("n1", ""))
+    peer_errors = grown.running["n2"].parts.part.peer_errors
+    await until(lambda: "wrong_cluster" in peer_errors.get("n1", ""))
     assert not grown.refusals
 
 
 async def refused_as_another_cluster(site, dialler, *peers):
-    complaints = site.running[dialler].parts.part.complaints
-    await until(lambda: all("wrong_cluster" in complaints.get(peer, "") for peer in peers))
+    peer_errors = site.running[dialler].parts.part.peer_errors
+    await until(lambda: all("wrong_cluster" in peer_errors.get(peer, "") for peer in peers))
 
 
 async def test_a_cluster_with_events_is_stopped_by_a_quorum_and_not_by_one_node(grown):
@@ -270,8 +270,8 @@ async def test_an_old_directory_does_not_stop_a_cluster_that_was_re_created(site
     await site.wipe("n3")
     (tmp_path / "old").rename(directory)
     await site.boot("n3")
-    complaints = site.running["n3"].parts.part.complaints
-    await until(lambda: all("wrong_cluster" in complaints.get(peer, "") for peer in ("n1", "n2")))
+    peer_errors = site.running["n3"].parts.part.peer_errors
+    await until(lambda: all("wrong_cluster" in peer_errors.get(peer, "") for peer in ("n1", "n2")))
     assert not site.refusals
 
 

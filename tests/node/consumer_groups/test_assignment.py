@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from allsource.node.consumer_groups.assignment import deal
+from allsource.node.consumer_groups.assignment import assign_partitions
 
 MEMBERS = st.sets(st.sampled_from([f"m{number}" for number in range(12)]), min_size=1)
 HOLDERS = st.dictionaries(st.integers(0, 31), st.sampled_from([f"m{number}" for number in range(12)]))
@@ -17,7 +17,7 @@ HOLDERS = st.dictionaries(st.integers(0, 31), st.sampled_from([f"m{number}" for 
 def test_every_partition_is_assigned_and_shares_are_equal(
     members: set[str], holders: dict[int, str]
 ) -> None:
-    dealt = deal(members, holders, 32)
+    dealt = assign_partitions(members, holders, 32)
     assert sorted(dealt) == list(range(32))
     shares = Counter(dict.fromkeys(members, 0)) + Counter(dealt.values())
     sizes = [shares[member] for member in members]
@@ -30,7 +30,7 @@ def test_a_member_keeps_the_partitions_that_fit_its_share(
     members: set[str], holders: dict[int, str]
 ) -> None:
     """Moves are minimal: each member keeps all its partitions, or as many as the largest share."""
-    dealt = deal(members, holders, 32)
+    dealt = assign_partitions(members, holders, 32)
     kept = sum(dealt[partition] == holder for partition, holder in holders.items())
     held = sorted((sum(h == member for h in holders.values()) for member in members), reverse=True)
     low, larger = divmod(32, len(members))
@@ -38,8 +38,8 @@ def test_a_member_keeps_the_partitions_that_fit_its_share(
 
 
 def test_no_partition_moves_unnecessarily() -> None:
-    first = deal({"a", "b"}, {}, 32)
-    assert deal({"b", "a"}, first, 32) == first
-    third = deal({"a", "b", "c"}, first, 32)
+    first = assign_partitions({"a", "b"}, {}, 32)
+    assert assign_partitions({"b", "a"}, first, 32) == first
+    third = assign_partitions({"a", "b", "c"}, first, 32)
     assert {third[p] for p in range(32) if third[p] != first[p]} == {"c"}
-    assert deal([], first, 32) == {}
+    assert assign_partitions([], first, 32) == {}

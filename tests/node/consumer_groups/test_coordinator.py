@@ -24,8 +24,8 @@ class Member:
         self.giving_up: set[int] = set()
         self.leaves = False
 
-    def beat(self, group: GroupCoordinator, now: int, *, rests: bool = False) -> Assignment:
-        share = group.beat(self.name, self.holds, now, leaves=self.leaves, rests=rests)
+    def beat(self, group: GroupCoordinator, now: int, *, is_paused: bool = False) -> Assignment:
+        share = group.beat(self.name, self.holds, now, leaves=self.leaves, is_paused=is_paused)
         self.giving_up = self.holds - set(share.partitions)
         self.holds |= set(share.partitions)
         return share
@@ -121,7 +121,7 @@ def test_a_coordinator_that_missed_heartbeats_for_long_moves_nothing() -> None:
 def test_a_paused_group_holds_nothing() -> None:
     group, a = GroupCoordinator(8, 0, is_new=True), Member("a")
     a.beat(group, 0)
-    a.beat(group, SECOND, rests=True)
+    a.beat(group, SECOND, is_paused=True)
     a.finish()
     assert shares(a) == [0]
     a.beat(group, 2 * SECOND)

@@ -103,9 +103,9 @@ async def test_the_service_is_told_the_user() -> None:
 async def test_a_long_poll_uses_no_slot() -> None:
     orders = gate()
     follower = await orders.enter(ReadStream("s"), LONG_MS, lambda _: None)
-    orders.rests(1)
+    orders.release_slots(1)
     (await orders.enter(ReadStream("s"), LONG_MS, lambda _: None)).reply(Pong())
-    orders.rests(-1)
+    orders.release_slots(-1)
     follower.reply(Pong())
     async with asyncio.timeout(60):
         await orders.enter(ReadStream("s"), LONG_MS, lambda _: None)

@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from allsource.cluster.protocol.certificate_names import Certified
+from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.cluster.protocol.requests import AppendPart, AppendRequest
 from allsource.cluster.sockets.tls import trusting
 from allsource.cluster.transport.certificates import NodeCertificates
@@ -244,7 +244,7 @@ async def test_one_new_connection_evicts_only_one_idle_connection() -> None:
 async def test_a_client_that_withholds_the_tls_shutdown_is_evicted(tmp_path: Path) -> None:
     """Both sides must confirm a TLS shutdown. A silent client must not hold a slot for ten seconds."""
     office = Office(tmp_path)
-    certificates = NodeCertificates(office.files("n1"), Certified(CLUSTER, "node", "n1"))
+    certificates = NodeCertificates(office.files("n1"), CertificateSubject(CLUSTER, "node", "n1"))
     trust = trusting(office.place / "nodes-ca.pem")
 
     def ask(port: int) -> ssl.SSLSocket:
@@ -268,7 +268,7 @@ async def test_a_slow_reader_gets_all_of_its_last_response(
 ) -> None:
     """The TLS layer accepts the whole response at once, which does not mean that it has been sent."""
     office = Office(tmp_path)
-    certificates = NodeCertificates(office.files("n1"), Certified(CLUSTER, "node", "n1"))
+    certificates = NodeCertificates(office.files("n1"), CertificateSubject(CLUSTER, "node", "n1"))
     trust = trusting(office.place / "nodes-ca.pem")
     looks: list[float] = []
     look = HttpConnection.look

@@ -193,11 +193,11 @@ async def test_the_cursor_moves_without_events(
 async def test_a_disconnected_client_leaves_no_state(node: Nodes, http: aiohttp.ClientSession) -> None:
     member = node.running["n1"].parts.part.member
     assert member is not None
-    watchers = member.service.watchers
+    long_polls = member.service.long_polls
     async with http.get("/v1/subscribe") as answer:
         await Follower(answer).next()
-        await until(lambda: watchers.count == 8, "a read that waits for each partition")
-    await until(lambda: watchers.count == 0, "its reads to be forgotten")
+        await until(lambda: long_polls.count == 8, "a read that waits for each partition")
+    await until(lambda: long_polls.count == 0, "its reads to be forgotten")
 
 
 async def test_subscriptions_leave_connection_slots_for_other_requests(
@@ -342,15 +342,15 @@ async def test_no_long_poll_runs_for_a_websocket_without_credit(
     monkeypatch.setattr(feed, "WAIT_MS", 600_000)
     member = node.running["n1"].parts.part.member
     assert member is not None
-    watchers = member.service.watchers
+    long_polls = member.service.long_polls
     await append(http, "s", 1, 2, 3)
     async with http.ws_connect("/v1/subscribe?grant=1") as socket:
         for number in (1, 2):
             assert await messages(socket, 1) == [number]
-            await until(lambda: watchers.count == 0, "its reads to be forgotten")
+            await until(lambda: long_polls.count == 0, "its reads to be forgotten")
             await socket.send_json({"grant": 1})
         assert await messages(socket, 1) == [3]
-        await until(lambda: watchers.count == 8, "a read that waits for each partition")
+        await until(lambda: long_polls.count == 8, "a read that waits for each partition")
 
 
 async def test_partitions_alternate_when_capacity_is_low(
@@ -381,7 +381,7 @@ async def test_an_unexpected_message_closes_a_websocket(
     assert socket.close_code == 1003
     member = node.running["n1"].parts.part.member
     assert member is not None
-    await until(lambda: member.service.watchers.count == 0, "its reads to be forgotten")
+    await until(lambda: member.service.long_polls.count == 0, "its reads to be forgotten")
 
 
 @pytest.mark.parametrize("dropped", ["Connection", "Sec-WebSocket-Version", "Sec-WebSocket-Key"])

@@ -41,7 +41,9 @@ class Case:
     """The controller of n1 in a three-node cluster. This class fakes its stream, reconciler and core."""
 
     def __init__(self, highest_copy: int = 0) -> None:
-        self.map = changes.acquainted(founded_by("n1", "n2", "n3"), {"n1": "r1", "n2": "r2", "n3": "r3"})
+        self.map = changes.with_replica_ids(
+            founded_by("n1", "n2", "n3"), {"n1": "r1", "n2": "r2", "n3": "r3"}
+        )
         self.versions: list[ClusterMap] = []
         self.asked: list[Any] = []
         self.rival: ClusterMap | None = None

@@ -32,7 +32,7 @@ async def test_the_reason_from_each_node_is_logged_once(monkeypatch: pytest.Monk
         with structlog.testing.capture_logs() as lines:
             doors = [f"127.0.0.1:{door.port}", f"localhost:{door.port}"]
             joining = Joining(
-                doors, "secret", {"id": "n2"}, structlog.get_logger(), taken_in=lambda newest: None
+                doors, "secret", {"id": "n2"}, structlog.get_logger(), on_admitted=lambda newest: None
             )
             joining.ask()
             await until(lambda: len(asked) > 5)
@@ -57,7 +57,7 @@ async def test_a_map_that_arrives_in_pieces_is_read_completely() -> None:
             "secret",
             {"id": "n2"},
             structlog.get_logger(),
-            taken_in=found.append,
+            on_admitted=found.append,
         )
         joining.ask()
         await until(lambda: found == [newest])

@@ -56,7 +56,7 @@ class Case:
             raise DiskFull("no room")
         self.told.append(("remember", newest.version))
 
-    # -- `Copies`
+    # -- `ReadBackResult`
 
     def begin(self, copies: dict[int, int]) -> None:
         if self.is_full:
@@ -85,7 +85,7 @@ class Case:
     def quarantine(self, partition: int, error: Corrupt) -> None:
         self.told.append(("quarantine", partition, error))
 
-    def mended(self, partition: int) -> None:
+    def replica_replaced(self, partition: int) -> None:
         self.found.pop(partition)
 
     def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:

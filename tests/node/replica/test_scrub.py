@@ -249,7 +249,7 @@ def test_corrupt_metadata_is_found_and_cannot_be_rebuilt(tmp_path: Path) -> None
         bench = Bench(storage)
         bench.run_until(lambda: storage.is_suspect)
         with pytest.raises(Corrupt, match="allsource cluster replace"):
-            storage.mend(TURN_BYTES)
+            storage.repair_step(TURN_BYTES)
         bench.run_until(lambda: bench.scrub.passed_s)
         assert "allsource cluster replace" in bench.scrub.unrepairable
 

@@ -9,7 +9,7 @@ import pytest
 from allsource.cluster.protocol.requests import AppendRequest
 from allsource.config.schema import Limits
 from allsource.node.requests.write.log_view import HEADS_MAX, LogView
-from allsource.storage.model.append import Known, Unmet, check_append, decide
+from allsource.storage.model.append import DuplicateIds, ExpectationFailed, check_append, decide
 from allsource.storage.model.entry import EVENTS, Entry, Mark, NewAppend, Place, make_entry
 from allsource.storage.model.errors import MarkRefused, WrongExpectedTag
 from allsource.storage.model.expected import NO_STREAM
@@ -124,7 +124,7 @@ def test_known_ids_are_found_before_the_version_is_checked(how: str) -> None:
     request = append(("a", events()), expected=NO_STREAM)
     owner.decide(request)
     owner.passes(how)
-    assert owner.decide(request) == Known(Place(1, 1)), "it is the second of its entry"
+    assert owner.decide(request) == DuplicateIds(Place(1, 1)), "it is the second of its entry"
 
 
 @WAYS
@@ -133,7 +133,7 @@ def test_tag_numbers_continue_across_all_streams_of_the_tag(how: str) -> None:
     owner.decide(append(("a{t}", events(2)), ("b{t}", events(3)), expected_tag=0))
     owner.passes(how)
     refused = owner.decide(append(("c{t}", events()), expected_tag=4))
-    assert isinstance(refused, Unmet)
+    assert isinstance(refused, ExpectationFailed)
     assert isinstance(refused.error, WrongExpectedTag)
     assert (refused.error.details["actual"], refused.index) == (5, 1)
     third = owner.decide(append(("c{t}", events()), expected_tag=5))
@@ -148,10 +148,10 @@ def test_marks_are_fenced_by_what_is_not_committed(how: str) -> None:
     owner.decide(marks_alone(Mark("m", 5, 2)))
     owner.passes(how)
     refused = owner.decide(append(("a", events()), marks=[Mark("m", 9, 1)]))
-    assert isinstance(refused, Unmet)
+    assert isinstance(refused, ExpectationFailed)
     assert isinstance(refused.error, MarkRefused)
     assert (refused.error.details["position"], refused.index) == (5, 1)
-    assert owner.decide(marks_alone(Mark("m", 5, 2))) == Known(Place(1, 1))
+    assert owner.decide(marks_alone(Mark("m", 5, 2))) == DuplicateIds(Place(1, 1))
     assert isinstance(owner.decide(marks_alone(Mark("m", 1, 3))), NewAppend)
 
 
@@ -177,7 +177,7 @@ def test_a_proposed_entry_can_be_applied_again_after_a_reset() -> None:
     owner.view.proposed(entry)
     assert (owner.view.head("a{t}"), owner.view.tag("t")) == ((2, 1), (2, 1))
     assert owner.view.mark("m") == MarkAt(1, 0, 1, 1)
-    assert owner.decide(request) == Known(Place(1, 1))
+    assert owner.decide(request) == DuplicateIds(Place(1, 1))
 
 
 def test_heads_are_cached_and_forgotten() -> None:

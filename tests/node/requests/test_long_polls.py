@@ -34,7 +34,7 @@ class Caller:
     def accepts_responses(self) -> bool:
         return self.takes_answers
 
-    def rests(self, more: int) -> None:
+    def release_slots(self, more: int) -> None:
         self.resting += more
 
 
@@ -85,7 +85,7 @@ def test_existing_events_are_returned_at_once(log: Log) -> None:
     assert numbers(ask(log, stream())) == [1, 2]
     assert numbers(ask(log, tag("t"))) == [3]
     assert numbers(ask(log, partition(2))) == [2, 3]
-    assert log.reads.watchers.count == 0
+    assert log.reads.long_polls.count == 0
 
 
 def test_each_read_is_woken_only_by_what_it_waits_for(log: Log) -> None:
@@ -106,7 +106,7 @@ def test_each_read_is_woken_only_by_what_it_waits_for(log: Log) -> None:
     log.append(("new", 1))
     commit(log)
     assert numbers(of_new) == [9]
-    assert log.reads.watchers.count == 0
+    assert log.reads.long_polls.count == 0
 
 
 def test_filtered_out_events_are_scanned_once(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,13 +143,13 @@ def test_a_read_that_finds_nothing_is_told_how_far_the_scan_got(log: Log) -> Non
         log.core.now = now
         log.append(("a", 1))
         commit(log)
-        log.reads.watchers.look()
+        log.reads.long_polls.look()
         assert answers == []
     log.core.now = 2 * SECOND + module.LOOK_US
-    log.reads.watchers.look()
+    log.reads.long_polls.look()
     (page,) = answers
     assert (page.runs, page.next_from) == ((), 6)
-    assert log.reads.watchers.count == 0
+    assert log.reads.long_polls.count == 0
 
 
 def test_what_is_not_committed_wakes_nobody(log: Log) -> None:
@@ -179,7 +179,7 @@ def test_after_many_entries_every_waiting_read_checks_for_itself(
         log.append(("a", 1))
     commit(log)
     assert numbers(waiting) == [4, 5, 6]
-    assert (other, log.reads.watchers.count) == ([], 1)
+    assert (other, log.reads.long_polls.count) == ([], 1)
 
 
 def test_a_read_near_its_deadline_returns_what_there_is(log: Log) -> None:
@@ -190,10 +190,10 @@ def test_a_read_near_its_deadline_returns_what_there_is(log: Log) -> None:
         ask(log, partition(4)),
     ]
     log.core.now = ANSWERED_AT - SECOND
-    log.reads.watchers.look()
+    log.reads.long_polls.look()
     assert waiting == [[], [], [], []]
     log.core.now = ANSWERED_AT
-    log.reads.watchers.look()
+    log.reads.long_polls.look()
     assert [page.runs for (page,) in waiting] == [()] * 4
     assert [waiting[0][0].current_version, waiting[1][0].current_version] == [2, 0]
     assert waiting[3] == [PartitionPage(0, 3, 4, True, ())]
@@ -209,7 +209,7 @@ def test_a_short_wait_ends_in_time_too(log: Log, began: int, wait_us: int) -> No
     log.reads.local(context)
     while not answers:
         log.core.now += 10_000
-        log.reads.watchers.look()
+        log.reads.long_polls.look()
     assert began + wait_us // 2 - module.LOOK_US <= log.core.now < context.deadline_us
 
 
@@ -228,10 +228,10 @@ def test_a_stalled_replica_rejects_waiting_reads(log: Log) -> None:
     log.core.told = -1
     for moment in (SECOND // 2, SECOND):
         log.core.now = moment
-        log.reads.watchers.look()
+        log.reads.long_polls.look()
         assert waiting == []
     log.core.now = SECOND + 1 + module.LOOK_US
-    log.reads.watchers.look()
+    log.reads.long_polls.look()
     (error,) = waiting
     assert isinstance(error, Unavailable)
     assert "not receiving updates" in error.message
@@ -246,7 +246,7 @@ def test_a_replica_that_progresses_but_keeps_lagging_rejects_waiting_reads(log: 
         commit(log)
         log.core.told = log.index + 100 * look
         log.core.now += module.LOOK_US
-        log.reads.watchers.look()
+        log.reads.long_polls.look()
     assert [type(answer) for answer in waiting] == [Unavailable]
 
 
@@ -257,7 +257,7 @@ def test_a_replica_that_lags_briefly_at_each_check_keeps_waiting_reads(log: Log)
         commit(log)
         log.core.told = log.index + 1
         log.core.now += module.LOOK_US
-        log.reads.watchers.look()
+        log.reads.long_polls.look()
     assert waiting == []
 
 
@@ -266,7 +266,7 @@ def test_a_stalled_replica_accepts_no_long_polls_until_it_has_caught_up(log: Log
     log.core.told = log.index + 1
     for _ in range(7):
         log.core.now += module.LOOK_US
-        log.reads.watchers.look()
+        log.reads.long_polls.look()
     assert [type(answer) for answer in ask(log, stream("a", 3))] == [Unavailable]
     assert numbers(ask(log, stream("a", 2))) == [2]  # existing events are still returned
     log.append(("other", 1))
@@ -283,7 +283,7 @@ def test_without_a_leader_each_long_poll_waits_the_full_time(log: Log) -> None:
         began = log.core.now
         while not waiting:
             log.core.now += module.LOOK_US
-            log.reads.watchers.look()
+            log.reads.long_polls.look()
         assert log.core.now - began > module.CUT_OFF_US
 
 
@@ -309,7 +309,7 @@ def test_closing_a_connection_removes_its_waiting_reads(log: Log) -> None:
     assert (caller.resting, other.resting) == (2, 1)
     caller.closing = True
     log.reads.on_drain(caller)
-    assert (caller.resting, other.resting, log.reads.watchers.count) == (0, 1, 1)
+    assert (caller.resting, other.resting, log.reads.long_polls.count) == (0, 1, 1)
     log.append(("a", 1))
     commit(log)
     assert numbers(stays) == [4]
@@ -333,12 +333,12 @@ def test_the_caller_with_the_most_waiting_reads_is_evicted_first(monkeypatch: py
     assert [len(answers) for answers in greedy[:5]] == [1, 1, 0, 0, 1], "the oldest went first"
     assert [len(answers) for answers in modest[:3]] == [0, 0, 1], "and they share the room evenly"
     assert all(isinstance(answers[0], Overloaded) for answers in greedy + modest if answers)
-    assert log.reads.watchers.count == 4
+    assert log.reads.long_polls.count == 4
     log.append(("a", 1), ("3", 1))
     commit(log)
     assert numbers(modest[0]) == [1]
     assert numbers(greedy[3]) == [2]
-    assert log.reads.watchers.count == 1
+    assert log.reads.long_polls.count == 1
 
 
 def test_a_read_that_was_evicted_meanwhile_is_not_woken(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -356,12 +356,12 @@ def test_a_read_that_was_evicted_meanwhile_is_not_woken(monkeypatch: pytest.Monk
     commit(log)
     assert numbers(first) == [1]
     assert [type(answer) for answer in second] == [Overloaded]
-    assert (modest, log.reads.watchers.count) == ([[], []], 4)
+    assert (modest, log.reads.long_polls.count) == ([[], []], 4)
 
 
 def test_large_requests_that_wait_leave_room_for_others() -> None:
     log = Log()
-    log.reads.watchers = module.LongPolls(
+    log.reads.long_polls = module.LongPolls(
         log.core, log.pages, ready=log.reads._ready, now_us=lambda: log.core.now, bytes_max=100_000
     )
     types = tuple(f"type {n}" for n in range(256))

@@ -89,7 +89,7 @@ async def test_an_unroutable_request_is_rejected_and_counted() -> None:
         assert type(await cluster.ask("n1", ReadStream(" a"))) is InvalidRequest
         counted = cluster.metrics["n1"]
         assert counted.counter(names.REJECTIONS, "invalid") == 2
-        cluster.members["n1"].service.close_intake()
+        cluster.members["n1"].service.stop_accepting()
         assert type(await cluster.ask("n1", ReadStream("a"))) is ShuttingDown
         assert counted.counter(names.REJECTIONS, "shutting_down") == 1
 

@@ -56,7 +56,7 @@ class Core:
     def commit_index(self, partition: int) -> int:
         return self.commit
 
-    def told_commit(self, partition: int) -> int:
+    def leader_commit(self, partition: int) -> int:
         return self.commit if self.told is None else self.told
 
     def quarantine(self, partition: int, error: Corrupt) -> None:

@@ -10,8 +10,8 @@ from allsource.storage.model.append import (
     AppendLimits,
     AppendPart,
     AppendRequest,
-    Known,
-    Unmet,
+    DuplicateIds,
+    ExpectationFailed,
     append_part,
     check_append,
     decide,
@@ -52,9 +52,9 @@ class PureLog:
     def append(self, request: AppendRequest, limits: AppendLimits | None = None) -> AppendResult:
         """Decide the append and apply it. Raises the same errors as a real append."""
         decision = decide(request, check_append(request, limits or Limits()), self)
-        if isinstance(decision, Unmet):
+        if isinstance(decision, ExpectationFailed):
             raise decision.error
-        if isinstance(decision, Known):
+        if isinstance(decision, DuplicateIds):
             index, ordinal = decision.place
             entry = self.entries[index - 1]
             answer = result_of_retry(request, entry.stored(ordinal), entry.content(ordinal))
@@ -118,11 +118,11 @@ def log_with(*requests: AppendRequest) -> PureLog:
     return log
 
 
-def ask(log: PureLog, wanted: AppendRequest) -> NewAppend | Known | Unmet:
+def ask(log: PureLog, wanted: AppendRequest) -> NewAppend | DuplicateIds | ExpectationFailed:
     return decide(wanted, check_append(wanted, Limits()), log)
 
 
-def refusal(log: PureLog, wanted: AppendRequest) -> Unmet:
+def refusal(log: PureLog, wanted: AppendRequest) -> ExpectationFailed:
     decision = ask(log, wanted)
-    assert isinstance(decision, Unmet)
+    assert isinstance(decision, ExpectationFailed)
     return decision

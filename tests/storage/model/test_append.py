@@ -12,8 +12,8 @@ from allsource.storage.model.append import (
     STREAMS_MAX,
     AppendPart,
     AppendRequest,
-    Known,
-    Unmet,
+    DuplicateIds,
+    ExpectationFailed,
     append_part,
     check_append,
     check_append_in_steps,
@@ -118,7 +118,7 @@ def test_checks_run_in_a_fixed_order() -> None:
     wanted = request(("a{t}", known, 99), marks=[M], expected_tag=99)
     with pytest.raises(InvalidRequest):
         check_append(AppendRequest(wanted.parts, 99, (Mark("m", -1, 1),)), Limits())
-    assert ask(log, wanted) == Known(Place(1, 0))
+    assert ask(log, wanted) == DuplicateIds(Place(1, 0))
     fresh = parts(("a{t}", events(), 99))
     assert isinstance(refusal(log, AppendRequest(fresh, 99, (M,))).error, MarkRefused)
     further = Mark("m", 6, 1)
@@ -131,14 +131,14 @@ def test_checks_run_in_a_fixed_order() -> None:
 def test_ids_of_any_part_are_recognized() -> None:
     one, two = events(2)
     log = log_with(request(("z", events())), request(("a", [one]), ("b", [two])))
-    assert ask(log, request(("b", [two]))) == Known(Place(2, 0))
+    assert ask(log, request(("b", [two]))) == DuplicateIds(Place(2, 0))
 
 
 def test_of_several_appends_with_these_ids_the_oldest_is_named() -> None:
     one, two = events(2)
     log = log_with(request(("a", [one])), request(("b", [two])))
-    assert ask(log, request(("a", [one]), ("b", [two]))) == Known(Place(1, 0))
-    assert ask(log, request(("b", [two]), ("a", [one]))) == Known(Place(1, 0))
+    assert ask(log, request(("a", [one]), ("b", [two]))) == DuplicateIds(Place(1, 0))
+    assert ask(log, request(("b", [two]), ("a", [one]))) == DuplicateIds(Place(1, 0))
 
 
 def test_events_after_the_first_are_not_recognized_by_their_ids() -> None:
@@ -156,7 +156,7 @@ def test_expectations_of_a_stream_at_version_2(expected: str | int, stands: bool
     if stands:
         assert isinstance(decision, NewAppend)
     else:
-        assert isinstance(decision, Unmet)
+        assert isinstance(decision, ExpectationFailed)
         assert decision.index == 2
         assert decision.error.details["actual"] == 2
 
@@ -166,8 +166,8 @@ def test_expectations_of_a_stream_at_version_2(expected: str | int, stands: bool
 )
 def test_expectations_of_a_missing_stream(expected: str | int, stands: bool) -> None:
     decision = ask(PureLog(0), request(("a", events(), expected)))
-    assert isinstance(decision, NewAppend if stands else Unmet)
-    if isinstance(decision, Unmet):
+    assert isinstance(decision, NewAppend if stands else ExpectationFailed)
+    if isinstance(decision, ExpectationFailed):
         assert decision.index == 0
 
 
@@ -324,7 +324,7 @@ def test_a_retry_returns_the_result_of_its_own_append_in_an_entry() -> None:
     )
     entry = log.turn(one, two, three)
     for ordinal, (sent, span) in enumerate(((one, (5, 6)), (two, (7, 9)), (three, (10, 13)))):
-        assert ask(log, sent) == Known(Place(2, ordinal))
+        assert ask(log, sent) == DuplicateIds(Place(2, ordinal))
         answer = result_of_retry(sent, entry.stored(ordinal), entry.content(ordinal))
         assert not isinstance(answer, EventIdConflict)
         assert (answer.index, answer.first_position, answer.last_position) == (2, *span)

@@ -14,8 +14,8 @@ from allsource.storage.model.append import (
     MARKS_MAX,
     AppendPart,
     AppendRequest,
-    Known,
-    Unmet,
+    DuplicateIds,
+    ExpectationFailed,
     append_request,
     check_append,
     decide,
@@ -111,7 +111,7 @@ def test_an_append_may_expect_its_tags_number(expected: int, stands: bool) -> No
     if stands:
         assert numbers(decision) == [6, 7]
     else:
-        assert isinstance(decision, Unmet)
+        assert isinstance(decision, ExpectationFailed)
         assert isinstance(decision.error, WrongExpectedTag)
         assert decision.error.details == {"tag": "t", "expected": expected, "actual": 5}
         assert decision.index == 3
@@ -169,9 +169,9 @@ def test_where_a_mark_may_move(position: int, generation: int, stands: bool, wit
         assert isinstance(decision, NewAppend)
         assert decision.append.marks == (mark,)
     elif not with_events and mark == M:
-        assert decision == Known(Place(2, 0)), "it is as this append would leave it"
+        assert decision == DuplicateIds(Place(2, 0)), "it is as this append would leave it"
     else:
-        assert isinstance(decision, Unmet)
+        assert isinstance(decision, ExpectationFailed)
         assert decision.index == 2
         assert isinstance(decision.error, MarkRefused)
         assert decision.error.details == {"name": "m", "position": 5, "generation": 1}

@@ -98,8 +98,8 @@ def test_which_events_a_selection_matches() -> None:
         for stream, type in (("order-1", "Paid"), ("order-1", "Sent"), ("order-1", "Left"), ("a", "Paid"))
     ]
     assert found == [True, False, False, False]
-    assert not wanted.takes_all
-    assert selection_of(None, None, 3, None, (), ()).takes_all
+    assert not wanted.matches_all
+    assert selection_of(None, None, 3, None, (), ()).matches_all
 
 
 # -- cursors

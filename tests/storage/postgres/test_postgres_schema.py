@@ -29,23 +29,23 @@ from allsource.storage.postgres.driver import (
 from allsource.storage.postgres.migrate import (
     NODE,
     REPOSITORY,
-    Wanted,
+    SchemaOwner,
     migrations,
     prepare,
     schema_version,
 )
 
-OURS = Wanted(REPOSITORY, 32)
+OURS = SchemaOwner(REPOSITORY, 32)
 PREPARE = """
 import asyncio, sys
 from allsource.storage.postgres.driver import connect, parse_target
-from allsource.storage.postgres.migrate import REPOSITORY, Wanted, prepare
+from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 
 async def main():
     target = parse_target(sys.argv[1], "")
     connection = await connect(target)
     sys.stdin.readline()
-    print((await prepare(connection, target, Wanted(REPOSITORY, 32))).replica_id)
+    print((await prepare(connection, target, SchemaOwner(REPOSITORY, 32))).replica_id)
     await connection.close()
 
 asyncio.run(main())
@@ -156,9 +156,16 @@ async def test_an_older_schema_is_brought_up_to_date(
 
 @pytest.mark.parametrize(
     "other",
-    [Wanted(NODE, 32), Wanted(REPOSITORY, 8), Wanted(REPOSITORY, 32, "c"), Wanted(NODE, 32, "", "n")],
+    [
+        SchemaOwner(NODE, 32),
+        SchemaOwner(REPOSITORY, 8),
+        SchemaOwner(REPOSITORY, 32, "c"),
+        SchemaOwner(NODE, 32, "", "n"),
+    ],
 )
-async def test_a_schema_with_another_owner_is_rejected(made: Any, target: Target, other: Wanted) -> None:
+async def test_a_schema_with_another_owner_is_rejected(
+    made: Any, target: Target, other: SchemaOwner
+) -> None:
     with pytest.raises(ForeignDirectory, match="belongs to"):
         await prepare(made, target, other)
 

@@ -190,10 +190,10 @@ def test_a_lost_blob_file_is_noticed_before_anybody_reads_it(written, tmp_path, 
         assert storage.is_suspect
         for partition in range(ROUNDS):  # each one has an entry in the file
             with pytest.raises(Corrupt) as found:
-                [storage.mend(1 << 20) for _ in range(ROUNDS)]
+                [storage.repair_step(1 << 20) for _ in range(ROUNDS)]
             assert found.value.details["partition"] == partition
             storage.drop(partition)
-        while storage.mend(1 << 20):
+        while storage.repair_step(1 << 20):
             pass
         assert not storage.is_suspect
 

@@ -14,7 +14,7 @@ import pytest
 
 from allsource.storage.files.directory import claim_existing
 from allsource.storage.model.errors import Corrupt, DiskFull
-from allsource.storage.rocksdb.pressure import Pressure, Room
+from allsource.storage.rocksdb.pressure import FreeSpace, Pressure
 from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.contract import check_equal
 from tests.storage.logs import LogModel
@@ -71,11 +71,11 @@ def test_a_corrupt_file_is_replaced_during_writes(path: Path, seed: int) -> None
     random = Random(seed)
     storage = open_rocks(path)
     logs = dropped(storage)
-    while storage.mend(random.choice((1, 5000, 50_000))):
+    while storage.repair_step(random.choice((1, 5000, 50_000))):
         for _ in range(3):
             change(logs, storage, random)
     is_mended(storage, logs)
-    assert not storage.mend(1)
+    assert not storage.repair_step(1)
     storage.close()
     again = open_rocks(path)
     is_mended(again, logs)
@@ -100,14 +100,14 @@ def test_a_checkpoint_that_shares_a_corrupt_file_is_suspect(path: Path) -> None:
     storage = open_rocks(path)
     logs = dropped(storage)
     storage.checkpoint(path.with_name("damaged"))
-    while storage.mend(1 << 20):
+    while storage.repair_step(1 << 20):
         pass
     storage.checkpoint(path.with_name("mended"))
     storage.close()
     for name, is_suspect in (("damaged", True), ("mended", False)):
         copy = RocksStorage(claim_existing(path.with_name(name)))
         assert copy.is_suspect is is_suspect
-        while copy.mend(1 << 20):
+        while copy.repair_step(1 << 20):
             pass
         is_mended(copy, logs)
         copy.close()
@@ -119,7 +119,7 @@ def test_a_partition_that_is_still_corrupt_is_named_and_must_be_dropped_first(pa
     named = set()
     while True:
         try:
-            if not storage.mend(20_000):
+            if not storage.repair_step(20_000):
                 break
         except Corrupt as fault:
             named.add(fault.details["partition"])
@@ -135,7 +135,7 @@ def test_a_crash_at_any_step_leaves_the_family_or_its_copy(path: Path) -> None:
     logs, random, places = dropped(storage), Random(1), count()
     more = True
     while more:
-        more = storage.mend(150_000)
+        more = storage.repair_step(150_000)
         change(logs, storage, random)
         storage.sync()
         left = path.with_name(f"left{next(places)}")
@@ -146,7 +146,7 @@ def test_a_crash_at_any_step_leaves_the_family_or_its_copy(path: Path) -> None:
         again = open_rocks(left)
         check_equal(again, logs)
         assert again.is_suspect is more
-        while again.mend(1 << 20):
+        while again.repair_step(1 << 20):
             pass
         is_mended(again, logs)
         again.close()
@@ -175,7 +175,7 @@ def test_a_crash_between_the_switch_and_the_drop_of_the_old_family(path: Path) -
             drop(name)
 
     storage._database.db = Halted(storage._database.db)  # type: ignore[assignment]
-    while storage.mend(1 << 20):
+    while storage.repair_step(1 << 20):
         pass
     storage.close()
     again = open_rocks(path.with_name("left"))
@@ -216,7 +216,7 @@ def mended_until_damage(storage: RocksStorage) -> int | None:
             storage.check(partition, 1, 1 << 30)
         except Corrupt:
             return partition
-    while storage.mend(1 << 20):
+    while storage.repair_step(1 << 20):
         pass
     return None
 
@@ -234,7 +234,7 @@ def test_an_index_can_be_corrupt_too(tmp_path: Path) -> None:
     assert damaged_partitions(storage)
     assert storage._damage is not None
     assert storage._damage.families == ["ids"]
-    while storage.mend(1 << 20):
+    while storage.repair_step(1 << 20):
         pass
     is_mended(storage, logs)
     storage.close()
@@ -252,10 +252,10 @@ def sizes(path: Path, storage: RocksStorage) -> Iterator[str]:
 def test_a_checkpoint_taken_during_a_repair_is_intact(path: Path, done: bool) -> None:
     storage, target = open_rocks(path), path.with_name("copy")
     logs = dropped(storage)
-    while storage.mend(50_000) and done:
+    while storage.repair_step(50_000) and done:
         pass
     storage.checkpoint(target)
-    while storage.mend(1 << 20):
+    while storage.repair_step(1 << 20):
         pass
     is_mended(storage, logs)
     storage.close()
@@ -268,9 +268,9 @@ def test_without_free_space_nothing_is_copied(path: Path) -> None:
     storage = open_rocks(path)
     dropped(storage)
     room = storage._pressure
-    storage._pressure = Pressure(storage._database, 1 << 30, measure=lambda _: Room(1 << 20, 10**6))
+    storage._pressure = Pressure(storage._database, 1 << 30, measure=lambda _: FreeSpace(1 << 20, 10**6))
     with pytest.raises(DiskFull, match="waits to be replaced"):
-        storage.mend(1000)
+        storage.repair_step(1000)
     storage._pressure = room
-    assert storage.mend(1000)
+    assert storage.repair_step(1000)
     storage.close()

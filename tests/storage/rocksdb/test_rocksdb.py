@@ -31,7 +31,7 @@ from allsource.storage.model.priority import Priority
 from allsource.storage.open import open_storage
 from allsource.storage.rocksdb import keys
 from allsource.storage.rocksdb.options import RocksOptions
-from allsource.storage.rocksdb.pressure import Pressure, Room
+from allsource.storage.rocksdb.pressure import FreeSpace, Pressure
 from allsource.storage.rocksdb.storage import RocksStorage, claim_and_open
 from tests.storage.contract import DROPPED, PARTITIONS, Backend, StorageContract, check_equal
 from tests.storage.logs import LogModel, part
@@ -414,7 +414,7 @@ def test_backpressure_comes_before_rejection(tmp_path: Path) -> None:
     storage = open_rocks(tmp_path)
     now, free = 0.0, 1000 << 20
     storage._pressure = Pressure(
-        storage._database, 256 << 20, clock=lambda: now, measure=lambda path: Room(free, 10**6)
+        storage._database, 256 << 20, clock=lambda: now, measure=lambda path: FreeSpace(free, 10**6)
     )
     log = LogModel(0)
     assert storage.pressure() is None
@@ -454,7 +454,7 @@ def test_each_priority_is_rejected_while_the_log_can_still_be_written(
     tmp_path: Path, free_mib: int, inodes: int, refused: Priority
 ) -> None:
     storage = open_rocks(tmp_path)
-    pressure = Pressure(storage._database, 256 << 20, measure=lambda _: Room(free_mib << 20, inodes))
+    pressure = Pressure(storage._database, 256 << 20, measure=lambda _: FreeSpace(free_mib << 20, inodes))
     refusal = pressure.refusal()
     assert refusal is not None
     assert (refusal.error, refusal.up_to) == (DiskFull, refused)
@@ -470,7 +470,7 @@ def test_pressure_is_measured_infrequently(tmp_path: Path) -> None:
         storage._database,
         1,
         clock=lambda: now,
-        measure=lambda path: looks.append(path) or Room(1 << 40, 10**6),
+        measure=lambda path: looks.append(path) or FreeSpace(1 << 40, 10**6),
     )
     for _ in range(100):
         pressure.refusal()
@@ -567,10 +567,10 @@ def test_everything_survives_flushes_and_compactions(tmp_path: Path) -> None:
 def test_a_failed_disk_measurement_keeps_the_previous_value(tmp_path: Path) -> None:
     storage, now, answers = open_rocks(tmp_path), [0.0], [10]
 
-    def measure(_: Path) -> Room:
+    def measure(_: Path) -> FreeSpace:
         if not answers:
             raise OSError(5, "Input/output error")
-        return Room(answers.pop(), 10**6)
+        return FreeSpace(answers.pop(), 10**6)
 
     pressure = Pressure(storage._database, 1, clock=lambda: now[0], measure=measure)
     assert pressure.refusal() is None
@@ -611,7 +611,10 @@ def test_a_disk_without_inodes_is_full_too(tmp_path: Path) -> None:
     storage, inodes = open_rocks(tmp_path), [100]
     now = count()
     storage._pressure = Pressure(
-        storage._database, 0, clock=lambda: float(next(now)), measure=lambda _: Room(1 << 40, inodes[0])
+        storage._database,
+        0,
+        clock=lambda: float(next(now)),
+        measure=lambda _: FreeSpace(1 << 40, inodes[0]),
     )
     refusal = storage.pressure()
     assert refusal is not None
