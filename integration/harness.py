@@ -84,7 +84,7 @@ async def ask(cluster: ClusterProcess, node_id: str, path: str, body: Any = None
         return response.status, await response.json()
 
 
-def greeting(text: str = "hello", **more: Any) -> dict[str, Any]:
+def append_body(text: str = "hello", **more: Any) -> dict[str, Any]:
     """The body of an append of one event; `expected_version` and `id` may be given."""
     event = {"type": "Greeted", "data": {"text": text}}
     if "id" in more:
@@ -103,7 +103,7 @@ async def shell(line: str, directory: Path, **environment: str) -> str:
     return done.stdout
 
 
-async def certified(config: Path) -> Path:
+async def enable_tls(config: Path) -> Path:
     """Enable TLS in a config file by adding the lines that `allsource certs init` prints."""
     told = await shell(f"allsource certs init {config.name}", config.parent)
     with config.open("a") as file:
@@ -170,11 +170,11 @@ __all__ = [
     "DEADLINE_S",
     "PATIENCE_S",
     "Clusters",
+    "append_body",
     "ask",
-    "certified",
+    "enable_tls",
     "end",
     "faults",
-    "greeting",
     "needs_curl",
     "shell",
     "stop_all",

@@ -9,7 +9,7 @@ import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
-from integration.harness import Clusters, ask, greeting, wait_for
+from integration.harness import Clusters, append_body, ask, wait_for
 
 
 @pytest.fixture
@@ -22,12 +22,14 @@ async def test_append_conflict_retry_read_and_map_through_each_node(three: Clust
         stream = f"story-{number}"
         path = f"/v1/streams/{stream}/events"
         event_id = str(uuid.uuid4())
-        body = greeting("first", id=event_id, expected_version="no_stream")
+        body = append_body("first", id=event_id, expected_version="no_stream")
 
         status, first = await ask(three, node_id, path, body)
         assert (status, first["first_version"], first["last_version"]) == (201, 1, 1)
 
-        status, conflict = await ask(three, node_id, path, greeting("other", expected_version="no_stream"))
+        status, conflict = await ask(
+            three, node_id, path, append_body("other", expected_version="no_stream")
+        )
         assert (status, conflict["error"], conflict["actual"]) == (409, "wrong_expected_version", 1)
         assert conflict["definite"] is True
 
@@ -73,7 +75,7 @@ async def test_an_append_to_several_streams_is_all_or_nothing(three: ClusterProc
 async def test_a_token_lets_a_local_read_see_the_write(three: ClusterProcess) -> None:
     for number in range(20):
         path = f"/v1/streams/token-{number}/events"
-        _, written = await ask(three, three.ids[number % 3], path, greeting())
+        _, written = await ask(three, three.ids[number % 3], path, append_body())
         for node_id in three.ids:
             query = f"{path}?consistency=local&token={written['token']}"
             status, page = await ask(three, node_id, query)
@@ -84,12 +86,12 @@ async def test_a_token_lets_a_local_read_see_the_write(three: ClusterProcess) ->
     ("path", "body", "status", "error"),
     [
         ("/v1/streams/x/events", b"{not json", 400, "invalid"),
-        ("/v1/streams/%20x/events", greeting(), 400, "invalid"),
+        ("/v1/streams/%20x/events", append_body(), 400, "invalid"),
         ("/v1/streams/x/events", {"expected_version": "some", "events": [{"type": "T"}]}, 400, "invalid"),
         ("/v1/streams/x/events", {"expected_version": -3, "events": [{"type": "T"}]}, 400, "invalid"),
         ("/v1/streams/x/events", {"expected_version": "any", "events": []}, 400, "invalid"),
         ("/v1/streams/x/events", {"events": [{"type": "T" * 300, "data": 1}]}, 400, "invalid"),
-        ("/v1/streams/x/events", greeting("x" * 2_000_000), 413, "too_large"),
+        ("/v1/streams/x/events", append_body("x" * 2_000_000), 413, "too_large"),
         ("/v1/partitions/32/events", None, 400, "invalid"),
         ("/v1/streams/never-written/events", None, 404, "not_found"),
         (

@@ -14,7 +14,7 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.drill.history import ACKNOWLEDGED, History
 from allsource.node.replica.exit import EXIT_STORAGE
 from allsource.storage.repository import open_repository
-from integration.harness import Clusters, ask, end, faults, greeting, wait_for, written_to
+from integration.harness import Clusters, append_body, ask, end, faults, wait_for, written_to
 
 SEED = 20261123
 
@@ -83,7 +83,7 @@ def _acknowledged(history: History) -> dict[int, set[bytes]]:
 
 async def test_a_node_starts_from_its_own_directory_only(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
-    assert (await ask(cluster, "n1", "/v1/streams/s/events", greeting()))[0] == 201
+    assert (await ask(cluster, "n1", "/v1/streams/s/events", append_body()))[0] == 201
     await cluster.caught_up("n1")
     status, facts = await ask(cluster, "n1", "/v1/checkpoints", {"name": "old"})
     assert (status, facts["path"]) == (201, str(copy_of(cluster, "n1", "old")))

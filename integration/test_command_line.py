@@ -20,7 +20,7 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.processes import until
 from allsource.config.load import load_settings
 from allsource.storage.model.partition import partition_of
-from integration.harness import PATIENCE_S, Clusters, ask, greeting
+from integration.harness import PATIENCE_S, Clusters, append_body, ask
 
 ALLSOURCE = [sys.executable, "-m", "allsource"]
 
@@ -147,7 +147,7 @@ async def test_without_restart_the_other_nodes_keep_running(clusters: Clusters) 
         os.kill(launch.told("started", "n2")[0]["pid"], signal.SIGKILL)
         await launch.until(lambda: bool(launch.told("ended", "n2")), "the death to be told")
         assert launch.told("ended", "n2")[0]["again_in_s"] is None
-        assert (await ask(cluster, "n1", "/v1/streams/s/events", greeting()))[0] == 201
+        assert (await ask(cluster, "n1", "/v1/streams/s/events", append_body()))[0] == 201
 
 
 async def test_a_launch_of_which_no_node_can_start_fails_and_says_why(clusters: Clusters) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters
 from tests.examples import README
-from tests.pyeventsourcing.places import SHARED_VARIABLE
+from tests.pyeventsourcing.stores import SHARED_VARIABLE
 
 TESTS = "tests/pyeventsourcing/test_library_recorders.py"
 

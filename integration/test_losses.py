@@ -23,10 +23,10 @@ from allsource.storage.model.partition import partition_of
 from integration.harness import (
     PATIENCE_S,
     Clusters,
+    append_body,
     ask,
     end,
     faults,
-    greeting,
     wait_for,
     written_to,
 )
@@ -149,14 +149,14 @@ async def test_a_rolling_restart_by_sigterm_shows_writers_no_error(clusters: Clu
 async def test_requests_fail_fast_without_a_quorum_and_succeed_once_it_returns(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
     path = "/v1/streams/lonely/events"
-    assert (await ask(cluster, "n1", path, greeting("before")))[0] == 201
+    assert (await ask(cluster, "n1", path, append_body("before")))[0] == 201
     await cluster.caught_up("n1")
 
     cluster.kill("n2", "n3")
     await _alone(cluster, "n1")
     for stream in ("lonely", *_one_stream_for_each_owner(cluster)):
         begun = time.monotonic()
-        status, refusal = await ask(cluster, "n1", f"/v1/streams/{stream}/events", greeting("refused"))
+        status, refusal = await ask(cluster, "n1", f"/v1/streams/{stream}/events", append_body("refused"))
         assert (status, refusal["error"], refusal["definite"]) == (503, "no_majority", True)
         assert time.monotonic() - begun < PATIENCE_S  # it did not wait for its deadline
     status, page = await ask(cluster, "n1", f"{path}?consistency=local")
@@ -166,7 +166,7 @@ async def test_requests_fail_fast_without_a_quorum_and_succeed_once_it_returns(c
     await cluster.ready("n1", "n2")
     for node_id in ("n1", "n2"):
         for stream in ("lonely", *_one_stream_for_each_owner(cluster)):
-            assert (await ask(cluster, node_id, f"/v1/streams/{stream}/events", greeting("after")))[
+            assert (await ask(cluster, node_id, f"/v1/streams/{stream}/events", append_body("after")))[
                 0
             ] == 201
     status, page = await ask(cluster, "n2", path)

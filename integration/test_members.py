@@ -148,8 +148,8 @@ async def test_a_member_is_drained_and_leaves_under_writers(clusters: Clusters) 
 async def test_a_member_leaves_a_newly_founded_cluster(clusters: Clusters) -> None:
     """The change arrives before the leader has stored the founding map, unless the machine is slow."""
     cluster = await clusters.start(4)
-    async with ClusterApi(cluster.settings) as door:
-        await door.change("remove", {"map_version": 0, "node": "n2"})
+    async with ClusterApi(cluster.settings) as api:
+        await api.change("remove", {"map_version": 0, "node": "n2"})
 
     async def has_left() -> bool:
         return cluster.nodes["n2"].exit_status == EXIT_LEFT

@@ -12,7 +12,7 @@ import json
 import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
-from integration.harness import PATIENCE_S, Clusters, ask, greeting, wait_for, written_to
+from integration.harness import PATIENCE_S, Clusters, append_body, ask, wait_for, written_to
 from integration.test_command_line import allsource
 
 STREAMS = [f"s-{number}" for number in range(48)]
@@ -22,7 +22,7 @@ STREAMS = [f"s-{number}" for number in range(48)]
 async def test_a_restarted_node_is_rejected_and_never_votes_or_acknowledges(clusters: Clusters) -> None:
     cluster = await clusters.start(3, storage={"backend": "memory"})
     for stream in STREAMS:
-        assert (await ask(cluster, "n1", f"/v1/streams/{stream}/events", greeting("before")))[0] == 201
+        assert (await ask(cluster, "n1", f"/v1/streams/{stream}/events", append_body("before")))[0] == 201
 
     async with written_to(cluster) as writers:
         cluster.kill("n3")
@@ -35,14 +35,14 @@ async def test_a_restarted_node_is_rejected_and_never_votes_or_acknowledges(clus
     assert status == 503
     assert "identity_changed" in answer["message"]
     assert "with its storage in memory" in answer["message"]
-    status, answer = await ask(cluster, "n3", "/v1/streams/s-0/events", greeting("to the newcomer"))
+    status, answer = await ask(cluster, "n3", "/v1/streams/s-0/events", append_body("to the newcomer"))
     assert (status, answer["error"], answer["definite"]) == (503, "no_owner", True)
 
     # Only n1 and the restarted node remain. Its vote or acknowledgement would complete a quorum.
     cluster.kill("n2")
     await _seen_down(cluster, "n1", "n2")
     for stream in STREAMS:
-        status, answer = await ask(cluster, "n1", f"/v1/streams/{stream}/events", greeting("refused"))
+        status, answer = await ask(cluster, "n1", f"/v1/streams/{stream}/events", append_body("refused"))
         assert (status, answer["error"], answer["definite"]) == (503, "no_majority", True)
         status, page = await ask(cluster, "n1", f"/v1/streams/{stream}/events?consistency=local")
         assert (status, [event["data"]["text"] for event in page["events"]]) == (200, ["before"])

@@ -19,7 +19,7 @@ import pytest
 from allsource.cli.drill.rounds import KILL, run_round
 from allsource.client import Client, NewEvent
 from allsource.node.replica.exit import EXIT_UNAVAILABLE
-from integration.harness import PATIENCE_S, Clusters, ask, faults, greeting, written_to
+from integration.harness import PATIENCE_S, Clusters, append_body, ask, faults, written_to
 from integration.test_command_line import ALLSOURCE, allsource
 from tests.storage.postgres_server import PostgresServer
 
@@ -188,10 +188,10 @@ async def test_nodes_exit_for_a_restart_when_the_server_restarts(
     clusters: Clusters, server: PostgresServer
 ) -> None:
     cluster = await clusters.start(1, storage={"backend": "postgres", "dsn": server.dsn})
-    assert (await ask(cluster, "n1", "/v1/streams/a/events", greeting("before")))[0] == 201
+    assert (await ask(cluster, "n1", "/v1/streams/a/events", append_body("before")))[0] == 201
     server.restart(gently=True)
     with suppress(aiohttp.ClientError):  # the node exits before it responds
-        await ask(cluster, "n1", "/v1/streams/a/events", greeting("lost"))
+        await ask(cluster, "n1", "/v1/streams/a/events", append_body("lost"))
     await cluster.ended("n1")
     assert cluster.nodes["n1"].exit_status == EXIT_UNAVAILABLE
     assert "PostgreSQL server" in cluster.log("n1")

@@ -17,7 +17,7 @@ import yaml
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.scratch import copy_config
 from allsource.cli.targets import DEFAULT_CONFIG
-from integration.harness import PATIENCE_S, Clusters, ask, greeting, needs_curl, shell
+from integration.harness import PATIENCE_S, Clusters, append_body, ask, needs_curl, shell
 from integration.test_command_line import ALLSOURCE, launched
 from tests.examples import README, commands, fenced, page, replaced
 from tests.storage.postgres_server import PostgresServer
@@ -139,7 +139,7 @@ async def test_the_nodes_of_a_cluster_keep_their_shares_in_each_backend(
 async def _serves(cluster: ClusterProcess) -> None:
     for node_id in cluster.ids:
         path = f"/v1/streams/on-{node_id}/events"
-        assert (await ask(cluster, node_id, path, greeting("kept")))[0] == 201
+        assert (await ask(cluster, node_id, path, append_body("kept")))[0] == 201
         for other in cluster.ids:
             status, page = await ask(cluster, other, path)
             assert (status, [event["data"]["text"] for event in page["events"]]) == (200, ["kept"])

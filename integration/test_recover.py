@@ -8,7 +8,7 @@ from typing import Any
 import yaml
 
 from allsource.cli.drill.readback import read_back
-from integration.harness import Clusters, ask, end, greeting, wait_for
+from integration.harness import Clusters, append_body, ask, end, wait_for
 from integration.test_checkpoints import allsource
 
 
@@ -16,7 +16,7 @@ async def test_one_node_recovers_alone_and_keeps_all_its_data(clusters: Clusters
     cluster = await clusters.start(3)
     for number in range(8):
         stream = f"/v1/streams/s{number}/events"
-        assert (await ask(cluster, "n1", stream, greeting(expected_version="no_stream")))[0] == 201
+        assert (await ask(cluster, "n1", stream, append_body(expected_version="no_stream")))[0] == 201
     await cluster.caught_up("n3")
     for node_id in cluster.ids:
         assert await end(cluster, node_id) == 0
@@ -40,14 +40,14 @@ async def test_one_node_recovers_alone_and_keeps_all_its_data(clusters: Clusters
 
     async def serves() -> bool:
         try:
-            return (await ask(cluster, "n3", "/v1/streams/first/events", greeting()))[0] == 201
+            return (await ask(cluster, "n3", "/v1/streams/first/events", append_body()))[0] == 201
         except OSError:
             return False
 
     await wait_for(cluster, serves, "n3 to take appends alone")
     for number in range(8):
         stream = f"/v1/streams/s{number}/events"
-        assert (await ask(cluster, "n3", stream, greeting(expected_version=1)))[0] == 201
+        assert (await ask(cluster, "n3", stream, append_body(expected_version=1)))[0] == 201
         status, page = await ask(cluster, "n3", stream)
         assert (status, [event["version"] for event in page["events"]]) == (200, [1, 2])
     assert "was recovered by force" in cluster.log("n3")
@@ -80,7 +80,7 @@ async def test_the_map_is_recovered_on_a_node_that_missed_versions_which_a_survi
 
         await wait_for(cluster, has, f"{node_id} to use version {version}")
 
-    assert (await ask(cluster, "n1", "/v1/streams/kept/events", greeting()))[0] == 201
+    assert (await ask(cluster, "n1", "/v1/streams/kept/events", append_body()))[0] == 201
     await reaches("n3", 1)
     assert await end(cluster, "n3") == 0
     document, changed = yaml.safe_load(cluster.config.read_text()), cluster.config.with_name("changed.yaml")
@@ -112,4 +112,4 @@ async def test_the_map_is_recovered_on_a_node_that_missed_versions_which_a_survi
         )
 
     await wait_for(cluster, is_whole, "all nodes to use one map, with three voters everywhere")
-    assert (await ask(cluster, "n1", "/v1/streams/kept/events", greeting(expected_version=1)))[0] == 201
+    assert (await ask(cluster, "n1", "/v1/streams/kept/events", append_body(expected_version=1)))[0] == 201

@@ -16,7 +16,7 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.processes import until
 from allsource.client import Client
 from allsource.client.errors import ConnectionRefused
-from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, ask, end, greeting, wait_for
+from integration.harness import CLIENT_SECRET, PATIENCE_S, Clusters, append_body, ask, end, wait_for
 
 LISTEN, STORAGE = 69, 73
 """Exit statuses of `allsource.node.daemon`."""
@@ -71,7 +71,7 @@ async def test_a_data_directory_in_use_is_rejected(clusters: Clusters) -> None:
     status, line = await refused(second)
     assert status == STORAGE
     assert f"in use by the process {cluster.nodes['n1'].pid}" in line
-    assert (await ask(cluster, "n1", "/v1/streams/s/events", greeting()))[0] == 201
+    assert (await ask(cluster, "n1", "/v1/streams/s/events", append_body()))[0] == 201
 
 
 async def test_a_directory_of_another_cluster_is_rejected_and_unchanged(clusters: Clusters) -> None:
@@ -183,7 +183,9 @@ async def test_a_foreign_node_is_rejected_and_the_others_continue(
     assert not await strangers.is_ready("n3")
     for node_id in ("n1", "n2"):
         for number in range(8):
-            status, _ = await ask(cluster, node_id, f"/v1/streams/on-{node_id}-{number}/events", greeting())
+            status, _ = await ask(
+                cluster, node_id, f"/v1/streams/on-{node_id}-{number}/events", append_body()
+            )
             assert status == 201
     view = await cluster.status("n1")
     assert view is not None
@@ -195,7 +197,7 @@ async def test_a_foreign_node_is_rejected_and_the_others_continue(
 
 async def test_a_wiped_node_is_not_accepted_as_its_former_self(clusters: Clusters) -> None:
     cluster = await clusters.start(3)
-    assert (await ask(cluster, "n1", "/v1/streams/s/events", greeting("kept")))[0] == 201
+    assert (await ask(cluster, "n1", "/v1/streams/s/events", append_body("kept")))[0] == 201
     cluster.kill("n3")
     directory = cluster.settings.node("n3").data_dir
     directory.rename(directory.with_name("n3-lost"))

@@ -48,11 +48,11 @@ async def test_a_corrupt_block_is_detected_and_repaired_from_peers(clusters: Clu
     async def is_found() -> bool:
         return "a partition is damaged" in cluster.log("n2")
 
-    async def is_mended() -> bool:
+    async def assert_repaired() -> bool:
         return "all damaged blocks were replaced" in cluster.log("n2")
 
     await wait_for(cluster, is_found, "the scrub to find the damage")
-    await wait_for(cluster, is_mended, "the damaged file to be replaced")
+    await wait_for(cluster, assert_repaired, "the damaged file to be replaced")
     assert not (data_dir / "DAMAGED").exists()
     assert "move the directory away" not in cluster.log("n2"), "while it repairs itself"
     await cluster.ready("n2")

@@ -10,7 +10,7 @@ from typing import Any
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.ports import free_ports
 from allsource.cli.drill.readback import read_back
-from integration.harness import Clusters, ask, end, greeting, shell, written_to
+from integration.harness import Clusters, append_body, ask, end, shell, written_to
 from integration.test_checkpoints import allsource, copy_of
 from integration.test_tls import EXAMPLE
 from tests.examples import fenced, page
@@ -31,11 +31,13 @@ async def logs_of(cluster: ClusterProcess) -> list[list[dict[str, Any]]]:
 
 async def test_a_restored_cluster_has_every_event_at_its_position(clusters: Clusters) -> None:
     old = await clusters.start(3, "old")
-    assert (await ask(old, "n1", "/v1/streams/kept/events", greeting()))[0] == 201
+    assert (await ask(old, "n1", "/v1/streams/kept/events", append_body()))[0] == 201
     async with written_to(old, SEED):
         made = await allsource("checkpoint", "--config", old.config, "last", "--json")
         assert made.returncode == 0, made.stdout + made.stderr
-    assert (await ask(old, "n1", "/v1/streams/late/events", greeting()))[0] == 201  # it is in no checkpoint
+    assert (await ask(old, "n1", "/v1/streams/late/events", append_body()))[
+        0
+    ] == 201  # it is in no checkpoint
     before = await logs_of(old)
     for node_id in old.ids:
         assert await end(old, node_id) == 0
@@ -52,9 +54,9 @@ async def test_a_restored_cluster_has_every_event_at_its_position(clusters: Clus
 
     copies = await read_back(new)
     assert copies.faults == []  # all replicas agree
-    goes_on = greeting(expected_version=1)
+    goes_on = append_body(expected_version=1)
     assert (await ask(new, "n2", "/v1/streams/kept/events", goes_on))[0] == 201
-    assert (await ask(new, "n3", "/v1/streams/late/events", greeting(expected_version="no_stream")))[
+    assert (await ask(new, "n3", "/v1/streams/late/events", append_body(expected_version="no_stream")))[
         0
     ] == 201
 
@@ -67,7 +69,7 @@ async def test_a_backup_during_a_rolling_upgrade_is_restored_without_a_cut(clust
     upgrade(old, "n1")
     old.start("n1")
     await old.settled()
-    assert (await ask(old, "n1", "/v1/streams/kept/events", greeting()))[0] == 201
+    assert (await ask(old, "n1", "/v1/streams/kept/events", append_body()))[0] == 201
     made = await allsource("checkpoint", "--config", old.config, "last", "--json")
     assert (made.returncode, json.loads(made.stdout)["cut"]) == (0, None)
     assert "n2" in made.stderr

@@ -14,7 +14,7 @@ import pytest
 
 from allsource.cli.control.cluster import ClusterProcess
 from allsource.node.replica.exit import EXIT_STORAGE
-from integration.harness import Clusters, ask, end, greeting, wait_for
+from integration.harness import Clusters, append_body, ask, end, wait_for
 
 STREAM = "/v1/streams/s/events"
 
@@ -57,7 +57,7 @@ async def test_a_restored_directory_cannot_vote_to_lose_an_acknowledged_event(
     """`alone` is the number of times that the copy starts before its peers are up. Its incarnation is then
     higher than any that they have seen, although its data is as stale as before."""
     cluster = await clusters.start(3)
-    assert (await ask(cluster, "n1", STREAM, greeting("before")))[0] == 201
+    assert (await ask(cluster, "n1", STREAM, append_body("before")))[0] == 201
     await cluster.caught_up("n3")
     await stop(cluster, "n1", "n2", "n3")
     copy = tmp_path / "copy"
@@ -66,7 +66,7 @@ async def test_a_restored_directory_cannot_vote_to_lose_an_acknowledged_event(
     await cluster.settled()
     await stop(cluster, "n1")
     await cluster.ready("n2", "n3")
-    assert (await ask(cluster, "n2", STREAM, greeting("acknowledged by n2 and n3")))[0] == 201
+    assert (await ask(cluster, "n2", STREAM, append_body("acknowledged by n2 and n3")))[0] == 201
     await stop(cluster, "n2", "n3")
 
     newest = await put_back(cluster, "n3", copy)
@@ -76,7 +76,7 @@ async def test_a_restored_directory_cannot_vote_to_lose_an_acknowledged_event(
         await stop(cluster, "n3")
     cluster.start("n1", "n3")
     await ends_as_an_older_copy(cluster, "n3")
-    assert (await ask(cluster, "n1", STREAM, greeting("on a majority of forgetful ones")))[0] == 503
+    assert (await ask(cluster, "n1", STREAM, append_body("on a majority of forgetful ones")))[0] == 503
 
     cluster.start("n2")
     await cluster.ready("n1", "n2")
@@ -107,7 +107,7 @@ async def test_a_leader_detects_a_stale_copy_from_the_same_incarnation(
 ) -> None:
     """The copy is from the latest start, so only the surviving leader knows what was acknowledged since."""
     cluster = await clusters.start(3)
-    assert (await ask(cluster, "n1", STREAM, greeting("before")))[0] == 201
+    assert (await ask(cluster, "n1", STREAM, append_body("before")))[0] == 201
     await cluster.caught_up("n3")
     await stop(cluster, "n3")
     copy = tmp_path / "copy"
@@ -116,7 +116,7 @@ async def test_a_leader_detects_a_stale_copy_from_the_same_incarnation(
     await cluster.ready("n3")
     for number in range(40):  # covers every leader
         path = f"/v1/streams/on-{number}/events"
-        assert (await ask(cluster, "n1", path, greeting("acknowledged")))[0] == 201
+        assert (await ask(cluster, "n1", path, append_body("acknowledged")))[0] == 201
     await cluster.caught_up("n3")
     cluster.kill("n3")
     # Its recorded starts would give the copy away. Give it the original's start, as a copy of a running

@@ -19,7 +19,7 @@ from allsource.config.load import load_settings
 from integration.harness import (
     DEADLINE_S,
     Clusters,
-    certified,
+    enable_tls,
     end,
     faults,
     needs_curl,
@@ -36,7 +36,7 @@ EXAMPLE = README.parent / "config" / "three-nodes-tls.yaml"
 
 async def encrypted(clusters: Clusters, **settings: object) -> ClusterProcess:
     """Three nodes with certificates; not started yet."""
-    return await clusters.adopt(await certified(clusters.config(3, **settings)))
+    return await clusters.adopt(await enable_tls(clusters.config(3, **settings)))
 
 
 async def certificate_of(cluster: ClusterProcess, node_id: str) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 
 from allsource.cli.control.processes import NodeProcess, node_command, until
-from integration.harness import PATIENCE_S, Clusters, ask, end, greeting, shell, wait_for
+from integration.harness import PATIENCE_S, Clusters, append_body, ask, end, shell, wait_for
 from integration.test_members import file_of
 from tests.releases.builds import FORMAT_2, build_of, upgrade
 
@@ -19,7 +19,7 @@ async def test_a_wiped_founder_is_rejected_by_old_peers_and_replaced_with_its_on
     cluster.nodes["n1"] = build_of(FORMAT_2).node(alone, "n1")
     cluster.start("n1")
     await cluster.ready("n1")
-    assert (await ask(cluster, "n1", "/v1/streams/s/events", greeting()))[0] == 201
+    assert (await ask(cluster, "n1", "/v1/streams/s/events", append_body()))[0] == 201
     cluster.start("n2", "n3")
     await cluster.ready()
     await shell("allsource cluster apply cluster.yaml --yes", directory)
@@ -36,7 +36,7 @@ async def test_a_wiped_founder_is_rejected_by_old_peers_and_replaced_with_its_on
         await cluster.ended("n1")  # the peers dialled late on a busy machine, and stopped it afterwards
 
     await wait_for(cluster, lambda: cluster.status("n1"), "n1 to answer")
-    assert (await ask(cluster, "n1", "/v1/streams/s/events", greeting()))[0] == 503
+    assert (await ask(cluster, "n1", "/v1/streams/s/events", append_body()))[0] == 503
 
     for node_id in ("n2", "n3"):
         assert await end(cluster, node_id) == 0

@@ -9,8 +9,8 @@ import pytest
 import structlog
 from hypothesis import settings
 
+from tests.load_tolerant_loop import LoadTolerantLoop
 from tests.orphans import _leaves_no_process, _session_leaves_no_process
-from tests.patient import PatientLoop
 
 __all__ = ["_leaves_no_process", "_session_leaves_no_process"]
 
@@ -46,6 +46,8 @@ def _signals_as_they_were() -> Iterator[None]:
         signal.signal(number, handler)
 
 
-def pytest_asyncio_loop_factories(config: pytest.Config, item: pytest.Item) -> dict[str, type[PatientLoop]]:
-    """Run all asynchronous tests on a clock that ignores other processes' load (see `patient`)."""
-    return {"patient": PatientLoop}
+def pytest_asyncio_loop_factories(
+    config: pytest.Config, item: pytest.Item
+) -> dict[str, type[LoadTolerantLoop]]:
+    """Run all asynchronous tests on a clock that ignores other processes' load."""
+    return {"load_tolerant": LoadTolerantLoop}

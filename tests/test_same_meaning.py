@@ -24,7 +24,7 @@ NUMBER_MAX = 2**63 - 1
 LEFT_OUT = object()
 
 
-class Doors(NamedTuple):
+class Apis(NamedTuple):
     """The three APIs, each with the same three events."""
 
     http: Callable[[str, Any], Awaitable[tuple[int, Any]]]
@@ -35,7 +35,7 @@ class Doors(NamedTuple):
 
 
 @pytest.fixture
-async def doors(tmp_path: Path) -> AsyncIterator[Doors]:
+async def apis(tmp_path: Path) -> AsyncIterator[Apis]:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     nodes = Nodes(settings_in(tmp_path, 1))
     await nodes.start()
@@ -57,7 +57,7 @@ async def doors(tmp_path: Path) -> AsyncIterator[Doors]:
         result = await client.append(STREAM, events)
         await repository.append_to_stream(STREAM, events)
         count = nodes.settings.partitions
-        yield Doors(http, client, repository, partition_of(STREAM, count), result.token)
+        yield Apis(http, client, repository, partition_of(STREAM, count), result.token)
     await nodes.stop()
 
 
@@ -70,10 +70,10 @@ async def outcome(call: Awaitable[Any]) -> Any:
     return [event.version for event in getattr(found, "events", found)]
 
 
-async def over_http(doors: Doors, path: str, **parameters: Any) -> Any:
+async def over_http(apis: Apis, path: str, **parameters: Any) -> Any:
     given = {name: value for name, value in parameters.items() if value is not LEFT_OUT}
     query = "&".join(f"{name}={quote(str(value))}" for name, value in given.items())
-    status, answer = await doors.http(f"{path}?{query}", None)
+    status, answer = await apis.http(f"{path}?{query}", None)
     return [event["version"] for event in answer["events"]] if status == 200 else answer["error"]
 
 
@@ -102,35 +102,35 @@ NO_NUMBERS = [
 
 
 @pytest.mark.parametrize("backward", [False, True])
-async def test_stream_read_start(doors: Doors, backward: bool) -> None:
+async def test_stream_read_start(apis: Apis, backward: bool) -> None:
     direction = "backward" if backward else "forward"
     for value in NUMBERS + NO_NUMBERS:
         by_http = await over_http(
-            doors, f"/v1/streams/{STREAM}/events", direction=direction, **{"from": written(value)}
+            apis, f"/v1/streams/{STREAM}/events", direction=direction, **{"from": written(value)}
         )
         arguments = given(from_version=value, backward=backward)
-        by_client = await outcome(doors.client.read_stream(STREAM, **arguments))
-        by_repository = await outcome(doors.repository.read_stream(STREAM, **arguments))
+        by_client = await outcome(apis.client.read_stream(STREAM, **arguments))
+        by_repository = await outcome(apis.repository.read_stream(STREAM, **arguments))
         assert by_http == by_client == by_repository, value
         assert (by_http == "invalid") == (value in NO_NUMBERS and not is_one_of(value, NUMBERS)), value
 
 
-async def test_partition_read_start(doors: Doors) -> None:
+async def test_partition_read_start(apis: Apis) -> None:
     for value in NUMBERS + NO_NUMBERS:
-        path = f"/v1/partitions/{doors.partition}/events"
-        by_http = await over_http(doors, path, **{"from": written(value)})
+        path = f"/v1/partitions/{apis.partition}/events"
+        by_http = await over_http(apis, path, **{"from": written(value)})
         arguments = given(from_position=value)
-        by_client = await outcome(doors.client.read_partition(doors.partition, **arguments))
+        by_client = await outcome(apis.client.read_partition(apis.partition, **arguments))
         in_repository = partition_of(STREAM)
-        by_repository = await outcome(doors.repository.read_partition(in_repository, **arguments))
+        by_repository = await outcome(apis.repository.read_partition(in_repository, **arguments))
         assert by_http == by_client == by_repository, value
 
 
-async def test_read_limit(doors: Doors) -> None:
+async def test_read_limit(apis: Apis) -> None:
     for value in NUMBERS + NO_NUMBERS:
-        by_http = await over_http(doors, f"/v1/streams/{STREAM}/events", limit=written(value))
-        by_client = await outcome(doors.client.read_stream(STREAM, **given(limit=value)))
-        by_repository = await outcome(doors.repository.read_stream(STREAM, **given(limit=value)))
+        by_http = await over_http(apis, f"/v1/streams/{STREAM}/events", limit=written(value))
+        by_client = await outcome(apis.client.read_stream(STREAM, **given(limit=value)))
+        by_repository = await outcome(apis.repository.read_stream(STREAM, **given(limit=value)))
         assert by_http == by_client == by_repository, value
 
 
@@ -138,25 +138,25 @@ async def test_read_limit(doors: Doors) -> None:
     ("word", "flag"),
     [("forward", False), ("backward", True), ("Backward", "Backward"), ("", ""), ("1", 1), ("None", None)],
 )
-async def test_read_direction(doors: Doors, word: str, flag: Any) -> None:
-    by_http = await over_http(doors, f"/v1/streams/{STREAM}/events", direction=word)
-    by_client = await outcome(doors.client.read_stream(STREAM, backward=flag))
-    by_repository = await outcome(doors.repository.read_stream(STREAM, backward=flag))
+async def test_read_direction(apis: Apis, word: str, flag: Any) -> None:
+    by_http = await over_http(apis, f"/v1/streams/{STREAM}/events", direction=word)
+    by_client = await outcome(apis.client.read_stream(STREAM, backward=flag))
+    by_repository = await outcome(apis.repository.read_stream(STREAM, backward=flag))
     assert by_http == by_client == by_repository
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "local", "Local", "", "eventual", 1, None])
-async def test_read_consistency(doors: Doors, consistency: Any) -> None:
-    by_http = await over_http(doors, f"/v1/streams/{STREAM}/events", consistency=consistency)
-    assert await outcome(doors.client.read_stream(STREAM, consistency=consistency)) == by_http
-    by_http = await over_http(doors, f"/v1/partitions/{doors.partition}/events", consistency=consistency)
-    assert await outcome(doors.client.read_partition(doors.partition, consistency=consistency)) == by_http
+async def test_read_consistency(apis: Apis, consistency: Any) -> None:
+    by_http = await over_http(apis, f"/v1/streams/{STREAM}/events", consistency=consistency)
+    assert await outcome(apis.client.read_stream(STREAM, consistency=consistency)) == by_http
+    by_http = await over_http(apis, f"/v1/partitions/{apis.partition}/events", consistency=consistency)
+    assert await outcome(apis.client.read_partition(apis.partition, consistency=consistency)) == by_http
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "local"])
-async def test_consistency_token(doors: Doors, consistency: str) -> None:
-    mine = doors.partition
-    tokens = ["", doors.token, "x", 5, "5", ":", f"{mine}", f"{mine}:", f"{mine}:-1", f"{mine}:1.0"]
+async def test_consistency_token(apis: Apis, consistency: str) -> None:
+    mine = apis.partition
+    tokens = ["", apis.token, "x", 5, "5", ":", f"{mine}", f"{mine}:", f"{mine}:-1", f"{mine}:1.0"]
     tokens += [
         f"{mine}:\u0661",
         f"{mine + 1}:1",
@@ -169,27 +169,27 @@ async def test_consistency_token(doors: Doors, consistency: str) -> None:
         for path, read in (
             (
                 f"/v1/streams/{STREAM}/events",
-                doors.client.read_stream(STREAM, **wanted(token, consistency)),
+                apis.client.read_stream(STREAM, **wanted(token, consistency)),
             ),
             (
                 f"/v1/partitions/{mine}/events",
-                doors.client.read_partition(mine, **wanted(token, consistency)),
+                apis.client.read_partition(mine, **wanted(token, consistency)),
             ),
         ):
-            by_http = await over_http(doors, path, token=token, consistency=consistency, timeout="300ms")
+            by_http = await over_http(apis, path, token=token, consistency=consistency, timeout="300ms")
             assert await outcome(read) == by_http, token
             refused += by_http == "invalid"
     assert refused >= 2 * (len(tokens) - 3), "all but none, the right one, and perhaps one not yet here"
 
 
 @pytest.mark.parametrize("partition", [0, 7, 8, -1, 10**30, "x", "", 1.5, True])
-async def test_partition_number(doors: Doors, partition: Any) -> None:
+async def test_partition_number(apis: Apis, partition: Any) -> None:
     if partition == "":
         return  # over HTTP that is another path
-    by_http = await over_http(doors, f"/v1/partitions/{quote(str(partition))}/events")
-    by_client = await outcome(doors.client.read_partition(partition))
+    by_http = await over_http(apis, f"/v1/partitions/{quote(str(partition))}/events")
+    by_client = await outcome(apis.client.read_partition(partition))
     in_repository = partition if partition != 8 else 32  # each has its own number of partitions
-    by_repository = await outcome(doors.repository.read_partition(in_repository))
+    by_repository = await outcome(apis.repository.read_partition(in_repository))
     kinds = [one if isinstance(one, str) else "read" for one in (by_http, by_client, by_repository)]
     assert len(set(kinds)) == 1, kinds
 
@@ -215,16 +215,16 @@ async def test_partition_number(doors: Doors, partition: Any) -> None:
         [],
     ],
 )
-async def test_expected_version(doors: Doors, expected: Any) -> None:
+async def test_expected_version(apis: Apis, expected: Any) -> None:
     body = {"expected_version": expected, "events": [{"type": "T", "data": 1}]}
-    status, answer = await doors.http(f"/v1/streams/{STREAM}/events", body)
+    status, answer = await apis.http(f"/v1/streams/{STREAM}/events", body)
     by_http = answer["error"] if status >= 300 else "appended"
     # The HTTP append added an event, so the other APIs continue from there.
     moved = expected + 1 if by_http == "appended" and type(expected) is int else expected
     outcomes = []
     for append in (
-        doors.client.append(STREAM, NewEvent.json("T"), moved),
-        doors.repository.append_to_stream(STREAM, [NewEvent.json("T")], expected),
+        apis.client.append(STREAM, NewEvent.json("T"), moved),
+        apis.repository.append_to_stream(STREAM, [NewEvent.json("T")], expected),
     ):
         try:
             await append

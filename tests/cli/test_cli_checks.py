@@ -23,7 +23,7 @@ from allsource.storage.model.events import JSON, Event
 PARTITION = 3
 
 
-class Story:
+class HistoryBuilder:
     """A correct drill history in one partition, built step by step. Tests then introduce faults."""
 
     def __init__(self) -> None:
@@ -85,10 +85,10 @@ def stored(written: Written, place: Place) -> Event:
 
 
 @pytest.fixture
-def story() -> Story:
+def builder() -> HistoryBuilder:
     """Two plain appends, one to two streams, two compare-and-set writes, one conflict, and one append with
     each other outcome."""
-    told = Story()
+    told = HistoryBuilder()
     told.append("plain")
     told.append("plain", "plain", "plain")
     told.append("plain", "other")
@@ -102,79 +102,81 @@ def story() -> Story:
     return told
 
 
-def test_a_good_history_has_no_fault(story: Story) -> None:
-    assert judge(story.history, {PARTITION: story.log}) == []
+def test_a_good_history_has_no_fault(builder: HistoryBuilder) -> None:
+    assert judge(builder.history, {PARTITION: builder.log}) == []
 
 
-def test_every_kind_of_fault_has_a_description(story: Story) -> None:
-    story.log.pop(0)
-    assert story.kinds() <= KINDS.keys()
+def test_every_kind_of_fault_has_a_description(builder: HistoryBuilder) -> None:
+    builder.log.pop(0)
+    assert builder.kinds() <= KINDS.keys()
 
 
-def test_an_acknowledged_event_that_is_not_stored_is_missing(story: Story) -> None:
-    lost = story.log.pop()
-    faults = judge(story.history, {PARTITION: story.log})
+def test_an_acknowledged_event_that_is_not_stored_is_missing(builder: HistoryBuilder) -> None:
+    lost = builder.log.pop()
+    faults = judge(builder.history, {PARTITION: builder.log})
     assert [fault.kind for fault in faults] == ["missing"]
     assert lost.id.hex() in faults[0].detail
     assert "position 10" in faults[0].detail
 
 
-def test_a_whole_partition_that_is_gone_is_missing(story: Story) -> None:
-    story.log.clear()
-    assert story.kinds() == {"missing"}
+def test_a_whole_partition_that_is_gone_is_missing(builder: HistoryBuilder) -> None:
+    builder.log.clear()
+    assert builder.kinds() == {"missing"}
 
 
-def test_an_event_at_another_position_than_acknowledged_has_moved(story: Story) -> None:
-    attempt = story.history.attempts[-1]
+def test_an_event_at_another_position_than_acknowledged_has_moved(builder: HistoryBuilder) -> None:
+    attempt = builder.history.attempts[-1]
     attempt.places = (Place(3, 8),)
-    assert story.kinds() == {"moved"}
+    assert builder.kinds() == {"moved"}
 
 
-def test_other_content_than_was_sent_is_a_change(story: Story) -> None:
-    story.log[0] = story.log[0]._replace(data=b"tampered with")
-    assert story.kinds() == {"changed"}
+def test_other_content_than_was_sent_is_a_change(builder: HistoryBuilder) -> None:
+    builder.log[0] = builder.log[0]._replace(data=b"tampered with")
+    assert builder.kinds() == {"changed"}
 
 
-def test_an_event_stored_twice_is_duplicated(story: Story) -> None:
-    last = story.log[-1]
-    story.log.append(last._replace(version=last.version + 1, position=last.position + 1))
-    assert "duplicated" in story.kinds()
+def test_an_event_stored_twice_is_duplicated(builder: HistoryBuilder) -> None:
+    last = builder.log[-1]
+    builder.log.append(last._replace(version=last.version + 1, position=last.position + 1))
+    assert "duplicated" in builder.kinds()
 
 
 @pytest.mark.parametrize("outcome", [CONFLICT, REJECTED])
-def test_a_rejected_event_that_is_stored_is_resurrected(story: Story, outcome: str) -> None:
-    attempt = story.append("plain", expected=None, outcome=outcome)
+def test_a_rejected_event_that_is_stored_is_resurrected(builder: HistoryBuilder, outcome: str) -> None:
+    attempt = builder.append("plain", expected=None, outcome=outcome)
     attempt.actual = 1
-    assert "resurrected" in story.kinds()
+    assert "resurrected" in builder.kinds()
 
 
 def test_an_unknown_outcome_may_be_stored_or_not() -> None:
-    told = Story()
+    told = HistoryBuilder()
     told.append("plain", outcome=UNKNOWN)
     told.refuse("plain", None, UNKNOWN)
     assert told.kinds() == set()
 
 
-def test_an_event_that_nobody_sent_is_invented(story: Story) -> None:
-    story.log.append(story.log[-1]._replace(id=b"\xff" * 16, version=4, position=len(story.log) + 1))
-    assert story.kinds() == {"invented"}
+def test_an_event_that_nobody_sent_is_invented(builder: HistoryBuilder) -> None:
+    builder.log.append(builder.log[-1]._replace(id=b"\xff" * 16, version=4, position=len(builder.log) + 1))
+    assert builder.kinds() == {"invented"}
 
 
-def test_events_of_other_streams_are_ignored(story: Story) -> None:
-    stranger = story.log[-1]._replace(stream="x", id=b"\xff" * 16, version=1, position=len(story.log) + 1)
-    story.log.append(stranger)
-    assert story.kinds() == set()
+def test_events_of_other_streams_are_ignored(builder: HistoryBuilder) -> None:
+    stranger = builder.log[-1]._replace(
+        stream="x", id=b"\xff" * 16, version=1, position=len(builder.log) + 1
+    )
+    builder.log.append(stranger)
+    assert builder.kinds() == set()
 
 
 def test_a_half_stored_append_is_torn() -> None:
-    told = Story()
+    told = HistoryBuilder()
     told.append("one", "two", outcome=UNKNOWN)
     told.log.pop()
     assert told.kinds() == {"torn"}
 
 
 def test_an_append_whose_events_are_not_contiguous_is_torn() -> None:
-    told = Story()
+    told = HistoryBuilder()
     first = told.append("one", "two", outcome=UNKNOWN)
     told.append("three", outcome=UNKNOWN)
     told.log[1], told.log[2] = told.log[2]._replace(position=2), told.log[1]._replace(position=3)
@@ -182,39 +184,39 @@ def test_an_append_whose_events_are_not_contiguous_is_torn() -> None:
     assert told.kinds() == {"torn"}
 
 
-def test_a_position_left_out_is_a_gap(story: Story) -> None:
-    story.log[4:] = [event._replace(position=event.position + 1) for event in story.log[4:]]
-    assert "gap" in story.kinds()
+def test_a_position_left_out_is_a_gap(builder: HistoryBuilder) -> None:
+    builder.log[4:] = [event._replace(position=event.position + 1) for event in builder.log[4:]]
+    assert "gap" in builder.kinds()
 
 
-def test_a_version_left_out_is_a_gap(story: Story) -> None:
-    story.log[-1] = story.log[-1]._replace(version=7)
-    assert "gap" in story.kinds()
+def test_a_version_left_out_is_a_gap(builder: HistoryBuilder) -> None:
+    builder.log[-1] = builder.log[-1]._replace(version=7)
+    assert "gap" in builder.kinds()
 
 
-def test_two_winners_of_one_version_are_found(story: Story) -> None:
-    winner = story.history.attempts[4]
-    second = story.refuse("cas", 1, ACKNOWLEDGED)
+def test_two_winners_of_one_version_are_found(builder: HistoryBuilder) -> None:
+    winner = builder.history.attempts[4]
+    second = builder.refuse("cas", 1, ACKNOWLEDGED)
     second.places = winner.places
-    assert "two_winners" in story.kinds()
+    assert "two_winners" in builder.kinds()
 
 
 def test_a_winner_of_another_version_than_it_expected_is_found() -> None:
-    told = Story()
+    told = HistoryBuilder()
     told.append("cas", expected=0)
     told.append("cas", expected=0)
     assert told.kinds() == {"two_winners"}
 
 
 def test_a_write_before_an_earlier_acknowledged_one_is_out_of_order() -> None:
-    told = Story()
+    told = HistoryBuilder()
     one, two = told.append("plain"), told.append("plain")
     one.started, one.ended, two.started, two.ended = 10.0, 11.0, 5.0, 6.0
     assert told.kinds() == {"out_of_order"}
 
 
 def test_overlapping_writes_may_be_stored_in_either_order() -> None:
-    told = Story()
+    told = HistoryBuilder()
     one, two = told.append("plain"), told.append("plain")
     one.started, one.ended, two.started, two.ended = 5.0, 8.0, 5.0, 6.0
     assert told.kinds() == set()
@@ -223,26 +225,26 @@ def test_overlapping_writes_may_be_stored_in_either_order() -> None:
 @pytest.mark.parametrize(
     ("actual", "why"), [(1, "expected"), (0, "acknowledged before"), (40, "nobody had written")]
 )
-def test_an_impossible_conflict_is_found(story: Story, actual: int, why: str) -> None:
-    story.refuse("cas", 1, CONFLICT, actual=actual)
-    faults = judge(story.history, {PARTITION: story.log})
+def test_an_impossible_conflict_is_found(builder: HistoryBuilder, actual: int, why: str) -> None:
+    builder.refuse("cas", 1, CONFLICT, actual=actual)
+    faults = judge(builder.history, {PARTITION: builder.log})
     assert [fault.kind for fault in faults] == ["false_conflict"]
     assert why in faults[0].detail
 
 
-def test_replicas_that_hold_the_same_do_not_differ(story: Story) -> None:
-    assert compare(PARTITION, {"n1": story.log, "n2": list(story.log), "n3": list(story.log)}) == []
+def test_replicas_that_hold_the_same_do_not_differ(builder: HistoryBuilder) -> None:
+    assert compare(PARTITION, {"n1": builder.log, "n2": list(builder.log), "n3": list(builder.log)}) == []
 
 
-def test_a_replica_that_ends_early_differs(story: Story) -> None:
-    (fault,) = compare(PARTITION, {"n1": story.log, "n2": story.log[:-1]})
+def test_a_replica_that_ends_early_differs(builder: HistoryBuilder) -> None:
+    (fault,) = compare(PARTITION, {"n1": builder.log, "n2": builder.log[:-1]})
     assert fault.kind == "differ"
     assert "n1 has 10 events, n2 has 9" in fault.detail
 
 
-def test_a_replica_with_one_other_byte_differs(story: Story) -> None:
-    other = [*story.log[:-1], story.log[-1]._replace(metadata=b"\0")]
-    (fault,) = compare(PARTITION, {"n1": story.log, "n2": story.log, "n3": other})
+def test_a_replica_with_one_other_byte_differs(builder: HistoryBuilder) -> None:
+    other = [*builder.log[:-1], builder.log[-1]._replace(metadata=b"\0")]
+    (fault,) = compare(PARTITION, {"n1": builder.log, "n2": builder.log, "n3": other})
     assert "position 10" in fault.detail
     assert "n3" in fault.detail
 
@@ -261,7 +263,7 @@ def test_acknowledgements_outside_the_interval_do_not_count() -> None:
     assert longest_outage([0.5, 1.5, 9.0], 1.0, 2.0) == pytest.approx(0.5)
 
 
-def test_history_finds_the_acknowledgements_from_a_moment_on(story: Story) -> None:
-    ended = [attempt.ended for attempt in story.history.attempts if attempt.outcome == ACKNOWLEDGED]
-    assert story.history.since(PARTITION, ended[2]) == ended[2:]
-    assert story.history.since(PARTITION + 1, 0.0) == []
+def test_history_finds_the_acknowledgements_from_a_moment_on(builder: HistoryBuilder) -> None:
+    ended = [attempt.ended for attempt in builder.history.attempts if attempt.outcome == ACKNOWLEDGED]
+    assert builder.history.since(PARTITION, ended[2]) == ended[2:]
+    assert builder.history.since(PARTITION + 1, 0.0) == []

@@ -27,7 +27,7 @@ def lines_of(source: Source) -> list[bytes]:
     return found
 
 
-class Dripping:
+class SlowPipe:
     """A pipe that returns a few bytes at a time."""
 
     def __init__(self, text: bytes, size: int) -> None:
@@ -41,14 +41,14 @@ class Dripping:
 @pytest.mark.parametrize("size", [1, 2, 3, 100])
 @pytest.mark.parametrize("text", [b"", b"a", b"a\n", b"a\nbc\n\nd", b"\n\n"])
 def test_lines_are_complete_however_the_input_is_split(text: bytes, size: int) -> None:
-    assert b"\n".join([*lines_of(Dripping(text, size)), b""]).removesuffix(b"\n") == text.removesuffix(
+    assert b"\n".join([*lines_of(SlowPipe(text, size)), b""]).removesuffix(b"\n") == text.removesuffix(
         b"\n"
     )
 
 
 def test_read_ahead_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inflow, "AHEAD_BYTES_MAX", 10)
-    assert lines_of(Dripping(b"abc\n" * 1000, 8)) == [b"abc"] * 1000
+    assert lines_of(SlowPipe(b"abc\n" * 1000, 8)) == [b"abc"] * 1000
 
 
 def test_compression_is_detected_from_the_first_bytes() -> None:
@@ -64,4 +64,4 @@ def test_compression_is_detected_from_the_first_bytes() -> None:
 def test_an_endless_line_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(inflow, "LINE_BYTES_MAX", 100)
     with pytest.raises(InvalidRequest, match="not an export"):
-        lines_of(Dripping(b"x" * 1000, 50))
+        lines_of(SlowPipe(b"x" * 1000, 50))

@@ -45,7 +45,7 @@ BROKEN = "import sys; print('[info ] trying'); print('allsource: n1: the port is
 
 
 @dataclass
-class Witness:
+class RecordingDisplay:
     """A display that records what it is shown."""
 
     seen: list[tuple[object, ...]] = field(default_factory=list)
@@ -75,7 +75,10 @@ def child(code: str, name: str = "n1") -> Child:
 
 
 async def while_running(
-    supervisor: Supervisor, witness: Witness, seen: list[tuple[object, ...]], then: Callable[[], None]
+    supervisor: Supervisor,
+    witness: RecordingDisplay,
+    seen: list[tuple[object, ...]],
+    then: Callable[[], None],
 ) -> int:
     """Run the supervisor until all of this is seen, then perform an action, and return its status."""
     running = asyncio.create_task(supervisor.run())
@@ -87,7 +90,7 @@ async def while_running(
 
 
 async def test_child_output_is_forwarded_and_stop_is_graceful() -> None:
-    witness, children = Witness(), [child(GOOD, "n1"), child(GOOD, "n2")]
+    witness, children = RecordingDisplay(), [child(GOOD, "n1"), child(GOOD, "n2")]
     supervisor = Supervisor(children, witness, restart=False)
     both = [("said", "n1", "up"), ("said", "n2", "up")]
     assert await while_running(supervisor, witness, both, supervisor.stop) == 0
@@ -97,7 +100,7 @@ async def test_child_output_is_forwarded_and_stop_is_graceful() -> None:
 
 
 async def test_a_second_stop_does_not_wait() -> None:
-    witness, deaf = Witness(), child(DEAF)
+    witness, deaf = RecordingDisplay(), child(DEAF)
     supervisor = Supervisor([deaf], witness, restart=False)
 
     def stop_twice() -> None:
@@ -109,7 +112,7 @@ async def test_a_second_stop_does_not_wait() -> None:
 
 
 async def test_the_launch_exits_with_the_reason_when_no_node_can_start() -> None:
-    witness, children = Witness(), [child(BROKEN, "n1"), child(BROKEN, "n2")]
+    witness, children = RecordingDisplay(), [child(BROKEN, "n1"), child(BROKEN, "n2")]
     async with asyncio.timeout(TIMEOUT_S):
         assert await Supervisor(children, witness, restart=False).run() == 1
     assert ("ended", "n1", 69, None) in witness.seen
@@ -124,7 +127,7 @@ async def test_a_child_that_always_fails_is_abandoned_after_backoff(
     """Guards against announcing a restart ("again in 0.5 s") just before the launch exits."""
     monkeypatch.setattr(supervising, "_BACKOFF_FIRST_S", 0.01)
     monkeypatch.setattr(supervising, "_BACKOFF_MAX_S", 0.02)
-    witness, broken = Witness(), child(BROKEN)
+    witness, broken = RecordingDisplay(), child(BROKEN)
     async with asyncio.timeout(TIMEOUT_S):
         assert await Supervisor([broken], witness, restart=True).run() == 1
     waits = [one[3] for one in witness.seen if one[0] == "ended"]
@@ -136,7 +139,7 @@ async def test_a_child_that_always_fails_is_abandoned_after_backoff(
 async def test_a_child_that_needs_an_operator_is_abandoned_at_once(
     status: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    witness, gone = Witness(), child(f"raise SystemExit({status})")
+    witness, gone = RecordingDisplay(), child(f"raise SystemExit({status})")
     async with asyncio.timeout(TIMEOUT_S):
         assert await Supervisor([gone], witness, restart=True).run() == 1
     assert witness.seen[-1] == ("ended", "n1", status, None)
@@ -161,7 +164,7 @@ def test_a_kill_does_not_count_as_a_failure() -> None:
 async def test_a_killed_child_is_always_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(supervising, "_BACKOFF_FIRST_S", 0.01)
     monkeypatch.setattr(supervising, "_BACKOFF_MAX_S", 0.02)
-    witness, killed = Witness(), child("import os; os.kill(os.getpid(), 9)")
+    witness, killed = RecordingDisplay(), child("import os; os.kill(os.getpid(), 9)")
     supervisor = Supervisor([killed], witness, restart=True)
 
     def more_than_failures_are_forgiven() -> bool:
@@ -178,7 +181,7 @@ async def test_a_killed_child_is_always_restarted(monkeypatch: pytest.MonkeyPatc
 
 
 async def test_others_continue_when_one_exits_and_is_not_restarted() -> None:
-    witness, children = Witness(), [child(BROKEN, "n1"), child(GOOD, "n2")]
+    witness, children = RecordingDisplay(), [child(BROKEN, "n1"), child(GOOD, "n2")]
     supervisor = Supervisor(children, witness, restart=False)
     alive: list[bool] = []
 
@@ -195,7 +198,7 @@ async def test_warnings_are_kept_and_long_lines_are_split() -> None:
         "print('2026-01-01T00:00:00Z [warning  ] disk is slow'); print('[info ] fine');"
         "print('x' * 200_000, flush=True); print('last')"
     )
-    witness, talker = Witness(), child(code)
+    witness, talker = RecordingDisplay(), child(code)
     async with asyncio.timeout(TIMEOUT_S):
         await Supervisor([talker], witness, restart=False).run()
     lines = [one[2] for one in witness.seen if one[0] == "said"]
@@ -209,7 +212,7 @@ async def test_a_killed_child_reports_the_signal_not_its_old_output() -> None:
     code = "import os; print('[warning ] long ago', flush=True); os.kill(os.getpid(), 9)"
     killed = child(code)
     async with asyncio.timeout(TIMEOUT_S):
-        await Supervisor([killed], Witness(), restart=False).run()
+        await Supervisor([killed], RecordingDisplay(), restart=False).run()
     assert killed.last_warning == "killed by signal 9"
 
 
@@ -249,10 +252,10 @@ async def test_a_node_that_was_started_by_hand_is_seen(node: str, is_by_hand: bo
     ignored."""
     one = child("pass")
     async with asyncio.timeout(TIMEOUT_S):
-        await Supervisor([one], Witness(), restart=False).run()
+        await Supervisor([one], RecordingDisplay(), restart=False).run()
     asked: list[str] = []
     async with answering(node, os.getpid(), asked) as one.http_url:
-        watching = asyncio.create_task(watch([one], Witness(), PLAIN, CONFIG))
+        watching = asyncio.create_task(watch([one], RecordingDisplay(), PLAIN, CONFIG))
         if is_by_hand:
             await until(lambda: one.is_by_hand, TIMEOUT_S, "the stranger to be seen")
             assert one.is_ready
@@ -265,7 +268,11 @@ async def test_a_node_that_was_started_by_hand_is_seen(node: str, is_by_hand: bo
 
 
 async def test_a_launch_is_ready_without_the_removed_nodes() -> None:
-    witness, here, gone = Witness(), child(GOOD, "n1"), child(f"raise SystemExit({EXIT_LEFT})", "n2")
+    witness, here, gone = (
+        RecordingDisplay(),
+        child(GOOD, "n1"),
+        child(f"raise SystemExit({EXIT_LEFT})", "n2"),
+    )
     running = asyncio.create_task(Supervisor([here, gone], witness, restart=True).run())
     await until(lambda: gone.has_left and here.is_up, TIMEOUT_S, "n2 to end")
     async with answering("n1", here.node.pid, []) as here.http_url:
@@ -277,7 +284,7 @@ async def test_a_launch_is_ready_without_the_removed_nodes() -> None:
 
 
 async def test_a_launch_of_two_clusters_is_reported_and_not_ready() -> None:
-    witness, one, other = Witness(), child(GOOD, "n1"), child(GOOD, "n2")
+    witness, one, other = RecordingDisplay(), child(GOOD, "n1"), child(GOOD, "n2")
     running = asyncio.create_task(Supervisor([one, other], witness, restart=True).run())
     await until(lambda: one.is_up and other.is_up, TIMEOUT_S, "both to start")
     asked: list[str] = []

@@ -26,7 +26,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.model.entry import CONFIG
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import HardState, PartitionWrite
-from tests.cluster.consensus.lab import Bench, entry
+from tests.cluster.consensus.bench import Bench, entry
 from tests.storage.logs import LogModel
 
 CONTROL = 4

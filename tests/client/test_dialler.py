@@ -16,7 +16,7 @@ from tests.client.fake_node import SECRET
 from tests.waiting import until
 
 
-class Nobody:
+class NullListener:
     """A listener that ignores all notifications."""
 
 
@@ -33,7 +33,7 @@ async def test_closing_does_not_wait_for_a_connection_whose_dial_was_cancelled(
         await asyncio.Event().wait()
 
     monkeypatch.setattr(dialling, "connect", connect)
-    dialler = Dialler(DiallerConfig.client(SECRET), Nobody(), lambda: None)  # type: ignore[arg-type]
+    dialler = Dialler(DiallerConfig.client(SECRET), NullListener(), lambda: None)  # type: ignore[arg-type]
     dialler.dial([("127.0.0.1", 1)])
     await until(lambda: made)
     async with asyncio.timeout(30):

@@ -451,7 +451,7 @@ async def test_a_cancelled_call_leaves_no_trace(ready: Client, cluster: FakeClus
 # -- how often a call is sent
 
 
-class PassedOn:
+class ForwardedAppend:
     """An append sent to an arbitrary node while no leader was known; another node turns out to lead."""
 
     def __init__(self, client: Client, cluster: FakeCluster) -> None:
@@ -477,13 +477,13 @@ class PassedOn:
 
 
 @pytest.fixture
-async def passed_on(cluster: FakeCluster) -> AsyncIterator[PassedOn]:
+async def passed_on(cluster: FakeCluster) -> AsyncIterator[ForwardedAppend]:
     cluster.own(lambda partition: None)
     async with Client(cluster["n1"].address, secret=SECRET) as client:
-        yield PassedOn(client, cluster)
+        yield ForwardedAppend(client, cluster)
 
 
-async def test_first_discovering_a_leader_sends_nothing_twice(passed_on: PassedOn) -> None:
+async def test_first_discovering_a_leader_sends_nothing_twice(passed_on: ForwardedAppend) -> None:
     """The node that received the call forwards it."""
     call = await passed_on.start()
     await passed_on.learn_the_owner()
@@ -494,7 +494,7 @@ async def test_first_discovering_a_leader_sends_nothing_twice(passed_on: PassedO
 
 
 async def test_a_call_is_resent_to_the_leader_if_the_forwarding_node_goes_silent(
-    passed_on: PassedOn,
+    passed_on: ForwardedAppend,
 ) -> None:
     call = await passed_on.start()
     passed_on.asked.freeze()

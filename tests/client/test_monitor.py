@@ -33,7 +33,7 @@ class FakeConnection:
         self.closed_because = error
 
 
-class FakeDesk:
+class FakeDispatcher:
     """A fake dispatcher that records requests; the test supplies the responses."""
 
     def __init__(self) -> None:
@@ -58,15 +58,15 @@ def call_of(request: Request) -> Call:
     return Call(1, request, 0, False, 0, 0.0, asyncio.get_running_loop().create_future())
 
 
-class Scene:
+class Harness:
     def __init__(self) -> None:
         self.map = ClusterMap()
         self.routes = Routes(self.map)
-        self.desk = FakeDesk()
+        self.dispatcher = FakeDispatcher()
         self.nodes = {name: FakeConnection(name) for name in ("n1", "n2", "n3")}
         self.routes.open.update(self.nodes)  # type: ignore[arg-type]
         self.own("n1")
-        self.watch = ClusterMonitor(self.routes, self.desk)
+        self.watch = ClusterMonitor(self.routes, self.dispatcher)
 
     def own(self, owner: str | None) -> None:
         self.map.owners = [owner] * 32
@@ -75,7 +75,7 @@ class Scene:
 
     async def answer(self, *, error: bool = False) -> None:
         """Respond to the last request."""
-        _, call = self.desk.asked[-1]
+        _, call = self.dispatcher.asked[-1]
         if error:
             call.future.set_exception(Unavailable("no"))
         else:
@@ -84,121 +84,121 @@ class Scene:
 
     def asks(self, now: float) -> int:
         """The number of requests that a tick at `now` causes."""
-        before = len(self.desk.asked)
+        before = len(self.dispatcher.asked)
         self.watch.tick(now)
-        return len(self.desk.asked) - before
+        return len(self.dispatcher.asked) - before
 
 
 @pytest.fixture
-async def scene() -> Scene:
-    return Scene()
+async def harness() -> Harness:
+    return Harness()
 
 
 @pytest.mark.parametrize("waits", [False, True])
-async def test_the_map_is_refreshed_every_two_seconds(scene: Scene, waits: bool) -> None:
+async def test_the_map_is_refreshed_every_two_seconds(harness: Harness, waits: bool) -> None:
     """This applies while calls are made, including calls that complete between two ticks."""
     if waits:
-        scene.nodes["n1"].pending[1] = call_of(DescribeCluster())
-    assert scene.asks(100.0) == 1
-    assert scene.asks(100.1) == 0, "one question at a time"
-    await scene.answer()
-    assert len(scene.desk.views) == 1
-    scene.watch.is_used = not waits
-    assert [scene.asks(now) for now in (100.2, 101.0, 101.9)] == [0, 0, 0]
-    assert scene.asks(102.1) == 1
+        harness.nodes["n1"].pending[1] = call_of(DescribeCluster())
+    assert harness.asks(100.0) == 1
+    assert harness.asks(100.1) == 0, "one question at a time"
+    await harness.answer()
+    assert len(harness.dispatcher.views) == 1
+    harness.watch.is_used = not waits
+    assert [harness.asks(now) for now in (100.2, 101.0, 101.9)] == [0, 0, 0]
+    assert harness.asks(102.1) == 1
 
 
-async def test_the_map_is_refreshed_rarely_while_only_long_polls_are_in_flight(scene: Scene) -> None:
-    assert scene.asks(100.0) == 1
-    await scene.answer()
-    assert [scene.asks(now) for now in (102.1, 110.0, 129.9)] == [0, 0, 0]
-    assert scene.asks(130.1) == 1
+async def test_the_map_is_refreshed_rarely_while_only_long_polls_are_in_flight(harness: Harness) -> None:
+    assert harness.asks(100.0) == 1
+    await harness.answer()
+    assert [harness.asks(now) for now in (102.1, 110.0, 129.9)] == [0, 0, 0]
+    assert harness.asks(130.1) == 1
 
 
-async def test_a_quiet_node_is_probed(scene: Scene) -> None:
-    scene.asks(100.0)
-    await scene.answer()
-    scene.nodes["n2"].quiet = QUIET_S - 0.1
-    assert scene.asks(100.5) == 0
-    scene.nodes["n2"].quiet = QUIET_S + 0.1
-    assert scene.asks(100.7) == 1
-    node_id, call = scene.desk.asked[-1]
+async def test_a_quiet_node_is_probed(harness: Harness) -> None:
+    harness.asks(100.0)
+    await harness.answer()
+    harness.nodes["n2"].quiet = QUIET_S - 0.1
+    assert harness.asks(100.5) == 0
+    harness.nodes["n2"].quiet = QUIET_S + 0.1
+    assert harness.asks(100.7) == 1
+    node_id, call = harness.dispatcher.asked[-1]
     assert (node_id, call.request) == ("n2", Ping())
-    assert scene.asks(100.8) == 0, "one question at a time"
+    assert harness.asks(100.8) == 0, "one question at a time"
     call.future.set_result(Pong())
     await asyncio.sleep(0)
-    assert scene.asks(100.9) == 1
-    scene.desk.asked[-1][1].future.set_exception(Unavailable("no"))
+    assert harness.asks(100.9) == 1
+    harness.dispatcher.asked[-1][1].future.set_exception(Unavailable("no"))
     await asyncio.sleep(0)
 
 
 @pytest.mark.parametrize("error", [False, True])
-async def test_the_map_is_refreshed_sooner_while_it_is_incomplete(scene: Scene, error: bool) -> None:
-    scene.own("n1" if error else None)
-    assert scene.asks(100.0) == 1
-    await scene.answer(error=error)
-    assert scene.asks(100.01) == 0
-    assert scene.asks(100.1) == 1
+async def test_the_map_is_refreshed_sooner_while_it_is_incomplete(harness: Harness, error: bool) -> None:
+    harness.own("n1" if error else None)
+    assert harness.asks(100.0) == 1
+    await harness.answer(error=error)
+    assert harness.asks(100.01) == 0
+    assert harness.asks(100.1) == 1
 
 
-async def test_a_change_triggers_a_prompt_but_rate_limited_refresh(scene: Scene) -> None:
-    scene.asks(100.0)
-    await scene.answer()
-    scene.watch.look_soon()
-    scene.watch.look_soon()
-    assert scene.asks(100.01) == 0
-    assert scene.asks(100.06) == 1
-    await scene.answer()
-    assert scene.asks(100.2) == 0
+async def test_a_change_triggers_a_prompt_but_rate_limited_refresh(harness: Harness) -> None:
+    harness.asks(100.0)
+    await harness.answer()
+    harness.watch.look_soon()
+    harness.watch.look_soon()
+    assert harness.asks(100.01) == 0
+    assert harness.asks(100.06) == 1
+    await harness.answer()
+    assert harness.asks(100.2) == 0
 
 
-async def test_a_silent_node_is_probed_and_the_other_nodes_are_asked_about_it(scene: Scene) -> None:
-    scene.asks(100.0)
-    await scene.answer()
-    scene.nodes["n1"].silence = SILENT_S + 0.01
-    assert scene.asks(100.3) == 2
-    assert [node for node, _ in scene.desk.asked][-2] == "n1"
-    assert scene.desk.asked[-1][0] != "n1"
-    assert scene.routes.silent == {"n1"}
-    assert scene.nodes["n1"] not in scene.routes.replicas[0]
-    await scene.answer()
-    assert scene.asks(100.4) == 1, "the others are asked again, as long as it is silent"
-    assert scene.desk.asked[-1][0] != "n1"
+async def test_a_silent_node_is_probed_and_the_other_nodes_are_asked_about_it(harness: Harness) -> None:
+    harness.asks(100.0)
+    await harness.answer()
+    harness.nodes["n1"].silence = SILENT_S + 0.01
+    assert harness.asks(100.3) == 2
+    assert [node for node, _ in harness.dispatcher.asked][-2] == "n1"
+    assert harness.dispatcher.asked[-1][0] != "n1"
+    assert harness.routes.silent == {"n1"}
+    assert harness.nodes["n1"] not in harness.routes.replicas[0]
+    await harness.answer()
+    assert harness.asks(100.4) == 1, "the others are asked again, as long as it is silent"
+    assert harness.dispatcher.asked[-1][0] != "n1"
 
 
-async def test_calls_are_moved_off_a_silent_node_on_every_tick_until_it_responds(scene: Scene) -> None:
+async def test_calls_are_moved_off_a_silent_node_on_every_tick_until_it_responds(harness: Harness) -> None:
     """A call that cannot move at first, because its leader is not connected, can move later."""
-    scene.watch.tick(99.9)
-    assert scene.desk.left == 0
-    scene.nodes["n1"].silence = SILENT_S + 0.01
-    scene.watch.tick(100.0)
-    scene.watch.tick(100.02)
-    assert scene.desk.left == 2
-    scene.nodes["n1"].silence = 0.0
-    scene.watch.tick(100.04)
-    assert scene.desk.left == 2
+    harness.watch.tick(99.9)
+    assert harness.dispatcher.left == 0
+    harness.nodes["n1"].silence = SILENT_S + 0.01
+    harness.watch.tick(100.0)
+    harness.watch.tick(100.02)
+    assert harness.dispatcher.left == 2
+    harness.nodes["n1"].silence = 0.0
+    harness.watch.tick(100.04)
+    assert harness.dispatcher.left == 2
 
 
-async def test_a_node_that_responds_again_is_used_again(scene: Scene) -> None:
-    scene.nodes["n1"].silence = SILENT_S + 0.01
-    scene.watch.tick(100.0)
-    scene.nodes["n1"].silence = 0.0
-    scene.watch.tick(100.1)
-    assert scene.routes.silent == set()
-    assert scene.nodes["n1"] in scene.routes.replicas[0]
+async def test_a_node_that_responds_again_is_used_again(harness: Harness) -> None:
+    harness.nodes["n1"].silence = SILENT_S + 0.01
+    harness.watch.tick(100.0)
+    harness.nodes["n1"].silence = 0.0
+    harness.watch.tick(100.1)
+    assert harness.routes.silent == set()
+    assert harness.nodes["n1"] in harness.routes.replicas[0]
 
 
-async def test_a_node_that_stays_silent_is_disconnected(scene: Scene) -> None:
-    scene.nodes["n1"].silence = DEAD_S - 0.1
-    scene.watch.tick(100.0)
-    assert scene.nodes["n1"].closed_because is None
-    scene.nodes["n1"].silence = DEAD_S + 0.1
-    scene.watch.tick(100.2)
-    assert isinstance(scene.nodes["n1"].closed_because, TimeoutError)
-    assert scene.nodes["n2"].closed_because is None
+async def test_a_node_that_stays_silent_is_disconnected(harness: Harness) -> None:
+    harness.nodes["n1"].silence = DEAD_S - 0.1
+    harness.watch.tick(100.0)
+    assert harness.nodes["n1"].closed_because is None
+    harness.nodes["n1"].silence = DEAD_S + 0.1
+    harness.watch.tick(100.2)
+    assert isinstance(harness.nodes["n1"].closed_because, TimeoutError)
+    assert harness.nodes["n2"].closed_because is None
 
 
-async def test_the_first_node_is_queried_immediately_and_only_once(scene: Scene) -> None:
-    scene.watch.look_now()
-    scene.watch.look_now()
-    assert len(scene.desk.asked) == 1
+async def test_the_first_node_is_queried_immediately_and_only_once(harness: Harness) -> None:
+    harness.watch.look_now()
+    harness.watch.look_now()
+    assert len(harness.dispatcher.asked) == 1

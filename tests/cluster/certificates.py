@@ -19,7 +19,7 @@ VALID = Period(_NOW - timedelta(days=1), _NOW + timedelta(days=1))
 EXPIRED = Period(_NOW - timedelta(days=3), _NOW - timedelta(days=2))
 
 
-class Office:
+class CertificateAuthorities:
     """A node CA and a client CA, with the directory of their files."""
 
     def __init__(self, place: Path) -> None:

@@ -26,12 +26,14 @@ from allsource.cli.numbers import percentile, ranges
 from allsource.cli.targets import connect
 from tests.network.cluster import LanCluster, write_lan_config
 from tests.network.lan import Lan, own_network
-from tests.network.stories import STORIES, Story
+from tests.network.scenarios import SCENARIOS, Scenario
 
 PATIENCE_S = 30.0
 
 
-async def tell(story: Story, config: Path, lan: Lan, options: argparse.Namespace) -> list[str]:
+async def run_scenario(
+    scenario: Scenario, config: Path, lan: Lan, options: argparse.Namespace
+) -> list[str]:
     """Run several rounds of one scenario on one cluster. Returns the violations."""
     chance = random.Random(options.seed)
     complaints: list[str] = []
@@ -53,28 +55,28 @@ async def tell(story: Story, config: Path, lan: Lan, options: argparse.Namespace
             settled: list[float] = []
             for _ in range(options.rounds):
                 began = writers.now()
-                await story.cut(lan, chance)
-                if story.writable:
+                await scenario.cut(lan, chance)
+                if scenario.writable:
                     silent = await writers.all_accept(writers.now(), PATIENCE_S)
                     if silent:
-                        complaints.append(f"{story.name}: no writes in partitions {ranges(silent)}")
+                        complaints.append(f"{scenario.name}: no writes in partitions {ranges(silent)}")
                 await asyncio.sleep(max(0.0, began + options.hold - writers.now()))
                 healed = writers.now()
-                if story.writable:
+                if scenario.writable:
                     after_cut += _silences(writers, cluster.settings.partitions, began, healed)
                 lan.heal()
                 settled.append(await cluster.settled())
                 silent = await writers.all_accept(writers.now(), PATIENCE_S)
                 if silent:
-                    complaints.append(f"{story.name}, healed: no writes in partitions {ranges(silent)}")
+                    complaints.append(f"{scenario.name}, healed: no writes in partitions {ranges(silent)}")
                 after_heal += _silences(writers, cluster.settings.partitions, healed, writers.now())
             await writers.stop()
         for node_id in cluster.ids:
             await cluster.caught_up(node_id)
         copies = await read_back(cluster)
         faults: list[Fault] = [*copies.faults, *judge(writers.history, copies.logs)]
-    _show(story, after_cut, after_heal, settled, writers.history.count("acknowledged"))
-    return [*complaints, *[f"{story.name}: {fault.kind}: {fault.detail}" for fault in faults]]
+    _show(scenario, after_cut, after_heal, settled, writers.history.count("acknowledged"))
+    return [*complaints, *[f"{scenario.name}: {fault.kind}: {fault.detail}" for fault in faults]]
 
 
 def _silences(writers: Writers, partitions: int, start: float, end: float) -> list[float]:
@@ -85,10 +87,14 @@ def _silences(writers: Writers, partitions: int, start: float, end: float) -> li
 
 
 def _show(
-    story: Story, after_cut: list[float], after_heal: list[float], settled: list[float], acknowledged: int
+    scenario: Scenario,
+    after_cut: list[float],
+    after_heal: list[float],
+    settled: list[float],
+    acknowledged: int,
 ) -> None:
     print(
-        f"{story.name:<18} silence after the cut {_figures(after_cut)}, after the healing "
+        f"{scenario.name:<18} silence after the cut {_figures(after_cut)}, after the healing "
         f"{_figures(after_heal)}; settled {_figures(settled)} after it; {acknowledged} acknowledged",
         flush=True,
     )
@@ -102,23 +108,25 @@ def _figures(seconds: Sequence[float]) -> str:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="scripts/netfaults", description=__doc__.split("\n\n")[0])
-    parser.add_argument("--story", choices=STORIES, action="append", help="these alone (default: all)")
-    parser.add_argument("--rounds", type=int, default=3, help="cuts for each story (default: 3)")
+    parser.add_argument(
+        "--scenario", "--story", choices=SCENARIOS, action="append", help="these alone (default: all)"
+    )
+    parser.add_argument("--rounds", type=int, default=3, help="cuts for each scenario (default: 3)")
     parser.add_argument("--hold", type=float, default=6.0, help="seconds from cut to healing (default: 6)")
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 30))
     options = parser.parse_args()
     print(f"seed {options.seed}", flush=True)
     own_network()
     complaints: list[str] = []
-    for name in options.story or STORIES:
-        story = STORIES[name]
+    for name in options.scenario or SCENARIOS:
+        scenario = SCENARIOS[name]
         directory = Path(tempfile.mkdtemp(prefix="allsource-network-"))
         told: list[str] = []
-        with Lan([f"n{number}" for number in range(1, story.nodes + 1)]) as lan:
+        with Lan([f"n{number}" for number in range(1, scenario.nodes + 1)]) as lan:
             config = write_lan_config(
                 directory, lan, cluster_name="network", secret="network-faults-secret"
             )
-            told = asyncio.run(tell(story, config, lan, options))
+            told = asyncio.run(run_scenario(scenario, config, lan, options))
         own_network()  # the next scenario needs an empty namespace
         if told:
             print(f"data and logs are kept in {directory}")

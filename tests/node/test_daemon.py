@@ -44,7 +44,7 @@ from allsource.node.daemon import (
 from allsource.node.replica.exit import EXIT_LEFT, EXIT_STORAGE, EXIT_UNAVAILABLE
 from allsource.storage.model.errors import AllsourceError, NoOwner, StorageFault
 from allsource.storage.model.events import NewEvent
-from tests.cluster.certificates import CLUSTER, Office
+from tests.cluster.certificates import CLUSTER, CertificateAuthorities
 from tests.cluster.live import Route
 from tests.node.members import settings_for, streams_in, until
 from tests.node.users import write_users
@@ -510,8 +510,8 @@ def test_sighup_reloads_the_users_immediately(tmp_path: Path) -> None:
 
 def test_sighup_reloads_the_certificates(tmp_path: Path) -> None:
     """SIGHUP must not end a node without users. No client connects, since that also triggers a reload."""
-    office, config = Office(tmp_path), tmp_path / "alone.yaml"
-    office.files("n1")
+    authorities, config = CertificateAuthorities(tmp_path), tmp_path / "alone.yaml"
+    authorities.files("n1")
     text = alone().replace("alone", CLUSTER)
     config.write_text(f"{text}tls: {{cert: n1.pem, key: n1.key, peer_ca: nodes-ca.pem}}\n")
     command = [sys.executable, "-m", "allsource", "node", str(config), "--id", "n1"]
@@ -519,7 +519,7 @@ def test_sighup_reloads_the_certificates(tmp_path: Path) -> None:
         try:
             assert process.stderr is not None
             assert next((line for line in process.stderr if "leads" in line), "")
-            office.files("n1")
+            authorities.files("n1")
             process.send_signal(signal.SIGHUP)
             assert next((line for line in process.stderr if "new certificates" in line), "")
             process.send_signal(signal.SIGTERM)

@@ -64,14 +64,14 @@ async def apply(settings):
         {"id": node.id, "host": node.host, "port": node.port, "http_port": node.http_port}
         for node in settings.nodes
     ]
-    async with ClusterApi(settings) as door:
-        version = (await door.map()).version
+    async with ClusterApi(settings) as api:
+        version = (await api.map()).version
         wish = {
             "map_version": version,
             "members": wanted,
             "replication_factor": settings.replication_factor,
         }
-        return await door.change("apply", wish)
+        return await api.change("apply", wish)
 
 
 async def check_met(nodes):
@@ -90,9 +90,9 @@ async def check_met(nodes):
         await until(lambda: len(client._dispatcher.routes.open) == len(listed), "all connections")
         assert len((await client.read_stream("before")).events) == 1
         await asyncio.gather(*[client.append(f"s-{i}", [NewEvent.json("T", i)]) for i in range(16)])
-    async with ClusterApi(replace(nodes.settings, nodes=listed[:1])) as door:
-        await door.map()
-        assert {one.node for one in await door.statuses()} == {one.id for one in listed}
+    async with ClusterApi(replace(nodes.settings, nodes=listed[:1])) as api:
+        await api.map()
+        assert {one.node for one in await api.statuses()} == {one.id for one in listed}
 
 
 async def check_applied(nodes):

@@ -41,9 +41,9 @@ from allsource.eventsourcing import (
 from allsource.eventsourcing.library import IntegrityError, OperationalError
 from allsource.eventsourcing.sharing import Lease
 from allsource.storage.subscriptions.subscription import Subscription as Following
-from tests.pyeventsourcing import places
+from tests.pyeventsourcing import stores
 from tests.pyeventsourcing.events import stored, tracking
-from tests.pyeventsourcing.places import PATIENCE_S
+from tests.pyeventsourcing.stores import TIMEOUT_S
 
 
 class Awaited:
@@ -107,7 +107,7 @@ class AwaitedTracking(Awaited, TrackingRecorder):
 class AwaitedProcess(AwaitedTracking, AwaitedApplication, ProcessRecorder): ...
 
 
-class InLoop(places.InMemory):
+class InLoop(stores.InMemory):
     """Runs each test in its own event loop."""
 
     def setUp(self) -> None:
@@ -191,7 +191,7 @@ async def test_waiting_for_a_position(factory: AllsourceFactory) -> None:
             await recorder.wait("Upstream", 7)
     waits = asyncio.create_task(recorder.wait("Upstream", 7))
     await recorder.insert_tracking(tracking("Upstream", 8))
-    await asyncio.wait_for(waits, PATIENCE_S)
+    await asyncio.wait_for(waits, TIMEOUT_S)
     await recorder.wait("Upstream", None)
 
 
@@ -222,7 +222,7 @@ async def test_a_cancelled_wait_skips_no_events(
                 found.append(waiting.result().id)
         waiting = None
         while len(found) < 50:
-            found.append((await asyncio.wait_for(anext(subscription), PATIENCE_S)).id)
+            found.append((await asyncio.wait_for(anext(subscription), TIMEOUT_S)).id)
     assert found == list(range(1, 51))
     assert [one async for one in subscription] == []
 
@@ -235,14 +235,14 @@ async def test_closing_the_store_fails_a_pending_wait(factory: AllsourceFactory)
     waits = asyncio.ensure_future(anext(subscription, None))
     await asyncio.sleep(0)
     subscription.stop()
-    assert await asyncio.wait_for(waits, PATIENCE_S) is None
+    assert await asyncio.wait_for(waits, TIMEOUT_S) is None
 
     other = recorder.subscribe(gt=1)
     waits = asyncio.ensure_future(anext(other, None))
     await asyncio.sleep(0)
     await asyncio.to_thread(factory.close)
     with pytest.raises(OperationalError, match=r"closed|not open"):  # depends on the timing
-        await asyncio.wait_for(waits, PATIENCE_S)
+        await asyncio.wait_for(waits, TIMEOUT_S)
     with pytest.raises(OperationalError, match="this application is closed"):
         await recorder.max_notification_id()
 
@@ -258,12 +258,12 @@ async def test_opening_does_not_block_the_event_loop(
 
     def late(thread: LoopThread) -> None:
         loop.call_soon_threadsafe(begun.set)
-        asyncio.run_coroutine_threadsafe(may_go_on.wait(), loop).result(PATIENCE_S)
+        asyncio.run_coroutine_threadsafe(may_go_on.wait(), loop).result(TIMEOUT_S)
         start(thread)
 
     monkeypatch.setattr(LoopThread, "start", late)
     first = asyncio.create_task(recorder.insert_events([stored("a", 1)]))
-    await asyncio.wait_for(begun.wait(), PATIENCE_S)
+    await asyncio.wait_for(begun.wait(), TIMEOUT_S)
     may_go_on.set()
     assert await first == [1]
     await asyncio.to_thread(lease.close)

@@ -18,7 +18,7 @@ from allsource.eventsourcing import (
     AllsourceProcessRecorder,
     AllsourceTrackingRecorder,
 )
-from tests.pyeventsourcing import places
+from tests.pyeventsourcing import stores
 
 
 class MyApplicationRecorder(AllsourceApplicationRecorder): ...
@@ -30,7 +30,7 @@ class MyTrackingRecorder(AllsourceTrackingRecorder): ...
 class MyProcessRecorder(AllsourceProcessRecorder): ...
 
 
-class TestFactory(places.InMemory, persistence.InfrastructureFactoryTestCase[AllsourceFactory]):
+class TestFactory(stores.InMemory, persistence.InfrastructureFactoryTestCase[AllsourceFactory]):
     def setUp(self) -> None:
         self.env = Environment(
             env={"PERSISTENCE_MODULE": "allsource.eventsourcing", "ALLSOURCE_URL": "memory://"}
@@ -66,22 +66,22 @@ class Example:
     expected_factory_topic = "allsource.eventsourcing.factory:AllsourceFactory"
 
 
-class TestExampleInMemory(Example, places.InMemory, application.ExampleApplicationTestCase): ...
+class TestExampleInMemory(Example, stores.InMemory, application.ExampleApplicationTestCase): ...
 
 
-class TestExampleInRocksDB(Example, places.InRocksDB, application.ExampleApplicationTestCase): ...
+class TestExampleInRocksDB(Example, stores.InRocksDB, application.ExampleApplicationTestCase): ...
 
 
-class TestExampleInCluster(Example, places.InCluster, application.ExampleApplicationTestCase): ...
+class TestExampleInCluster(Example, stores.InCluster, application.ExampleApplicationTestCase): ...
 
 
-class TestApplicationInMemory(places.InMemory, application.ApplicationTestCase): ...
+class TestApplicationInMemory(stores.InMemory, application.ApplicationTestCase): ...
 
 
-class TestApplicationInRocksDB(places.InRocksDB, application.ApplicationTestCase): ...
+class TestApplicationInRocksDB(stores.InRocksDB, application.ApplicationTestCase): ...
 
 
-class TestApplicationInCluster(places.InCluster, application.ApplicationTestCase): ...
+class TestApplicationInCluster(stores.InCluster, application.ApplicationTestCase): ...
 
 
 class EventCounters(AllsourceProcessRecorder, projection.EventCountersView):
@@ -127,20 +127,20 @@ class View:
         return EventCounters(self.lease(), "Counters")
 
 
-class Patient(places.Place):
+class LongTimeouts(stores.StoreMixin):
     """Extends the library's one-second timeout for projections, to suit a busy machine."""
 
     def setUp(self) -> None:
         super().setUp()
-        timeouts = [patch.object(BaseProjectionRunner.wait, "__defaults__", (places.PATIENCE_S,))]
+        timeouts = [patch.object(BaseProjectionRunner.wait, "__defaults__", (stores.TIMEOUT_S,))]
         if self._testMethodName != "test_run_forever_raises_projection_error":  # it expects a timeout
-            timeouts.append(patch.object(TrackingRecorder.wait, "__defaults__", (places.PATIENCE_S, None)))
+            timeouts.append(patch.object(TrackingRecorder.wait, "__defaults__", (stores.TIMEOUT_S, None)))
         for one in timeouts:
             one.start()
             self.addCleanup(one.stop)
 
 
-class Projection(Patient):
+class Projection(LongTimeouts):
     view_class = EventCounters
 
     @property
@@ -148,34 +148,34 @@ class Projection(Patient):
         return {"ALLSOURCE_URL": os.environ["ALLSOURCE_URL"]}
 
 
-class TestViewInMemory(View, places.InMemory, projection.EventCountersViewTestCase): ...
+class TestViewInMemory(View, stores.InMemory, projection.EventCountersViewTestCase): ...
 
 
-class TestViewInRocksDB(View, places.InRocksDB, projection.EventCountersViewTestCase): ...
+class TestViewInRocksDB(View, stores.InRocksDB, projection.EventCountersViewTestCase): ...
 
 
-class TestViewInCluster(View, places.InCluster, projection.EventCountersViewTestCase): ...
+class TestViewInCluster(View, stores.InCluster, projection.EventCountersViewTestCase): ...
 
 
 class TestProjectionInMemory(
-    Projection, places.InMemory, projection.AggregateEventCountersProjectionTestCase
+    Projection, stores.InMemory, projection.AggregateEventCountersProjectionTestCase
 ): ...
 
 
 class TestProjectionInRocksDB(
-    Projection, places.InRocksDB, projection.AggregateEventCountersProjectionTestCase
+    Projection, stores.InRocksDB, projection.AggregateEventCountersProjectionTestCase
 ): ...
 
 
 class TestProjectionInCluster(
-    Projection, places.InCluster, projection.AggregateEventCountersProjectionTestCase
+    Projection, stores.InCluster, projection.AggregateEventCountersProjectionTestCase
 ): ...
 
 
-class TestFollowerInMemory(Patient, places.InMemory, projection.EventSourcedProjectionTestCase): ...
+class TestFollowerInMemory(LongTimeouts, stores.InMemory, projection.EventSourcedProjectionTestCase): ...
 
 
-class TestFollowerInRocksDB(Patient, places.InRocksDB, projection.EventSourcedProjectionTestCase): ...
+class TestFollowerInRocksDB(LongTimeouts, stores.InRocksDB, projection.EventSourcedProjectionTestCase): ...
 
 
-class TestFollowerInCluster(Patient, places.InCluster, projection.EventSourcedProjectionTestCase): ...
+class TestFollowerInCluster(LongTimeouts, stores.InCluster, projection.EventSourcedProjectionTestCase): ...

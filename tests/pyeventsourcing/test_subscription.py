@@ -16,7 +16,7 @@ from allsource.eventsourcing.library import OperationalError
 from allsource.eventsourcing.sharing import Lease
 from allsource.storage.subscriptions.subscription import Subscription as Following
 from tests.pyeventsourcing.events import stored
-from tests.pyeventsourcing.places import PATIENCE_S
+from tests.pyeventsourcing.stores import TIMEOUT_S
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def test_a_subscription_waits_for_events_from_other_writers(
         found = thread.submit(lambda: [one.id for one in islice(subscription, 1201)])
         other = AllsourceApplicationRecorder(lease, "Shop")
         other.insert_events([stored("b", version) for version in range(1200)])
-        assert found.result(PATIENCE_S) == list(range(3, 1204))
+        assert found.result(TIMEOUT_S) == list(range(3, 1204))
 
 
 def test_topics_that_never_occur_hide_no_events(recorder: AllsourceApplicationRecorder) -> None:
@@ -69,9 +69,9 @@ def test_stopping_ends_a_waiting_subscription(
 
     monkeypatch.setattr(Following, "next_span", seen)
     rest = thread.submit(list, subscription)
-    assert waits.wait(PATIENCE_S)
+    assert waits.wait(TIMEOUT_S)
     subscription.stop()
-    assert rest.result(PATIENCE_S) == []
+    assert rest.result(TIMEOUT_S) == []
     subscription.stop()
     assert list(subscription) == []
 
@@ -85,5 +85,5 @@ def test_closing_the_store_ends_a_subscription_with_an_error(
     rest = thread.submit(list, subscription)
     lease.close()
     with pytest.raises(OperationalError, match="closed"):
-        rest.result(PATIENCE_S)
+        rest.result(TIMEOUT_S)
     subscription.stop()

@@ -85,7 +85,7 @@ class Availability:
             found = (c for c in combinations(well, needed) if self._is_joined(c, well))
             majority = self._majorities[partition] = next(found, ())
             self._since[partition] = self._world.now
-        committed = len(self._invariants.canon[partition].entries)
+        committed = len(self._invariants.canonical[partition].entries)
         if committed > self._committed[partition] or self._is_led(partition, well):
             self._committed[partition] = committed
             self._since[partition] = self._world.now

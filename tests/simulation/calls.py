@@ -22,7 +22,7 @@ from allsource.client.inflight import InflightLimit
 from allsource.cluster.protocol.requests import AppendRequest, Request, Result
 from allsource.storage.model.errors import AllsourceError
 from tests.simulation.history import AppendOperation, History, Intent
-from tests.simulation.node_code import door_of
+from tests.simulation.node_code import handler_of
 from tests.simulation.plan import SECOND, Plan
 from tests.simulation.subscribers import ONE_WAY_US, PAUSE_US, SHORT_WAIT_MS, SILENCE_US, Connection
 from tests.simulation.world import World
@@ -63,7 +63,7 @@ class Calls:
         self.is_closed = self._connection.closing = True
         for node in self._nodes:
             if node in self._asked:
-                node.do(door_of(node).left, self._connection)
+                node.do(handler_of(node).left, self._connection)
 
     # -- what a client asks of its dispatcher
 
@@ -137,12 +137,12 @@ class Calls:
             reply(None)
             return
         self._asked.add(node)
-        door = door_of(node)
+        handler = handler_of(node)
         left_ms = max(1, int((call.deadline - self._world.now / SECOND) * 1000))
-        if call.waits and not door.keeps(call.partition):
+        if call.waits and not handler.keeps(call.partition):
             left_ms = SHORT_WAIT_MS
         source = self._connection if call.waits else None
-        node.do(door.submit, call.request, left_ms, source, reply)
+        node.do(handler.submit, call.request, left_ms, source, reply)
 
     def _look(self, call: Call, attempt: int, node: SimNode, incarnation: int) -> None:
         """Leave a node that is silent because it is paused or has restarted."""

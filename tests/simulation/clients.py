@@ -30,9 +30,9 @@ from tests.simulation.history import (
     Conflict,
     History,
     Intent,
+    MarkNotMoved,
     Placed,
     ReadOperation,
-    Unmoved,
 )
 from tests.simulation.plan import MARKS, Plan, stream_of, tags_of
 from tests.simulation.service import Answer, Lost, NotHere, Seen, Taken
@@ -251,7 +251,7 @@ class Client:
         operation = self._operation
         if isinstance(answer, Placed):
             self._placed(operation, answer)
-        elif isinstance(answer, Conflict | Unmoved):
+        elif isinstance(answer, Conflict | MarkNotMoved):
             self._rejected(operation, answer)
         elif isinstance(answer, Taken):
             self._finish(TAKEN)
@@ -295,7 +295,9 @@ class Client:
             self._consumer.knows(operation.partition, mark.name, (mark.generation, mark.position))
         self._finish(OK)
 
-    def _rejected(self, operation: AppendOperation | ReadOperation, conflict: Conflict | Unmoved) -> None:
+    def _rejected(
+        self, operation: AppendOperation | ReadOperation, conflict: Conflict | MarkNotMoved
+    ) -> None:
         assert isinstance(operation, AppendOperation)
         operation.conflict = conflict
         if isinstance(conflict, Conflict):

@@ -105,7 +105,7 @@ def _recover(old: Simulation, new: Simulation, founding: ClusterMap) -> ClusterM
     new.invariants.used_before = old.invariants.begun | old.invariants.used_before
     heirs = [new.nodes[node.number] for node in survivors]
     for partition in range(newest.control + 1):
-        log = _recover_partition(heirs, partition, newest, old.invariants.canon[partition].entries)
+        log = _recover_partition(heirs, partition, newest, old.invariants.canonical[partition].entries)
         new.invariants.inherit(partition, log)
     return newest
 

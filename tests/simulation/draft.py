@@ -14,13 +14,13 @@ from allsource.storage.model.expected import ANY, is_met
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import tag_of
 from tests.simulation.disk import Index, chunks_of
-from tests.simulation.history import A_TAG, AppendOperation, Conflict, Unmoved
+from tests.simulation.history import A_TAG, AppendOperation, Conflict, MarkNotMoved
 
 
 class Refused(NamedTuple):
     """Why an append is rejected. The rejection depends on the entry at `index`."""
 
-    conflict: Conflict | Unmoved
+    conflict: Conflict | MarkNotMoved
     index: int
 
 
@@ -46,7 +46,7 @@ class Draft:
         for mark in operation.marks:
             before = self.mark(mark.name)
             if before is not None and not self.moves(before, mark):
-                return Refused(Unmoved(mark.name, before.position, before.generation), before.index)
+                return Refused(MarkNotMoved(mark.name, before.position, before.generation), before.index)
         if operation.expected_tag != ANY:
             tag = tag_of(operation.intents[0].stream)
             number, index = self.tag(tag)

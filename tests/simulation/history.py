@@ -52,7 +52,7 @@ class Conflict(NamedTuple):
     actual: int
 
 
-class Unmoved(NamedTuple):
+class MarkNotMoved(NamedTuple):
     """A rejection: the mark was not moved, because it has already reached that state."""
 
     name: str
@@ -71,7 +71,7 @@ class AppendOperation:
     returned: int = OPEN
     outcome: str = UNKNOWN
     placed: Placed | None = None
-    conflict: Conflict | Unmoved | None = None
+    conflict: Conflict | MarkNotMoved | None = None
     expected_tag: int = ANY
     marks: tuple[Mark, ...] = ()
     """Each move is unique to this append."""

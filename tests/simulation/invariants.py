@@ -44,7 +44,7 @@ class Process(Protocol):
         ...
 
 
-class Canon:
+class CommittedLog:
     """The canonical history of a partition: every entry that was ever committed, by index."""
 
     __slots__ = ("durable", "entries", "marks", "numbers", "position", "time", "versions")
@@ -66,7 +66,7 @@ class Invariants:
     """All checks of one run. `processes` is filled in when the nodes exist."""
 
     def __init__(self, world: World, history: History, partitions: int) -> None:
-        self.canon = [Canon() for _ in range(partitions)]
+        self.canonical = [CommittedLog() for _ in range(partitions)]
         self.processes: dict[str, Process] = {}
         self.begun: set[tuple[str, int]] = set()
         """The replicas that were created in this life of the cluster, with their partitions."""
@@ -76,7 +76,7 @@ class Invariants:
         self._history = history
         self._leaders: dict[tuple[int, int], tuple[str, int]] = {}
         self._verified: dict[tuple[str, int], int] = {}
-        """How far each node's committed log was compared with the canon."""
+        """How far each node's committed log was compared with the canonical log."""
         self._remembered: list[Violation] = []
         self._offered: dict[tuple[int, int, int], Entry] = {}
         """The entries that leaders have sent, by partition, term and index. A leader writes them
@@ -116,7 +116,7 @@ class Invariants:
                 "rule 41, names never repeat", f"{name} of {partition} existed before a recovery"
             )
         self.begun.add((name, partition))
-        for entry in self.canon[partition].entries:
+        for entry in self.canonical[partition].entries:
             if entry.kind == CONFIG and name in Configuration.decode(entry.payload()).members():
                 raise Violation(
                     "rule 41, names never repeat",
@@ -127,10 +127,10 @@ class Invariants:
 
     def inherit(self, partition: int, entries: Sequence[Entry]) -> None:
         """These entries were committed in an earlier life of the cluster (`disasters`)."""
-        canon = self.canon[partition]
+        canonical = self.canonical[partition]
         for entry in entries:
-            self._extend(canon, entry)
-        canon.durable = len(entries)
+            self._extend(canonical, entry)
+        canonical.durable = len(entries)
 
     def copy_ends(self, node: Process, partition: int) -> None:
         """A replica is removed."""
@@ -237,7 +237,7 @@ class Invariants:
             )
 
     def committed(self, node: Process, partition: int, commit: int, *, led: bool) -> None:
-        """A commit index moved: the prefix is the canon, and durable where it must be. `led`: the node
+        """A commit index moved: the prefix is canonical, and durable where it must be. `led`: the node
         led the partition when it moved."""
         self._compare(node, partition, commit)
         if not led and commit > 1:  # each replica creates the first entry itself
@@ -247,13 +247,13 @@ class Invariants:
                     "rule 5, a follower commits what was verified",
                     f"{node.name} commits {partition}/{commit}, its leader of term {term} sent {sent}",
                 )
-        canon = self.canon[partition]
-        if commit > canon.durable:
+        canonical = self.canonical[partition]
+        if commit > canonical.durable:
             entry = node.disk.view[partition].at(commit)
             assert entry is not None
             if entry.term > 0:  # every replica writes the same first entry, with no leader
                 self._check_majority(node, partition, entry)
-            canon.durable = commit
+            canonical.durable = commit
 
     # -- the checks
 
@@ -306,8 +306,8 @@ class Invariants:
             )
 
     def _compare(self, node: Process, partition: int, commit: int) -> None:
-        """The node's committed prefix equals the canon, which grows if this node is the first."""
-        canon = self.canon[partition]
+        """The node's committed prefix equals canonical, which grows if this node is the first."""
+        canonical = self.canonical[partition]
         entries = node.disk.view[partition].entries
         if commit > len(entries):
             raise Violation(
@@ -316,61 +316,62 @@ class Invariants:
             )
         verified = self._verified[node.name, partition]
         for entry in entries[verified:commit]:
-            if entry.index > len(canon.entries):
-                self._extend(canon, entry)
+            if entry.index > len(canonical.entries):
+                self._extend(canonical, entry)
                 continue
-            known = canon.entries[entry.index - 1]
+            known = canonical.entries[entry.index - 1]
             if known is not entry and known.record != entry.record:
                 raise Violation(
                     "one committed history",
                     f"{node.name} has an entry of term {entry.term} at {partition}/{entry.index}, "
-                    f"the canon one of term {known.term}",
+                    f"the canonical log one of term {known.term}",
                 )
         self._verified[node.name, partition] = max(verified, commit)
 
-    def _extend(self, canon: Canon, entry: Entry) -> None:
+    def _extend(self, canonical: CommittedLog, entry: Entry) -> None:
         """A newly committed entry continues versions, positions, terms and time without a gap."""
         where = f"{entry.partition}/{entry.index}"
-        last_term = canon.entries[-1].term if canon.entries else 0
-        if entry.index != len(canon.entries) + 1 or entry.term < last_term:
+        last_term = canonical.entries[-1].term if canonical.entries else 0
+        if entry.index != len(canonical.entries) + 1 or entry.term < last_term:
             raise Violation("the log is one sequence", f"{where} of term {entry.term} behind {last_term}")
-        if entry.first_position != canon.position or entry.timestamp_us < canon.time:
+        if entry.first_position != canonical.position or entry.timestamp_us < canonical.time:
             raise Violation(
                 "positions are gapless, time does not go back",
-                f"{where}: position {entry.first_position} for {canon.position}, "
-                f"time {entry.timestamp_us} after {canon.time}",
+                f"{where}: position {entry.first_position} for {canonical.position}, "
+                f"time {entry.timestamp_us} after {canonical.time}",
             )
         for part in entry.parts:
-            version = canon.versions.get(part.stream, 0)
+            version = canonical.versions.get(part.stream, 0)
             if part.first_version != version + 1:
                 raise Violation(
                     "versions are gapless",
                     f"{where}: {part.stream} goes from {version} to {part.first_version}",
                 )
-            canon.versions[part.stream] = part.last_version
-            self._count(canon, part, where)
+            canonical.versions[part.stream] = part.last_version
+            self._count(canonical, part, where)
         for append in entry.appends:
             for name, position, generation in append.marks:
-                before = canon.marks.get(name)
+                before = canonical.marks.get(name)
                 if before is not None and (generation, position) <= before:
                     raise Violation(
                         "a mark only moves on", f"{where}: {name} from {before} to {(generation, position)}"
                     )
-                canon.marks[name] = (generation, position)
-        canon.entries.append(entry)
-        canon.position = entry.next_position
-        canon.time = entry.timestamp_us
+                canonical.marks[name] = (generation, position)
+        canonical.entries.append(entry)
+        canonical.position = entry.next_position
+        canonical.time = entry.timestamp_us
 
-    def _count(self, canon: Canon, part: Part, where: str) -> None:
+    def _count(self, canonical: CommittedLog, part: Part, where: str) -> None:
         """A tag's numbers continue without a gap."""
         tag = tag_of(part.stream)
-        if part.first_tag_number != (canon.numbers.get(tag, 0) + 1 if tag else 0):
+        if part.first_tag_number != (canonical.numbers.get(tag, 0) + 1 if tag else 0):
             raise Violation(
                 "tag numbers are gapless",
-                f"{where}: {part.stream} goes from {canon.numbers.get(tag, 0)} to {part.first_tag_number}",
+                f"{where}: {part.stream} goes from {canonical.numbers.get(tag, 0)} "
+                f"to {part.first_tag_number}",
             )
         if tag:
-            canon.numbers[tag] = part.first_tag_number + part.count - 1
+            canonical.numbers[tag] = part.first_tag_number + part.count - 1
 
     def _check_majority(self, node: Process, partition: int, entry: Entry) -> None:
         """A committed entry is durable on a majority of the voters. A newer configuration may have been

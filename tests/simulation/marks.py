@@ -17,8 +17,8 @@ from tests.simulation.history import (
     OK,
     REJECTED,
     AppendOperation,
+    MarkNotMoved,
     ReadOperation,
-    Unmoved,
 )
 
 State = tuple[int, int]
@@ -45,7 +45,7 @@ def marks(evidence: Evidence) -> list[str]:
         complaints += _unstored(evidence, operation)
     known = _known(evidence)
     for operation in evidence.history.appends:
-        if operation.outcome == REJECTED and isinstance(operation.conflict, Unmoved):
+        if operation.outcome == REJECTED and isinstance(operation.conflict, MarkNotMoved):
             complaints += _bad_refusal(evidence, operation, operation.conflict, known)
     for read in evidence.history.reads:
         if read.outcome == OK and read.stream.startswith(A_MARK):
@@ -96,7 +96,7 @@ def _least(known: list[_Known], before: int) -> State:
 def _bad_refusal(
     evidence: Evidence,
     operation: AppendOperation,
-    refused: Unmoved,
+    refused: MarkNotMoved,
     known: dict[tuple[int, str], list[_Known]],
 ) -> list[str]:
     there = (refused.generation, refused.position)

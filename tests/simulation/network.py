@@ -26,7 +26,7 @@ DATA, BEAT = 0, 1
 BOTH = (DATA, BEAT)
 
 
-class Wired(NamedTuple):
+class ServiceMessage(NamedTuple):
     """An encoded message between the services of two nodes. It is never duplicated: the guarantee that a
     rejected request is not executed later depends on TCP delivering it once. Consensus does not need
     this."""
@@ -121,7 +121,7 @@ class Network:
             return
         if link.hoard is not None:
             kept, copied = link.hoard
-            kept += [sealed_message(m) for m in messages if not (copied and isinstance(m, Wired))]
+            kept += [sealed_message(m) for m in messages if not (copied and isinstance(m, ServiceMessage))]
             if not copied:
                 return
         if self._plan.ordered:
@@ -147,7 +147,9 @@ class Network:
             if plan.late and random.random() < plan.late:
                 self._deliver_late(random.randrange(plan.late_us), link, lane, payload)
                 return
-            if random.random() < plan.duplicate and not (lane == DATA and isinstance(payload[0], Wired)):
+            if random.random() < plan.duplicate and not (
+                lane == DATA and isinstance(payload[0], ServiceMessage)
+            ):
                 copies = 2
         for _ in range(copies):
             self._world.after(

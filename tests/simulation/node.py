@@ -20,10 +20,10 @@ from tests.simulation.disk import SimDisk
 from tests.simulation.history import AppendOperation, ReadOperation
 from tests.simulation.hosting import Hosting
 from tests.simulation.invariants import Invariants, Violation
-from tests.simulation.network import BEAT, DATA, Network, Wired
+from tests.simulation.network import BEAT, DATA, Network, ServiceMessage
 from tests.simulation.node_code import NodeCode
 from tests.simulation.plan import Plan
-from tests.simulation.service import Answer, Door, Reply, Service
+from tests.simulation.service import Answer, Reply, RequestHandler, Service
 from tests.simulation.shell import WorkRaised, make_driver
 from tests.simulation.world import World
 
@@ -34,7 +34,7 @@ class Tools:
     """What a run builds its nodes from; a mutant replaces one of them."""
 
     core: type[MultiRaft] = MultiRaft
-    service: Callable[[SimNode], Door] | None = None
+    service: Callable[[SimNode], RequestHandler] | None = None
     """If None, the plan decides."""
     instant_sync: bool = False
     """Mutant: `persisted` is called when the sync begins."""
@@ -78,7 +78,7 @@ class SimNode:
         self.leading: dict[int, int] = {}
         """Partitions that this process leads, and the terms in which it does."""
         self.core: MultiRaft
-        self.service: Door
+        self.service: RequestHandler
         self.elected: Callable[[SimNode, int], None] = lambda _node, _partition: None
         """Called when this node becomes the leader of a partition."""
         self.has_committed: Callable[[SimNode, int], None] = lambda _node, _partition: None
@@ -293,9 +293,9 @@ class SimNode:
         for message in messages:
             if isinstance(message, Append) and message.partition in self.disk.view:
                 self.invariants.receiving(self, message)
-            elif isinstance(message, Wired):
+            elif isinstance(message, ServiceMessage):
                 self.service.hear(sender, message)
-        said = [m for m in messages if not isinstance(m, Wired)]
+        said = [m for m in messages if not isinstance(m, ServiceMessage)]
         if self.driver is None:
             self.core.receive(sender, said, self.clock())
         elif said:

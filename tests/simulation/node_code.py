@@ -75,14 +75,14 @@ from tests.simulation.history import (
     WHOLE_PARTITION,
     AppendOperation,
     Conflict,
+    MarkNotMoved,
     Placed,
     ReadOperation,
-    Unmoved,
 )
 from tests.simulation.invariants import Violation
-from tests.simulation.network import Wired
+from tests.simulation.network import ServiceMessage
 from tests.simulation.node_log import NodeLog
-from tests.simulation.service import Answer, Door, Lost, NotHere, Reply, Seen, Taken
+from tests.simulation.service import Answer, Lost, NotHere, Reply, RequestHandler, Seen, Taken
 from tests.simulation.shell import Loop
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ QUEUE_CAPACITY = 64
 PARKED_MAX = 16
 
 
-class NodeCode(Door):
+class NodeCode(RequestHandler):
     """The real request code of one process."""
 
     def __init__(self, node: SimNode) -> None:
@@ -227,8 +227,8 @@ class NodeCode(Door):
         if isinstance(result, AllsourceError):
             return _failed(result)
         assert isinstance(result, AppendResult)
-        canon = self._node.invariants.canon[result.partition].entries
-        if result.index > len(canon):
+        canonical = self._node.invariants.canonical[result.partition].entries
+        if result.index > len(canonical):
             raise Violation("acknowledged is committed", f"{self._node.name} acknowledges {result}")
         counts = {a.stream: a.last_version - a.first_version + 1 for a in result.streams}
         wanted = {intent.stream: len(intent.ids) for intent in operation.intents}
@@ -239,14 +239,14 @@ class NodeCode(Door):
         first = {appended.stream: appended.first_version for appended in result.streams}
         return Placed(
             result.index,
-            canon[result.index - 1].term,
+            canonical[result.index - 1].term,
             result.first_position,
             tuple(first[intent.stream] for intent in operation.intents),
         )
 
     # -- between nodes
 
-    def hear(self, sender: str, wired: Wired) -> None:
+    def hear(self, sender: str, wired: ServiceMessage) -> None:
         frame = unpack(wired.payload)
         if frame[0] == Kind.RESULTS:
             for number, result in decode_results(frame):
@@ -295,7 +295,7 @@ class NodeCode(Door):
         return sum([not context.waits for context in self._real._deadlines.contexts()])
 
 
-def door_of(node: SimNode) -> NodeCode:
+def handler_of(node: SimNode) -> NodeCode:
     """The entry point for client requests on a node that runs the real code."""
     assert isinstance(node.service, NodeCode)
     return node.service
@@ -309,7 +309,7 @@ def _failed(error: AllsourceError) -> Answer:
         details = error.details
         return Conflict(name_of_tag(details["tag"]), details["expected"], details["actual"])
     if isinstance(error, MarkRefused):
-        return Unmoved(**error.details)
+        return MarkNotMoved(**error.details)
     if isinstance(error, EventIdConflict):
         return Taken()
     if isinstance(error, InvalidRequest):
@@ -377,4 +377,4 @@ class _Links:
 
     def _send(self, peer: str, kind: int, item: bytes) -> None:
         node = self._node
-        node.network.send_data(node.name, peer, [Wired(batch_prefix(kind, 1) + item)])
+        node.network.send_data(node.name, peer, [ServiceMessage(batch_prefix(kind, 1) + item)])

@@ -143,7 +143,7 @@ class Operator:
         )
 
     def _committed(self, partition: int) -> tuple[int, Configuration]:
-        for entry in reversed(self._invariants.canon[partition].entries):
+        for entry in reversed(self._invariants.canonical[partition].entries):
             if entry.kind == CONFIG:
                 return entry.index, Configuration.decode(entry.payload())
         return 0, Configuration(())

@@ -24,12 +24,12 @@ from tests.simulation.history import (
     WHOLE_PARTITION,
     AppendOperation,
     Conflict,
+    MarkNotMoved,
     Placed,
     ReadOperation,
-    Unmoved,
 )
 from tests.simulation.invariants import Violation
-from tests.simulation.network import Wired
+from tests.simulation.network import ServiceMessage
 
 if TYPE_CHECKING:
     from tests.simulation.node import SimNode
@@ -57,7 +57,7 @@ class Seen(NamedTuple):
     mark: tuple[int, int] = (0, 0)
 
 
-Answer = Placed | Conflict | Unmoved | Taken | NotHere | Lost | Seen
+Answer = Placed | Conflict | MarkNotMoved | Taken | NotHere | Lost | Seen
 
 
 Reply = Callable[[Answer], None]
@@ -72,7 +72,7 @@ class _Pending(NamedTuple):
 
 
 class _Rejection(NamedTuple):
-    conflict: Conflict | Unmoved
+    conflict: Conflict | MarkNotMoved
     reply: Reply
 
 
@@ -81,7 +81,7 @@ class _Read(NamedTuple):
     reply: Reply
 
 
-class Door(Protocol):
+class RequestHandler(Protocol):
     """The request handler of a simulated node. Clients and the node's loop call it."""
 
     def append(self, operation: AppendOperation, reply: Reply) -> None:
@@ -97,7 +97,7 @@ class Door(Protocol):
         """Start a loop iteration. Returns True if work remains for another one."""
         return False
 
-    def hear(self, sender: str, wired: Wired) -> None:
+    def hear(self, sender: str, wired: ServiceMessage) -> None:
         """Receive a message from another node's request handler."""
 
     def peer_lost(self, peer: str) -> None:
@@ -129,8 +129,8 @@ class Door(Protocol):
         return 0
 
 
-class Service(Door):
-    """The model implementation of `Door`."""
+class Service(RequestHandler):
+    """The model implementation of `RequestHandler`."""
 
     drafts: type[Draft] = Draft
 

@@ -87,7 +87,7 @@ class Simulation:
         ]
         follows = plan.real_node and tools.service is None
         self.subscribers = [
-            Subscriber(number, self.world, plan, self.nodes, self.history, self.invariants.canon)
+            Subscriber(number, self.world, plan, self.nodes, self.history, self.invariants.canonical)
             for number in range(plan.subscribers if follows else 0)
         ]
         self.workers = (
@@ -441,7 +441,7 @@ class Simulation:
 
     def _terms(self, nodes: Sequence[SimNode]) -> list[int]:
         """The newest term of each partition that any of these nodes knows."""
-        partitions = range(len(self.invariants.canon))
+        partitions = range(len(self.invariants.canonical))
         return [max(node.core.term_of(partition) for node in nodes) for partition in partitions]
 
     def _stream(self, partition: int, number: int = 0) -> str:
@@ -518,7 +518,7 @@ class Simulation:
     def _owners(self, nodes: Sequence[SimNode]) -> tuple[str | None, ...]:
         """The leader of each partition in the newest term that any of the nodes knows. A leader of an older
         term is stale, even while the newest term has no leader."""
-        leaders: list[str | None] = [None] * len(self.invariants.canon)
+        leaders: list[str | None] = [None] * len(self.invariants.canonical)
         newest = self._terms(nodes)
         for node in nodes:
             for partition, term in node.leading.items():
@@ -527,18 +527,20 @@ class Simulation:
         return tuple(leaders)
 
     def _replicas_agree(self) -> bool:
-        for partition, canon in enumerate(self.invariants.canon):
+        for partition, canonical in enumerate(self.invariants.canonical):
             for node in self._here():
                 if partition in node.hosted:
                     replica = node.disk.view[partition]
                     commit = node.core.commit_index(partition)
-                    if commit != len(canon.entries) or len(replica.entries) != commit:
+                    if commit != len(canonical.entries) or len(replica.entries) != commit:
                         return False
         return True
 
     def _judge(self) -> None:
         self.invariants.raise_remembered()
-        logs = {partition: canon.entries for partition, canon in enumerate(self.invariants.canon)}
+        logs = {
+            partition: canonical.entries for partition, canonical in enumerate(self.invariants.canonical)
+        }
         replicas = {
             (node.name, partition): node.disk.view[partition].entries
             for node in self._here()

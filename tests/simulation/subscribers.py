@@ -22,8 +22,8 @@ from allsource.node.requests.read.long_polls import CUT_OFF_US, LOOK_US, PASSED_
 from allsource.storage.model.errors import AllsourceError, Corrupt, NotOwner, Unavailable
 from allsource.storage.model.subscriptions import Selection, Track
 from tests.simulation.history import Followed, History
-from tests.simulation.invariants import Canon, Violation
-from tests.simulation.node_code import door_of
+from tests.simulation.invariants import CommittedLog, Violation
+from tests.simulation.node_code import handler_of
 from tests.simulation.plan import SECOND, Plan, stream_of, tags_of
 from tests.simulation.world import World
 
@@ -54,7 +54,7 @@ class Connection:
 
 
 class Subscriber:
-    """One subscriber. `canon` holds the committed entries of its partition."""
+    """One subscriber. `canonical` holds the committed entries of its partition."""
 
     def __init__(
         self,
@@ -63,13 +63,13 @@ class Subscriber:
         plan: Plan,
         nodes: Sequence[SimNode],
         history: History,
-        canon: Sequence[Canon],
+        canonical: Sequence[CommittedLog],
     ) -> None:
         self._random = random = Random(f"subscriber {plan.seed} {number}")
         self._world = world
         self._nodes = nodes
         track, selection = _draw_track(random, plan)
-        self._canon = canon[track.partition]
+        self._canonical = canonical[track.partition]
         self._told = Followed(number, track, selection)
         history.followed.append(self._told)
         self._silent: set[str] = set()
@@ -93,14 +93,18 @@ class Subscriber:
         self._stopped = True
         for node, connection in self._connections.values():
             connection.closing = True
-            node.do(door_of(node).left, connection)
+            node.do(handler_of(node).left, connection)
 
     def newest(self) -> int:
         """The number of the newest committed event of its track."""
         track = self._told.track
         if track.kind == "stream":
-            return self._canon.versions.get(track.name, 0)
-        return self._canon.numbers.get(track.name, 0) if track.kind == "tag" else self._canon.position - 1
+            return self._canonical.versions.get(track.name, 0)
+        return (
+            self._canonical.numbers.get(track.name, 0)
+            if track.kind == "tag"
+            else self._canonical.position - 1
+        )
 
     def has(self, number: int) -> bool:
         """Whether it has received everything up to this event."""
@@ -144,10 +148,10 @@ class Subscriber:
             self._world.after(ONE_WAY_US, self._answered, attempt, answer)
 
         read = read_of(told.track, told.next, told.selection, self._limit)
-        door = door_of(node)
+        handler = handler_of(node)
         # Unlike on a real connection, single responses between nodes may be lost: only a timeout helps.
-        wait_ms = self._wait_ms if door.keeps(told.track.partition) else SHORT_WAIT_MS
-        node.do(door.submit, read, wait_ms, connection, reply)
+        wait_ms = self._wait_ms if handler.keeps(told.track.partition) else SHORT_WAIT_MS
+        node.do(handler.submit, read, wait_ms, connection, reply)
 
     def _look(self) -> None:
         """Leave a node that is silent. (A live node responds to a liveness probe.)"""

@@ -27,9 +27,9 @@ from tests.simulation.history import (
     Followed,
     History,
     Intent,
+    MarkNotMoved,
     Placed,
     ReadOperation,
-    Unmoved,
 )
 from tests.storage.logs import new_append
 
@@ -40,7 +40,7 @@ S, T = "s{x}", "t"
 """Streams: with a tag and without."""
 
 
-class Story:
+class HistoryBuilder:
     """A correct history of four appends and two reads of one partition. Tests introduce errors into it.
 
     Client 1 appends A and B to `s` (times 10-20). Client 2 appends C to `s` and D to `t` at once (30-40).
@@ -57,7 +57,7 @@ class Story:
         )
         self.moved = AppendOperation(4, 0, (), 32, 42, OK, Placed(3, 1, 5, ()), marks=(Mark("m", 7, 2),))
         self.unmoved = AppendOperation(
-            4, 0, (), 44, 48, REJECTED, None, Unmoved("m", 7, 2), marks=(Mark("m", 9, 1),)
+            4, 0, (), 44, 48, REJECTED, None, MarkNotMoved("m", 7, 2), marks=(Mark("m", 9, 1),)
         )
         self.rejected = AppendOperation(
             3, 0, (Intent(S, 2, (b"r" * 16,)),), 50, 60, REJECTED, None, Conflict(S, 2, 3)
@@ -117,250 +117,250 @@ MOVED = _move(Mark("m", 7, 2))
 
 
 def test_a_correct_history_passes_all_checkers() -> None:
-    assert Story().complaints() == []
+    assert HistoryBuilder().complaints() == []
 
 
-def lose_an_acknowledged_append(story: Story) -> None:
-    story.without_the_last_entry()
+def lose_an_acknowledged_append(builder: HistoryBuilder) -> None:
+    builder.without_the_last_entry()
 
 
-def store_an_event_twice(story: Story) -> None:
-    story.log.append(_entry(4, 5, _append((S, 4, 4, (A, B)))))
+def store_an_event_twice(builder: HistoryBuilder) -> None:
+    builder.log.append(_entry(4, 5, _append((S, 4, 4, (A, B)))))
 
 
-def store_what_nobody_sent(story: Story) -> None:
-    story.log.append(_entry(4, 5, _append(("u", 1, 0, (b"x" * 16,)))))
+def store_what_nobody_sent(builder: HistoryBuilder) -> None:
+    builder.log.append(_entry(4, 5, _append(("u", 1, 0, (b"x" * 16,)))))
 
 
-def store_a_rejected_append(story: Story) -> None:
-    story.log.append(_entry(4, 5, _append((S, 4, 4, (b"r" * 16,)))))
+def store_a_rejected_append(builder: HistoryBuilder) -> None:
+    builder.log.append(_entry(4, 5, _append((S, 4, 4, (b"r" * 16,)))))
 
 
-def acknowledge_at_another_place(story: Story) -> None:
-    story.first.placed = Placed(2, 1, 1, (2,))
+def acknowledge_at_another_place(builder: HistoryBuilder) -> None:
+    builder.first.placed = Placed(2, 1, 1, (2,))
 
 
-def answer_for_the_neighbour(story: Story) -> None:
-    story.moved.placed = Placed(3, 1, 3, ())
+def answer_for_the_neighbour(builder: HistoryBuilder) -> None:
+    builder.moved.placed = Placed(3, 1, 3, ())
 
 
-def answer_for_the_whole_entry(story: Story) -> None:
-    story.first.placed = Placed(2, 1, 1, (1, 1))
+def answer_for_the_whole_entry(builder: HistoryBuilder) -> None:
+    builder.first.placed = Placed(2, 1, 1, (1, 1))
 
 
-def let_two_win_one_version(story: Story) -> None:
-    story.second.intents = (Intent(S, 1, (C,)), Intent(T, -1, (D,)))
+def let_two_win_one_version(builder: HistoryBuilder) -> None:
+    builder.second.intents = (Intent(S, 1, (C,)), Intent(T, -1, (D,)))
 
 
-def let_two_win_one_number(story: Story) -> None:
-    story.second.intents, story.second.expected_tag = (Intent(S, 2, (C,)), Intent(T, -1, (D,))), 1
+def let_two_win_one_number(builder: HistoryBuilder) -> None:
+    builder.second.intents, builder.second.expected_tag = (Intent(S, 2, (C,)), Intent(T, -1, (D,))), 1
 
 
-def reject_what_was_as_expected(story: Story) -> None:
-    story.rejected.conflict = Conflict(S, 2, 2)
+def reject_what_was_as_expected(builder: HistoryBuilder) -> None:
+    builder.rejected.conflict = Conflict(S, 2, 2)
 
 
-def reject_for_what_another_expected(story: Story) -> None:
-    story.rejected.conflict = Conflict(S, 1, 3)
+def reject_for_what_another_expected(builder: HistoryBuilder) -> None:
+    builder.rejected.conflict = Conflict(S, 1, 3)
 
 
-def reject_with_a_version_from_the_past(story: Story) -> None:
-    story.rejected.intents = (Intent(S, 5, (b"r" * 16,)),)
-    story.rejected.conflict = Conflict(S, 5, 2)
+def reject_with_a_version_from_the_past(builder: HistoryBuilder) -> None:
+    builder.rejected.intents = (Intent(S, 5, (b"r" * 16,)),)
+    builder.rejected.conflict = Conflict(S, 5, 2)
 
 
-def reject_with_a_number_from_the_past(story: Story) -> None:
-    story.tagged.expected_tag, story.tagged.conflict = 5, Conflict("{x}", 5, 2)
+def reject_with_a_number_from_the_past(builder: HistoryBuilder) -> None:
+    builder.tagged.expected_tag, builder.tagged.conflict = 5, Conflict("{x}", 5, 2)
 
 
-def reject_with_a_number_that_never_was(story: Story) -> None:
-    story.tagged.conflict = Conflict("{x}", 2, 4)
+def reject_with_a_number_that_never_was(builder: HistoryBuilder) -> None:
+    builder.tagged.conflict = Conflict("{x}", 2, 4)
 
 
-def reject_with_a_version_that_never_was(story: Story) -> None:
-    story.rejected.conflict = Conflict(S, 2, 9)
+def reject_with_a_version_that_never_was(builder: HistoryBuilder) -> None:
+    builder.rejected.conflict = Conflict(S, 2, 9)
 
 
-def reject_with_a_version_from_the_future(story: Story) -> None:
-    story.rejected.invoked, story.rejected.returned = 22, 25
+def reject_with_a_version_from_the_future(builder: HistoryBuilder) -> None:
+    builder.rejected.invoked, builder.rejected.returned = 22, 25
 
 
-def put_a_later_append_before_an_earlier_one(story: Story) -> None:
-    story.first.invoked, story.first.returned = 50, 60
+def put_a_later_append_before_an_earlier_one(builder: HistoryBuilder) -> None:
+    builder.first.invoked, builder.first.returned = 50, 60
 
 
-def put_a_later_move_before_an_earlier_append_of_its_entry(story: Story) -> None:
-    story.log[2] = _entry(3, 3, MOVED, SECOND)
-    story.replica = list(story.log)
-    story.moved.placed = Placed(3, 1, 3, ())
-    story.moved.invoked = 41
+def put_a_later_move_before_an_earlier_append_of_its_entry(builder: HistoryBuilder) -> None:
+    builder.log[2] = _entry(3, 3, MOVED, SECOND)
+    builder.replica = list(builder.log)
+    builder.moved.placed = Placed(3, 1, 3, ())
+    builder.moved.invoked = 41
 
 
-def leave_a_gap_in_the_versions(story: Story) -> None:
-    story.log[2] = _entry(3, 3, _append((S, 4, 3, (C,)), (T, 1, 0, (D,))), MOVED)
+def leave_a_gap_in_the_versions(builder: HistoryBuilder) -> None:
+    builder.log[2] = _entry(3, 3, _append((S, 4, 3, (C,)), (T, 1, 0, (D,))), MOVED)
 
 
-def leave_a_gap_in_the_numbers(story: Story) -> None:
-    story.log[2] = _entry(3, 3, _append((S, 3, 4, (C,)), (T, 1, 0, (D,))), MOVED)
+def leave_a_gap_in_the_numbers(builder: HistoryBuilder) -> None:
+    builder.log[2] = _entry(3, 3, _append((S, 3, 4, (C,)), (T, 1, 0, (D,))), MOVED)
 
 
-def give_a_number_twice(story: Story) -> None:
-    story.log[2] = _entry(3, 3, _append((S, 3, 2, (C,)), (T, 1, 0, (D,))), MOVED)
+def give_a_number_twice(builder: HistoryBuilder) -> None:
+    builder.log[2] = _entry(3, 3, _append((S, 3, 2, (C,)), (T, 1, 0, (D,))), MOVED)
 
 
-def number_a_stream_without_a_tag(story: Story) -> None:
-    story.log[2] = _entry(3, 3, _append((S, 3, 3, (C,)), (T, 1, 4, (D,))), MOVED)
+def number_a_stream_without_a_tag(builder: HistoryBuilder) -> None:
+    builder.log[2] = _entry(3, 3, _append((S, 3, 3, (C,)), (T, 1, 4, (D,))), MOVED)
 
 
-def leave_a_gap_in_the_positions(story: Story) -> None:
-    story.log[2] = _entry(3, 4, SECOND, MOVED)
+def leave_a_gap_in_the_positions(builder: HistoryBuilder) -> None:
+    builder.log[2] = _entry(3, 4, SECOND, MOVED)
 
 
-def leave_a_gap_in_the_indexes(story: Story) -> None:
-    story.log[2] = _entry(4, 3, SECOND, MOVED)
+def leave_a_gap_in_the_indexes(builder: HistoryBuilder) -> None:
+    builder.log[2] = _entry(4, 3, SECOND, MOVED)
 
 
-def let_a_replica_differ(story: Story) -> None:
-    story.replica[2] = _entry(3, 3, MOVED, SECOND)
+def let_a_replica_differ(builder: HistoryBuilder) -> None:
+    builder.replica[2] = _entry(3, 3, MOVED, SECOND)
 
 
-def let_a_replica_commit_more(story: Story) -> None:
-    story.replica.append(_noop(4))
+def let_a_replica_commit_more(builder: HistoryBuilder) -> None:
+    builder.replica.append(_noop(4))
 
 
-def read_what_is_no_prefix(story: Story) -> None:
-    story.read.ids = (A, C)
+def read_what_is_no_prefix(builder: HistoryBuilder) -> None:
+    builder.read.ids = (A, C)
 
 
-def read_too_little(story: Story) -> None:
-    story.read.ids, story.read.numbers = (A, B), (1, 2)
+def read_too_little(builder: HistoryBuilder) -> None:
+    builder.read.ids, builder.read.numbers = (A, B), (1, 2)
 
 
-def read_another_number(story: Story) -> None:
-    story.read.numbers = (1, 2, 4)
+def read_another_number(builder: HistoryBuilder) -> None:
+    builder.read.numbers = (1, 2, 4)
 
 
-def read_too_little_of_a_tag(story: Story) -> None:
-    story.read = ReadOperation(3, 0, "{x}", 70, 80, OK, (A, B), (1, 2))
+def read_too_little_of_a_tag(builder: HistoryBuilder) -> None:
+    builder.read = ReadOperation(3, 0, "{x}", 70, 80, OK, (A, B), (1, 2))
 
 
-def read_less_of_a_tag_than_the_token(story: Story) -> None:
-    story.read = ReadOperation(3, 0, "{x}", 70, 80, OK, (A, B), (1, 2), kind=TOKEN, token=3)
+def read_less_of_a_tag_than_the_token(builder: HistoryBuilder) -> None:
+    builder.read = ReadOperation(3, 0, "{x}", 70, 80, OK, (A, B), (1, 2), kind=TOKEN, token=3)
 
 
-def read_the_future(story: Story) -> None:
-    story.read.invoked, story.read.returned = 22, 25
+def read_the_future(builder: HistoryBuilder) -> None:
+    builder.read.invoked, builder.read.returned = 22, 25
 
 
-def read_less_than_the_token(story: Story) -> None:
-    story.read = ReadOperation(3, 0, S, 70, 80, OK, (A, B), (1, 2), kind=TOKEN, token=3)
+def read_less_than_the_token(builder: HistoryBuilder) -> None:
+    builder.read = ReadOperation(3, 0, S, 70, 80, OK, (A, B), (1, 2), kind=TOKEN, token=3)
 
 
-def read_a_partition_out_of_order(story: Story) -> None:
-    story.read = ReadOperation(3, 0, WHOLE_PARTITION, 70, 80, OK, (A, B, D, C), (1, 2, 0, 3))
+def read_a_partition_out_of_order(builder: HistoryBuilder) -> None:
+    builder.read = ReadOperation(3, 0, WHOLE_PARTITION, 70, 80, OK, (A, B, D, C), (1, 2, 0, 3))
 
 
-def read_a_stale_partition(story: Story) -> None:
-    story.read = ReadOperation(3, 0, WHOLE_PARTITION, 70, 80, OK, (A, B), (1, 2))
+def read_a_stale_partition(builder: HistoryBuilder) -> None:
+    builder.read = ReadOperation(3, 0, WHOLE_PARTITION, 70, 80, OK, (A, B), (1, 2))
 
 
-def read_uncommitted_events_locally(story: Story) -> None:
-    story.read = ReadOperation(3, 0, S, 70, 80, OK, (A, B, C, b"u" * 16), (1, 2, 3, 4), kind=LOCAL)
+def read_uncommitted_events_locally(builder: HistoryBuilder) -> None:
+    builder.read = ReadOperation(3, 0, S, 70, 80, OK, (A, B, C, b"u" * 16), (1, 2, 3, 4), kind=LOCAL)
 
 
-def store_what_was_taken(story: Story) -> None:
-    story.second.outcome, story.second.placed = TAKEN, None
+def store_what_was_taken(builder: HistoryBuilder) -> None:
+    builder.second.outcome, builder.second.placed = TAKEN, None
 
 
-def refuse_ids_that_nobody_has(story: Story) -> None:
-    story.rejected.outcome = TAKEN
+def refuse_ids_that_nobody_has(builder: HistoryBuilder) -> None:
+    builder.rejected.outcome = TAKEN
 
 
-def tear_an_append_apart(story: Story) -> None:
-    story.log[2] = _entry(3, 3, _append((S, 3, 3, (C,))), _append((T, 1, 0, (D,))), MOVED)
+def tear_an_append_apart(builder: HistoryBuilder) -> None:
+    builder.log[2] = _entry(3, 3, _append((S, 3, 3, (C,))), _append((T, 1, 0, (D,))), MOVED)
 
 
-def join_two_appends(story: Story) -> None:
+def join_two_appends(builder: HistoryBuilder) -> None:
     whole = structs.replace(SECOND.append, marks=MOVED.append.marks)
-    story.log[2] = _entry(3, 3, structs.replace(SECOND, append=whole))
+    builder.log[2] = _entry(3, 3, structs.replace(SECOND, append=whole))
 
 
-def elect_two_in_one_term(story: Story) -> None:
-    story.elections.append(Election(0, 2, "n3", 1))
+def elect_two_in_one_term(builder: HistoryBuilder) -> None:
+    builder.elections.append(Election(0, 2, "n3", 1))
 
 
-def elect_one_anew_in_its_old_term(story: Story) -> None:
-    story.elections.append(Election(0, 2, "n2", 2))
+def reelect_one_in_its_old_term(builder: HistoryBuilder) -> None:
+    builder.elections.append(Election(0, 2, "n2", 2))
 
 
-def acknowledge_an_older_term_later(story: Story) -> None:
-    assert story.first.placed is not None
-    story.first.placed = story.first.placed._replace(term=2)
+def acknowledge_an_older_term_later(builder: HistoryBuilder) -> None:
+    assert builder.first.placed is not None
+    builder.first.placed = builder.first.placed._replace(term=2)
 
 
-def move_a_mark_back(story: Story) -> None:
-    story.log.append(_entry(4, 5, _move(Mark("m", 6, 2))))
+def move_a_mark_back(builder: HistoryBuilder) -> None:
+    builder.log.append(_entry(4, 5, _move(Mark("m", 6, 2))))
 
 
-def let_a_fenced_consumer_move_a_mark(story: Story) -> None:
-    story.log.append(_entry(4, 5, _move(Mark("m", 9, 1))))
+def let_a_fenced_consumer_move_a_mark(builder: HistoryBuilder) -> None:
+    builder.log.append(_entry(4, 5, _move(Mark("m", 9, 1))))
 
 
-def lose_a_move(story: Story) -> None:
-    story.log[2] = _entry(3, 3, SECOND)
+def lose_a_move(builder: HistoryBuilder) -> None:
+    builder.log[2] = _entry(3, 3, SECOND)
 
 
-def refuse_a_move_that_goes_on(story: Story) -> None:
-    story.unmoved.marks = (Mark("m", 9, 2),)
+def refuse_a_move_that_goes_on(builder: HistoryBuilder) -> None:
+    builder.unmoved.marks = (Mark("m", 9, 2),)
 
 
-def refuse_a_move_for_what_never_was(story: Story) -> None:
-    story.unmoved.conflict = Unmoved("m", 8, 2)
+def refuse_a_move_for_what_never_was(builder: HistoryBuilder) -> None:
+    builder.unmoved.conflict = MarkNotMoved("m", 8, 2)
 
 
-def refuse_a_move_for_what_was_before(story: Story) -> None:
-    story.log[1] = _entry(2, 1, FIRST, _move(Mark("m", 7, 1)))
-    story.unmoved.marks, story.unmoved.conflict = (Mark("m", 5, 1),), Unmoved("m", 7, 1)
+def refuse_a_move_for_what_was_before(builder: HistoryBuilder) -> None:
+    builder.log[1] = _entry(2, 1, FIRST, _move(Mark("m", 7, 1)))
+    builder.unmoved.marks, builder.unmoved.conflict = (Mark("m", 5, 1),), MarkNotMoved("m", 7, 1)
 
 
-def refuse_a_move_for_one_of_the_future(story: Story) -> None:
-    story.unmoved.invoked, story.unmoved.returned = 22, 25
+def refuse_a_move_for_one_of_the_future(builder: HistoryBuilder) -> None:
+    builder.unmoved.invoked, builder.unmoved.returned = 22, 25
 
 
-def read_a_stale_mark(story: Story) -> None:
-    story.looked.mark = (0, 0)
+def read_a_stale_mark(builder: HistoryBuilder) -> None:
+    builder.looked.mark = (0, 0)
 
 
-def read_a_mark_that_never_was(story: Story) -> None:
-    story.looked.mark = (2, 8)
+def read_a_mark_that_never_was(builder: HistoryBuilder) -> None:
+    builder.looked.mark = (2, 8)
 
 
-def read_a_mark_of_before_the_token(story: Story) -> None:
-    story.looked = replace(story.looked, kind=TOKEN, token=3, mark=(0, 0))
+def read_a_mark_of_before_the_token(builder: HistoryBuilder) -> None:
+    builder.looked = replace(builder.looked, kind=TOKEN, token=3, mark=(0, 0))
 
 
-def skip_an_event(story: Story) -> None:
-    story.followed.events = [(2, B)]
+def skip_an_event(builder: HistoryBuilder) -> None:
+    builder.followed.events = [(2, B)]
 
 
-def skip_the_last_event_that_is_accounted_for(story: Story) -> None:
-    story.followed.events = [(1, A)]
+def skip_the_last_event_that_is_accounted_for(builder: HistoryBuilder) -> None:
+    builder.followed.events = [(1, A)]
 
 
-def deliver_an_event_twice(story: Story) -> None:
-    story.followed.events = [(1, A), (1, A), (2, B)]
+def deliver_an_event_twice(builder: HistoryBuilder) -> None:
+    builder.followed.events = [(1, A), (1, A), (2, B)]
 
 
-def deliver_out_of_order(story: Story) -> None:
-    story.followed.events.reverse()
+def deliver_out_of_order(builder: HistoryBuilder) -> None:
+    builder.followed.events.reverse()
 
 
-def deliver_what_was_never_committed(story: Story) -> None:
-    story.followed.events = [(1, A), (2, b"r" * 16)]
+def deliver_what_was_never_committed(builder: HistoryBuilder) -> None:
+    builder.followed.events = [(1, A), (2, b"r" * 16)]
 
 
-def deliver_what_is_not_wanted(story: Story) -> None:
-    story.followed.selection = Selection(tag="x", types=("other",))
+def deliver_what_is_not_wanted(builder: HistoryBuilder) -> None:
+    builder.followed.selection = Selection(tag="x", types=("other",))
 
 
 @pytest.mark.parametrize(
@@ -407,7 +407,7 @@ def deliver_what_is_not_wanted(story: Story) -> None:
         (tear_an_append_apart, "atomic_appends"),
         (join_two_appends, "atomic_appends"),
         (elect_two_in_one_term, "terms"),
-        (elect_one_anew_in_its_old_term, "terms"),
+        (reelect_one_in_its_old_term, "terms"),
         (acknowledge_an_older_term_later, "terms"),
         (move_a_mark_back, "marks"),
         (let_a_fenced_consumer_move_a_mark, "marks"),
@@ -428,25 +428,25 @@ def deliver_what_is_not_wanted(story: Story) -> None:
     ],
     ids=lambda value: value.__name__ if callable(value) else value,
 )
-def test_a_checker_detects_its_violation(spoil: Callable[[Story], None], checker: str) -> None:
-    story = Story()
-    spoil(story)
-    assert [c for c in story.complaints() if c.startswith(checker + ":")], story.complaints()
+def test_a_checker_detects_its_violation(spoil: Callable[[HistoryBuilder], None], checker: str) -> None:
+    builder = HistoryBuilder()
+    spoil(builder)
+    assert [c for c in builder.complaints() if c.startswith(checker + ":")], builder.complaints()
 
 
 def test_a_local_read_may_be_stale_and_a_reused_event_id_may_be_rejected() -> None:
-    story = Story()
-    story.read = ReadOperation(3, 0, S, 70, 80, OK, (A, B), (1, 2), kind=LOCAL)
-    story.looked = replace(story.looked, kind=LOCAL, mark=(0, 0))
-    story.rejected = AppendOperation(3, 0, (Intent(S, -1, (A, b"r" * 16)),), 50, 60, TAKEN)
-    assert story.complaints() == []
+    builder = HistoryBuilder()
+    builder.read = ReadOperation(3, 0, S, 70, 80, OK, (A, B), (1, 2), kind=LOCAL)
+    builder.looked = replace(builder.looked, kind=LOCAL, mark=(0, 0))
+    builder.rejected = AppendOperation(3, 0, (Intent(S, -1, (A, b"r" * 16)),), 50, 60, TAKEN)
+    assert builder.complaints() == []
 
 
 def test_an_unknown_append_may_be_stored_or_not() -> None:
     for stored in (True, False):
-        story = Story()
-        for operation in (story.second, story.moved):
+        builder = HistoryBuilder()
+        for operation in (builder.second, builder.moved):
             operation.outcome, operation.placed = "unknown", None
         if not stored:
-            story.without_the_last_entry()
-        assert story.complaints() == []
+            builder.without_the_last_entry()
+        assert builder.complaints() == []

@@ -120,7 +120,7 @@ def test_an_idle_leader_whose_data_connections_hang_is_replaced() -> None:
     cluster.pass_time(3 * SUSPICION)
     assert cluster.owners()[1] in ("n3", "n4")
     settled = cluster.elections()
-    appended = [cluster.append(1, at=door) for door in ("n1", "n3", "n4")]
+    appended = [cluster.append(1, at=node_id) for node_id in ("n1", "n3", "n4")]
     cluster.pass_time(SUSPICION)
     assert [operation.outcome for operation in appended] == [OK] * 3
     cluster.pass_time(30 * SECOND)

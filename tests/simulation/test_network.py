@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.simulation.network import BEAT, DATA, Network, Wired
+from tests.simulation.network import BEAT, DATA, Network, ServiceMessage
 from tests.simulation.plan import NetworkPlan
 from tests.simulation.world import World
 
 
-class Ear:
+class ListeningNode:
     """A node that only listens."""
 
     def __init__(self, name: str) -> None:
@@ -34,9 +34,9 @@ class Ear:
         self.told.append(f"refused {peer}")
 
 
-def _pair(plan: NetworkPlan) -> tuple[World, Network, Ear, Ear]:
+def _pair(plan: NetworkPlan) -> tuple[World, Network, ListeningNode, ListeningNode]:
     world = World(1)
-    a, b = Ear("a"), Ear("b")
+    a, b = ListeningNode("a"), ListeningNode("b")
     network = Network(world, plan, [a, b])
     network.node_started(a)
     network.node_started(b)
@@ -186,9 +186,9 @@ def test_a_cut_may_block_data_and_pass_heartbeats() -> None:
 def test_held_messages_are_delivered_when_released() -> None:
     world, network, _, b = _pair(NetworkPlan())
     network.hoard("a", "b", copied=True)
-    network.send_data("a", "b", [1, Wired(b"never doubled")])
+    network.send_data("a", "b", [1, ServiceMessage(b"never doubled")])
     world.run_until(200_000)
-    assert b.heard == [1, Wired(b"never doubled")]
+    assert b.heard == [1, ServiceMessage(b"never doubled")]
     network.release("a", "b", 100_000, 200_000)
     world.run_until(500_000)
     assert b.heard[2:] == [1]

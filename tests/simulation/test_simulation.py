@@ -46,11 +46,11 @@ def test_a_read_confirmed_just_before_its_replica_is_replaced_is_not_served_by_t
 def test_the_same_seed_produces_the_same_schedule() -> None:
     """The same seed produces the same trace, step by step. Otherwise no failure could be replayed."""
 
-    assert _story(7) == _story(7)
-    assert _story(7) != _story(8)
+    assert _trace(7) == _trace(7)
+    assert _trace(7) != _trace(8)
 
 
-def _story(seed: int) -> list[str]:
+def _trace(seed: int) -> list[str]:
     lines: list[str] = []
     simulation = Simulation(draw_plan(seed), trace=lines.append)
     simulation.run()

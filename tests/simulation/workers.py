@@ -31,7 +31,7 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.partition import OWN
 from tests.simulation.calls import Calls
 from tests.simulation.history import History
-from tests.simulation.invariants import Canon, Invariants
+from tests.simulation.invariants import CommittedLog, Invariants
 from tests.simulation.plan import SECOND, Plan
 from tests.simulation.process import ProcessLoop
 from tests.simulation.world import World
@@ -49,7 +49,7 @@ FIRST_NUMBER = 1_000_000
 """The first client number that these processes use in a history."""
 
 
-class CannotYet(Exception):
+class NotRepairedYet(Exception):
     """Raised by a handler until its event is repaired."""
 
 
@@ -72,7 +72,7 @@ class WorkGroup:
         self.is_mended = False
         self._nodes = nodes
         self._history = history
-        self._canon: Sequence[Canon] = invariants.canon
+        self._canonical: Sequence[CommittedLog] = invariants.canonical
         self._numbers = count(FIRST_NUMBER)
         self._handled: dict[str, int] = {}
         """Of each stream, up to which version everything was handled."""
@@ -178,8 +178,8 @@ class WorkGroup:
         """Streams with committed events that have not been handled."""
         return [
             f"{stream} at {self._handled.get(stream, 0)} of {version}"
-            for canon in self._canon
-            for stream, version in canon.versions.items()
+            for canonical in self._canonical
+            for stream, version in canonical.versions.items()
             if not stream.startswith(OWN) and self._handled.get(stream, 0) < version
         ]
 
@@ -281,7 +281,7 @@ class Worker(Process):
             await asyncio.Event().wait()
         await asyncio.sleep(self._random.choice((0, 0, 0, 0.001, 0.01, 0.1)))
         if self.group.is_broken(event):
-            raise CannotYet
+            raise NotRepairedYet
         self.group.ends(event)
 
 

@@ -24,10 +24,10 @@ from allsource.storage.model.entry import Append, Entry, NewAppend, Part, Place
 from allsource.storage.model.errors import AllsourceError, WrongExpectedVersion
 from allsource.storage.model.expected import ANY, is_met, show_expected
 from allsource.storage.model.log import HardState, PartitionWrite, StreamHead, StreamSlice
+from tests.storage.competing_writers import MANY, ONE, TASKS, THREADS, CompetingWriters, all_at_once
 from tests.storage.contract import PARTITIONS, RandomHistory
 from tests.storage.decision_contract import against_the_pure_decision
 from tests.storage.repository_contract import Clock, RandomRepository
-from tests.storage.rivals import MANY, ONE, TASKS, THREADS, Rivals, all_at_once
 from tests.storage.test_memory import MemoryBackend
 from tests.storage.test_repository import MemoryRepositoryBackend
 from tests.structs import replace
@@ -136,7 +136,7 @@ class MarkNotRestored(MemoryStorage):
             }
 
 
-class OneForAll(MemoryStorage):
+class SameResultForAllAppends(MemoryStorage):
     """All appends of an entry are said to be its first."""
 
     def place_of_append(self, partition: int, first_event_id: bytes) -> Place | None:
@@ -154,7 +154,7 @@ class KeepsVotes(MemoryStorage):
             self._logs[partition].hard = kept
 
 
-class ComesBack(MemoryStorage):
+class RevivesDroppedPartition(MemoryStorage):
     """A partition that was dropped is there again after a crash."""
 
     def drop(self, *partitions: int, meta: Mapping[str, bytes] | None = None) -> None:
@@ -164,7 +164,7 @@ class ComesBack(MemoryStorage):
 
 STORAGE_MUTANTS = [
     *(MissedRollback, HeadNotRestored, LosesSynced, TornWrite, SliceTooFar, NoopsTakePositions),
-    *(TagNotRestored, MarkNotRestored, OneForAll, KeepsVotes, ComesBack),
+    *(TagNotRestored, MarkNotRestored, SameResultForAllAppends, KeepsVotes, RevivesDroppedPartition),
 ]
 
 
@@ -279,7 +279,7 @@ class NamesAnotherVersion(LogRepository):
             raise WrongExpectedVersion(appends[0].stream, error.details["expected"], actual) from None
 
 
-class ConsolesLosers(LogRepository):
+class ReportsLosersAsWinners(LogRepository):
     """Tells every other loser that it has won."""
 
     _lost = 0
@@ -294,22 +294,29 @@ class ConsolesLosers(LogRepository):
         return self._won
 
 
-CONCURRENT_MUTANTS = [LostUpdate, Gap, ReusedVersion, ChecksTooEarly, NamesAnotherVersion, ConsolesLosers]
+CONCURRENT_MUTANTS = [
+    LostUpdate,
+    Gap,
+    ReusedVersion,
+    ChecksTooEarly,
+    NamesAnotherVersion,
+    ReportsLosersAsWinners,
+]
 
 
-async def rival(kind: type[LogRepository], streams: tuple[str, ...], way: str) -> None:
+async def run_competing_writers(kind: type[LogRepository], streams: tuple[str, ...], way: str) -> None:
     """Run the tests of `WritingContract`."""
     async with BrokenBackend(kind).make() as events:
-        rivals = Rivals(events, streams)
+        writers = CompetingWriters(events, streams)
         match way:
             case "tasks":
-                await rivals.by_tasks(TASKS, tries=32)
+                await writers.by_tasks(TASKS, tries=32)
             case "threads":
-                await rivals.by_threads(THREADS, tries=32)
+                await writers.by_threads(THREADS, tries=32)
             case _:
                 await all_at_once(events, streams, rounds=8)
                 return
-        await rivals.check()
+        await writers.check()
 
 
 WAYS = [(streams, way) for streams in (ONE, MANY) for way in ("tasks", "threads", "all at once")]
@@ -319,7 +326,7 @@ WAYS = [(streams, way) for streams in (ONE, MANY) for way in ("tasks", "threads"
 def test_the_unmutated_repository_passes_with_concurrent_writers(
     streams: tuple[str, ...], way: str
 ) -> None:
-    asyncio.run(rival(LogRepository, streams, way))
+    asyncio.run(run_competing_writers(LogRepository, streams, way))
 
 
 @pytest.mark.parametrize(("streams", "way"), WAYS)
@@ -327,7 +334,7 @@ def test_the_unmutated_repository_passes_with_concurrent_writers(
 def test_broken_repositories_fail_with_concurrent_writers(
     mutant: type[LogRepository], streams: tuple[str, ...], way: str
 ) -> None:
-    assert _fails_async(lambda: rival(mutant, streams, way)), mutant.__doc__
+    assert _fails_async(lambda: run_competing_writers(mutant, streams, way)), mutant.__doc__
 
 
 REPOSITORY_MUTANTS = [LostUpdate, Gap, ReusedVersion, HalfAnAppend]

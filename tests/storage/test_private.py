@@ -14,7 +14,7 @@ from allsource.storage.repository import open_repository
 
 
 @pytest.fixture(autouse=True)
-def _generous() -> Iterator[None]:
+def _permissive_umask() -> Iterator[None]:
     """A umask that would give everyone access."""
     before = os.umask(0)
     yield

@@ -40,7 +40,7 @@ class Disk:
             raise self.error
 
 
-class Told:
+class SyncReports:
     """Records what a sync thread reports."""
 
     def __init__(self, disk: Disk) -> None:
@@ -61,7 +61,7 @@ class Told:
 async def test_pending_numbers_share_a_sync_and_the_highest_is_reported() -> None:
     disk = Disk()
     disk.gate.clear()
-    told = Told(disk)
+    told = SyncReports(disk)
     told.thread.request(1)
     told.thread.start()
     await until(lambda: disk.syncs == 1)
@@ -76,7 +76,7 @@ async def test_pending_numbers_share_a_sync_and_the_highest_is_reported() -> Non
 async def test_a_stop_completes_earlier_sync_requests() -> None:
     disk = Disk()
     disk.gate.clear()
-    told = Told(disk)
+    told = SyncReports(disk)
     told.thread.start()
     told.thread.request(1)
     await until(lambda: disk.syncs == 1)
@@ -85,13 +85,13 @@ async def test_a_stop_completes_earlier_sync_requests() -> None:
     told.thread.stop()
     assert disk.syncs == 2
     await until(lambda: told.done == [2])
-    Told(disk).thread.stop()  # a thread that never started
+    SyncReports(disk).thread.stop()  # a thread that never started
 
 
 async def test_a_stop_leaves_no_file_open() -> None:
     gc.collect()  # or a file of an earlier test may be closed meanwhile
     before = os.listdir("/dev/fd")
-    told = Told(Disk())
+    told = SyncReports(Disk())
     told.thread.start()
     told.thread.stop()
     told.thread.stop()
@@ -118,7 +118,7 @@ async def test_the_thread_wakes_the_loop_without_call_soon_threadsafe(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(asyncio.get_running_loop(), "call_soon_threadsafe", mock.Mock(side_effect=OSError))
-    told = Told(Disk())
+    told = SyncReports(Disk())
     told.thread.start()
     told.thread.request(1)
     await until(lambda: told.done == [1])
@@ -197,7 +197,7 @@ def test_an_urgent_sync_does_not_wait() -> None:
 async def test_any_error_in_the_thread_is_reported_once_and_never_as_success(error: BaseException) -> None:
     disk = Disk()
     disk.error = error
-    told = Told(disk)
+    told = SyncReports(disk)
     told.thread.start()
     told.thread.request(1)
     await until(lambda: bool(told.failed))

@@ -1,11 +1,11 @@
-"""The repository contract under concurrent writers. `rivals` describes the model."""
+"""The repository contract under concurrent writers. `competing_writers` describes the model."""
 
 from __future__ import annotations
 
 import pytest
 
 from allsource.storage.repository import EventStreamRepository
-from tests.storage.rivals import MANY, ONE, TASKS, THREADS, Rivals, all_at_once
+from tests.storage.competing_writers import MANY, ONE, TASKS, THREADS, CompetingWriters, all_at_once
 
 STREAMS = pytest.mark.parametrize("streams", [ONE, MANY], ids=["one stream", "many streams"])
 
@@ -17,17 +17,17 @@ class WritingContract:
     async def test_each_version_has_one_winner_among_64_tasks(
         self, events: EventStreamRepository, streams: tuple[str, ...]
     ) -> None:
-        rivals = Rivals(events, streams)
-        await rivals.by_tasks(TASKS, tries=32)
-        await rivals.check()
+        writers = CompetingWriters(events, streams)
+        await writers.by_tasks(TASKS, tries=32)
+        await writers.check()
 
     @STREAMS
     async def test_each_version_has_one_winner_among_8_threads(
         self, events: EventStreamRepository, streams: tuple[str, ...]
     ) -> None:
-        rivals = Rivals(events, streams)
-        await rivals.by_threads(THREADS, tries=32)
-        await rivals.check()
+        writers = CompetingWriters(events, streams)
+        await writers.by_threads(THREADS, tries=32)
+        await writers.check()
 
     @STREAMS
     async def test_of_64_claims_to_a_version_one_is_granted(

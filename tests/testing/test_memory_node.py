@@ -22,7 +22,7 @@ from allsource.testing.node import MemoryNode
 
 SHORT_S = 0.3
 """The timeout for a call that is expected to reach its deadline."""
-PATIENT_S = 60.0
+LONG_TIMEOUT_S = 60.0
 
 
 _opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -64,8 +64,10 @@ async def test_an_unknown_outcome_is_resolved_by_retrying_the_same_events(
     allsource_node.leave_next_append_unknown(stored=stored)
     with pytest.raises(OutcomeUnknown):
         await allsource_client.append("s", event, timeout_s=SHORT_S)
-    await allsource_client.append("other", NewEvent.json("T"), timeout_s=PATIENT_S)  # only one was affected
-    result = await allsource_client.append("s", event, timeout_s=PATIENT_S)
+    await allsource_client.append(
+        "other", NewEvent.json("T"), timeout_s=LONG_TIMEOUT_S
+    )  # only one was affected
+    result = await allsource_client.append("s", event, timeout_s=LONG_TIMEOUT_S)
     assert result.duplicate == stored
     assert (await allsource_client.stream_info("s")).current_version == 1
 
@@ -100,7 +102,7 @@ async def test_a_client_waits_for_an_unavailable_node(
         with pytest.raises(urllib.error.URLError):
             await asyncio.to_thread(post, f"{allsource_node.http}/v1/append", {})
         waiting = asyncio.create_task(
-            allsource_client.append("s", NewEvent.json("T", 2), 1, timeout_s=PATIENT_S)
+            allsource_client.append("s", NewEvent.json("T", 2), 1, timeout_s=LONG_TIMEOUT_S)
         )
         await asyncio.sleep(0)  # the append is in flight
         assert not waiting.done()
@@ -110,7 +112,7 @@ async def test_a_client_waits_for_an_unavailable_node(
 async def test_a_slow_node_delays_responses(allsource_node: MemoryNode, allsource_client: Client) -> None:
     with allsource_node.slow(SHORT_S):
         begun = time.monotonic()
-        await allsource_client.append("s", NewEvent.json("T"), timeout_s=PATIENT_S)
+        await allsource_client.append("s", NewEvent.json("T"), timeout_s=LONG_TIMEOUT_S)
         assert time.monotonic() - begun >= SHORT_S
 
 
@@ -162,14 +164,14 @@ async def test_a_fault_lasts_until_the_outermost_block_ends(
         with node.slow(SHORT_S / 10):
             pass
         begun = time.monotonic()
-        await client.read_stream("s", timeout_s=PATIENT_S)
+        await client.read_stream("s", timeout_s=LONG_TIMEOUT_S)
         assert time.monotonic() - begun >= SHORT_S
     with node.away():
         with node.away():
             pass
         with pytest.raises(Unavailable):
             await client.read_stream("s", timeout_s=SHORT_S)
-    assert (await client.read_stream("s", timeout_s=PATIENT_S)).current_version == 2
+    assert (await client.read_stream("s", timeout_s=LONG_TIMEOUT_S)).current_version == 2
 
 
 def test_the_plugin_in_a_project_of_its_own(tmp_path: Path) -> None:

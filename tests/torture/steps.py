@@ -26,7 +26,7 @@ from allsource.node.replica.exit import EXIT_DAMAGED, EXIT_STORAGE
 from allsource.storage.model.errors import AllsourceError
 from tests.network.cluster import LanCluster
 from tests.network.lan import Lan
-from tests.network.stories import STORIES
+from tests.network.scenarios import SCENARIOS
 
 MEMBERS_MIN = 3
 PATIENCE_S = 180.0
@@ -126,7 +126,7 @@ class Steps:
 
     async def cut(self) -> None:
         """The network fails in some way, and heals."""
-        await STORIES[self._chance.choice(CUTS)].cut(self._lan, self._chance)
+        await SCENARIOS[self._chance.choice(CUTS)].cut(self._lan, self._chance)
         await asyncio.sleep(self._chance.uniform(0.3, 4))
         self._lan.heal()
 
@@ -232,8 +232,8 @@ class Steps:
         return [one["partition"] for one in found.get("partitions", ()) if one["faults"]]
 
     async def _map(self) -> ClusterMap:
-        async with ClusterApi(self._cluster.settings) as door:
-            return await door.map()
+        async with ClusterApi(self._cluster.settings) as api:
+            return await api.map()
 
     async def _are_renewed(self, node_id: str, damaged: list[int], before: ClusterMap) -> bool:
         """Whether the node has dropped its corrupt replicas. It finds corruption when a read hits it, or in
@@ -256,9 +256,9 @@ class Steps:
         refusal: AllsourceError | None = None
         for _ in range(int(PATIENCE_S)):
             try:
-                async with ClusterApi(self._cluster.settings) as door:
-                    now = await door.map()
-                    await door.change(name, {"map_version": now.version, **wish})
+                async with ClusterApi(self._cluster.settings) as api:
+                    now = await api.map()
+                    await api.change(name, {"map_version": now.version, **wish})
                     return
             except AllsourceError as error:
                 refusal = error

@@ -25,7 +25,7 @@ NOW = datetime.now(UTC)
 RENEW = "allsource certs node"
 
 
-def lasting(cluster: Cluster, begin: int, end: int, authority: Authority | None = None) -> None:
+def issue_with_validity(cluster: Cluster, begin: int, end: int, authority: Authority | None = None) -> None:
     """Give n1 a certificate whose validity starts and ends the given numbers of days from now."""
     key, whom = new_key(), CertificateSubject("shop", "node", "n1")
     period = Period(NOW + timedelta(days=begin), NOW + timedelta(days=end))
@@ -95,15 +95,19 @@ FAULTS: dict[str, tuple[Hurt, str, str]] = {
         "n1.pem does not name n1: it needs the URI allsource://shop/node/n1, and has allsource://shop/node/n2",
         RENEW,
     ),
-    "expired": (lambda c: lasting(c, -10, -1), "n1.pem expired on", RENEW),
-    "not yet valid": (lambda c: lasting(c, 1, 90), "n1.pem is not valid before", RENEW),
-    "expires soon": (lambda c: lasting(c, -10, 20), "n1.pem expires on", RENEW),
+    "expired": (lambda c: issue_with_validity(c, -10, -1), "n1.pem expired on", RENEW),
+    "not yet valid": (lambda c: issue_with_validity(c, 1, 90), "n1.pem is not valid before", RENEW),
+    "expires soon": (lambda c: issue_with_validity(c, -10, 20), "n1.pem expires on", RENEW),
     "another host": (
         lambda c: c.write("10.0.0.1", "127.0.0.1", "127.0.0.1"),
         "n1.pem does not name the host 10.0.0.1, so clients reject it; it names localhost",
         RENEW,
     ),
-    "a stranger's": (lambda c: lasting(c, -1, 90, authority_lasting(90)), "not signed by any CA", RENEW),
+    "a stranger's": (
+        lambda c: issue_with_validity(c, -1, 90, authority_lasting(90)),
+        "not signed by any CA",
+        RENEW,
+    ),
     "not for servers": (for_clients_alone, "n1.pem needs an extended key usage", RENEW),
     "open to others": (
         lambda c: c.places.pair("n1").key.chmod(0o640),

@@ -41,7 +41,7 @@ def document(text: str) -> UsersDocument:
     return UsersDocument(text, users)
 
 
-def says(changed: UsersDocument) -> bool:
+def round_trips(changed: UsersDocument) -> bool:
     """Whether the text of an edited document parses to the document's users."""
     return document(changed.text).users == changed.users
 
@@ -84,7 +84,7 @@ def test_only_the_intended_text_changes(change: str) -> None:
     act, expected = CHANGES[change]
     changed = act(document(BLOCK))
     assert changed.text == expected
-    assert says(changed)
+    assert round_trips(changed)
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ def test_edits_work_with_any_formatting(text: str) -> None:
         User("null", (token_of("x").digest,), True, (grant("read", streams="ä-*"),))
     )
     assert more.text.startswith(text)
-    assert says(more)
+    assert round_trips(more)
     if "name: a" in text:
         for changed in (
             tokens("a", NEW)(more),
@@ -112,7 +112,7 @@ def test_edits_work_with_any_formatting(text: str) -> None:
             without("a")(more),
             without("null")(more),
         ):
-            assert says(changed)
+            assert round_trips(changed)
 
 
 def test_adding_and_removing_a_user_restores_the_text() -> None:

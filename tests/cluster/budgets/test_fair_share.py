@@ -28,7 +28,7 @@ class Node:
             lambda: self.now_us, lambda: self.now_us - self.idle_us, lambda user: self.limit
         )
         self.turns = TimeSlices(self.soon.append, lambda: self.now_us, 10_000)
-        self.begun: deque[Asker] = deque()
+        self.begun: deque[UserConnection] = deque()
 
     def goes_round(self, cost_us: int = 0, idle_us: int = 0) -> int:
         """Run one loop iteration, which answers all started requests at this cost each. Returns their
@@ -47,7 +47,7 @@ class Node:
 NUMBERS = numbers_from(1)
 
 
-class Asker(Connection):
+class UserConnection(Connection):
     """A connection of this user, or of a unique one."""
 
     asks: Request = ReadStream("s")
@@ -78,13 +78,13 @@ class Asker(Connection):
 
 def test_a_single_user_is_not_throttled() -> None:
     node = Node()
-    greedy = Asker(node, requests=1000)
+    greedy = UserConnection(node, requests=1000)
     assert greedy.share.in_flight == 1000
 
 
 def test_a_modest_user_is_served_at_once_beside_a_flood() -> None:
     node = Node()
-    modest, greedy = Asker(node, requests=1), Asker(node, requests=1000)
+    modest, greedy = UserConnection(node, requests=1), UserConnection(node, requests=1000)
     assert (len(modest.handed_over), greedy.share.in_flight) == (1, FIRST)
     modest.ask(1)
     assert len(modest.handed_over) == 2
@@ -93,21 +93,21 @@ def test_a_modest_user_is_served_at_once_beside_a_flood() -> None:
 def test_describe_requests_do_not_count_as_competition() -> None:
     """Idle clients and monitoring send such requests."""
     node = Node()
-    watcher = Asker(node)
+    watcher = UserConnection(node)
     watcher.asks = DescribeCluster()
     watcher.ask(1)
-    assert len(Asker(node, requests=1000).handed_over) == 1000
+    assert len(UserConnection(node, requests=1000).handed_over) == 1000
 
 
 def test_a_user_does_not_compete_with_its_own_forwarded_requests() -> None:
     node = Node()
-    here, forwarded = Asker(node, "orders"), Asker(node)
+    here, forwarded = UserConnection(node, "orders"), UserConnection(node)
     forwarded.intake.share = node.shares.of_forwarded("orders")
     for _ in range(3):
         here.ask(1000)
         forwarded.ask(1000)
     assert (len(here.handed_over), len(forwarded.handed_over)) == (3000, 3000)
-    Asker(node, "others", requests=1)
+    UserConnection(node, "others", requests=1)
     here.ask(1000)
     forwarded.ask(1000)
     node.goes_round()
@@ -118,8 +118,8 @@ def test_the_window_admits_only_what_can_finish_soon() -> None:
     """The window admits few large requests, or many small ones."""
     for cost_us, expected in ((WORK_US, LEAST), (WORK_US // 100, 100)):
         node = Node()
-        Asker(node, requests=1)
-        Asker(node, requests=100_000)
+        UserConnection(node, requests=1)
+        UserConnection(node, requests=100_000)
         turns = [node.goes_round(cost_us) for _ in range(400)][200:]
         assert expected * 0.9 <= max(turns) <= max(LEAST, expected * 1.1)
 
@@ -128,8 +128,8 @@ def test_small_bursts_of_large_requests_are_throttled_too() -> None:
     """32 appends of 500 events fit in the initial window. Their cost must still be measured, or each such
     burst delays everyone else."""
     node = Node()
-    Asker(node, requests=1)
-    greedy = Asker(node)
+    UserConnection(node, requests=1)
+    greedy = UserConnection(node)
     for _ in range(50):
         greedy.ask(FIRST // 2)
         while node.goes_round(2 * WORK_US):
@@ -143,25 +143,25 @@ def test_no_request_waits_on_a_nearly_idle_node() -> None:
     bursts."""
     node = Node()
     for _ in range(3000):
-        Asker(node, requests=1)
+        UserConnection(node, requests=1)
         node.goes_round(WORK_US, idle_us=100_000)
-    assert len(Asker(node, requests=FIRST // 2).handed_over) == FIRST // 2
+    assert len(UserConnection(node, requests=FIRST // 2).handed_over) == FIRST // 2
 
 
 def test_the_window_grows_when_requests_wait_for_the_disk() -> None:
     most = []
     for idle_us in (0, 20_000):
         node = Node()
-        Asker(node, requests=1)
-        Asker(node, requests=100_000)
+        UserConnection(node, requests=1)
+        UserConnection(node, requests=100_000)
         most.append(max([node.goes_round(50, idle_us) for _ in range(100)][50:]))
     assert most[1] > 1.5 * most[0]
 
 
 def test_a_user_is_not_throttled_once_the_others_have_been_idle_for_long() -> None:
     node = Node()
-    Asker(node, requests=1)
-    greedy = Asker(node, requests=5000)
+    UserConnection(node, requests=1)
+    greedy = UserConnection(node, requests=5000)
     node.goes_round()
     node.now_us += MEMORY_US
     for _ in range(3):
@@ -171,10 +171,10 @@ def test_a_user_is_not_throttled_once_the_others_have_been_idle_for_long() -> No
 
 def test_a_throttled_connection_resumes_beside_ones_admitted_after_competition_ended() -> None:
     node = Node()
-    Asker(node, requests=1)
-    held_up = Asker(node, "greedy", requests=1000)
+    UserConnection(node, requests=1)
+    held_up = UserConnection(node, "greedy", requests=1000)
     node.now_us += MEMORY_US
-    late = Asker(node, "greedy", requests=2 * FIRST)
+    late = UserConnection(node, "greedy", requests=2 * FIRST)
     node.goes_round()
     assert node.begun.count(late) == 2 * FIRST
     node.begun = deque(one for one in node.begun if one is not late)  # they stay in flight
@@ -185,8 +185,8 @@ def test_a_throttled_connection_resumes_beside_ones_admitted_after_competition_e
 
 def test_many_connections_of_one_user_have_one_share() -> None:
     node = Node()
-    Asker(node, requests=1)
-    crowd = [Asker(node, "greedy", requests=10) for _ in range(100)]
+    UserConnection(node, requests=1)
+    crowd = [UserConnection(node, "greedy", requests=10) for _ in range(100)]
     assert sum(len(one.handed_over) for one in crowd) == FIRST
     for _ in range(100):
         node.goes_round()
@@ -195,7 +195,7 @@ def test_many_connections_of_one_user_have_one_share() -> None:
 
 def test_a_per_user_limit_applies_without_competition_and_follows_the_file() -> None:
     node = Node(limit=3)
-    user = Asker(node, "orders", requests=20)
+    user = UserConnection(node, "orders", requests=20)
     assert user.share.in_flight == 3
     node.limit = None
     node.shares.look_again()
@@ -205,7 +205,7 @@ def test_a_per_user_limit_applies_without_competition_and_follows_the_file() -> 
 
 def test_a_closed_connection_releases_its_slots() -> None:
     node = Node(limit=3)
-    first, second = Asker(node, "orders", requests=5), Asker(node, "orders", requests=5)
+    first, second = UserConnection(node, "orders", requests=5), UserConnection(node, "orders", requests=5)
     assert len(first.handed_over) == 3
     assert not second.handed_over
     first.closing = True
@@ -225,7 +225,7 @@ def test_no_connection_starves_in_random_schedules(acts: list[tuple[int, str, in
     """Connections of three users send requests, pause and resume reading, and close. The remaining ones are
     served."""
     node = Node(limit=5)
-    askers = [Asker(node, f"user-{n % 3}") for n in range(6)]
+    askers = [UserConnection(node, f"user-{n % 3}") for n in range(6)]
     asked = [0] * 6
     for number, act, count in acts:
         asker = askers[number]

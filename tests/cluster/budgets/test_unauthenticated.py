@@ -10,56 +10,56 @@ from allsource.cluster.budgets.unauthenticated import UnauthenticatedConnections
 
 
 def test_the_oldest_connection_of_a_single_address_is_evicted() -> None:
-    strangers: UnauthenticatedConnections[int] = UnauthenticatedConnections(3)
-    assert [strangers.add(number, "a") for number in range(6)] == [None, None, None, 0, 1, 2]
-    assert len(strangers) == 3
+    pending: UnauthenticatedConnections[int] = UnauthenticatedConnections(3)
+    assert [pending.add(number, "a") for number in range(6)] == [None, None, None, 0, 1, 2]
+    assert len(pending) == 3
 
 
 def test_the_address_with_most_connections_loses_one() -> None:
-    strangers: UnauthenticatedConnections[str] = UnauthenticatedConnections(4)
+    pending: UnauthenticatedConnections[str] = UnauthenticatedConnections(4)
     for name in ("b1", "a1", "a2", "a3"):
-        assert strangers.add(name, name[0]) is None
-    assert strangers.add("c1", "c") == "a1"
-    assert strangers.add("c2", "c") == "a2"
+        assert pending.add(name, name[0]) is None
+    assert pending.add("c1", "c") == "a1"
+    assert pending.add("c2", "c") == "a2"
 
 
 def test_a_flood_evicts_only_its_own_connections() -> None:
-    strangers: UnauthenticatedConnections[str] = UnauthenticatedConnections(8)
+    pending: UnauthenticatedConnections[str] = UnauthenticatedConnections(8)
     for name in ("x1", "y1", "y2"):
-        strangers.add(name, name[0])
-    gone = [strangers.add(f"a{number}", "a") for number in range(1000)]
+        pending.add(name, name[0])
+    gone = [pending.add(f"a{number}", "a") for number in range(1000)]
     assert all(name is None or name.startswith("a") for name in gone)
 
 
 def test_a_connection_that_left_is_not_evicted() -> None:
-    strangers: UnauthenticatedConnections[int] = UnauthenticatedConnections(2)
-    strangers.add(1, "a")
-    strangers.add(2, "a")
-    strangers.remove(1)
-    strangers.remove(1)
-    assert strangers.add(3, "a") is None
-    assert strangers.add(4, "a") == 2
+    pending: UnauthenticatedConnections[int] = UnauthenticatedConnections(2)
+    pending.add(1, "a")
+    pending.add(2, "a")
+    pending.remove(1)
+    pending.remove(1)
+    assert pending.add(3, "a") is None
+    assert pending.add(4, "a") == 2
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_the_limit_holds_and_every_connection_is_tracked(seed: int) -> None:
     chance = random.Random(seed)
-    strangers: UnauthenticatedConnections[int] = UnauthenticatedConnections(10)
+    pending: UnauthenticatedConnections[int] = UnauthenticatedConnections(10)
     inside: set[int] = set()
     for number in range(2000):
         if inside and chance.random() < 0.4:
             leaver = chance.choice(sorted(inside))
-            strangers.remove(leaver)
+            pending.remove(leaver)
             inside.remove(leaver)
-        put_out = strangers.add(number, chance.choice("abcdefghijklmnop"))
+        put_out = pending.add(number, chance.choice("abcdefghijklmnop"))
         inside.add(number)
         if put_out is not None:
             inside.remove(put_out)
-        assert len(strangers) == len(inside) <= 10
+        assert len(pending) == len(inside) <= 10
     for one in inside:
-        strangers.remove(one)
-    assert len(strangers) == 0
-    assert not strangers._by_origin
+        pending.remove(one)
+    assert len(pending) == 0
+    assert not pending._by_origin
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from allsource.cluster.consensus.balance import (
 )
 from allsource.cluster.consensus.messages import Beat, GroupBeat
 from allsource.cluster.membership.registry import NodeRegistry, Readiness
-from tests.cluster.consensus.lab import SECOND, Bench
+from tests.cluster.consensus.bench import SECOND, Bench
 
 MEMBERS = ("b", "a", "c")
 """The preferred leader of partition 0 is b; `Bench` is node a."""

@@ -9,7 +9,7 @@ import pytest
 from allsource.cluster.consensus.link_health import LinkHealth, Traffic
 from allsource.cluster.consensus.messages import Append, Echo, EchoReply, Message
 from allsource.cluster.consensus.validation import ProtocolViolation
-from tests.cluster.consensus.lab import core_of, entry
+from tests.cluster.consensus.bench import core_of, entry
 from tests.simulation.disk import SimDisk
 
 SUSPICION = 400_000
@@ -18,109 +18,109 @@ MEBIBYTE = 1 << 20
 
 
 @pytest.fixture
-def lanes() -> LinkHealth:
+def link_health() -> LinkHealth:
     found = LinkHealth(("b", "c"), SUSPICION, 1 << 32)
     for peer in ("b", "c"):
         found.connected(peer, 0)
     return found
 
 
-def carries(lanes: LinkHealth, now: int, inflight_bytes: int = 0) -> bool:
-    return lanes.carries("b", inflight_bytes, now)
+def carries(link_health: LinkHealth, now: int, inflight_bytes: int = 0) -> bool:
+    return link_health.carries("b", inflight_bytes, now)
 
 
-def test_an_active_link_gets_no_echo(lanes: LinkHealth) -> None:
+def test_an_active_link_gets_no_echo(link_health: LinkHealth) -> None:
     for now in range(0, 10 * SUSPICION, QUARTER):
-        lanes.moved("b", now)
-        assert lanes.echo_due("b", now + QUARTER) is None
-        assert carries(lanes, now + QUARTER)
+        link_health.moved("b", now)
+        assert link_health.echo_due("b", now + QUARTER) is None
+        assert carries(link_health, now + QUARTER)
 
 
-def test_an_idle_link_gets_two_echoes_per_suspicion_timeout(lanes: LinkHealth) -> None:
+def test_an_idle_link_gets_two_echoes_per_suspicion_timeout(link_health: LinkHealth) -> None:
     asked = 0
     for now in range(0, 100 * SUSPICION, 10_000):
-        number = lanes.echo_due("b", now)
+        number = link_health.echo_due("b", now)
         if number is not None:
             asked += 1
-            assert lanes.echoed("b", number, now)
-        assert carries(lanes, now)
+            assert link_health.echoed("b", number, now)
+        assert carries(link_health, now)
     assert asked == 199
 
 
-def test_a_silent_link_gets_another_echo_and_is_then_declared_dead(lanes: LinkHealth) -> None:
-    numbers = [lanes.echo_due("b", now) for now in range(0, SUSPICION + HALF, 10_000)]
+def test_a_silent_link_gets_another_echo_and_is_then_declared_dead(link_health: LinkHealth) -> None:
+    numbers = [link_health.echo_due("b", now) for now in range(0, SUSPICION + HALF, 10_000)]
     assert [n for n in numbers if n is not None] == [(1 << 32) + i for i in range(1, 5)]
-    assert carries(lanes, SUSPICION + HALF - 1)
-    assert not carries(lanes, SUSPICION + HALF)
-    assert lanes.carries("c", 0, SUSPICION + HALF), "each peer for itself"
-    lanes.moved("b", SUSPICION + HALF)
-    assert carries(lanes, SUSPICION + HALF), "whatever arrives there shows that it carries"
+    assert carries(link_health, SUSPICION + HALF - 1)
+    assert not carries(link_health, SUSPICION + HALF)
+    assert link_health.carries("c", 0, SUSPICION + HALF), "each peer for itself"
+    link_health.moved("b", SUSPICION + HALF)
+    assert carries(link_health, SUSPICION + HALF), "whatever arrives there shows that it carries"
 
 
-def test_a_reply_to_any_pending_echo_counts_and_a_stale_one_does_not(lanes: LinkHealth) -> None:
-    old = lanes.echo_due("b", HALF)
+def test_a_reply_to_any_pending_echo_counts_and_a_stale_one_does_not(link_health: LinkHealth) -> None:
+    old = link_health.echo_due("b", HALF)
     assert old is not None
-    assert lanes.echoed("b", old, HALF)
-    assert not lanes.echoed("b", old, HALF), "it comes twice"
-    first = lanes.echo_due("b", 2 * HALF)
-    again = lanes.echo_due("b", 2 * HALF + QUARTER)
+    assert link_health.echoed("b", old, HALF)
+    assert not link_health.echoed("b", old, HALF), "it comes twice"
+    first = link_health.echo_due("b", 2 * HALF)
+    again = link_health.echo_due("b", 2 * HALF + QUARTER)
     assert first is not None
     assert again == first + 1
     late = 2 * HALF + SUSPICION
-    assert not lanes.echoed("b", old, late)
-    assert not carries(lanes, late)
-    assert lanes.echoed("b", first, late)
-    assert carries(lanes, late)
+    assert not link_health.echoed("b", old, late)
+    assert not carries(link_health, late)
+    assert link_health.echoed("b", first, late)
+    assert carries(link_health, late)
 
 
-def test_the_echo_timeout_allows_for_a_slow_link(lanes: LinkHealth) -> None:
-    lanes.echo_due("b", HALF)
+def test_the_echo_timeout_allows_for_a_slow_link(link_health: LinkHealth) -> None:
+    link_health.echo_due("b", HALF)
     dead = HALF + SUSPICION
-    assert not carries(lanes, dead)
-    assert carries(lanes, dead, 4 * MEBIBYTE), "under way before the echo"
-    lanes.received("b", 4 * MEBIBYTE)
-    assert carries(lanes, dead + 999_999), "the answer comes behind what the peer sends"
-    assert not carries(lanes, dead + 1_000_000)
-    lanes.traffic("b", Traffic(0, 8 * MEBIBYTE), dead)
-    lanes.traffic("b", Traffic(0, 64 * MEBIBYTE), dead)
-    assert carries(lanes, dead + 2_999_999), "what comes behind the echo does not hold it up"
-    assert not carries(lanes, dead + 3_000_000)
-    lanes.traffic("b", Traffic(0, 8 * MEBIBYTE, 4 * MEBIBYTE), dead)
-    assert carries(lanes, dead + 3_999_999), "one large entry may take longer than the suspicion time"
-    assert not carries(lanes, dead + 4_000_000)
+    assert not carries(link_health, dead)
+    assert carries(link_health, dead, 4 * MEBIBYTE), "under way before the echo"
+    link_health.received("b", 4 * MEBIBYTE)
+    assert carries(link_health, dead + 999_999), "the answer comes behind what the peer sends"
+    assert not carries(link_health, dead + 1_000_000)
+    link_health.traffic("b", Traffic(0, 8 * MEBIBYTE), dead)
+    link_health.traffic("b", Traffic(0, 64 * MEBIBYTE), dead)
+    assert carries(link_health, dead + 2_999_999), "what comes behind the echo does not hold it up"
+    assert not carries(link_health, dead + 3_000_000)
+    link_health.traffic("b", Traffic(0, 8 * MEBIBYTE, 4 * MEBIBYTE), dead)
+    assert carries(link_health, dead + 3_999_999), "one large entry may take longer than the suspicion time"
+    assert not carries(link_health, dead + 4_000_000)
 
 
-def test_responses_prove_that_their_connection_works(lanes: LinkHealth) -> None:
-    lanes.echo_due("b", HALF)
-    lanes.traffic("b", Traffic(1, 0), HALF + SUSPICION)
-    assert carries(lanes, HALF + SUSPICION)
-    assert lanes.echo_due("b", HALF + SUSPICION + HALF - 1) is None
-    lanes.echo_due("b", 2 * SUSPICION)
-    lanes.traffic("b", Traffic(1, 0), 3 * SUSPICION)
-    assert not carries(lanes, 3 * SUSPICION), "none came since"
+def test_responses_prove_that_their_connection_works(link_health: LinkHealth) -> None:
+    link_health.echo_due("b", HALF)
+    link_health.traffic("b", Traffic(1, 0), HALF + SUSPICION)
+    assert carries(link_health, HALF + SUSPICION)
+    assert link_health.echo_due("b", HALF + SUSPICION + HALF - 1) is None
+    link_health.echo_due("b", 2 * SUSPICION)
+    link_health.traffic("b", Traffic(1, 0), 3 * SUSPICION)
+    assert not carries(link_health, 3 * SUSPICION), "none came since"
 
 
-def test_a_local_pause_does_not_count_against_a_link(lanes: LinkHealth) -> None:
-    lanes.echo_due("b", HALF)
-    lanes.discount_pause(10 * SUSPICION, 11 * SUSPICION)
-    assert carries(lanes, 11 * SUSPICION)
-    assert not carries(lanes, 12 * SUSPICION)
+def test_a_local_pause_does_not_count_against_a_link(link_health: LinkHealth) -> None:
+    link_health.echo_due("b", HALF)
+    link_health.discount_pause(10 * SUSPICION, 11 * SUSPICION)
+    assert carries(link_health, 11 * SUSPICION)
+    assert not carries(link_health, 12 * SUSPICION)
 
 
-def test_a_new_connection_has_no_pending_echo(lanes: LinkHealth) -> None:
-    lanes.echo_due("b", HALF)
-    lanes.connected("b", 2 * SUSPICION)
-    assert carries(lanes, 2 * SUSPICION)
-    assert lanes.echo_due("b", 2 * SUSPICION + HALF - 1) is None
+def test_a_new_connection_has_no_pending_echo(link_health: LinkHealth) -> None:
+    link_health.echo_due("b", HALF)
+    link_health.connected("b", 2 * SUSPICION)
+    assert carries(link_health, 2 * SUSPICION)
+    assert link_health.echo_due("b", 2 * SUSPICION + HALF - 1) is None
 
 
-def test_a_link_is_renewed_immediately_and_then_with_backoff(lanes: LinkHealth) -> None:
-    times = [n for n in range(100 * 4) if lanes.renewal_due("b", n * QUARTER)]
+def test_a_link_is_renewed_immediately_and_then_with_backoff(link_health: LinkHealth) -> None:
+    times = [n for n in range(100 * 4) if link_health.renewal_due("b", n * QUARTER)]
     assert times[0] == 0
     assert [later - one for one, later in pairwise(times)] == [4, 8, 16, 32, *[64] * 5]
     calm = (times[-1] + 64 * 4) * QUARTER
-    assert lanes.renewal_due("b", calm)
-    assert lanes.renewal_due("b", calm + SUSPICION), "after a calm time the waits are short again"
+    assert link_health.renewal_due("b", calm)
+    assert link_health.renewal_due("b", calm + SUSPICION), "after a calm time the waits are short again"
 
 
 # -- the node

@@ -11,7 +11,7 @@ from allsource.cluster.consensus import log as log_module
 from allsource.cluster.consensus.log import RaftLog
 from allsource.storage.model.entry import CONFIG, Configuration, Entry, decode_entry, make_entry
 from allsource.storage.model.log import PartitionState, PartitionWrite
-from tests.cluster.consensus.lab import Disk, entry
+from tests.cluster.consensus.bench import Disk, entry
 
 
 def read(log: RaftLog, first: int, last: int, bytes_max: int) -> list[Entry]:

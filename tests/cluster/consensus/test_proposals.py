@@ -9,7 +9,7 @@ from allsource.cluster.consensus.messages import Append
 from allsource.cluster.consensus.multiraft import MultiRaft
 from allsource.storage.model.entry import Append as StoredAppend
 from allsource.storage.model.entry import Mark, NewAppend, Place, decode_entry
-from tests.cluster.consensus.lab import Bench, core_of
+from tests.cluster.consensus.bench import Bench, core_of
 from tests.simulation.disk import SimDisk
 from tests.storage.logs import part
 

@@ -11,7 +11,7 @@ from allsource.cluster.consensus.messages import (
     Role,
 )
 from allsource.cluster.consensus.reads import ReadRounds
-from tests.cluster.consensus.lab import Bench
+from tests.cluster.consensus.bench import Bench
 from tests.storage.logs import part
 
 

@@ -29,7 +29,7 @@ def step(present: Configuration, target: Sequence[str], ready: Collection[str]) 
     return next_configuration(present, target, leader, [one for one in ready if one != leader])
 
 
-def way(present: Configuration, target: Sequence[str], ready: Collection[str]) -> list[Configuration]:
+def steps_to(present: Configuration, target: Sequence[str], ready: Collection[str]) -> list[Configuration]:
     """All configurations from this one on, until there is no further step."""
     found = [present]
     while (following := step(found[-1], target, ready)) is not None:
@@ -55,7 +55,7 @@ def shares_a_voter(one: Configuration, other: Configuration) -> bool:
 @pytest.mark.parametrize("voters", list(sets()), ids="-".join)
 def test_every_sequence_reaches_the_target_and_majorities_always_intersect(voters: tuple[str, ...]) -> None:
     for target in sets():
-        steps = way(Configuration(voters), target, REPLICAS)
+        steps = steps_to(Configuration(voters), target, REPLICAS)
         assert steps[-1] == Configuration(target), (voters, target)
         for one, other in pairwise(steps):
             assert shares_a_voter(one, other), (one, other)
@@ -65,9 +65,9 @@ def test_the_target_may_change_after_any_step() -> None:
     """The map changes during a membership change, and no state of the old target remains."""
     for before in sets(3):
         for target in sets(3):
-            for present in way(Configuration(before), target, REPLICAS):
+            for present in steps_to(Configuration(before), target, REPLICAS):
                 for later in (("a", "b", "c"), ("a",), ("a", "b@7", "c")):
-                    steps = way(present, later, REPLICAS)
+                    steps = steps_to(present, later, REPLICAS)
                     assert steps[-1].voters == later
                     assert not (present.outgoing and steps[1].outgoing), "one change at a time"
 
@@ -76,7 +76,7 @@ def test_the_target_may_change_after_any_step() -> None:
 def test_a_new_voter_may_be_lost_as_soon_as_it_is_added(voters: tuple[str, ...]) -> None:
     """The entry that adds it cannot be revoked, so the earlier voters must form a quorum without it."""
     for target in sets():
-        for present in way(Configuration(voters), target, REPLICAS):
+        for present in steps_to(Configuration(voters), target, REPLICAS):
             if len(present.voters) >= 3 and present.outgoing:
                 newcomers = {*present.voters} - {*present.outgoing}
                 assert has_majority(present, {*present.members()} - newcomers), (voters, target, present)
@@ -89,7 +89,7 @@ def test_no_step_needs_an_unavailable_replica() -> None:
                 ready = [replica for replica in REPLICAS if replica != lost]
                 if not has_majority(Configuration(voters), ready):
                     continue
-                for present in way(Configuration(voters), target, ready):
+                for present in steps_to(Configuration(voters), target, ready):
                     assert has_majority(present, ready), (voters, target, lost, present)
 
 
@@ -120,7 +120,7 @@ def test_a_lost_replica_is_removed_when_its_successor_has_caught_up() -> None:
 
 
 def test_the_leader_is_removed_last() -> None:
-    steps = way(Configuration(("a", "b", "c")), ("d", "e", "f"), ("a", "b", "c", "d", "e", "f"))
+    steps = steps_to(Configuration(("a", "b", "c")), ("d", "e", "f"), ("a", "b", "c", "d", "e", "f"))
     assert [one.voters for one in steps if not one.outgoing] == [
         ("a", "b", "c"),
         ("a", "c", "d"),
@@ -131,7 +131,7 @@ def test_the_leader_is_removed_last() -> None:
 
 def test_a_group_of_one_grows_in_one_step() -> None:
     """Two voters are less available than one."""
-    steps = way(Configuration(("a",)), ("a", "b", "c"), ("a", "b", "c"))
+    steps = steps_to(Configuration(("a",)), ("a", "b", "c"), ("a", "b", "c"))
     assert [one.voters for one in steps if not one.outgoing] == [("a",), ("a", "b", "c")]
 
 

@@ -18,7 +18,7 @@ from allsource.cluster.consensus.messages import (
 )
 from allsource.storage.model.entry import NewAppend, decode_entry
 from allsource.storage.model.log import HardState
-from tests.cluster.consensus.lab import SECOND, Bench, entry, noop
+from tests.cluster.consensus.bench import SECOND, Bench, entry, noop
 from tests.storage.logs import part
 
 
@@ -667,7 +667,7 @@ def test_rule_35_a_follower_counts_as_heard_only_if_it_follows() -> None:
     assert bench.group.leadership is None
 
 
-def beats_of_a_follower(bench: Bench, count: int, last: int) -> None:
+def follower_heartbeats(bench: Bench, count: int, last: int) -> None:
     for _ in range(count):
         bench.group.beat("b", GroupBeat(0, bench.group.term, "a", 0, last), bench.now)
         bench.pass_time(100_000)
@@ -678,9 +678,9 @@ def test_rule_35_a_leader_whose_entries_do_not_arrive_steps_down_and_lets_others
     bench.elect()
     bench.accept("b")
     bench.group.propose(one_append(), 0)
-    beats_of_a_follower(bench, 5, 2)
+    follower_heartbeats(bench, 5, 2)
     assert bench.group.leadership is not None
-    beats_of_a_follower(bench, 4, 2)
+    follower_heartbeats(bench, 4, 2)
     assert bench.group.leadership is None
     stood = bench.group.term
     bench.pass_time(bench.node.config.suspicion_us)
@@ -696,11 +696,11 @@ def test_rule_35_probing_further_back_counts_as_progress() -> None:
     bench.elect()
     for index in range(8, 2, -1):
         bench.refuse("b", index, index - 1)
-        beats_of_a_follower(bench, 4, 2)
+        follower_heartbeats(bench, 4, 2)
         assert bench.group.leadership is not None, index
     for _ in range(2):  # a repeated rejection is not progress
         bench.refuse("b", 2, 2)
-        beats_of_a_follower(bench, 4, 2)
+        follower_heartbeats(bench, 4, 2)
     assert bench.group.leadership is None
 
 
@@ -709,9 +709,9 @@ def test_rule_35_entries_that_wait_for_a_followers_disk_have_arrived() -> None:
     bench.elect()
     bench.accept("b")
     bench.group.propose(one_append(), 0)
-    beats_of_a_follower(bench, 40, 3)
+    follower_heartbeats(bench, 40, 3)
     assert bench.group.leadership is not None
-    beats_of_a_follower(bench, 40, 3)
+    follower_heartbeats(bench, 40, 3)
     assert bench.group.leadership is None, "but not for ever"
 
 

@@ -6,12 +6,12 @@ import pytest
 
 from allsource.cluster.consensus.messages import Append, AppendReply
 from allsource.cluster.consensus.multiraft import ConsensusConfig
-from tests.cluster.consensus.lab import core_of, noop
+from tests.cluster.consensus.bench import core_of, noop
 from tests.simulation.disk import SimDisk
 from tests.storage.logs import part
 
 
-class Alone:
+class SingleVoter:
     """The only voter of one partition. The test sets the duration of each sync."""
 
     def __init__(self, config: ConsensusConfig | None = None) -> None:
@@ -39,7 +39,7 @@ class Alone:
 
 
 def test_a_slow_sync_raises_the_estimate_at_once_and_then_decays() -> None:
-    node = Alone()
+    node = SingleVoter()
     assert node.core.sync_us() == 0
     node.append(1_000)
     assert node.core.sync_us() == 1_000
@@ -52,7 +52,7 @@ def test_a_slow_sync_raises_the_estimate_at_once_and_then_decays() -> None:
 
 
 def test_the_latency_of_a_queued_write_includes_both_syncs() -> None:
-    node = Alone()
+    node = SingleVoter()
     core = node.core
     core.propose(0, [part("s", 1)], node.now)
     first = core.ready()
@@ -72,7 +72,7 @@ def test_the_latency_of_a_queued_write_includes_both_syncs() -> None:
 def test_a_commit_only_write_is_synced_only_if_the_backend_needs_it(shown_at_sync: bool) -> None:
     """Such a sync would delay an append's sync ten times a second. PostgreSQL needs it to expose the newest
     events."""
-    node = Alone(ConsensusConfig(syncs_commits=shown_at_sync))
+    node = SingleVoter(ConsensusConfig(syncs_commits=shown_at_sync))
     node.append(1_000)
     node.now += 100_000
     node.core.tick(node.now)

@@ -28,7 +28,7 @@ from allsource.cluster.protocol.message_codec import decode_messages, encode_mes
 from allsource.storage.model.entry import CONFIG, EVENTS, Entry, Mark, NewAppend, make_entry
 from allsource.storage.model.entry import Append as StoredAppend
 from allsource.storage.model.log import HardState
-from tests.cluster.consensus.lab import Bench, core_of, entry, noop
+from tests.cluster.consensus.bench import Bench, core_of, entry, noop
 from tests.simulation.disk import SimDisk
 from tests.storage.logs import part
 from tests.structs import replace

@@ -140,13 +140,13 @@ def test_lost_replicas_are_placed_where_they_can_stay(rows: Rows, left: tuple[st
     assert copied(rows, assign(rows, among, 2)) == copies_at_least(rows, among, 2)
 
 
-def crowding(row: tuple[str, ...], among: Mapping[str, str]) -> list[int]:
+def replicas_per_zone(row: tuple[str, ...], among: Mapping[str, str]) -> list[int]:
     """How many replicas are in each zone, the fullest first."""
     return sorted(Counter(among[node] or node for node in row).values(), reverse=True)
 
 
-def least_crowding(among: Mapping[str, str], size: int) -> list[int]:
-    return min(crowding(some, among) for some in itertools.combinations(among, size))
+def best_zone_spread(among: Mapping[str, str], size: int) -> list[int]:
+    return min(replicas_per_zone(some, among) for some in itertools.combinations(among, size))
 
 
 @given(histories(ZONES))
@@ -157,9 +157,9 @@ def test_replicas_are_spread_over_the_available_zones(
     rows = found(steps[0], partitions, factor)
     for now in steps:
         rows = assign(rows, now, factor)
-        least = least_crowding(now, min(factor, len(now)))
-        assert all(crowding(row, now) == least for row in rows[:-1])
-        assert crowding(rows[-1], now) == least_crowding(now, control_voters(len(now)))
+        least = best_zone_spread(now, min(factor, len(now)))
+        assert all(replicas_per_zone(row, now) == least for row in rows[:-1])
+        assert replicas_per_zone(rows[-1], now) == best_zone_spread(now, control_voters(len(now)))
         assert assign(rows, now, factor) == rows
 
 

@@ -28,7 +28,7 @@ def founding(count: int = 3) -> ClusterMap:
     return ClusterMap(0, "test", PARTITIONS, 3, members, rows)
 
 
-def life(first: ClusterMap) -> list[ClusterMap]:
+def map_versions(first: ClusterMap) -> list[ClusterMap]:
     """A map and its next versions, made by every kind of change that names replicas."""
     maps = [first]
     for number in (4, 5):
@@ -49,25 +49,25 @@ def log_naming(replicas: set[str]) -> PartitionState:
 
 
 def test_no_name_repeats_however_often_a_cluster_is_restored() -> None:
-    used = names(life(founding()))
+    used = names(map_versions(founding()))
     for _ in range(3):
         offset = recovery.offset_above(recovery.highest_copy([log_naming(used)]))
-        new = names(life(recovery.restored(founding(), offset)))
+        new = names(map_versions(recovery.restored(founding(), offset)))
         assert not new & used
         used |= new
 
 
 def test_a_recovery_skips_past_the_versions_and_names_that_it_missed() -> None:
-    stale, *missed = life(founding())
+    stale, *missed = map_versions(founding())
     newest = recovery.recovered(stale, ["n1", "n2"], entropy=0)
     assert newest.version > missed[-1].version
     assert newest.removed.keys() == {"directory 1", "directory 2"}
-    assert names(life(newest)) & names([stale, *missed]) == {"n3"}
+    assert names(map_versions(newest)) & names([stale, *missed]) == {"n3"}
 
 
 def test_a_recovery_that_missed_another_one_takes_other_names() -> None:
     first, second = (recovery.recovered(founding(), ["n1"], entropy) for entropy in (7, 8))
-    assert names(life(first)) & names(life(second)) == {"n2", "n3"}
+    assert names(map_versions(first)) & names(map_versions(second)) == {"n2", "n3"}
 
 
 def test_an_awaited_member_gets_new_names_because_it_may_have_come_in_a_missed_version() -> None:
@@ -77,7 +77,7 @@ def test_an_awaited_member_gets_new_names_because_it_may_have_come_in_a_missed_v
 
 def test_a_survivor_never_begins_an_empty_replica_under_a_number_from_before_the_recovery() -> None:
     newest = recovery.recovered(founding(), ["n1"], 0)
-    assigned = {copy_of(name) for name in names(life(founding()) + life(newest))}
+    assigned = {copy_of(name) for name in names(map_versions(founding()) + map_versions(newest))}
     first = newest.copy_to_begin(newest.copy_at(0, "n2"), None)
     second = newest.copy_to_begin(newest.copy_at(0, "n2"), first)
     assert len({first, second} - assigned) == 2
@@ -89,7 +89,7 @@ def test_a_map_without_an_offset_gets_one_only_if_a_log_is_ahead_of_it() -> None
     assert recovery.above_logs(now, 3) is now
     raised = recovery.above_logs(now, 4)
     assert (raised.version, raised.replicas) == (3, now.replicas)
-    assert min(map(copy_of, names(life(raised)) - names([now]))) > 4
+    assert min(map(copy_of, names(map_versions(raised)) - names([now]))) > 4
     assert recovery.above_logs(raised, 4) is raised
 
 

@@ -198,7 +198,7 @@ class Asked(NamedTuple):
 APPEND, LOCAL = Asked(), Asked(local=True)
 FROM_PEER, LOCAL_FROM_PEER = Asked(forwarded=True), Asked(local=True, forwarded=True)
 TO_PASS_ON = Asked(forwarded=True, passes_on=True)
-STORY = {
+CASES = {
     "leads": {APPEND: HERE, LOCAL: HERE, FROM_PEER: HERE, LOCAL_FROM_PEER: HERE, TO_PASS_ON: HERE},
     "knows the leader": {
         APPEND: Forward("b"),
@@ -217,7 +217,7 @@ STORY = {
 }
 
 
-@pytest.mark.parametrize("case", STORY)
+@pytest.mark.parametrize("case", CASES)
 def test_every_request_has_one_decision(registry: NodeRegistry, case: str) -> None:
     if case == "leads":
         registry.record_leader(P, "a", 3)
@@ -226,7 +226,7 @@ def test_every_request_has_one_decision(registry: NodeRegistry, case: str) -> No
     elif case == "knows a peer that reaches the leader":
         heard(registry, "c", "b")
     router = RequestRouter(registry, "a")
-    for asked, expected in STORY[case].items():
+    for asked, expected in CASES[case].items():
         decision = router.decide(asked)
         assert expected in (decision, type(decision)), (case, asked, decision)
 

@@ -33,7 +33,7 @@ OLD, NEW = AccessToken("orders", b"a" * 32), AccessToken("orders", b"b" * 32)
 ADA = AccessToken("ada", b"c" * 32)
 
 
-class Known:
+class FakeUsers:
     """A node's users: `orders` during a token rotation, `ada`, and `billing` by certificate."""
 
     def __init__(self) -> None:
@@ -46,11 +46,11 @@ class Known:
         return user == "billing"
 
 
-def knowing(**changes: Any) -> AcceptorConfig:
-    return acceptor(users=Known(), **changes)
+def acceptor_with_users(**changes: Any) -> AcceptorConfig:
+    return acceptor(users=FakeUsers(), **changes)
 
 
-def meet(secret: str, accept: AcceptorConfig, certified: str = "") -> Hello:
+def authenticate(secret: str, accept: AcceptorConfig, certified: str = "") -> Hello:
     """The identity that the node gives a client with this secret. Raises either side's error."""
     one, other = (
         DiallerHandshake(DiallerConfig.client(secret), NONCE_1),
@@ -106,17 +106,17 @@ def test_the_digest_matches_sha256sum() -> None:
 
 @pytest.mark.parametrize("token", [OLD, NEW, ADA])
 def test_a_token_authenticates_its_user(token: AccessToken) -> None:
-    hello = meet(token.text, knowing())
+    hello = authenticate(token.text, acceptor_with_users())
     assert (hello.role, hello.user, hello.credential) == ("client", token.user, token.digest)
     assert token.digest not in repr(hello)
 
 
 def test_the_client_secret_authenticates_no_user() -> None:
-    hello = meet(CLIENT_SECRET, knowing())
+    hello = authenticate(CLIENT_SECRET, acceptor_with_users())
     assert (hello.user, hello.credential) == ("", "")
 
 
-STRANGERS = {
+UNKNOWN_CLIENTS = {
     "another secret": AccessToken("orders", b"x" * 32).text,
     "another one's": AccessToken("ada", OLD.secret).text,
     "nobody of that name": AccessToken("nobody", b"x" * 32).text,
@@ -125,12 +125,12 @@ STRANGERS = {
 }
 
 
-@pytest.mark.parametrize("secret", STRANGERS.values(), ids=STRANGERS)
+@pytest.mark.parametrize("secret", UNKNOWN_CLIENTS.values(), ids=UNKNOWN_CLIENTS)
 def test_all_wrong_credentials_get_the_same_error(secret: str) -> None:
     with pytest.raises(ProtocolError) as caught:
-        meet(secret, knowing())
+        authenticate(secret, acceptor_with_users())
     with pytest.raises(ProtocolError) as usual:
-        meet("quite another key", acceptor())
+        authenticate("quite another key", acceptor())
     assert (caught.value.code, caught.value.message) == ("wrong_secret", usual.value.message)
 
 
@@ -146,7 +146,7 @@ def test_an_unknown_user_costs_as_many_macs_as_a_known_one(monkeypatch: pytest.M
     costs = {}
     for name in ("orders", "ada", "billing", "nobody"):
         made.clear()
-        refused(partial(meet, AccessToken(name, b"x" * 32).text, knowing()))
+        refused(partial(authenticate, AccessToken(name, b"x" * 32).text, acceptor_with_users()))
         costs[name] = len(made)
     assert len(set(costs.values())) == 1, costs
     assert costs["ada"] <= 2 + TOKENS_MAX + 2, "the dialler's two, the tokens', the nodes' keys"
@@ -158,7 +158,7 @@ def test_the_users_file_is_not_enough_to_authenticate() -> None:
     for secret in (b"x" * 32, bytes.fromhex(digest)):
         thief = DiallerConfig(digest, DiallerConfig.client("x").identity, "client")
         one = DiallerHandshake(thief, NONCE_1)
-        other = AcceptorHandshake(knowing(), NONCE_2)
+        other = AcceptorHandshake(acceptor_with_users(), NONCE_2)
         challenge, _ = other.receive(one.start())
         one._transcript.add(challenge)
         masked = AccessToken("orders", secret).masked(one._transcript.mask(digest))
@@ -170,7 +170,7 @@ def test_the_cluster_secret_authenticates_no_user() -> None:
     """The cluster secret fills in for a user's missing tokens, to equalize the work."""
     one, other = (
         DiallerHandshake(DiallerConfig.client(SECRET), NONCE_1),
-        AcceptorHandshake(knowing(), NONCE_2),
+        AcceptorHandshake(acceptor_with_users(), NONCE_2),
     )
     challenge, _ = other.receive(one.start())
     one._transcript.add(challenge)
@@ -180,7 +180,7 @@ def test_the_cluster_secret_authenticates_no_user() -> None:
 
 
 def test_the_token_is_never_sent() -> None:
-    said = frames(DiallerConfig.client(OLD.text), knowing())
+    said = frames(DiallerConfig.client(OLD.text), acceptor_with_users())
     again = _said_with(DiallerConfig.client(OLD.text), b"n" * NONCE_BYTES)
     for part in (OLD.secret, OLD.text.encode(), OLD.digest.encode(), bytes.fromhex(OLD.digest)):
         assert part not in b"".join([*said, *again])
@@ -188,7 +188,7 @@ def test_the_token_is_never_sent() -> None:
 
 
 def _said_with(dial: DiallerConfig, nonce: bytes) -> list[bytes]:
-    one, other = DiallerHandshake(dial, nonce), AcceptorHandshake(knowing(), NONCE_2)
+    one, other = DiallerHandshake(dial, nonce), AcceptorHandshake(acceptor_with_users(), NONCE_2)
     challenge, _ = other.receive(one.start())
     proof, _ = one.receive(challenge)
     assert proof is not None
@@ -198,7 +198,7 @@ def _said_with(dial: DiallerConfig, nonce: bytes) -> list[bytes]:
 def test_a_server_that_does_not_know_the_user_is_rejected() -> None:
     """An impostor at a node's address cannot pose as the node to a user."""
     one = DiallerHandshake(DiallerConfig.client(OLD.text), NONCE_1)
-    one.receive(AcceptorHandshake(knowing(), NONCE_2).receive(one.start())[0])
+    one.receive(AcceptorHandshake(acceptor_with_users(), NONCE_2).receive(one.start())[0])
     forged = Transcript()
     assert refused(lambda: one.receive(forged.seal(CLIENT_SECRET, (4, "c", "n", 1, {}, {})))) == (
         "wrong_secret"
@@ -206,29 +206,29 @@ def test_a_server_that_does_not_know_the_user_is_rejected() -> None:
 
 
 def test_a_node_without_users_rejects_tokens_like_any_wrong_secret() -> None:
-    assert refused(partial(meet, OLD.text, acceptor())) == "wrong_secret"
+    assert refused(partial(authenticate, OLD.text, acceptor())) == "wrong_secret"
 
 
 # -- certificates
 
 
 def test_a_certificate_authenticates_its_user_without_a_token() -> None:
-    hello = meet("", knowing(), certified="billing")
+    hello = authenticate("", acceptor_with_users(), certified="billing")
     assert (hello.user, hello.credential) == ("billing", CERTIFICATE)
 
 
 @pytest.mark.parametrize("certified", ["", "orders", "nobody"])
 def test_a_client_without_credentials_is_rejected(certified: str) -> None:
     """`orders` has tokens, and no certificate authenticates it."""
-    assert refused(partial(meet, "", knowing(), certified)) == "wrong_secret"
+    assert refused(partial(authenticate, "", acceptor_with_users(), certified)) == "wrong_secret"
 
 
 def test_a_secret_or_token_takes_precedence_over_a_certificate() -> None:
-    assert meet(CLIENT_SECRET, knowing(), certified="billing").user == ""
-    assert meet(ADA.text, knowing(), certified="billing").user == "ada"
+    assert authenticate(CLIENT_SECRET, acceptor_with_users(), certified="billing").user == ""
+    assert authenticate(ADA.text, acceptor_with_users(), certified="billing").user == "ada"
 
 
 def test_the_handshake_of_a_client_without_a_token_is_unchanged() -> None:
     """Nodes of the previous version must understand it."""
-    _, _, proof, *_ = frames(DiallerConfig.client(CLIENT_SECRET, name="me"), knowing())
+    _, _, proof, *_ = frames(DiallerConfig.client(CLIENT_SECRET, name="me"), acceptor_with_users())
     assert unpack(unpack(proof)[2]) == [3, "me"]

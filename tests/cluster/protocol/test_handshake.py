@@ -51,11 +51,11 @@ from tests.cluster.protocol.wire_samples import (
 def frames(dial: DiallerConfig, accept: AcceptorConfig) -> list[bytes]:
     """Every payload of a handshake, in turn from the dialler and the acceptor."""
     said: list[bytes] = []
-    shake(dial, accept, said)
+    run_handshake(dial, accept, said)
     return said
 
 
-def shake(
+def run_handshake(
     dial: DiallerConfig, accept: AcceptorConfig, said: list[bytes] | None = None
 ) -> tuple[Hello, Welcome]:
     """Run the whole handshake. Raises either side's error."""
@@ -95,7 +95,7 @@ def known(node: str, start: Start, *own: Start) -> Memory:
 
 def test_peers_learn_each_others_identity() -> None:
     limits = WireLimits(frame_bytes_max=1 << 20, inflight_requests_max=5)
-    hello, welcome = shake(dialler(channel="beat"), acceptor(limits=limits))
+    hello, welcome = run_handshake(dialler(channel="beat"), acceptor(limits=limits))
     assert (hello.role, hello.channel) == ("peer", "beat")
     assert (hello.node_id, hello.start) == ("n1", START_1)
     assert (welcome.cluster_id, welcome.node_id, welcome.start) == (CLUSTER, "n2", START_2)
@@ -105,18 +105,20 @@ def test_peers_learn_each_others_identity() -> None:
 
 
 def test_a_client_needs_only_the_client_secret() -> None:
-    hello, welcome = shake(client(), acceptor())
+    hello, welcome = run_handshake(client(), acceptor())
     assert (hello.role, hello.node_id, welcome.node_id) == ("client", "", "n2")
     assert welcome.start is None, "what only peers need is not told"
 
 
 def test_a_client_may_name_itself_and_its_cluster() -> None:
-    hello, _ = shake(DiallerConfig.client(CLIENT_SECRET, cluster_id=CLUSTER, name="n2"), acceptor())
+    hello, _ = run_handshake(DiallerConfig.client(CLIENT_SECRET, cluster_id=CLUSTER, name="n2"), acceptor())
     assert hello.node_id == "n2"
 
 
 def test_a_remembered_incarnation_is_accepted() -> None:
-    shake(dialler(memory=known("n2", START_2, START_1)), acceptor(memory=known("n1", START_1, START_2)))
+    run_handshake(
+        dialler(memory=known("n2", START_2, START_1)), acceptor(memory=known("n1", START_1, START_2))
+    )
 
 
 def test_a_client_is_told_nothing_that_only_peers_need() -> None:
@@ -138,9 +140,9 @@ def test_only_the_current_and_previous_secrets_are_accepted(uses: str, accepts: 
     by_clients = acceptor(client_secret=secret, previous_client_secret=previous)
     for dial, accept in ((dialler(secret=uses), by_peers), (DiallerConfig.client(uses), by_clients)):
         if uses in accepts:
-            shake(dial, accept)
+            run_handshake(dial, accept)
         else:
-            assert refused(partial(shake, dial, accept)) == "wrong_secret"
+            assert refused(partial(run_handshake, dial, accept)) == "wrong_secret"
 
 
 # rejected connections
@@ -148,25 +150,29 @@ def test_only_the_current_and_previous_secrets_are_accepted(uses: str, accepts: 
 
 @pytest.mark.parametrize("dial", [dialler(secret="x"), DiallerConfig.client("x")])
 def test_the_acceptor_rejects_a_wrong_secret(dial: DiallerConfig) -> None:
-    assert refused(lambda: shake(dial, acceptor())) == "wrong_secret"
+    assert refused(lambda: run_handshake(dial, acceptor())) == "wrong_secret"
 
 
 def test_the_client_secret_does_not_authenticate_a_peer() -> None:
     """With one secret for both roles, any application could stop nodes with forged messages."""
-    code = refused(lambda: shake(dialler(secret=CLIENT_SECRET), acceptor()), "this is the client secret")
+    code = refused(
+        lambda: run_handshake(dialler(secret=CLIENT_SECRET), acceptor()), "this is the client secret"
+    )
     assert code == "wrong_secret"
 
 
 def test_the_cluster_secret_does_not_authenticate_a_client() -> None:
-    code = refused(lambda: shake(DiallerConfig.client(SECRET), acceptor()), "they need `client_secret`")
+    code = refused(
+        lambda: run_handshake(DiallerConfig.client(SECRET), acceptor()), "they need `client_secret`"
+    )
     assert code == "wrong_secret"
 
 
 def _told_before_its_proof(config: AcceptorConfig, role: str) -> bytes:
     """Everything that an acceptor sends to an unauthenticated caller."""
     one = AcceptorHandshake(config, NONCE_2)
-    stranger = dialler(secret="x") if role == "peer" else DiallerConfig.client("x")
-    trying = DiallerHandshake(stranger, NONCE_1)
+    unknown_peer = dialler(secret="x") if role == "peer" else DiallerConfig.client("x")
+    trying = DiallerHandshake(unknown_peer, NONCE_1)
     challenge, _ = one.receive(trying.start())
     proof, _ = trying.receive(challenge)
     assert proof is not None
@@ -202,9 +208,9 @@ def test_the_dialler_rejects_an_acceptor_that_does_not_know_the_secret() -> None
 
 def test_another_cluster_is_rejected_by_the_acceptor() -> None:
     other = Identity("other", "n1", "replica-1", 4)
-    assert refused(lambda: shake(dialler(identity=other), acceptor())) == "wrong_cluster"
+    assert refused(lambda: run_handshake(dialler(identity=other), acceptor())) == "wrong_cluster"
     stray = DiallerConfig.client(CLIENT_SECRET, cluster_id="other")
-    assert refused(lambda: shake(stray, acceptor())) == "wrong_cluster"
+    assert refused(lambda: run_handshake(stray, acceptor())) == "wrong_cluster"
 
 
 @pytest.mark.parametrize("dial", [dialler(), DiallerConfig.client(CLIENT_SECRET, cluster_id=CLUSTER)])
@@ -230,7 +236,7 @@ def test_another_version_is_rejected_on_both_sides(monkeypatch: pytest.MonkeyPat
 
 def test_the_highest_common_version_is_chosen(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshake, "VERSION_MAX", 3)
-    hello, welcome = shake(dialler(), acceptor())
+    hello, welcome = run_handshake(dialler(), acceptor())
     assert (hello.version, welcome.version) == (3, 3)
 
 
@@ -249,36 +255,36 @@ def test_a_removed_node_is_told_so_even_if_its_name_is_no_longer_known() -> None
     """A removed node exits, whereas a node that is not known *yet* asks to join."""
     memory = Memory(START_2, removed=[START_1.replica_id])
     others = {name: address for name, address in ADDRESSES.items() if name != "n1"}
-    assert refused(lambda: shake(dialler(), acceptor(memory=memory, addresses=others))) == "removed"
+    assert refused(lambda: run_handshake(dialler(), acceptor(memory=memory, addresses=others))) == "removed"
 
 
 def test_an_unknown_node_is_not_accepted_as_a_peer() -> None:
-    stranger = dialler(identity=Identity(CLUSTER, "n9", "replica-9", 4))
-    assert refused(lambda: shake(stranger, acceptor())) == "unknown_node"
+    unknown_peer = dialler(identity=Identity(CLUSTER, "n9", "replica-9", 4))
+    assert refused(lambda: run_handshake(unknown_peer, acceptor())) == "unknown_node"
 
 
 def test_a_changed_replica_is_rejected_on_both_sides() -> None:
     old_1, old_2 = START_1._replace(replica_id="old"), START_2._replace(replica_id="old")
-    assert refused(lambda: shake(dialler(), acceptor(memory=known("n1", old_1, START_2)))) == (
+    assert refused(lambda: run_handshake(dialler(), acceptor(memory=known("n1", old_1, START_2)))) == (
         "identity_changed"
     )
-    assert refused(lambda: shake(dialler(memory=known("n2", old_2, START_1)), acceptor())) == (
+    assert refused(lambda: run_handshake(dialler(memory=known("n2", old_2, START_1)), acceptor())) == (
         "identity_changed"
     )
 
 
 def test_two_processes_with_one_name_are_rejected() -> None:
     twin = dialler(identity=Identity(CLUSTER, "n2", "replica-x", 4))
-    assert refused(lambda: shake(twin, acceptor())) == "identity_changed"
+    assert refused(lambda: run_handshake(twin, acceptor())) == "identity_changed"
 
 
 def test_a_node_that_dials_itself_is_rejected() -> None:
     myself = dialler(identity=N2, memory=Memory(START_2))
-    assert refused(lambda: shake(myself, acceptor())) == "self"
+    assert refused(lambda: run_handshake(myself, acceptor())) == "self"
 
 
 def test_a_node_other_than_the_dialled_one_is_rejected() -> None:
-    assert refused(lambda: shake(dialler(expected_node="n3"), acceptor())) == "wrong_node"
+    assert refused(lambda: run_handshake(dialler(expected_node="n3"), acceptor())) == "wrong_node"
 
 
 def test_the_other_sides_rejection_is_reported() -> None:
@@ -309,7 +315,7 @@ def test_a_stale_data_directory_is_rejected_by_the_acceptor(
 ) -> None:
     copy = dialler(identity=N1._replace(incarnation=incarnation), memory=Memory(START_1, *starts))
     remembers = known("n1", LATER_1, START_2)
-    assert refused(lambda: shake(copy, acceptor(memory=remembers)), "older copy") == "regressed"
+    assert refused(lambda: run_handshake(copy, acceptor(memory=remembers)), "older copy") == "regressed"
     assert remembers.known == {"n1": LATER_1}
 
 
@@ -321,7 +327,7 @@ def test_a_stale_data_directory_is_rejected_by_the_dialler(
     its = [Start("replica-2", start.incarnation + 3, start.nonce) for start in starts]
     copy = acceptor(identity=N2._replace(incarnation=incarnation + 3), memory=Memory(START_2, *its))
     remembers = known("n2", LATER_2, START_1)
-    assert refused(lambda: shake(dialler(memory=remembers), copy), "older copy") == "regressed"
+    assert refused(lambda: run_handshake(dialler(memory=remembers), copy), "older copy") == "regressed"
     assert remembers.known == {"n2": LATER_2}
 
 
@@ -330,14 +336,14 @@ def test_the_newest_directory_is_accepted_after_any_number_of_starts() -> None:
     remembers = known("n1", LATER_1, START_2)
     newer = Start("replica-1", 9, b"start nine of n1")
     back = dialler(identity=N1._replace(incarnation=9), memory=Memory(START_1, LATER_1, newer))
-    hello, _ = shake(back, acceptor(memory=remembers))
+    hello, _ = run_handshake(back, acceptor(memory=remembers))
     assert hello.start == newer
     assert remembers.known == {"n1": newer}
 
 
 def test_both_sides_record_a_start_before_the_handshake_completes() -> None:
     ours, theirs = Memory(START_1), Memory(START_2)
-    shake(dialler(memory=ours), acceptor(memory=theirs))
+    run_handshake(dialler(memory=ours), acceptor(memory=theirs))
     assert (ours.known, theirs.known) == ({"n2": START_2}, {"n1": START_1})
 
 
@@ -362,9 +368,9 @@ def test_a_log_shorter_than_acknowledged_is_rejected_on_both_sides() -> None:
             ),
         ):
             if code:
-                assert refused(lambda d=dial, a=accept: shake(d, a), "entry 100") == code  # type: ignore[misc]
+                assert refused(lambda d=dial, a=accept: run_handshake(d, a), "entry 100") == code  # type: ignore[misc]
             else:
-                shake(dial, accept)
+                run_handshake(dial, accept)
 
 
 def _with(
@@ -377,7 +383,7 @@ def test_acknowledgements_of_the_same_start_are_not_compared() -> None:
     """A second connection may report an older state than the first one has delivered since."""
     shown = _with(START_1, ends=[LogEnd(3, 7, 99)])
     remembers = Memory(START_2, known={"n1": START_1}, acknowledged=[LogEnd(3, 7, 100)])
-    shake(dialler(memory=shown), acceptor(memory=remembers))
+    run_handshake(dialler(memory=shown), acceptor(memory=remembers))
 
 
 def test_concurrent_handshakes_of_a_new_start_do_not_reject_each_other() -> None:

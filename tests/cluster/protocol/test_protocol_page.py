@@ -10,7 +10,7 @@ from typing import get_args
 import pytest
 
 from allsource.client import unpacking
-from allsource.cluster.budgets import unauthenticated as strangers
+from allsource.cluster.budgets import unauthenticated
 from allsource.cluster.consensus.messages import Message
 from allsource.cluster.consensus.validation import ProtocolViolation
 from allsource.cluster.protocol import (
@@ -127,7 +127,7 @@ def test_rejection_codes() -> None:
         ("(\\d+) MiB of responses or messages", server.OUTGOING_BYTES_MAX >> 20),
         ("leaves (\\d+) MiB of responses unread", server.OUTGOING_BYTES_MAX >> 21),
         ("(\\d+) clients are served", server.CONNECTIONS_MAX),
-        ("at most (\\d+) connections with an unfinished", strangers.UNAUTHENTICATED_MAX),
+        ("at most (\\d+) connections with an unfinished", unauthenticated.UNAUTHENTICATED_MAX),
         ("stalled for (\\d+) seconds", int(server_connection.STALLED_S)),
         ("A chunk has at most (\\d+) events", chunks.CHUNK_EVENTS_MAX),
         ("at most ([\\d,]+) bytes of `raw_size`", chunks.CHUNK_RAW_MAX),

@@ -33,7 +33,7 @@ class World:
     def __init__(self, *, sync_inline: bool = False) -> None:
         self.now = 1_000_000
         self.orders: list[Ready] = []
-        self.story: list[str] = []
+        self.trace: list[str] = []
         self.write_fails: list[Exception] = []
         self.sync_fails: Exception | None = None
         self.sync_runs_for = 0
@@ -55,10 +55,10 @@ class World:
         return self.orders.pop(0) if self.orders else None
 
     def persisted(self, number: int, now: int) -> None:
-        self.story.append(f"persisted {number}")
+        self.trace.append(f"persisted {number}")
 
     def quarantine(self, partition: int, reason: str, now: int) -> None:
-        self.story.append(f"quarantine {partition}: {reason}")
+        self.trace.append(f"quarantine {partition}: {reason}")
 
     def next_deadline(self) -> int:
         return self.now + 5
@@ -70,7 +70,7 @@ class World:
         return ["n3"]
 
     def link_traffic(self, peer: str, traffic: Traffic, now: int) -> None:
-        self.story.append(f"{peer} answered {traffic.answers}")
+        self.trace.append(f"{peer} answered {traffic.answers}")
 
     def is_leader(self, partition: int) -> bool:
         return False
@@ -81,39 +81,39 @@ class World:
         return partition != 3
 
     def host(self, state: PartitionState, copy: int, now: int) -> None:
-        self.story.append(f"host {state.partition} as {copy}")
+        self.trace.append(f"host {state.partition} as {copy}")
 
     # storage
     def write(self, writes: list[PartitionWrite]) -> None:
         if self.write_fails:
             raise self.write_fails.pop(0)
-        self.story.append(f"write {[one.partition for one in writes]}")
+        self.trace.append(f"write {[one.partition for one in writes]}")
 
     def sync(self) -> None:
-        self.story.append("sync")
+        self.trace.append("sync")
         self.now += 200
         if self.sync_fails is not None:
             raise self.sync_fails
 
     # sync thread
     def request(self, number: int) -> None:
-        self.story.append(f"request {number}")
+        self.trace.append(f"request {number}")
 
     def running_for(self, now: int) -> int:
         return self.sync_runs_for
 
     # links
     def send_messages(self, peer: str, messages: list[Any]) -> None:
-        self.story.append(f"send {peer} {len(messages)}")
+        self.trace.append(f"send {peer} {len(messages)}")
 
     def send_beat(self, peer: str, beat: Beat) -> None:
-        self.story.append(f"beat {peer}")
+        self.trace.append(f"beat {peer}")
 
     def traffic(self, peer: str) -> Traffic:
         return Traffic(answers=7, waiting_bytes=0)
 
     def renew(self, peer: str) -> None:
-        self.story.append(f"renew {peer}")
+        self.trace.append(f"renew {peer}")
 
 
 def full_ready(number: int = 1, *partitions: int) -> Ready:
@@ -133,7 +133,7 @@ def test_a_ready_is_carried_out_in_order_and_its_outcome_returned() -> None:
     world.orders = [full_ready()]
     assert world.replica.commit_index(0) == 7
     assert world.replica.carry_out() == Outcome([CHANGE], [(0, 9)], [READ], [], [], beats=1)
-    assert world.story == ["send n2 1", "write [0]", "beat n2", "request 1"]
+    assert world.trace == ["send n2 1", "write [0]", "beat n2", "request 1"]
     assert world.replica.commit_index(0) == 9, "before anybody acts on it"
     assert world.replica.carry_out() is None
 
@@ -144,7 +144,7 @@ def test_a_sync_without_a_thread_runs_inline() -> None:
     outcome = world.replica.carry_out()
     assert outcome is not None
     assert outcome.sync_us == 200
-    assert world.story == ["send n2 1", "write [0]", "beat n2", "sync", "persisted 4"]
+    assert world.trace == ["send n2 1", "write [0]", "beat n2", "sync", "persisted 4"]
 
 
 def test_a_failed_sync_leaves_no_outcome() -> None:
@@ -153,7 +153,7 @@ def test_a_failed_sync_leaves_no_outcome() -> None:
     with pytest.raises(SyncFailed) as caught:
         world.replica.carry_out()
     assert caught.value.reason is world.sync_fails
-    assert "persisted 1" not in world.story
+    assert "persisted 1" not in world.trace
 
 
 def test_heartbeats_are_withheld_while_the_disk_stalls() -> None:
@@ -163,7 +163,7 @@ def test_heartbeats_are_withheld_while_the_disk_stalls() -> None:
     outcome = world.replica.carry_out()
     assert outcome is not None
     assert outcome.beats == 0
-    assert "beat n2" not in world.story
+    assert "beat n2" not in world.trace
 
 
 def test_a_full_disk_suspends_work_until_space_is_free() -> None:
@@ -181,12 +181,12 @@ def test_a_full_disk_suspends_work_until_space_is_free() -> None:
         world.now += 1
     replica.tick()
     replica.messages("n2", [])  # ignored: the fake core does not have this method
-    assert (world.story, world.ticks) == (["send n2 1"], 0)
+    assert (world.trace, world.ticks) == (["send n2 1"], 0)
     assert replica.carry_out() is not None
     assert replica.stuck is None
-    assert world.story.count("send n2 1") == 1
+    assert world.trace.count("send n2 1") == 1
     assert replica.carry_out() is not None
-    assert [words for words in world.story if words.startswith("request")] == ["request 1", "request 2"]
+    assert [words for words in world.trace if words.startswith("request")] == ["request 1", "request 2"]
 
 
 def test_writes_waiting_for_space_are_not_applied_to_a_dropped_replica() -> None:
@@ -199,7 +199,7 @@ def test_writes_waiting_for_space_are_not_applied_to_a_dropped_replica() -> None
     world.replica.host(PartitionState(0), 17)
     world.now += DISK_FULL_RETRY_US
     assert world.replica.carry_out() is not None
-    assert "write [1]" in world.story
+    assert "write [1]" in world.trace
 
 
 def test_a_write_that_hits_corruption_continues_without_that_partition() -> None:
@@ -210,8 +210,8 @@ def test_a_write_that_hits_corruption_continues_without_that_partition() -> None
     assert outcome is not None
     assert outcome.committed == [(1, 9)]
     assert [read.ok for read in outcome.reads] == [False]
-    assert world.story[1:3] == ["quarantine 0: record 7 fails its CRC", "write [1]"]
-    assert world.story[-1] == "request 1"
+    assert world.trace[1:3] == ["quarantine 0: record 7 fails its CRC", "write [1]"]
+    assert world.trace[-1] == "request 1"
     assert (world.replica.hosts(0), world.replica.hosts(1)) == (False, True)
 
 
@@ -228,7 +228,7 @@ def test_a_partition_is_abandoned_once_and_commits_nothing_afterwards() -> None:
         world.replica.quarantine(0, "record 1")
     world.orders = [Ready(committed=[(0, 9), (1, 8)], damaged=[Damage(1, "record 2")])]
     assert world.replica.carry_out() == Outcome([], [(1, 8)], [], [Damage(1, "record 2")], [])
-    assert world.story == ["quarantine 0: record 1"]
+    assert world.trace == ["quarantine 0: record 1"]
     assert (world.replica.hosts(0), world.replica.hosts(1)) == (False, False)
 
 
@@ -236,7 +236,7 @@ def test_a_replica_is_started_and_released() -> None:
     world = World()
     world.replica.host(PartitionState(2), 17)
     world.replica.host(PartitionState(3), 17)
-    assert world.story == ["host 2 as 17", "host 3 as 17"]
+    assert world.trace == ["host 2 as 17", "host 3 as 17"]
     assert (world.replica.hosts(2), world.replica.hosts(3)) == (True, False), "3 has still to catch up"
     world.orders = [Ready(committed=[(2, 4)]), Ready(released=[2])]
     world.replica.carry_out()

@@ -744,7 +744,9 @@ async def test_closing_flushes_pending_responses(handler: Recorder) -> None:
 # unauthenticated connections
 
 
-async def knock(port: int, host: str = "127.0.0.1") -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def connect_raw(
+    port: int, host: str = "127.0.0.1"
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Open a connection that sends nothing, from a local address."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port, local_addr=(host, 0))
     _OPENED.append(writer)
@@ -755,7 +757,7 @@ async def test_silent_sockets_do_not_lock_out_other_callers(handler: Recorder) -
     """Silent sockets must not take all slots and lock out peers and clients."""
     server = await serve(handler, unauthenticated_max=4)
     for _ in range(50):
-        await knock(server.port)
+        await connect_raw(server.port)
     for config in (client(), dialler(), dialler(channel="beat")):
         caller = await Caller(config).connect(server.port)
         assert caller.session.welcome is not None
@@ -766,8 +768,8 @@ async def test_silent_sockets_do_not_lock_out_other_callers(handler: Recorder) -
 async def test_the_oldest_connection_of_the_busiest_address_is_evicted(handler: Recorder) -> None:
     """A flood does not evict a slow handshake from another address."""
     server = await serve(handler, unauthenticated_max=4)
-    slow, _ = await knock(server.port, "127.0.0.2")
-    crowd = [await knock(server.port) for _ in range(30)]
+    slow, _ = await connect_raw(server.port, "127.0.0.2")
+    crowd = [await connect_raw(server.port) for _ in range(30)]
     await until(lambda: len(server.connections) == 4)
     for reader, _ in crowd[:-3]:
         assert await ended(reader) == b""
@@ -783,7 +785,7 @@ async def test_an_authenticated_connection_frees_its_handshake_slot(handler: Rec
     server = await serve(handler, unauthenticated_max=2)
     callers = [await Caller(client()).connect(server.port) for _ in range(5)]
     for _ in range(10):
-        await knock(server.port)
+        await connect_raw(server.port)
     for caller in callers:
         assert await caller.ask(1, DescribeCluster()) == ClusterView({"up": True})
     await server.close()
@@ -792,7 +794,7 @@ async def test_an_authenticated_connection_frees_its_handshake_slot(handler: Rec
 async def test_unauthenticated_connections_use_no_client_slots(handler: Recorder) -> None:
     server = await serve(handler, connections_max=2, unauthenticated_max=3)
     for _ in range(3):
-        await knock(server.port)
+        await connect_raw(server.port)
     callers = [await Caller(client()).connect(server.port) for _ in range(2)]
     for caller in callers:
         assert await caller.ask(1, DescribeCluster()) == ClusterView({"up": True})
@@ -810,7 +812,7 @@ async def test_a_handshake_that_stalls_half_way_is_closed(
     monkeypatch.setattr(connection_module, "HANDSHAKE_TIMEOUT_S", 0.2)
     server = await serve(handler)
     session = PeerSession(dialler(), b"n" * 32)
-    reader, writer = await knock(server.port)
+    reader, writer = await connect_raw(server.port)
     for number in range(frames):
         writer.writelines(session.take())
         if number + 1 < frames:
@@ -824,7 +826,7 @@ async def test_a_peer_must_send_its_identity_before_anything_else(handler: Recor
     """A peer with the cluster secret but no IDENTITY may be running on a stale data directory."""
     server = await serve(handler)
     session = PeerSession(dialler(), b"n" * 32)
-    reader, writer = await knock(server.port)
+    reader, writer = await connect_raw(server.port)
     writer.writelines(session.take())
     list(session.receive(await reader.readexactly(4 + CHALLENGE_BYTES)))
     writer.writelines(session.take())

@@ -25,7 +25,7 @@ from allsource.cluster.transport.certificates import (
 )
 from allsource.cluster.transport.peers import PeerLinks
 from allsource.cluster.transport.server import Server
-from tests.cluster.certificates import CLUSTER, EXPIRED, Office
+from tests.cluster.certificates import CLUSTER, EXPIRED, CertificateAuthorities
 from tests.cluster.live import Caller, Recorder, ended, serve, until
 from tests.cluster.protocol.wire_samples import client, dialler
 
@@ -33,8 +33,8 @@ pytestmark = pytest.mark.usefixtures("hang_up")
 
 
 @pytest.fixture
-def office(tmp_path: Path) -> Office:
-    return Office(tmp_path / "papers")
+def authorities(tmp_path: Path) -> CertificateAuthorities:
+    return CertificateAuthorities(tmp_path / "papers")
 
 
 def certificates(
@@ -54,7 +54,7 @@ def forged(monkeypatch: pytest.MonkeyPatch, files: CertificateFiles) -> NodeCert
 
 
 @asynccontextmanager
-async def meeting(
+async def tls_pair(
     server: NodeCertificates | None, dials: NodeCertificates | None
 ) -> AsyncIterator[tuple[Recorder, Recorder]]:
     """n1 dials n2 until the test ends. Records the events of n2's handler and of n1's listener."""
@@ -69,61 +69,67 @@ async def meeting(
         await running.close()
 
 
-async def test_nodes_with_certificates_connect(office: Office) -> None:
-    n1, n2 = certificates(office.files("n1")), certificates(office.files("n2"))
-    async with meeting(n2, n1) as (handler, told):
+async def test_nodes_with_certificates_connect(authorities: CertificateAuthorities) -> None:
+    n1, n2 = certificates(authorities.files("n1")), certificates(authorities.files("n2"))
+    async with tls_pair(n2, n1) as (handler, told):
         await until(lambda: told.told("connected"))
         assert handler.beats_of == {}
-    async with meeting(n2, n1) as (handler, told):
+    async with tls_pair(n2, n1) as (handler, told):
         await until(lambda: told.told("connected"))
 
 
-def told_reason(told: Recorder) -> str | None:
+def rejection_reason(told: Recorder) -> str | None:
     return next((news[2] for news in told.news if news[0] == "refused"), None)
 
 
 async def refusal(server: NodeCertificates | None, dials: NodeCertificates | None) -> str | None:
-    async with meeting(server, dials) as (handler, told):
-        await until(lambda: told_reason(told))
+    async with tls_pair(server, dials) as (handler, told):
+        await until(lambda: rejection_reason(told))
         assert not told.told("connected")
         assert handler.beats_of == {}
         assert handler.messages_of == {}
-        return told_reason(told)
+        return rejection_reason(told)
 
 
-async def test_a_nodes_identity_must_match_its_certificate(office: Office) -> None:
-    n2 = certificates(office.files("n2"))
-    assert await refusal(n2, certificates(office.files("n3"))) == "wrong_certificate"
+async def test_a_nodes_identity_must_match_its_certificate(authorities: CertificateAuthorities) -> None:
+    n2 = certificates(authorities.files("n2"))
+    assert await refusal(n2, certificates(authorities.files("n3"))) == "wrong_certificate"
 
 
-async def test_the_dialler_verifies_which_node_it_reached(office: Office) -> None:
-    n1 = certificates(office.files("n1"))
-    assert await refusal(certificates(office.files("n3")), n1) == "wrong_certificate"
+async def test_the_dialler_verifies_which_node_it_reached(authorities: CertificateAuthorities) -> None:
+    n1 = certificates(authorities.files("n1"))
+    assert await refusal(certificates(authorities.files("n3")), n1) == "wrong_certificate"
 
 
-async def test_a_client_ca_cannot_certify_a_node(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
-    n2 = certificates(office.files("n2"))
-    impostor = forged(monkeypatch, office.files("n1", by=office.clients))
+async def test_a_client_ca_cannot_certify_a_node(
+    authorities: CertificateAuthorities, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n2 = certificates(authorities.files("n2"))
+    impostor = forged(monkeypatch, authorities.files("n1", by=authorities.clients))
     assert await refusal(n2, impostor) == "wrong_certificate"
     assert await refusal(impostor, n2) == "tls"
 
 
-async def test_an_expired_certificate_is_rejected(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
-    n1 = certificates(office.files("n1"))
-    assert await refusal(forged(monkeypatch, office.files("n2", period=EXPIRED)), n1) == "tls"
+async def test_an_expired_certificate_is_rejected(
+    authorities: CertificateAuthorities, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1 = certificates(authorities.files("n1"))
+    assert await refusal(forged(monkeypatch, authorities.files("n2", period=EXPIRED)), n1) == "tls"
 
 
-async def test_a_node_without_tls_is_told_that_it_is_needed(office: Office) -> None:
-    assert await refusal(certificates(office.files("n2")), None) == "tls_needed"
+async def test_a_node_without_tls_is_told_that_it_is_needed(authorities: CertificateAuthorities) -> None:
+    assert await refusal(certificates(authorities.files("n2")), None) == "tls_needed"
 
 
-async def test_a_node_with_tls_never_falls_back_to_plaintext(office: Office) -> None:
-    assert await refusal(None, certificates(office.files("n1"))) == "tls"
+async def test_a_node_with_tls_never_falls_back_to_plaintext(authorities: CertificateAuthorities) -> None:
+    assert await refusal(None, certificates(authorities.files("n1"))) == "tls"
 
 
-async def test_new_files_are_reloaded_and_invalid_ones_are_reported_once(office: Office) -> None:
+async def test_new_files_are_reloaded_and_invalid_ones_are_reported_once(
+    authorities: CertificateAuthorities,
+) -> None:
     now, changes = [0.0], []
-    files = office.files("n1")
+    files = authorities.files("n1")
     held = NodeCertificates(
         files, CertificateSubject(CLUSTER, "node", "n1"), on_change=changes.append, clock=lambda: now[0]
     )
@@ -138,24 +144,24 @@ async def test_new_files_are_reloaded_and_invalid_ones_are_reported_once(office:
     assert look() is before, "the old ones stay in use"
     assert look() is before
     assert [type(change) for change in changes] == [BadCertificates]
-    office.files("n1")
+    authorities.files("n1")
     after = look()
     assert after is not before
     assert changes[1:] == [None]
 
 
 async def test_invalid_files_are_retried_even_if_unchanged(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    authorities: CertificateAuthorities, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`chown` changes neither the files' time nor their size, so the node must retry without seeing a
     change."""
     now, changes = [0.0], []
-    files = office.files("n1")
+    files = authorities.files("n1")
     held = NodeCertificates(
         files, CertificateSubject(CLUSTER, "node", "n1"), on_change=changes.append, clock=lambda: now[0]
     )
     before = held.now
-    office.files("n1")
+    authorities.files("n1")
 
     def may_not(_: CertificateFiles) -> NoReturn:
         raise BadCertificates("n1.key cannot be read: Permission denied")
@@ -170,40 +176,42 @@ async def test_invalid_files_are_retried_even_if_unchanged(
     assert [type(change) for change in changes] == [BadCertificates, type(None)]
 
 
-async def test_a_ca_is_rotated_while_nodes_stay_connected(office: Office) -> None:
+async def test_a_ca_is_rotated_while_nodes_stay_connected(authorities: CertificateAuthorities) -> None:
     """Trust both CAs, then present the new CA's certificates, then remove the old CA."""
     now = [0.0]
-    old, new = office.nodes, Office(office.place / "new").nodes
+    old, new = authorities.nodes, CertificateAuthorities(authorities.place / "new").nodes
 
     def node(name: str) -> NodeCertificates:
-        return certificates(office.files(name), lambda: now[0])
+        return certificates(authorities.files(name), lambda: now[0])
 
     n1, n2 = node("n1"), node("n2")
     steps: list[Callable[[], object]] = [
-        lambda: office.write("nodes-ca.pem", old, new),
-        lambda: office.files("n1", by=new),
-        lambda: office.files("n2", by=new),
-        lambda: office.write("nodes-ca.pem", new),
+        lambda: authorities.write("nodes-ca.pem", old, new),
+        lambda: authorities.files("n1", by=new),
+        lambda: authorities.files("n2", by=new),
+        lambda: authorities.write("nodes-ca.pem", new),
     ]
     for step in steps:
         step()
         now[0] += 2
-        async with meeting(n2, n1) as (_, told):
+        async with tls_pair(n2, n1) as (_, told):
             await until(lambda told=told: told.told("connected"))
-            assert told_reason(told) is None
+            assert rejection_reason(told) is None
     with pytest.raises(BadCertificates, match="refused"):
-        certificates(office.files("n1", by=old))
+        certificates(authorities.files("n1", by=old))
 
 
-def test_every_connection_presents_a_certificate(office: Office) -> None:
+def test_every_connection_presents_a_certificate(authorities: CertificateAuthorities) -> None:
     """A resumed session has no chain that identifies the issuing CA."""
-    held, talks = certificates(office.files("n1")).now, trusting(office.place / "nodes-ca.pem")
+    held, talks = certificates(authorities.files("n1")).now, trusting(authorities.place / "nodes-ca.pem")
     for port in (held.peer_port, held.http):
-        first = talk(port, talks, None)
-        assert not talk(port, talks, first.session).session_reused
+        first = connect_in_memory(port, talks, None)
+        assert not connect_in_memory(port, talks, first.session).session_reused
 
 
-def talk(server: ssl.SSLContext, client: ssl.SSLContext, session: ssl.SSLSession | None) -> ssl.SSLObject:
+def connect_in_memory(
+    server: ssl.SSLContext, client: ssl.SSLContext, session: ssl.SSLSession | None
+) -> ssl.SSLObject:
     """An in-memory connection. The client has read some data, and therefore all session tickets."""
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
     accepting = server.wrap_bio(to_server, to_client, server_side=True)
@@ -216,11 +224,11 @@ def talk(server: ssl.SSLContext, client: ssl.SSLContext, session: ssl.SSLSession
     return talking
 
 
-def test_an_invalid_file_gives_a_specific_error(office: Office) -> None:
-    files = office.files("n1")
+def test_an_invalid_file_gives_a_specific_error(authorities: CertificateAuthorities) -> None:
+    files = authorities.files("n1")
     with pytest.raises(BadCertificates, match=r"none\.pem.*cannot be read"):
-        certificates(files._replace(peer_ca=office.place / "none.pem"))
-    other = office.files("n2")
+        certificates(files._replace(peer_ca=authorities.place / "none.pem"))
+    other = authorities.files("n2")
     with pytest.raises(BadCertificates, match="certs check"):
         certificates(files._replace(key=other.key))
 
@@ -228,21 +236,21 @@ def test_an_invalid_file_gives_a_specific_error(office: Office) -> None:
 # unauthenticated connections
 
 
-async def knock(server: Server) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def connect_raw(server: Server) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     return await asyncio.open_connection("127.0.0.1", server.port)
 
 
-async def test_pending_handshakes_evict_only_each_other(office: Office) -> None:
+async def test_pending_handshakes_evict_only_each_other(authorities: CertificateAuthorities) -> None:
     handler, told = Recorder(), Recorder()
-    server = await serve(handler, certificates=certificates(office.files("n2")), unauthenticated_max=4)
+    server = await serve(handler, certificates=certificates(authorities.files("n2")), unauthenticated_max=4)
     links = PeerLinks(
         {"n2": ("127.0.0.1", server.port)},
         dialler(),
         told,
         lambda: 0.5,
-        certificates=certificates(office.files("n1")),
+        certificates=certificates(authorities.files("n1")),
     )
-    silent = [await knock(server) for _ in range(12)]
+    silent = [await connect_raw(server) for _ in range(12)]
     links.start()
     try:
         await until(lambda: told.told("connected"))
@@ -255,28 +263,32 @@ async def test_pending_handshakes_evict_only_each_other(office: Office) -> None:
         await server.close()
 
 
-async def test_a_new_connection_does_not_evict_itself(office: Office) -> None:
+async def test_a_new_connection_does_not_evict_itself(authorities: CertificateAuthorities) -> None:
     """If its handshake and its connection both counted, a finished handshake could evict its own
     connection."""
-    server = await serve(Recorder(), certificates=certificates(office.files("n2")), unauthenticated_max=1)
-    caller = await Caller(client()).connect(server.port, trusting(office.place / "nodes-ca.pem"))
+    server = await serve(
+        Recorder(), certificates=certificates(authorities.files("n2")), unauthenticated_max=1
+    )
+    caller = await Caller(client()).connect(server.port, trusting(authorities.place / "nodes-ca.pem"))
     assert await caller.ask(1, DescribeCluster()) == ClusterView({"up": True})
     caller.close()
     await server.close()
 
 
 async def test_an_evicted_connection_does_not_wait_for_its_handshake(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    authorities: CertificateAuthorities, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """More connections are accepted per iteration than handshakes start. If evicted ones kept their
     descriptors while queued, a flood would leave none for the database."""
     monkeypatch.setattr(listener, "HANDSHAKES_PER_ITERATION", 0)
-    server = await serve(Recorder(), certificates=certificates(office.files("n2")), unauthenticated_max=4)
+    server = await serve(
+        Recorder(), certificates=certificates(authorities.files("n2")), unauthenticated_max=4
+    )
     listening = server._listener
     assert listening is not None
     flood = []
     for _ in range(40):
-        reader, writer = await knock(server)
+        reader, writer = await connect_raw(server)
         writer.write(b"\x16")
         flood.append((reader, writer))
     for reader, _ in flood[:-4]:
@@ -287,13 +299,15 @@ async def test_an_evicted_connection_does_not_wait_for_its_handshake(
     await server.close()
 
 
-async def test_unread_tls_output_counts_towards_the_memory_budget(office: Office) -> None:
+async def test_unread_tls_output_counts_towards_the_memory_budget(
+    authorities: CertificateAuthorities,
+) -> None:
     """TLS does not count what it has passed to the socket, so a thousand clients that read nothing could
     hold gigabytes outside the budget."""
     handler = Recorder()
     handler.answer = lambda _: ClusterView({"much": "x" * 12_000_000})
-    server = await serve(handler, certificates=certificates(office.files("n2")))
-    deaf = await Caller(client()).connect(server.port, trusting(office.place / "nodes-ca.pem"))
+    server = await serve(handler, certificates=certificates(authorities.files("n2")))
+    deaf = await Caller(client()).connect(server.port, trusting(authorities.place / "nodes-ca.pem"))
     deaf.writer.transport.pause_reading()  # type: ignore[attr-defined]
     deaf.session.request(1, 5000, DescribeCluster())
     deaf.flush()
@@ -305,16 +319,18 @@ async def test_unread_tls_output_counts_towards_the_memory_budget(office: Office
     await server.close()
 
 
-async def test_a_stalled_handshake_times_out(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_stalled_handshake_times_out(
+    authorities: CertificateAuthorities, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(listener, "HANDSHAKE_TIMEOUT_S", 0.05)
     troubles: list[str] = []
     server = await serve(
         Recorder(),
-        certificates=certificates(office.files("n2")),
+        certificates=certificates(authorities.files("n2")),
         on_error=lambda why, _origin: troubles.append(why),
     )
     for beginning in (b"", b"\x16", b"\x16\x03\x01\x02\x00\x01"):
-        reader, writer = await knock(server)
+        reader, writer = await connect_raw(server)
         writer.write(beginning)
         with suppress(ConnectionError):
             assert await reader.read() == b""
@@ -323,28 +339,30 @@ async def test_a_stalled_handshake_times_out(office: Office, monkeypatch: pytest
     await server.close()
 
 
-async def test_old_versions_of_tls_are_rejected(office: Office) -> None:
-    server = await serve(Recorder(), certificates=certificates(office.files("n2")))
-    context = ssl.create_default_context(cafile=office.place / "nodes-ca.pem")
+async def test_old_versions_of_tls_are_rejected(authorities: CertificateAuthorities) -> None:
+    server = await serve(Recorder(), certificates=certificates(authorities.files("n2")))
+    context = ssl.create_default_context(cafile=authorities.place / "nodes-ca.pem")
     context.maximum_version = ssl.TLSVersion.TLSv1_2
     with pytest.raises((ssl.SSLError, ConnectionError)):
         await asyncio.open_connection("127.0.0.1", server.port, ssl=context)
     await server.close()
 
 
-async def test_rejected_handshakes_are_logged(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rejected_handshakes_are_logged(
+    authorities: CertificateAuthorities, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With a foreign CA or an expired certificate, the caller never gets to send a frame."""
     troubles: list[tuple[str, str]] = []
     handler, told = Recorder(), Recorder()
     server = await serve(
         handler,
-        certificates=certificates(office.files("n2")),
+        certificates=certificates(authorities.files("n2")),
         on_error=lambda *what: troubles.append(what),
     )
-    foreign = Office(office.place / "foreign")
+    foreign = CertificateAuthorities(authorities.place / "foreign")
     for files, reason in (
-        (foreign.files("n1")._replace(peer_ca=office.place / "nodes-ca.pem"), "local issuer"),
-        (office.files("n1", period=EXPIRED), "expired"),
+        (foreign.files("n1")._replace(peer_ca=authorities.place / "nodes-ca.pem"), "local issuer"),
+        (authorities.files("n1", period=EXPIRED), "expired"),
     ):
         links = PeerLinks(
             {"n2": ("127.0.0.1", server.port)},
@@ -361,9 +379,11 @@ async def test_rejected_handshakes_are_logged(office: Office, monkeypatch: pytes
     await server.close()
 
 
-async def test_a_user_is_not_a_node(office: Office, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_user_is_not_a_node(
+    authorities: CertificateAuthorities, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """This holds even for a user certificate from the node CA, which should never issue one."""
-    files = office.files("n1")
-    cert, key = office.certify(CertificateSubject(CLUSTER, "user", "impostor"))
+    files = authorities.files("n1")
+    cert, key = authorities.certify(CertificateSubject(CLUSTER, "user", "impostor"))
     dials = forged(monkeypatch, files._replace(cert=cert, key=key))
-    assert await refusal(certificates(office.files("n2")), dials) == "wrong_certificate"
+    assert await refusal(certificates(authorities.files("n2")), dials) == "wrong_certificate"

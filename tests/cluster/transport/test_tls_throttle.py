@@ -24,7 +24,7 @@ from allsource.cluster.transport.tls_throttle import (
     Records,
     encrypt,
 )
-from tests.cluster.certificates import CLUSTER, Office
+from tests.cluster.certificates import CLUSTER, CertificateAuthorities
 
 SMALL, LARGE = 20_000, 4 << 20
 RECORD_BYTES_MIN = 23
@@ -100,9 +100,9 @@ def test_small_records_are_throttled_and_large_ones_are_not(
 ) -> None:
     """OpenSSL may need 40 us for a 27-byte record, so an unthrottled burst could block the loop for a
     second."""
-    office = Office(tmp_path)
-    held = NodeCertificates(office.files("n1"), CertificateSubject(CLUSTER, "node", "n1")).now
-    trust = trusting(office.place / "nodes-ca.pem")
+    authorities = CertificateAuthorities(tmp_path)
+    held = NodeCertificates(authorities.files("n1"), CertificateSubject(CLUSTER, "node", "n1")).now
+    trust = trusting(authorities.place / "nodes-ca.pem")
 
     async def read(pieces: list[bytes]) -> Reader:
         """Return the reader once it has read all the pieces."""
@@ -135,10 +135,10 @@ def test_small_records_are_throttled_and_large_ones_are_not(
 
 async def test_a_chain_of_a_hundred_certificates_is_rejected(tmp_path: Path) -> None:
     """Each takes a third of a millisecond to check, even if one would have been enough."""
-    office = Office(tmp_path)
-    held = NodeCertificates(office.files("n1"), CertificateSubject(CLUSTER, "node", "n1")).now
-    cert, key = office.certify(CertificateSubject(CLUSTER, "user", "orders"), by=office.clients)
-    trust = trusting(office.place / "nodes-ca.pem")
+    authorities = CertificateAuthorities(tmp_path)
+    held = NodeCertificates(authorities.files("n1"), CertificateSubject(CLUSTER, "node", "n1")).now
+    cert, key = authorities.certify(CertificateSubject(CLUSTER, "user", "orders"), by=authorities.clients)
+    trust = trusting(authorities.place / "nodes-ca.pem")
     made: list[Reader] = []
 
     async def connect(timeout_s: float) -> None:
@@ -160,7 +160,7 @@ async def test_a_chain_of_a_hundred_certificates_is_rejected(tmp_path: Path) -> 
     await connect(30.0)
     [accepted] = made
     accepted.transport.abort()
-    cert.write_bytes(cert.read_bytes() + (office.place / "clients-ca.pem").read_bytes() * 100)
+    cert.write_bytes(cert.read_bytes() + (authorities.place / "clients-ca.pem").read_bytes() * 100)
     with pytest.raises(ConnectionAbortedError):
         await connect(0.5)
     assert len(made) == 1

@@ -17,7 +17,7 @@ from allsource.client import AccessDenied, Client, ConnectionRefused, NewEvent, 
 from allsource.cluster.protocol.certificate_names import CertificateSubject
 from allsource.config.schema import AuthSettings, NodeSettings, TlsSettings
 from allsource.node.daemon import start_node
-from tests.cluster.certificates import CLUSTER, Office
+from tests.cluster.certificates import CLUSTER, CertificateAuthorities
 from tests.node.test_daemon import settings_in
 from tests.node.users import grant, listed, token_of, write_users
 from tests.waiting import until
@@ -26,12 +26,12 @@ ORDERS = [grant("read", "append", streams="order-*")]
 
 
 @pytest.fixture
-def office(tmp_path: Path) -> Office:
-    return Office(tmp_path / "papers")
+def authorities(tmp_path: Path) -> CertificateAuthorities:
+    return CertificateAuthorities(tmp_path / "papers")
 
 
 @pytest.fixture
-async def node(tmp_path: Path, office: Office) -> AsyncIterator[NodeSettings]:
+async def node(tmp_path: Path, authorities: CertificateAuthorities) -> AsyncIterator[NodeSettings]:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     users = write_users(
         tmp_path / "users.yaml",
@@ -43,7 +43,7 @@ async def node(tmp_path: Path, office: Office) -> AsyncIterator[NodeSettings]:
         tmp_path,
         1,
         cluster_name=CLUSTER,
-        tls=TlsSettings(*map(str, office.files("n1"))),
+        tls=TlsSettings(*map(str, authorities.files("n1"))),
         auth=AuthSettings(str(users)),
     )
     running = await start_node(settings, "n1", structlog.get_logger())
@@ -52,9 +52,11 @@ async def node(tmp_path: Path, office: Office) -> AsyncIterator[NodeSettings]:
     await running.stop()
 
 
-async def test_a_certificate_authenticates_as_its_user(node: NodeSettings, office: Office) -> None:
-    papers = office.certify(CertificateSubject(CLUSTER, "user", "orders"), by=office.clients)
-    tls = tls_context(office.place / "nodes-ca.pem", *papers)
+async def test_a_certificate_authenticates_as_its_user(
+    node: NodeSettings, authorities: CertificateAuthorities
+) -> None:
+    papers = authorities.certify(CertificateSubject(CLUSTER, "user", "orders"), by=authorities.clients)
+    tls = tls_context(authorities.place / "nodes-ca.pem", *papers)
     address = f"127.0.0.1:{node.port}"
     async with Client(address, secret="", tls=tls) as orders:
         await orders.append("order-1", NewEvent.json("Placed", 1))
@@ -70,10 +72,12 @@ async def test_a_certificate_authenticates_as_its_user(node: NodeSettings, offic
         assert (await http.get(f"{url}/invoice-1/events")).status == 403
 
 
-async def test_the_command_line_presents_a_certificate(node: NodeSettings, office: Office) -> None:
-    cert, key = office.certify(CertificateSubject(CLUSTER, "user", "watch"), by=office.clients)
+async def test_the_command_line_presents_a_certificate(
+    node: NodeSettings, authorities: CertificateAuthorities
+) -> None:
+    cert, key = authorities.certify(CertificateSubject(CLUSTER, "user", "watch"), by=authorities.clients)
     options = ["--node", f"127.0.0.1:{node.port}", "--cert", str(cert), "--key", str(key)]
-    options += ["--ca", str(office.place / "nodes-ca.pem")]
+    options += ["--ca", str(authorities.place / "nodes-ca.pem")]
     for command, expected in {
         ("read", "order-1"): (1, "allsource: user watch may not do this"),
         ("checkpoint",): (0, ""),
@@ -88,11 +92,13 @@ async def test_the_command_line_presents_a_certificate(node: NodeSettings, offic
         find_target(None, ("a:1",), None, 1.0, TlsFiles(cert=cert))
 
 
-async def test_a_certificate_of_an_unknown_user_gives_no_access(node: NodeSettings, office: Office) -> None:
+async def test_a_certificate_of_an_unknown_user_gives_no_access(
+    node: NodeSettings, authorities: CertificateAuthorities
+) -> None:
     """Nor does the certificate of a user for whom the users file does not enable certificates."""
     for name in ("nobody", "billing"):
-        papers = office.certify(CertificateSubject(CLUSTER, "user", name), by=office.clients)
-        tls = tls_context(office.place / "nodes-ca.pem", *papers)
+        papers = authorities.certify(CertificateSubject(CLUSTER, "user", name), by=authorities.clients)
+        tls = tls_context(authorities.place / "nodes-ca.pem", *papers)
         with pytest.raises(ConnectionRefused):
             async with Client(f"127.0.0.1:{node.port}", secret="", tls=tls):
                 pass

@@ -49,7 +49,7 @@ def events(count: int) -> list[NewEvent]:
 # -- accounts alone
 
 
-class Desk:
+class UserAccounts:
     """The `Accounts` of one user, with a clock that the test controls."""
 
     def __init__(self, **limits: int) -> None:
@@ -81,45 +81,45 @@ def page_of(count: int) -> StreamPage:
 
 
 def test_an_append_is_charged_at_once_and_a_read_when_it_is_answered() -> None:
-    desk = Desk(events_per_s=100)
-    assert desk.ask(append_of(150)) == 0
-    assert 500 <= desk.ask(append_of(1)) <= 501
-    desk.now_us = 600_000
-    assert desk.ask(ReadStream("s"), page_of(200)) == 0
-    assert desk.ask(ReadStream("s")) > 1_500
-    assert desk.refused == ["events_per_s"] * 2
+    account = UserAccounts(events_per_s=100)
+    assert account.ask(append_of(150)) == 0
+    assert 500 <= account.ask(append_of(1)) <= 501
+    account.now_us = 600_000
+    assert account.ask(ReadStream("s"), page_of(200)) == 0
+    assert account.ask(ReadStream("s")) > 1_500
+    assert account.refused == ["events_per_s"] * 2
 
 
 def test_bytes_are_counted_as_sent_on_the_wire() -> None:
     size = sum(len(chunk.data) for chunk in append_of(500).parts[0].chunks)
-    desk = Desk(bytes_per_s=size + size // 10)  # ids are random, and do not compress alike
-    assert [desk.ask(append_of(500)) for _ in range(3)][:2] == [0, 0]
-    assert desk.refused == ["bytes_per_s"]
+    account = UserAccounts(bytes_per_s=size + size // 10)  # ids are random, and do not compress alike
+    assert [account.ask(append_of(500)) for _ in range(3)][:2] == [0, 0]
+    assert account.refused == ["bytes_per_s"]
 
 
 def test_requests_without_events_are_always_admitted() -> None:
     """Otherwise a client would lose its view of the cluster, and a consumer would lose its partitions."""
-    desk = Desk(events_per_s=1)
-    assert desk.ask(append_of(50)) == 0
+    account = UserAccounts(events_per_s=1)
+    assert account.ask(append_of(50)) == 0
     mark = AppendRequest((), marks=(Mark("billing", 1, 0),), partition=0)
     for asked in (DescribeCluster(), Ping(), MemberBeat("billing"), ReadMark(0, "billing"), mark):
-        assert desk.ask(asked) == 0
-    assert desk.ask(ReadStream("s")) > 0
+        assert account.ask(asked) == 0
+    assert account.ask(ReadStream("s")) > 0
 
 
 def test_limits_come_from_the_newest_users_file() -> None:
-    desk = Desk(events_per_s=1)
-    assert desk.ask(append_of(10)) == 0
-    assert desk.ask(append_of(1)) > 0
-    desk.user = User("orders", limits=Limits(events_per_s=1000))
-    assert desk.ask(append_of(1)) == 0
-    desk.user = User("orders")
-    assert desk.ask(append_of(5000)) == desk.ask(append_of(5000)) == 0
+    account = UserAccounts(events_per_s=1)
+    assert account.ask(append_of(10)) == 0
+    assert account.ask(append_of(1)) > 0
+    account.user = User("orders", limits=Limits(events_per_s=1000))
+    assert account.ask(append_of(1)) == 0
+    account.user = User("orders")
+    assert account.ask(append_of(5000)) == account.ask(append_of(5000)) == 0
 
 
 def test_connections_are_counted_once_each() -> None:
-    desk = Desk(connections=2)
-    accounts = desk.accounts
+    account = UserAccounts(connections=2)
+    accounts = account.accounts
     assert [accounts.connected(one, "orders") for one in ("a", "b", "a")] == [None] * 3
     refused = accounts.connected("c", "orders")
     assert refused is not None

@@ -50,7 +50,7 @@ def test_there_is_a_row_for_every_kind_of_request() -> None:
 def test_there_is_a_row_for_every_route(tmp_path: Path) -> None:
     routes = {
         f"{route.method} {route.resource.canonical}"
-        for route in door(tmp_path).router.routes()
+        for route in http_app(tmp_path).router.routes()
         if route.method != "HEAD" and route.resource is not None
     }
     assert {row.route for row in ROUTES} == routes - PROBES
@@ -132,7 +132,7 @@ def watcher(directory: Path) -> UsersWatcher:
     return UsersWatcher(file, Audit(structlog.get_logger()))
 
 
-def door(
+def http_app(
     directory: Path,
     users: UsersWatcher | None = None,
     service: ToyService | None = None,
@@ -157,7 +157,7 @@ def door(
 @pytest.fixture
 async def http(tmp_path: Path) -> AsyncIterator[TestClient[Any, Any]]:
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
-    async with TestClient(TestServer(door(tmp_path))) as client:
+    async with TestClient(TestServer(http_app(tmp_path))) as client:
         yield client
 
 
@@ -251,7 +251,7 @@ async def test_a_revoked_token_has_no_further_effect(
         yield body[9:]
 
     users.now = Watched(list(users.now))
-    async with TestClient(TestServer(door(tmp_path, users))) as http:
+    async with TestClient(TestServer(http_app(tmp_path, users))) as http:
         headers = bearer(token_of(user).text) | {"Content-Type": "application/json"}
         answer = await http.post(path, data=slowly(), headers=headers)
         assert answer.status == 401
@@ -266,7 +266,7 @@ async def test_a_revoked_token_gets_no_result_of_a_read_in_flight(tmp_path: Path
         users.now = Users()
         return service.PASS
 
-    async with TestClient(TestServer(door(tmp_path, users, service))) as http:
+    async with TestClient(TestServer(http_app(tmp_path, users, service))) as http:
         service.meet = lately
         url, body = "/v1/streams/order-1/events", {"events": [{"type": "T", "data": 1}]}
         answer = await http.post(url, json=body, headers=bearer(token_of("writer").text))
@@ -282,7 +282,7 @@ async def test_a_token_revoked_while_its_request_is_queued_has_no_effect(tmp_pat
     shares = FairShares(lambda: 0, lambda: 0, lambda name: 1)
     admission = Admission(shares, Accounts(users.named, lambda: 0, lambda limit: None), lambda: 0)
     share = shares.of("writer")
-    async with TestClient(TestServer(door(tmp_path, users, service, admission))) as http:
+    async with TestClient(TestServer(http_app(tmp_path, users, service, admission))) as http:
         share.ended(-1)  # a request is in flight
         url, body = "/v1/streams/order-1/events", {"events": [{"type": "T", "data": 1}]}
         asking = asyncio.create_task(http.post(url, json=body, headers=bearer(token_of("writer").text)))

@@ -25,17 +25,17 @@ def file(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def heard() -> LogCapture:
+def log_capture() -> LogCapture:
     return LogCapture()
 
 
 @pytest.fixture
 async def watcher(
-    file: Path, heard: LogCapture, monkeypatch: pytest.MonkeyPatch
+    file: Path, log_capture: LogCapture, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[UsersWatcher]:
     """A watcher that checks the file only on request."""
     monkeypatch.setattr(module, "LOOK_S", 3600.0)
-    found = UsersWatcher(file, Audit(structlog.wrap_logger(None, processors=[heard])))
+    found = UsersWatcher(file, Audit(structlog.wrap_logger(None, processors=[log_capture])))
     found.start()
     yield found
     await found.stop()
@@ -45,7 +45,9 @@ def names(watcher: UsersWatcher) -> list[str]:
     return [user.name for user in watcher.now]
 
 
-async def test_a_changed_file_is_reloaded(watcher: UsersWatcher, file: Path, heard: LogCapture) -> None:
+async def test_a_changed_file_is_reloaded(
+    watcher: UsersWatcher, file: Path, log_capture: LogCapture
+) -> None:
     told: list[tuple[int, int]] = []
     watcher.on_change.append(lambda before, after: told.append((len(before), len(after))))
     write_users(file, {"name": "orders"}, {"name": "billing"})
@@ -53,24 +55,24 @@ async def test_a_changed_file_is_reloaded(watcher: UsersWatcher, file: Path, hea
     await until(lambda: told)
     assert names(watcher) == ["orders", "billing"]
     assert told == [(1, 2)]
-    (line,) = heard.entries
+    (line,) = log_capture.entries
     assert (line["what"], line["result"], line["users"]) == ("reload users", "done", "added billing")
 
 
 async def test_an_invalid_file_changes_nothing_and_is_logged_once(
-    watcher: UsersWatcher, file: Path, heard: LogCapture
+    watcher: UsersWatcher, file: Path, log_capture: LogCapture
 ) -> None:
     write_users(file, {"name": "a b"})
     watcher.reload_now()
-    await until(lambda: heard.entries)
-    assert "found 'a b'" in heard.entries[0]["fault"]
+    await until(lambda: log_capture.entries)
+    assert "found 'a b'" in log_capture.entries[0]["fault"]
     assert names(watcher) == ["orders"]
     for _ in range(3):
         assert watcher._read_if_changed() is None
     os.unlink(file)
     watcher.reload_now()
-    await until(lambda: len(heard.entries) == 2)
-    assert "cannot be read" in heard.entries[1]["fault"]
+    await until(lambda: len(log_capture.entries) == 2)
+    assert "cannot be read" in log_capture.entries[1]["fault"]
     assert names(watcher) == ["orders"]
     write_users(file, {"name": "billing"})
     watcher.reload_now()
@@ -96,21 +98,21 @@ async def test_an_unreadable_file_is_reloaded_once_it_is_readable(
 
 
 async def test_a_requested_reload_logs_its_result(
-    watcher: UsersWatcher, file: Path, heard: LogCapture
+    watcher: UsersWatcher, file: Path, log_capture: LogCapture
 ) -> None:
     """SIGHUP logs a result even if the file is unchanged, or still has the same errors."""
     watcher.reload_now()
-    await until(lambda: len(heard.entries) == 1)
-    assert (heard.entries[0]["result"], heard.entries[0]["users"]) == ("done", "as before")
+    await until(lambda: len(log_capture.entries) == 1)
+    assert (log_capture.entries[0]["result"], log_capture.entries[0]["users"]) == ("done", "as before")
     write_users(file, {"name": "a b"})
     for told in (2, 3):
         watcher.reload_now()
-        await until(lambda told=told: len(heard.entries) == told)
-        assert "found 'a b'" in heard.entries[-1]["fault"]
+        await until(lambda told=told: len(log_capture.entries) == told)
+        assert "found 'a b'" in log_capture.entries[-1]["fault"]
 
 
 async def test_the_watcher_survives_a_failure_to_start_a_thread(
-    watcher: UsersWatcher, file: Path, heard: LogCapture, monkeypatch: pytest.MonkeyPatch
+    watcher: UsersWatcher, file: Path, log_capture: LogCapture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a token that is revoked later would stay valid until the node restarts."""
 
@@ -120,7 +122,7 @@ async def test_the_watcher_survives_a_failure_to_start_a_thread(
     with monkeypatch.context() as patch:
         patch.setattr(module.asyncio, "to_thread", no_thread)
         watcher.reload_now()
-        await until(lambda: heard.entries)
+        await until(lambda: log_capture.entries)
     write_users(file, {"name": "billing"})
     watcher.reload_now()
     await until(lambda: names(watcher) == ["billing"])

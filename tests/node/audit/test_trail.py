@@ -65,7 +65,7 @@ async def running(store: Store) -> AsyncIterator[AuditTrail]:
 
 
 @pytest.fixture(autouse=True)
-def _hurried(monkeypatch: pytest.MonkeyPatch) -> None:
+def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trail_module, "PAUSE_S", 0.001)
 
 

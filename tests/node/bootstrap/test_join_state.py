@@ -30,7 +30,7 @@ def of(replica_id: str, incarnation: int = 1) -> Start:
     return Start(replica_id, incarnation, replica_id.encode().ljust(16, b"."))
 
 
-def meet(bootstrap: Bootstrap, peer: str, start: Start) -> bool:
+def run_handshake(bootstrap: Bootstrap, peer: str, start: Start) -> bool:
     """Run a complete outgoing handshake. Return True if it allows the node to start serving."""
     bootstrap.remember(peer, start)
     return bootstrap.peer_accepted(peer)
@@ -44,12 +44,12 @@ def test_a_node_is_bootstrapped_permanently_once_it_has_met_all_peers() -> None:
     storage = MemoryStorage()
     bootstrap = start(storage)
     assert bootstrap.missing() == ["n2", "n3"]
-    assert not meet(bootstrap, "n3", of("r3"))
-    assert not meet(bootstrap, "n3", of("r3"))
+    assert not run_handshake(bootstrap, "n3", of("r3"))
+    assert not run_handshake(bootstrap, "n3", of("r3"))
     assert bootstrap.missing() == ["n2"]
-    assert meet(bootstrap, "n2", of("r2")), "this meeting formed the cluster"
+    assert run_handshake(bootstrap, "n2", of("r2")), "this meeting formed the cluster"
     assert bootstrap.join_state is JoinState.ADMITTED
-    assert not meet(bootstrap, "n2", of("r2")), "only once"
+    assert not run_handshake(bootstrap, "n2", of("r2")), "only once"
     again = start(storage)
     assert again.join_state is JoinState.ADMITTED
     assert again.missing() == []
@@ -57,7 +57,7 @@ def test_a_node_is_bootstrapped_permanently_once_it_has_met_all_peers() -> None:
 
 def test_handshakes_are_remembered_across_a_restart() -> None:
     storage = MemoryStorage()
-    meet(start(storage), "n2", of("r2"))
+    run_handshake(start(storage), "n2", of("r2"))
     storage.crash()
     again = start(storage)
     assert again.remembered() == {"n2": of("r2")}
@@ -74,7 +74,7 @@ def test_the_newest_start_of_a_peer_is_remembered() -> None:
 
 def test_unknown_peers_are_not_recorded() -> None:
     bootstrap = start(MemoryStorage())
-    assert not meet(bootstrap, "n9", of("r9"))
+    assert not run_handshake(bootstrap, "n9", of("r9"))
     assert bootstrap.remembered() == {}
 
 
@@ -93,16 +93,16 @@ def test_every_start_has_a_nonce_that_its_directory_keeps_permanently() -> None:
 def test_a_node_rejected_as_stale_waits_until_that_peer_accepts_it() -> None:
     storage = MemoryStorage()
     bootstrap = start(storage)
-    meet(bootstrap, "n2", of("r2"))
-    meet(bootstrap, "n3", of("r3"))
+    run_handshake(bootstrap, "n2", of("r2"))
+    run_handshake(bootstrap, "n3", of("r3"))
     bootstrap.doubt("n2", "it is an older copy")
     storage.crash()
     again = start(storage)
     assert again.join_state is not JoinState.ADMITTED
     assert again.missing() == ["n2"]
     assert again.doubts() == {"n2": "it is an older copy"}
-    assert not meet(again, "n3", of("r3")), "another one's word does not count"
-    assert meet(again, "n2", of("r2"))
+    assert not run_handshake(again, "n3", of("r3")), "another one's word does not count"
+    assert run_handshake(again, "n2", of("r2"))
     assert start(storage).join_state is JoinState.ADMITTED
 
 
@@ -115,8 +115,8 @@ def test_an_unknown_peer_cannot_mark_the_node_as_stale() -> None:
 def formed(storage: MemoryStorage) -> Bootstrap:
     """Node n1, after handshakes with the other two nodes."""
     bootstrap = start(storage)
-    meet(bootstrap, "n2", of("r2"))
-    meet(bootstrap, "n3", of("r3"))
+    run_handshake(bootstrap, "n2", of("r2"))
+    run_handshake(bootstrap, "n3", of("r3"))
     assert bootstrap.join_state is JoinState.ADMITTED
     return bootstrap
 
@@ -135,7 +135,7 @@ def test_a_founder_hosts_its_replicas_of_the_founding_map_and_the_control_partit
     five = ("n1", "n2", "n3", "n4", "n5")
     bootstrap = start(storage, "n4", five)
     for peer in ("n1", "n2", "n3", "n5"):
-        meet(bootstrap, peer, of(peer))
+        run_handshake(bootstrap, peer, of(peer))
     given = {p: 0 for p, row in enumerate(founded_by(*five).replicas) if "n4" in row}
     assert len(given) in (5, 6)  # of 24 replicas, plus the control partition
     assert LocalReplicas(storage, 9).kept == given
@@ -262,8 +262,8 @@ def test_a_node_that_has_asked_to_join_never_founds_a_cluster() -> None:
     storage.crash()
     again = start(storage)
     assert again.joins
-    assert not meet(again, "n2", of("r2"))
-    assert not meet(again, "n3", of("r3"))
+    assert not run_handshake(again, "n2", of("r2"))
+    assert not run_handshake(again, "n3", of("r3"))
     assert (again.join_state, LocalReplicas(storage, 9).kept) == (JoinState.FORMING, {})
 
 
@@ -286,7 +286,7 @@ class Handshakes:
             if remembered not in (None, of(self.replica_id(there))):
                 return False
         self.nodes[other].remember(one, of(self.replica_id(one)))
-        meet(self.nodes[one], other, of(self.replica_id(other)))
+        run_handshake(self.nodes[one], other, of(self.replica_id(other)))
         return True
 
     def dial_all(self) -> None:

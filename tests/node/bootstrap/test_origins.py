@@ -428,9 +428,9 @@ async def test_an_http_caller_can_name_its_cluster(two):
 
 
 async def test_membership_commands_stop_at_two_clusters(two):
-    async with ClusterApi(two.file("n1", "n2")) as door:
+    async with ClusterApi(two.file("n1", "n2")) as api:
         with pytest.raises(click.ClickException, match="wrong_cluster"):
-            await door.map()
-    async with ClusterApi(two.file("n2"), two.founding_id("n1")) as door:  # planned with the other one
+            await api.map()
+    async with ClusterApi(two.file("n2"), two.founding_id("n1")) as api:  # planned with the other one
         with pytest.raises(click.ClickException, match="wrong_cluster"):
-            await door.change("remove", {"map_version": 0, "node": "n1"})
+            await api.change("remove", {"map_version": 0, "node": "n1"})

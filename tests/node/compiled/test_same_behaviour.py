@@ -21,14 +21,14 @@ print(*sorted(repr(msgspec.inspect.type_info(one.type)) for one in decoders), se
 """
 
 
-def told_by(*arguments: str) -> list[str]:
+def output_of(*arguments: str) -> list[str]:
     return subprocess.check_output([sys.executable, *arguments], cwd=loading.ROOT, text=True).splitlines()
 
 
 def test_external_input_is_decoded_with_the_same_types_and_bounds() -> None:
-    pure = told_by("-c", DECODERS)
+    pure = output_of("-c", DECODERS)
     assert any("ChunkHead" in line and "le=256" in line for line in pure)
-    assert told_by("-c", "import tests.compiled" + DECODERS) == pure
+    assert output_of("-c", "import tests.compiled" + DECODERS) == pure
 
 
 def test_no_attribute_is_declared_again_by_a_subclass() -> None:
@@ -43,6 +43,6 @@ def test_no_attribute_is_declared_again_by_a_subclass() -> None:
 
 @pytest.mark.parametrize("schedule", ["--seed 3", "--seed 60", "--seed 9 --theme consumed"])
 def test_a_schedule_runs_identically_step_by_step(schedule: str) -> None:
-    pure = told_by("-m", "tests.simulation", "--trace", *schedule.split())
+    pure = output_of("-m", "tests.simulation", "--trace", *schedule.split())
     assert len(pure) > 100
-    assert told_by("-m", "tests.simulation.compiled", "--trace", *schedule.split()) == pure
+    assert output_of("-m", "tests.simulation.compiled", "--trace", *schedule.split()) == pure

@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from allsource.cluster.protocol.requests import MemberBeat, ReadStream, StreamPage
-from allsource.node.consumer_groups import host as desk_module
+from allsource.node.consumer_groups import host as host_module
 from allsource.node.consumer_groups.coordinator import SESSION_US, SETTLING_US, Assignment, GroupCoordinator
 from allsource.node.consumer_groups.host import GroupHost
 from allsource.storage.model.errors import NotFound, Overloaded
@@ -189,28 +189,28 @@ def test_live_members_never_share_a_partition_and_eventually_hold_all(steps: lis
 # -- all groups of a node
 
 
-class Desk:
+class HostHarness:
     """A node with capacity for four groups. Each heartbeat comes from a group's only member."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(desk_module, "GROUPS_MAX", 4)
+        monkeypatch.setattr(host_module, "GROUPS_MAX", 4)
         self.now, self.term = 0, 1
-        self.desk = GroupHost(self, 8, lambda partition: self.term, lambda: self.now)
+        self.host = GroupHost(self, 8, lambda partition: self.term, lambda: self.now)
 
     def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:
         raise NotFound("nobody has been in the group")
 
     def beat(self, group: str, user: str, **more: bool) -> int:
         """Send a heartbeat, and return the number of partitions that the member has."""
-        return len(self.desk.beat(MemberBeat(group, "m", **more), 0, 0, user).partitions)
+        return len(self.host.beat(MemberBeat(group, "m", **more), 0, 0, user).partitions)
 
     @property
     def groups(self) -> set[str]:
-        return set(self.desk.figures())
+        return set(self.host.figures())
 
 
 def test_made_up_groups_do_not_lock_out_other_groups(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Desk(monkeypatch)
+    node = HostHarness(monkeypatch)
     node.beat("billing", "ada")
     for number in range(3):
         node.beat(f"x{number}", "eve")
@@ -223,7 +223,7 @@ def test_made_up_groups_do_not_lock_out_other_groups(monkeypatch: pytest.MonkeyP
 
 
 def test_a_full_node_keeps_its_groups_in_a_new_term(monkeypatch: pytest.MonkeyPatch) -> None:
-    node = Desk(monkeypatch)
+    node = HostHarness(monkeypatch)
     names = {f"g{number}" for number in range(4)}
     for name in names:
         node.beat(name, "ada")
@@ -234,11 +234,11 @@ def test_a_full_node_keeps_its_groups_in_a_new_term(monkeypatch: pytest.MonkeyPa
 
 def test_groups_without_heartbeats_free_their_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds whether or not their members left. A read-only query takes no slot."""
-    node = Desk(monkeypatch)
+    node = HostHarness(monkeypatch)
     for number in range(4):
         node.beat(f"g{number}", "ada", leaves=number % 2 == 0)
     for number in range(9):
-        node.desk.beat(MemberBeat(f"look{number}"), 0, 0, "ada")
+        node.host.beat(MemberBeat(f"look{number}"), 0, 0, "ada")
     node.now = SESSION_US + 1
     node.beat("other", "ada")
-    assert len(node.desk._kept) == 1
+    assert len(node.host._kept) == 1

@@ -26,7 +26,7 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, JSON, Event
 from tests.json_values import JSON_VALUES
 from tests.memory import at_most
-from tests.node.http.test_http_reference import door
+from tests.node.http.test_http_reference import http_app
 
 Http = TestClient[Any, Any]
 MIB = 1 << 20
@@ -67,7 +67,7 @@ EXAMPLES = {
 
 @pytest.fixture
 async def http() -> AsyncIterator[Http]:
-    async with TestClient(TestServer(door())) as client:
+    async with TestClient(TestServer(http_app())) as client:
         yield client
 
 

@@ -23,7 +23,7 @@ ORDERS = User("orders", grants=(grant("read"),), limits=Limits(inflight=1))
 LONG_MS = 60_000
 
 
-def gate(counted: list[AllsourceError] | None = None) -> UserAdmission:
+def user_admission(counted: list[AllsourceError] | None = None) -> UserAdmission:
     """`counted` is called for each rejection."""
     shares = FairShares(lambda: 0, lambda: 0, lambda name: ORDERS.limits.inflight)
     accounts = Accounts(lambda name: ORDERS, lambda: 0, lambda limit: None)
@@ -34,7 +34,7 @@ def gate(counted: list[AllsourceError] | None = None) -> UserAdmission:
 
 async def test_a_request_that_times_out_in_the_queue_is_rejected_and_the_next_proceeds() -> None:
     counted, told = list[AllsourceError](), list[Any]()
-    orders = gate(counted)
+    orders = user_admission(counted)
     first = await orders.enter(ReadStream("s"), LONG_MS, told.append)
     with pytest.raises(Overloaded, match="in-flight slot"):
         await orders.enter(ReadStream("s"), 10, told.append)
@@ -52,7 +52,7 @@ async def test_a_request_that_times_out_in_the_queue_is_rejected_and_the_next_pr
 
 
 async def test_a_request_cancelled_as_it_gets_a_slot_lets_the_next_proceed() -> None:
-    orders = gate()
+    orders = user_admission()
     first = await orders.enter(ReadStream("s"), LONG_MS, lambda _: None)
     second, third = [
         asyncio.create_task(orders.enter(ReadStream("s"), LONG_MS, lambda _: None)) for _ in range(2)
@@ -66,7 +66,7 @@ async def test_a_request_cancelled_as_it_gets_a_slot_lets_the_next_proceed() -> 
 
 async def test_requests_are_admitted_in_order_of_arrival() -> None:
     """A queued request also precedes one that arrives just as a slot becomes free."""
-    orders, begun = gate(), list[int]()
+    orders, begun = user_admission(), list[int]()
 
     async def ask(number: int) -> None:
         entry = await orders.enter(ReadStream("s"), LONG_MS, lambda _: None)
@@ -95,13 +95,13 @@ async def test_a_rate_limited_request_releases_its_slot() -> None:
 
 
 async def test_the_service_is_told_the_user() -> None:
-    assert (await gate().enter(ReadStream("s"), LONG_MS, lambda _: None)).user == "orders"
+    assert (await user_admission().enter(ReadStream("s"), LONG_MS, lambda _: None)).user == "orders"
     with_key = User("", has_key=True)
     assert (await UserAdmission(with_key, None).enter(ReadStream("s"), LONG_MS, lambda _: None)).user == ""
 
 
 async def test_a_long_poll_uses_no_slot() -> None:
-    orders = gate()
+    orders = user_admission()
     follower = await orders.enter(ReadStream("s"), LONG_MS, lambda _: None)
     orders.release_slots(1)
     (await orders.enter(ReadStream("s"), LONG_MS, lambda _: None)).reply(Pong())

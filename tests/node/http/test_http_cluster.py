@@ -53,7 +53,7 @@ def controller() -> ToyController:
     return ToyController()
 
 
-def door(controller: Callable[[], ToyController | None], audit: Audit | None = None) -> Any:
+def http_app(controller: Callable[[], ToyController | None], audit: Audit | None = None) -> Any:
     return make_app(
         ToyService(),
         limits=Limits(),
@@ -67,7 +67,7 @@ def door(controller: Callable[[], ToyController | None], audit: Audit | None = N
 
 @pytest.fixture
 async def http(controller: ToyController) -> AsyncIterator[Http]:
-    async with TestClient(TestServer(door(lambda: controller))) as client:
+    async with TestClient(TestServer(http_app(lambda: controller))) as client:
         yield client
 
 
@@ -205,7 +205,7 @@ async def test_bodies_are_bounded_and_may_be_msgpack(http: Http, controller: Toy
 
 
 async def test_a_node_that_has_not_joined_says_so() -> None:
-    async with TestClient(TestServer(door(lambda: None))) as http:
+    async with TestClient(TestServer(http_app(lambda: None))) as http:
         assert (await http.get("/v1/cluster/map")).status == 503
         assert (await ask(http, "join", NEWCOMER))[0] == 503
 
@@ -215,7 +215,7 @@ async def test_each_change_is_audited_and_repeated_failed_joins_are_throttled(
 ) -> None:
     kept: list[tuple[str, Any]] = []
     audit = Audit(structlog.get_logger(), lambda kind, facts: kept.append((kind, facts["what"])))
-    async with TestClient(TestServer(door(lambda: controller, audit))) as http:
+    async with TestClient(TestServer(http_app(lambda: controller, audit))) as http:
         for _ in range(3):
             assert (await ask(http, "join", {**NEWCOMER, "partitions": 8}))[0] == 400
             assert (await ask(http, "remove", {"map_version": 0, "node": "n9"}))[0] == 400
@@ -233,7 +233,7 @@ async def test_an_action_that_ends_in_an_internal_error_is_audited(controller: T
         raise ValueError("a bug")
 
     controller.change = fails  # type: ignore[method-assign]
-    async with TestClient(TestServer(door(lambda: controller, audit))) as http:
+    async with TestClient(TestServer(http_app(lambda: controller, audit))) as http:
         status, _ = await ask(http, "remove", {"map_version": 0, "node": "n3"})
     assert status == 500
     assert kept == [("ActFailed", "internal")]

@@ -30,8 +30,8 @@ from allsource.node.http.listener import PACKETS_PER_TURN, ListenerLimits
 from allsource.node.http.timeouts import Timeouts
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.events import BINARY, NewEvent
-from tests.cluster.certificates import CLUSTER, Office
-from tests.node.http_door import Door, post
+from tests.cluster.certificates import CLUSTER, CertificateAuthorities
+from tests.node.http_listener import RecordingListener, post
 from tests.toy_service import ToyService
 from tests.waiting import until
 
@@ -44,18 +44,18 @@ CALM = Timeouts(*[600.0] * 3, 0, 600.0, 0.02)
 
 
 @asynccontextmanager
-async def open_door(
+async def open_listener(
     limits: ListenerLimits, of_appends: Limits | None = None, certificates: NodeCertificates | None = None
-) -> AsyncIterator[Door]:
+) -> AsyncIterator[RecordingListener]:
     with capture_logs() as logged:
-        door = Door(limits, of_appends, certificates)
-        door.logged = logged
-        await door.server.start()
+        listener = RecordingListener(limits, of_appends, certificates)
+        listener.logged = logged
+        await listener.server.start()
         try:
-            yield door
+            yield listener
         finally:
-            await door.server.stop()
-        assert door.server.held_bytes == 0
+            await listener.server.stop()
+        assert listener.server.held_bytes == 0
 
 
 Connections = list[tuple[asyncio.StreamReader, asyncio.StreamWriter]]
@@ -66,10 +66,10 @@ def hang_up(*connections: tuple[asyncio.StreamReader, asyncio.StreamWriter]) -> 
         writer.transport.abort()
 
 
-async def ended(door: Door, connections: Connections) -> None:
+async def ended(listener: RecordingListener, connections: Connections) -> None:
     """Check that the listener closed all these connections, and holds nothing for them."""
-    await until(lambda: not door.server.connections)
-    assert door.server.held_bytes == 0
+    await until(lambda: not listener.server.connections)
+    assert listener.server.held_bytes == 0
     hang_up(*connections)
 
 
@@ -78,8 +78,8 @@ async def ended(door: Door, connections: Connections) -> None:
 
 @pytest.mark.parametrize("head", [b"", b"GET / HT", b"GET / HTTP/1.1\r\nX-A: "])
 async def test_endless_headers_are_dropped_although_bytes_keep_arriving(head: bytes) -> None:
-    async with open_door(ListenerLimits(timeouts=HASTY)) as door:
-        connections = [await door.send(head) for _ in range(20)]
+    async with open_listener(ListenerLimits(timeouts=HASTY)) as listener:
+        connections = [await listener.send(head) for _ in range(20)]
 
         async def drip() -> None:
             while True:
@@ -88,40 +88,40 @@ async def test_endless_headers_are_dropped_although_bytes_keep_arriving(head: by
                 await asyncio.sleep(0.01)
 
         dripping = asyncio.create_task(drip())
-        await until(lambda: not door.server.connections)
+        await until(lambda: not listener.server.connections)
         dripping.cancel()
-        await ended(door, connections)
+        await ended(listener, connections)
 
 
 async def test_stalled_bodies_are_dropped_and_their_memory_is_freed() -> None:
-    async with open_door(ListenerLimits(timeouts=HASTY)) as door:
-        connections = [await door.send(post(b" " * 64 * KIB, length=MIB)) for _ in range(20)]
-        await ended(door, connections)
-        assert door.service.seen == []
+    async with open_listener(ListenerLimits(timeouts=HASTY)) as listener:
+        connections = [await listener.send(post(b" " * 64 * KIB, length=MIB)) for _ in range(20)]
+        await ended(listener, connections)
+        assert listener.service.seen == []
 
 
 async def test_clients_that_do_not_read_are_dropped_and_their_memory_is_freed() -> None:
-    async with open_door(ListenerLimits(timeouts=HASTY)) as door:
-        fill(door.service, MIB, 4)
+    async with open_listener(ListenerLimits(timeouts=HASTY)) as listener:
+        fill(listener.service, MIB, 4)
         connections = []
         for _ in range(10):
-            reader, writer = await door.send(b"")
+            reader, writer = await listener.send(b"")
             writer.transport.pause_reading()  # type: ignore[attr-defined]
             writer.write(GET * 20)
             connections.append((reader, writer))
-        await ended(door, connections)
+        await ended(listener, connections)
 
 
 async def test_idle_connections_are_closed_in_time() -> None:
-    async with open_door(ListenerLimits(timeouts=HASTY)) as door:
-        connections = [await door.send(post(BODY, close=False)) for _ in range(5)]
-        await until(lambda: door.told == [201] * 5)
-        await ended(door, connections)
+    async with open_listener(ListenerLimits(timeouts=HASTY)) as listener:
+        connections = [await listener.send(post(BODY, close=False)) for _ in range(5)]
+        await until(lambda: listener.told == [201] * 5)
+        await ended(listener, connections)
 
 
 async def test_a_client_that_is_quick_enough_is_left_alone() -> None:
-    async with open_door(ListenerLimits(timeouts=CALM)) as door:
-        reader, writer = await door.send(b"")
+    async with open_listener(ListenerLimits(timeouts=CALM)) as listener:
+        reader, writer = await listener.send(b"")
         for version in range(1, 4):
             for byte in post(BODY, close=False):
                 writer.write(bytes((byte,)))
@@ -141,33 +141,33 @@ def fill(service: ToyService, size: int, events: int) -> None:
 
 
 async def test_bodies_beyond_the_budget_are_503_before_they_are_read() -> None:
-    async with open_door(ListenerLimits(held_bytes_max=MIB, timeouts=CALM)) as door:
-        stalled = await door.send(post(b" " * 900 * KIB, length=1000 * KIB))
-        await until(lambda: door.server.held_bytes > 900 * KIB)
-        status, headers, body = await door.answer(post(b"", length=512 * KIB, close=False))
+    async with open_listener(ListenerLimits(held_bytes_max=MIB, timeouts=CALM)) as listener:
+        stalled = await listener.send(post(b" " * 900 * KIB, length=1000 * KIB))
+        await until(lambda: listener.server.held_bytes > 900 * KIB)
+        status, headers, body = await listener.answer(post(b"", length=512 * KIB, close=False))
         assert (status, headers["Retry-After"]) == (503, "1")
         answer = json.loads(body)
         assert (answer["error"], answer["definite"]) == ("overloaded", True)
-        assert (await door.answer(post(BODY)))[0] == 201
+        assert (await listener.answer(post(BODY)))[0] == 201
         hang_up(stalled)
-        await until(lambda: door.server.held_bytes == 0)
-        assert (await door.answer(post(BODY.ljust(512 * KIB))))[0] == 201
+        await until(lambda: listener.server.held_bytes == 0)
+        assert (await listener.answer(post(BODY.ljust(512 * KIB))))[0] == 201
 
 
 async def test_bodies_without_a_length_are_503_when_the_budget_is_used_up() -> None:
-    async with open_door(ListenerLimits(held_bytes_max=MIB, timeouts=CALM)) as door:
+    async with open_listener(ListenerLimits(held_bytes_max=MIB, timeouts=CALM)) as listener:
         head = post(b"").replace(b"Content-Length: 0", b"Transfer-Encoding: chunked")
         chunk = b"10000\r\n" + b" " * 64 * KIB + b"\r\n"
         peak = 0
 
         async def one() -> bytes:
             nonlocal peak
-            reader, writer = await door.send(head)
+            reader, writer = await listener.send(head)
             try:
                 for _ in range(40):
                     writer.write(chunk)
                     await writer.drain()
-                    peak = max(peak, door.server.held_bytes)
+                    peak = max(peak, listener.server.held_bytes)
                     await asyncio.sleep(0)
                 return await reader.readline()
             except ConnectionError:
@@ -178,36 +178,36 @@ async def test_bodies_without_a_length_are_503_when_the_budget_is_used_up() -> N
         answers = await asyncio.gather(*[one() for _ in range(10)])
         assert peak <= MIB
         assert all(b" 503 " in answer or not answer for answer in answers)
-        await until(lambda: not door.server.connections)
-        assert (await door.answer(post(BODY)))[0] == 201
+        await until(lambda: not listener.server.connections)
+        assert (await listener.answer(post(BODY)))[0] == 201
 
 
 async def test_unread_responses_never_exceed_the_budget() -> None:
     limits = ListenerLimits(held_bytes_max=8 * MIB, timeouts=CALM)
-    async with open_door(limits) as door:
-        fill(door.service, MIB, 4)
+    async with open_listener(limits) as listener:
+        fill(listener.service, MIB, 4)
         connections = []
         for _ in range(30):
-            reader, writer = await door.send(b"")
+            reader, writer = await listener.send(b"")
             writer.transport.pause_reading()  # type: ignore[attr-defined]
             writer.write(GET * 10)
             connections.append((reader, writer))
-        await until(lambda: 503 in door.told)
-        assert door.server.held_bytes <= 8 * MIB
+        await until(lambda: 503 in listener.told)
+        assert listener.server.held_bytes <= 8 * MIB
         hang_up(*connections)
-        await until(lambda: door.server.held_bytes == 0)
-        assert (await door.answer(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")))[0] == 200
+        await until(lambda: listener.server.held_bytes == 0)
+        assert (await listener.answer(GET.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")))[0] == 200
 
 
 async def test_pipelined_input_is_bounded() -> None:
-    async with open_door(ListenerLimits(timeouts=CALM)) as door:
-        door.service.meet = lambda request, reply: ToyService.SWALLOW
-        reader, writer = await door.send(GET)
-        await until(lambda: len(door.service.seen) == 1)
+    async with open_listener(ListenerLimits(timeouts=CALM)) as listener:
+        listener.service.meet = lambda request, reply: ToyService.SWALLOW
+        reader, writer = await listener.send(GET)
+        await until(lambda: len(listener.service.seen) == 1)
         writer.write(GET * (2 * AHEAD_MAX // len(GET)))
         with suppress(ConnectionError):
             assert await reader.read() == b""
-        await until(lambda: door.server.held_bytes == 0)
+        await until(lambda: listener.server.held_bytes == 0)
         hang_up((reader, writer))
 
 
@@ -215,37 +215,37 @@ async def test_pipelined_input_is_bounded() -> None:
 
 
 async def test_idle_connections_are_evicted_for_new_ones_within_the_limit() -> None:
-    async with open_door(ListenerLimits(connections_max=20, timeouts=CALM)) as door:
+    async with open_listener(ListenerLimits(connections_max=20, timeouts=CALM)) as listener:
         connections: Connections = []
         for number in range(100):
-            connections.append(await door.send(b"G" if number % 2 else b""))
-            assert len(door.server.connections) <= 20
+            connections.append(await listener.send(b"G" if number % 2 else b""))
+            assert len(listener.server.connections) <= 20
         for _ in range(5):
-            assert (await door.answer(post(BODY)))[0] == 201
-            assert len(door.server.connections) <= 20
+            assert (await listener.answer(post(BODY)))[0] == 201
+            assert len(listener.server.connections) <= 20
         hang_up(*connections)
-        await until(lambda: not door.server.connections)
+        await until(lambda: not listener.server.connections)
 
 
 async def test_one_new_connection_evicts_only_one_idle_connection() -> None:
     """Guards against freeing a second slot before it is known whether a connection waits for it."""
-    async with open_door(ListenerLimits(connections_max=5, timeouts=CALM)) as door:
-        idle = [await door.send(post(BODY, close=False)) for _ in range(5)]
+    async with open_listener(ListenerLimits(connections_max=5, timeouts=CALM)) as listener:
+        idle = [await listener.send(post(BODY, close=False)) for _ in range(5)]
         for reader, _ in idle:
             await reader.readuntil(b"}\n")
-        reader, writer = await door.send(post(BODY, close=False))
+        reader, writer = await listener.send(post(BODY, close=False))
         await reader.readuntil(b"}\n")
         assert await idle[0][0].read() == b"", "the one that was idle for longest"
         await asyncio.sleep(0)
-        assert len(door.server.connections) == 5
+        assert len(listener.server.connections) == 5
         hang_up(*idle, (reader, writer))
 
 
 async def test_a_client_that_withholds_the_tls_shutdown_is_evicted(tmp_path: Path) -> None:
     """Both sides must confirm a TLS shutdown. A silent client must not hold a slot for ten seconds."""
-    office = Office(tmp_path)
-    certificates = NodeCertificates(office.files("n1"), CertificateSubject(CLUSTER, "node", "n1"))
-    trust = trusting(office.place / "nodes-ca.pem")
+    authorities = CertificateAuthorities(tmp_path)
+    certificates = NodeCertificates(authorities.files("n1"), CertificateSubject(CLUSTER, "node", "n1"))
+    trust = trusting(authorities.place / "nodes-ca.pem")
 
     def ask(port: int) -> ssl.SSLSocket:
         """Use a blocking socket, which receives and answers nothing unless the test reads from it."""
@@ -257,8 +257,8 @@ async def test_a_client_that_withholds_the_tls_shutdown_is_evicted(tmp_path: Pat
         return connection
 
     limits = ListenerLimits(connections_max=3, timeouts=CALM)
-    async with open_door(limits, certificates=certificates) as door:
-        for connection in [await asyncio.to_thread(ask, door.server.port) for _ in range(8)]:
+    async with open_listener(limits, certificates=certificates) as listener:
+        for connection in [await asyncio.to_thread(ask, listener.server.port) for _ in range(8)]:
             connection.close()
 
 
@@ -267,9 +267,9 @@ async def test_a_slow_reader_gets_all_of_its_last_response(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, encrypted: bool
 ) -> None:
     """The TLS layer accepts the whole response at once, which does not mean that it has been sent."""
-    office = Office(tmp_path)
-    certificates = NodeCertificates(office.files("n1"), CertificateSubject(CLUSTER, "node", "n1"))
-    trust = trusting(office.place / "nodes-ca.pem")
+    authorities = CertificateAuthorities(tmp_path)
+    certificates = NodeCertificates(authorities.files("n1"), CertificateSubject(CLUSTER, "node", "n1"))
+    trust = trusting(authorities.place / "nodes-ca.pem")
     looks: list[float] = []
     look = HttpConnection.look
 
@@ -295,15 +295,17 @@ async def test_a_slow_reader_gets_all_of_its_last_response(
             return answer.read(length)
 
     timeouts = CALM._replace(closing_s=0.1, idle_s=0.1)
-    async with open_door(
+    async with open_listener(
         ListenerLimits(timeouts=timeouts), certificates=certificates if encrypted else None
-    ) as door:
-        fill(door.service, 7 * MIB, 16)
-        connection = await asyncio.to_thread(ask, door.server.port)
-        await until(lambda: door.told == [200])
+    ) as listener:
+        fill(listener.service, 7 * MIB, 16)
+        connection = await asyncio.to_thread(ask, listener.server.port)
+        await until(lambda: listener.told == [200])
         sent_at = asyncio.get_running_loop().time()
         monkeypatch.setattr(HttpConnection, "look", counted)
-        await until(lambda: not door.server.connections or looks[-1:] > [sent_at + 3 * timeouts.closing_s])
+        await until(
+            lambda: not listener.server.connections or looks[-1:] > [sent_at + 3 * timeouts.closing_s]
+        )
         assert json.loads(await asyncio.to_thread(read, connection))["current_version"] == 16
 
 
@@ -311,16 +313,16 @@ async def test_the_progress_of_a_slow_reader_is_detected() -> None:
     """The kernel can accept megabytes of a response at once, and then nothing while the client reads them.
     A client that needs more than a few seconds for that must not be treated as stalled.
     """
-    async with open_door(ListenerLimits(timeouts=CALM)) as door:
-        fill(door.service, 7 * MIB, 16)
+    async with open_listener(ListenerLimits(timeouts=CALM)) as listener:
+        fill(listener.service, 7 * MIB, 16)
         with socket.socket() as reader:
             reader.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 * KIB)
             reader.setblocking(False)
             loop = asyncio.get_running_loop()
-            await loop.sock_connect(reader, ("127.0.0.1", door.server.port))
+            await loop.sock_connect(reader, ("127.0.0.1", listener.server.port))
             await loop.sock_sendall(reader, GET)
-            await until(lambda: door.told == [200])
-            (connection,) = door.server.connections
+            await until(lambda: listener.told == [200])
+            (connection,) = listener.server.connections
             assert connection.transport is not None
             unsent = connection.transport.get_write_buffer_size
             for _ in range(8):
@@ -331,20 +333,20 @@ async def test_the_progress_of_a_slow_reader_is_detected() -> None:
 
 
 async def test_requests_in_flight_are_not_closed_and_new_connections_wait_for_a_slot() -> None:
-    async with open_door(ListenerLimits(connections_max=5, timeouts=CALM)) as door:
+    async with open_listener(ListenerLimits(connections_max=5, timeouts=CALM)) as listener:
         replies = []
 
         def later(request: object, reply: object) -> object:
             replies.append((request, reply))
             return ToyService.SWALLOW
 
-        door.service.meet = later  # type: ignore[assignment]
-        busy = [asyncio.create_task(door.answer(post(BODY))) for _ in range(5)]
+        listener.service.meet = later  # type: ignore[assignment]
+        busy = [asyncio.create_task(listener.answer(post(BODY))) for _ in range(5)]
         await until(lambda: len(replies) == 5)
-        waits = [asyncio.create_task(door.answer(post(BODY))) for _ in range(3)]
-        door.service.meet = lambda request, reply: ToyService.PASS
+        waits = [asyncio.create_task(listener.answer(post(BODY))) for _ in range(3)]
+        listener.service.meet = lambda request, reply: ToyService.PASS
         for request, reply in replies:
-            reply(door.service.store.answer(request))  # type: ignore[operator, arg-type]
+            reply(listener.service.store.answer(request))  # type: ignore[operator, arg-type]
         assert [status for status, _, _ in await asyncio.gather(*busy, *waits)] == [201] * 8
 
 
@@ -353,7 +355,7 @@ async def test_requests_in_flight_are_not_closed_and_new_connections_wait_for_a_
 
 async def test_a_thousand_simultaneous_requests_are_spread_over_loop_iterations() -> None:
     """Measured in loop iterations, because a heartbeat waits for all the work of one iteration."""
-    async with open_door(ListenerLimits(timeouts=CALM)) as door:
+    async with open_listener(ListenerLimits(timeouts=CALM)) as listener:
         loop, turn = asyncio.get_running_loop(), [0]
         is_over = False
 
@@ -368,13 +370,13 @@ async def test_a_thousand_simultaneous_requests_are_spread_over_loop_iterations(
             served.append(turn[0])
             return ToyService.PASS
 
-        door.service.meet = count  # type: ignore[assignment]
-        connections = [await door.send(b"") for _ in range(300)]
-        await until(lambda: len(door.server.connections) == 300)
+        listener.service.meet = count  # type: ignore[assignment]
+        connections = [await listener.send(b"") for _ in range(300)]
+        await until(lambda: len(listener.server.connections) == 300)
         each_turn()
         for _, writer in connections:
             writer.write(post(BODY, close=False))
-        await until(lambda: len(door.told) == 300)
+        await until(lambda: len(listener.told) == 300)
         is_over = True
         assert max(served.count(one) for one in set(served)) <= PACKETS_PER_TURN
         hang_up(*connections)
@@ -398,12 +400,12 @@ async def test_large_bodies_are_parsed_off_the_loop_and_small_ones_on_it(
     monkeypatch.setattr(answers, "stream_page", watched("show", answers.stream_page))
     get = GET.replace(b"/events", b"/events?limit=10000")
     get = get.replace(b"\r\n\r\n", b"\r\nConnection: close\r\n\r\n")
-    async with open_door(ListenerLimits(timeouts=CALM)) as door:
+    async with open_listener(ListenerLimits(timeouts=CALM)) as listener:
         for count, is_on_loop in ((1, True), (100, False)):
             threads.clear()
             events = b",".join([b'{"type":"T","data":"%b"}' % (b"x" * 300)] * count)
-            assert (await door.answer(post(b'{"events":[' + events + b"]}")))[0] == 201
-            status, _, body = await door.answer(get)
+            assert (await listener.answer(post(b'{"events":[' + events + b"]}")))[0] == 201
+            status, _, body = await listener.answer(get)
             assert (status, len(json.loads(body)["events"])) == (200, count if is_on_loop else count + 1)
             assert threads == [("parse", is_on_loop), ("show", is_on_loop)]
 
@@ -411,22 +413,22 @@ async def test_large_bodies_are_parsed_off_the_loop_and_small_ones_on_it(
 async def test_a_connection_lost_as_its_request_arrives_logs_no_error() -> None:
     error_log: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: error_log.append(context))
-    async with open_door(ListenerLimits(timeouts=CALM)) as door:
+    async with open_listener(ListenerLimits(timeouts=CALM)) as listener:
         for _ in range(5):
-            connections = [await door.send(b"") for _ in range(20)]
-            await until(lambda: len(door.server.connections) == 20)
-            for connection in door.server.connections:
+            connections = [await listener.send(b"") for _ in range(20)]
+            await until(lambda: len(listener.server.connections) == 20)
+            for connection in listener.server.connections:
                 connection.data_received(GET)
                 connection.drop("the test wants it")
-            await until(lambda: not door.server.connections)
+            await until(lambda: not listener.server.connections)
             hang_up(*connections)
         gc.collect()
         assert error_log == []
-        assert {line["event"] for line in door.logged} == {"the test wants it"}
+        assert {line["event"] for line in listener.logged} == {"the test wants it"}
 
 
 async def test_concurrent_metrics_requests_are_queued() -> None:
-    async with open_door(ListenerLimits(timeouts=CALM)) as door:
+    async with open_listener(ListenerLimits(timeouts=CALM)) as listener:
         loop, turn, rendered, is_over = asyncio.get_running_loop(), [0], list[int](), False
 
         def each_turn() -> None:
@@ -438,9 +440,9 @@ async def test_concurrent_metrics_requests_are_queued() -> None:
             rendered.append(turn[0])
             return b"", "text/plain"
 
-        door.render = render
-        connections = [await door.send(b"") for _ in range(60)]
-        await until(lambda: len(door.server.connections) == 60)
+        listener.render = render
+        connections = [await listener.send(b"") for _ in range(60)]
+        await until(lambda: len(listener.server.connections) == 60)
         each_turn()
         for _, writer in connections:
             writer.write(GET.replace(b"/v1/streams/s/events", b"/metrics"))

@@ -15,7 +15,7 @@ import pytest
 from structlog.testing import LogCapture, capture_logs
 
 from allsource.node.http.error_log import QUIET_S, ClientErrorLog
-from tests.node.http_door import Door, post
+from tests.node.http_listener import RecordingListener, post
 from tests.waiting import until
 
 MARK = "s3cret-of-a-client"
@@ -23,38 +23,40 @@ BODY = json.dumps({"events": [{"type": "T", "data": MARK}]}).encode()
 
 
 @pytest.fixture
-async def door() -> AsyncIterator[Door]:
+async def listener() -> AsyncIterator[RecordingListener]:
     with capture_logs() as logged:
-        door = Door()
-        door.logged = logged
-        await door.server.start()
-        yield door
-        await door.server.stop()
+        listener = RecordingListener()
+        listener.logged = logged
+        await listener.server.start()
+        yield listener
+        await listener.server.stop()
     assert not [line for line in logged if "exc_info" in line]
     assert MARK not in repr(logged)
 
 
-async def test_a_client_that_hangs_up_in_mid_body_is_a_quiet_400(door: Door) -> None:
+async def test_a_client_that_hangs_up_in_mid_body_is_a_quiet_400(listener: RecordingListener) -> None:
     for _ in range(20):
-        _, writer = await door.send(post(BODY, length=1 << 20))
+        _, writer = await listener.send(post(BODY, length=1 << 20))
         await writer.drain()
         writer.transport.abort()
-    await until(lambda: door.told == [400] * 20)
-    assert door.service.seen == []
-    assert door.logged == []
+    await until(lambda: listener.told == [400] * 20)
+    assert listener.service.seen == []
+    assert listener.logged == []
 
 
 @pytest.mark.parametrize("encoding", ["gzip", "deflate", "br", "x", "gzip, identity"])
 @pytest.mark.parametrize("packed", [True, False])
-async def test_a_compressed_body_is_not_decompressed(door: Door, encoding: str, packed: bool) -> None:
+async def test_a_compressed_body_is_not_decompressed(
+    listener: RecordingListener, encoding: str, packed: bool
+) -> None:
     body = gzip.compress(BODY) if packed else BODY
-    status, _, answer = await door.answer(post(body, f"Content-Encoding: {encoding}"))
+    status, _, answer = await listener.answer(post(body, f"Content-Encoding: {encoding}"))
     assert (status, json.loads(answer)["error"]) == (415, "unsupported_body")
-    assert door.logged == []
+    assert listener.logged == []
 
 
-async def test_the_identity_content_encoding_is_accepted(door: Door) -> None:
-    status, _, _ = await door.answer(post(BODY, "Content-Encoding: identity"))
+async def test_the_identity_content_encoding_is_accepted(listener: RecordingListener) -> None:
+    status, _, _ = await listener.answer(post(BODY, "Content-Encoding: identity"))
     assert status == 201
 
 
@@ -73,12 +75,12 @@ CHUNKED = (
         b"ffffffffffffffffff\r\n",
     ],
 )
-async def test_broken_chunks_are_a_quiet_400(door: Door, rest: bytes) -> None:
-    status, _, body = await door.answer(CHUNKED + rest)
+async def test_broken_chunks_are_a_quiet_400(listener: RecordingListener, rest: bytes) -> None:
+    status, _, body = await listener.answer(CHUNKED + rest)
     assert status == 400
     assert json.loads(body)["definite"] is True
     assert MARK.encode() not in body
-    assert all(len(repr(line)) < 600 for line in door.logged)
+    assert all(len(repr(line)) < 600 for line in listener.logged)
 
 
 @pytest.mark.parametrize(
@@ -94,8 +96,10 @@ async def test_broken_chunks_are_a_quiet_400(door: Door, rest: bytes) -> None:
         b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: " + MARK.encode() + b"\r\n\r\n",
     ],
 )
-async def test_non_http_input_gets_our_error_format_and_is_not_echoed(door: Door, raw: bytes) -> None:
-    status, headers, body = await door.answer(raw)
+async def test_non_http_input_gets_our_error_format_and_is_not_echoed(
+    listener: RecordingListener, raw: bytes
+) -> None:
+    status, headers, body = await listener.answer(raw)
     assert status in (400, 404)
     assert headers["Content-Type"].startswith("application/json")
     assert json.loads(body)["definite"] is True
@@ -103,39 +107,41 @@ async def test_non_http_input_gets_our_error_format_and_is_not_echoed(door: Door
         assert MARK.encode() not in body
 
 
-async def test_an_unknown_expect_header_is_not_echoed(door: Door) -> None:
-    status, headers, body = await door.answer(post(BODY, f"Expect: {MARK}"))
+async def test_an_unknown_expect_header_is_not_echoed(listener: RecordingListener) -> None:
+    status, headers, body = await listener.answer(post(BODY, f"Expect: {MARK}"))
     assert status == 417
     assert headers["Content-Type"].startswith("application/json")
     assert MARK.encode() not in body
 
 
-async def test_a_flood_of_malformed_requests_logs_one_line(door: Door) -> None:
+async def test_a_flood_of_malformed_requests_logs_one_line(listener: RecordingListener) -> None:
     for _ in range(50):
-        await door.answer(MARK.encode() + b"\r\n\r\n")
-    [line] = door.logged
+        await listener.answer(MARK.encode() + b"\r\n\r\n")
+    [line] = listener.logged
     assert (line["event"], line["peer"]) == ("HTTP: a client sent a request that is not HTTP", "127.0.0.1")
 
 
-async def test_a_flood_of_internal_errors_logs_one_line_without_variable_values(door: Door) -> None:
+async def test_a_flood_of_internal_errors_logs_one_line_without_variable_values(
+    listener: RecordingListener,
+) -> None:
     def broken(*_: Any) -> None:
         raise ZeroDivisionError("x" * 10_000)
 
-    door.service.meet = broken
+    listener.service.meet = broken
     for _ in range(50):
-        status, _, _ = await door.answer(post(BODY))
+        status, _, _ = await listener.answer(post(BODY))
         assert status == 500
-    [line] = door.logged
+    [line] = listener.logged
     assert "test_http_hostile.py" in line["where"]
     assert len(repr(line)) < 1000
 
 
 async def test_an_error_in_handling_a_packet_closes_only_its_connection(
-    door: Door, monkeypatch: pytest.MonkeyPatch
+    listener: RecordingListener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    reader, writer = await door.send(b"")
-    await until(lambda: len(door.server.connections) == 1)
-    [connection] = door.server.connections
+    reader, writer = await listener.send(b"")
+    await until(lambda: len(listener.server.connections) == 1)
+    [connection] = listener.server.connections
 
     def broken(data: bytes) -> None:
         raise RuntimeError("of the parser")
@@ -144,9 +150,9 @@ async def test_an_error_in_handling_a_packet_closes_only_its_connection(
     connection.data_received(b"GET")
     assert await reader.read() == b""
     writer.close()
-    [line] = door.logged
+    [line] = listener.logged
     assert (line["error"], line["reason"]) == ("RuntimeError", "of the parser")
-    assert (await door.answer(post(BODY)))[0] == 201
+    assert (await listener.answer(post(BODY)))[0] == 201
 
 
 def test_each_kind_of_client_error_is_throttled_in_the_log_and_counted() -> None:

@@ -23,11 +23,11 @@ from tests.toy_service import ToyService
 
 ROOT = Path(__file__).resolve().parents[3]
 PAGE = page("reference/http")
-DOOR = ROOT / "node" / "http"
+HTTP_SOURCES = ROOT / "node" / "http"
 
 NEVER_ANSWERED = {
     Rejected: "only its kinds are raised",
-    NotOwner: "between nodes: the door's node asks the owner itself",
+    NotOwner: "between nodes: the receiving node asks the owner itself",
     StorageFault: "a node does not start, or gives the partition up",
 }
 """Errors that no HTTP response carries, and why. Subclasses are included, except those of `Rejected`."""
@@ -63,7 +63,7 @@ class _Checkpoints:
         return {"name": name}
 
 
-def door() -> Any:
+def http_app() -> Any:
     return make_app(
         ToyService(),
         limits=Limits(),
@@ -76,7 +76,7 @@ def door() -> Any:
 
 @pytest.fixture
 async def http() -> AsyncIterator[TestClient[Any, Any]]:
-    async with TestClient(TestServer(door())) as client:
+    async with TestClient(TestServer(http_app())) as client:
         yield client
 
 
@@ -93,7 +93,7 @@ def sections() -> dict[str, str]:
 def test_the_page_has_every_route_and_no_other() -> None:
     routes = {
         f"{route.method} {route.resource.canonical}"
-        for route in door().router.routes()
+        for route in http_app().router.routes()
         if route.method != "HEAD" and route.resource.canonical != "/v1/"
     }
     assert sections().keys() == routes
@@ -217,7 +217,7 @@ def kinds(cls: type[AllsourceError]) -> Iterator[type[AllsourceError]]:
 def spelled() -> set[str]:
     """Codes that the HTTP layer writes itself, as `"error": "..."` or in a variable named `code`."""
     found = set()
-    for path in DOOR.glob("*.py"):
+    for path in HTTP_SOURCES.glob("*.py"):
         text = path.read_text()
         found |= set(re.findall(r'"error": ?"([a-z_]+)"', text)) | set(
             re.findall(r'"error":"([a-z_]+)"', text)

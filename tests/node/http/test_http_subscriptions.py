@@ -29,7 +29,7 @@ UPGRADE = (
 )
 
 
-class Said(NamedTuple):
+class ServerSentEvent(NamedTuple):
     """One Server-Sent Event. `kind` is empty if it carried only a cursor."""
 
     kind: str
@@ -44,14 +44,16 @@ class Follower:
         self.answer = answer
         self.last_id = ""
 
-    async def next(self) -> Said:
+    async def next(self) -> ServerSentEvent:
         fields: dict[str, str] = {}
         async with asyncio.timeout(PATIENCE_S):
             while line := (await self.answer.content.readline()).decode().rstrip("\n"):
                 name, _, value = line.partition(": ")
                 fields[name] = value
         self.last_id = fields.get("id", self.last_id)
-        return Said(fields.get("event", ""), fields.get("id", ""), json.loads(fields.get("data", "null")))
+        return ServerSentEvent(
+            fields.get("event", ""), fields.get("id", ""), json.loads(fields.get("data", "null"))
+        )
 
     async def events(self, count: int) -> list[Any]:
         """Return the data of the given number of next events."""

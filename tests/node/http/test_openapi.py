@@ -23,7 +23,7 @@ from allsource.node.http.openapi.operation import Operation
 from allsource.node.http.queries import milliseconds
 from allsource.node.http.schemas import TIMEOUT
 from allsource.storage.model.errors import InvalidRequest
-from tests.node.http.test_http_reference import door
+from tests.node.http.test_http_reference import http_app
 from tests.node.test_daemon import Nodes, settings_in
 from tests.toy_service import ToyService
 
@@ -38,7 +38,7 @@ def described(limits: Limits | None = None, partitions: int = 32) -> dict[str, A
 def test_every_route_is_in_the_table_and_no_other() -> None:
     routes = {
         f"{route.method} {route.resource.canonical}"
-        for route in door().router.routes()
+        for route in http_app().router.routes()
         if route.method != "HEAD" and route.resource.canonical != "/v1/"
     }
     assert OPERATIONS.keys() == routes
@@ -94,7 +94,7 @@ def url_of(route: str, operation: Operation) -> str:
 async def test_every_query_parameter_of_a_route_is_described(route: str) -> None:
     """The error for an unknown parameter lists the known ones."""
     operation = OPERATIONS[route]
-    async with TestClient(TestServer(door())) as http:
+    async with TestClient(TestServer(http_app())) as http:
         url = url_of(route, operation._replace(about="")).partition("?")[0]
         answer = await http.request(route.partition(" ")[0], url, params={"nonsense": "1"})
         message = (await answer.json())["message"]

@@ -49,7 +49,7 @@ UNTOLD = re.compile(
 ANYTHING = re.compile("")
 
 
-class Effort(NamedTuple):
+class RequestCounts(NamedTuple):
     """How many requests a route gets: valid and invalid boundary cases for each parameter (or the body),
     and random cases.
     """
@@ -58,10 +58,10 @@ class Effort(NamedTuple):
     drawn: int
 
 
-QUICK, LONG = Effort(1, 2), Effort(10_000, 40)
+QUICK, LONG = RequestCounts(1, 2), RequestCounts(10_000, 40)
 
 
-class Judge:
+class ResponseChecker:
     """Sends requests, and collects what is wrong with the responses. `sent` is added to each request.
     Requests that the schemas allow may be rejected for the reasons in `untold`.
     """
@@ -114,7 +114,7 @@ def operations(url: str, path: str) -> Iterator[Any]:
             yield found.ok()
 
 
-def ask(operation: Any, effort: Effort, seed: int, judge: Judge) -> None:
+def ask(operation: Any, effort: RequestCounts, seed: int, judge: ResponseChecker) -> None:
     """Send the given number of requests to a route."""
     schema, modes = operation.schema, list(GenerationMode)
     config = schema.config.generation_for(operation=operation)
@@ -139,11 +139,13 @@ def ask(operation: Any, effort: Effort, seed: int, judge: Judge) -> None:
         )()
 
 
-def ask_all(url: str, path: str, effort: Effort, untold: re.Pattern[str] = UNTOLD, **sent: Any) -> None:
+def ask_all(
+    url: str, path: str, effort: RequestCounts, untold: re.Pattern[str] = UNTOLD, **sent: Any
+) -> None:
     """Send requests to all routes with matching paths, and fail with everything that was found."""
     seed = int(os.environ.get(SEED_VARIABLE) or (1 if effort is QUICK else Random().randrange(1 << 32)))
     print(f"{SEED_VARIABLE}={seed} pytest tests/node/http/test_schemathesis.py")
-    judge = Judge(url, untold, **sent)
+    judge = ResponseChecker(url, untold, **sent)
     for operation in operations(url, path):
         ask(operation, effort, seed, judge)
     assert not judge.faults, "\n\n".join([f"{len(judge.faults)} faults", *judge.faults[:10]])
@@ -160,7 +162,7 @@ efforts = pytest.mark.parametrize(
 
 
 @efforts
-async def test_a_node_conforms_to_its_description(tmp_path: Path, effort: Effort) -> None:
+async def test_a_node_conforms_to_its_description(tmp_path: Path, effort: RequestCounts) -> None:
     """Excludes subscriptions, which never end, and membership changes."""
     structlog.configure(logger_factory=structlog.ReturnLoggerFactory())
     nodes = Nodes(settings_in(tmp_path, 1, durability="os"))
@@ -189,11 +191,11 @@ def signed(request: PreparedRequest) -> PreparedRequest:
 
 
 @efforts
-async def test_membership_changes_conform_to_their_description(effort: Effort) -> None:
+async def test_membership_changes_conform_to_their_description(effort: RequestCounts) -> None:
     """The changes go to an in-memory map, because a real node would apply them. No schema can say which
     changes make sense.
     """
     controller = members.ToyController()
-    async with TestServer(members.door(lambda: controller)) as server:
+    async with TestServer(members.http_app(lambda: controller)) as server:
         url = str(server.make_url("")).rstrip("/")
         await asyncio.to_thread(ask_all, url, "^/v1/cluster/", effort, ANYTHING, auth=signed)

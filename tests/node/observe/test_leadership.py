@@ -12,7 +12,7 @@ from allsource.node.observe.leadership import WINDOW_S, LeadershipLog
 from tests.node.members import Cluster, until
 
 
-class Told:
+class FakeLogAndClock:
     """A fake log and a fake clock."""
 
     def __init__(self) -> None:
@@ -32,7 +32,7 @@ class Told:
 
 
 def test_many_partitions_share_a_line() -> None:
-    told = Told()
+    told = FakeLogAndClock()
     for partition in (6, 0, 3):
         told.news.changed(partition, 2, gained=True)
     assert (told.lines, len(told.timers)) == ([], 1)
@@ -44,7 +44,7 @@ def test_many_partitions_share_a_line() -> None:
 
 
 def test_gains_and_losses_are_logged_in_order() -> None:
-    told = Told()
+    told = FakeLogAndClock()
     told.news.changed(1, 2, gained=True)
     told.news.changed(2, 4, gained=True)
     told.news.changed(1, 3, gained=False)
@@ -56,7 +56,7 @@ def test_gains_and_losses_are_logged_in_order() -> None:
 
 
 def test_shutdown_logs_pending_changes_immediately() -> None:
-    told = Told()
+    told = FakeLogAndClock()
     told.news.changed(1, 2, gained=False)
     told.news.tell()
     told.news.tell()

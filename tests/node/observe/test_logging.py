@@ -68,7 +68,7 @@ TOO_MANY = 5 * QUEUED_BYTES_MAX // len(LINE)
 """More lines than the pipe and the queue can hold."""
 
 
-def told(text: bytes) -> int:
+def dropped_lines(text: bytes) -> int:
     """The number of dropped lines that the output reports, possibly in several notices."""
     return sum(int(line.split()[0]) for line in text.splitlines() if line.endswith(b" are missing"))
 
@@ -81,7 +81,7 @@ def test_a_stalled_reader_does_not_block_logging() -> None:
         assert sink.lost > 0
         assert sink.drain(0.01) is False
         pipe.read_until(
-            lambda text: text.count(LINE.encode()) == TOO_MANY - sink.lost == TOO_MANY - told(text)
+            lambda text: text.count(LINE.encode()) == TOO_MANY - sink.lost == TOO_MANY - dropped_lines(text)
         )
         assert sink.drain(PATIENCE_S)
         pipe.close_reading()

@@ -28,16 +28,16 @@ async def test_the_reason_from_each_node_is_logged_once(monkeypatch: pytest.Monk
 
     app = web.Application()
     app.router.add_post(JOIN_PATH, refuse)
-    async with TestServer(app, host="127.0.0.1") as door:
+    async with TestServer(app, host="127.0.0.1") as server:
         with structlog.testing.capture_logs() as lines:
-            doors = [f"127.0.0.1:{door.port}", f"localhost:{door.port}"]
+            addresses = [f"127.0.0.1:{server.port}", f"localhost:{server.port}"]
             joining = Joining(
-                doors, "secret", {"id": "n2"}, structlog.get_logger(), on_admitted=lambda newest: None
+                addresses, "secret", {"id": "n2"}, structlog.get_logger(), on_admitted=lambda newest: None
             )
             joining.ask()
             await until(lambda: len(asked) > 5)
             await joining.stop()
-    assert [line["asked"] for line in lines if "asked" in line] == doors
+    assert [line["asked"] for line in lines if "asked" in line] == addresses
 
 
 async def test_a_map_that_arrives_in_pieces_is_read_completely() -> None:
@@ -51,9 +51,9 @@ async def test_a_map_that_arrives_in_pieces_is_read_completely() -> None:
     app = web.Application()
     app.router.add_post(JOIN_PATH, join)
     found: list[ClusterMap] = []
-    async with TestServer(app, host="127.0.0.1") as door:
+    async with TestServer(app, host="127.0.0.1") as server:
         joining = Joining(
-            [f"127.0.0.1:{door.port}"],
+            [f"127.0.0.1:{server.port}"],
             "secret",
             {"id": "n2"},
             structlog.get_logger(),

@@ -106,7 +106,7 @@ class Case:
         return self.told
 
 
-def dealt(map_: ClusterMap, partition: int, *nodes: str) -> ClusterMap:
+def with_replicas(map_: ClusterMap, partition: int, *nodes: str) -> ClusterMap:
     rows: list[Any] = [map_.nodes_of(p) for p in range(9)]
     rows[partition] = nodes
     return map_.with_rows(rows)
@@ -128,7 +128,7 @@ def test_an_unreadable_map_fails_its_partition_and_not_the_node() -> None:
 def test_an_assigned_partition_starts_empty_with_the_number_from_the_map() -> None:
     case = Case()
     [partition] = [p for p in range(8) if p not in case.kept][:1]
-    newest = dealt(case.founding, partition, "n1", "n2", "n3")
+    newest = with_replicas(case.founding, partition, "n1", "n2", "n3")
     assert case.commit(newest) == [
         ("remember", 1),
         ("adopt", 1),
@@ -141,9 +141,9 @@ def test_an_assigned_partition_starts_empty_with_the_number_from_the_map() -> No
 def test_a_reassigned_partition_stays_until_it_is_released() -> None:
     case = Case()
     [partition] = [p for p in case.kept if p != 8][:1]
-    newest = dealt(case.founding, partition, "n2", "n3", "n4")
+    newest = with_replicas(case.founding, partition, "n2", "n3", "n4")
     assert case.commit(newest) == [("remember", 1), ("adopt", 1)]
-    again = dealt(newest, partition, "n1", "n2", "n3")
+    again = with_replicas(newest, partition, "n1", "n2", "n3")
     assert case.commit(again) == [("remember", 2), ("adopt", 2)], "the old copy votes still"
     case.told.clear()
     case.reconciler.released([partition])
@@ -159,7 +159,7 @@ def test_released_replicas_stay_until_they_are_erased_together() -> None:
     """Otherwise the node would wait for its disk at every membership change."""
     case = Case()
     one, other = [p for p in case.kept if p != 8][:2]
-    case.commit(dealt(dealt(case.founding, one, "n2", "n3", "n4"), other, "n2", "n3", "n4"))
+    case.commit(with_replicas(with_replicas(case.founding, one, "n2", "n3", "n4"), other, "n2", "n3", "n4"))
     case.told.clear()
     case.reconciler.released([one])
     case.reconciler.released([other])
@@ -188,7 +188,7 @@ def test_a_released_replica_no_longer_counts_as_corrupt() -> None:
     """Otherwise the node would never report that it is ready."""
     case = Case()
     [partition] = [p for p in case.kept if p != 8][:1]
-    case.commit(dealt(case.founding, partition, "n2", "n3", "n4"))
+    case.commit(with_replicas(case.founding, partition, "n2", "n3", "n4"))
     case.found[partition] = "a bad record"
     case.told.clear()
     case.reconciler.erase([partition])
@@ -205,7 +205,7 @@ def test_a_node_removed_from_the_map_stops() -> None:
 def test_a_map_that_cannot_be_stored_is_applied_later() -> None:
     case = Case()
     case.is_full = True
-    newest = dealt(case.founding, 0, "n1", "n2", "n4")
+    newest = with_replicas(case.founding, 0, "n1", "n2", "n4")
     assert case.commit(newest) == []
     case.reconciler.look()
     case.is_full = False
@@ -217,7 +217,7 @@ def test_a_map_that_cannot_be_stored_is_applied_later() -> None:
 def test_replicas_without_disk_space_are_created_later() -> None:
     case = Case()
     [partition] = [p for p in range(8) if p not in case.kept][:1]
-    case.reconciler.map = dealt(case.founding, partition, "n1", "n2", "n3")  # as after a start
+    case.reconciler.map = with_replicas(case.founding, partition, "n1", "n2", "n3")  # as after a start
     case.is_full = True
     case.reconciler.look()
     assert case.told == []
@@ -231,7 +231,7 @@ def test_replicas_without_disk_space_are_created_later() -> None:
 def test_a_non_voter_follows_the_map_and_a_voter_gets_the_named_replica() -> None:
     case = Case()
     del case.kept[8]
-    follows = dealt(case.founding, 8, "n2", "n3", "n4")
+    follows = with_replicas(case.founding, 8, "n2", "n3", "n4")
     assert case.commit(follows)[2:] == [("begin", {8: 1}), ("host", "state of 8", 1)]
     case = Case()
     del case.kept[8]
@@ -241,7 +241,7 @@ def test_a_non_voter_follows_the_map_and_a_voter_gets_the_named_replica() -> Non
 
 def test_a_node_that_missed_too_much_asks_a_peer_for_the_map() -> None:
     case = Case()
-    case.newest = dealt(case.founding, 0, "n1", "n2", "n3")
+    case.newest = with_replicas(case.founding, 0, "n1", "n2", "n3")
     for _ in range(LOOKS_BEHIND - 1):
         case.reconciler.look()
     assert case.told == [], "it may come by itself"
@@ -254,7 +254,7 @@ def test_a_node_that_missed_too_much_asks_a_peer_for_the_map() -> None:
 
 def test_a_non_voter_recreates_its_corrupt_replica_of_the_map() -> None:
     case = Case()
-    follows = dealt(case.founding, 8, "n2", "n3", "n4")
+    follows = with_replicas(case.founding, 8, "n2", "n3", "n4")
     case.commit(follows)
     case.found[8] = "a bad record"
     case.told.clear()

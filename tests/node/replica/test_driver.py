@@ -78,7 +78,7 @@ class World:
     """A fake of the storage, the links and the request handling that records every call."""
 
     def __init__(self) -> None:
-        self.story: list[Any] = []
+        self.trace: list[Any] = []
         self.more = 0
         self.gate = threading.Event()
         self.gate.set()
@@ -90,7 +90,7 @@ class World:
         """The exception that the request handling raises, by kind of outcome."""
 
     def told(self, name: str, words: str) -> None:
-        self.story.append(words)
+        self.trace.append(words)
         if error := self.raises.get(name):
             raise error
 
@@ -98,7 +98,7 @@ class World:
     def write(self, writes: list[PartitionWrite]) -> None:
         if self.full:
             raise DiskFull("no space left")
-        self.story.append("write")
+        self.trace.append("write")
 
     def sync(self) -> None:
         assert self.gate.wait(10)
@@ -108,14 +108,14 @@ class World:
 
     # links
     def send_messages(self, peer: str, messages: list[Any]) -> None:
-        self.story.append(f"send {peer}")
+        self.trace.append(f"send {peer}")
 
     def send_beat(self, peer: str, beat: Beat) -> None:
-        self.story.append(f"beat {peer}")
+        self.trace.append(f"beat {peer}")
 
     # work
     def pump(self) -> bool:
-        self.story.append("pump")
+        self.trace.append("pump")
         self.more -= 1
         return self.more > 0
 
@@ -135,7 +135,7 @@ class World:
             raise error
 
     def stuck(self, error: DiskFull | None) -> None:
-        self.story.append("stuck" if error else "unstuck")
+        self.trace.append("stuck" if error else "unstuck")
 
     def sync_failed(self, error: BaseException) -> None:
         self.told("sync_failed", f"sync failed: {error}")
@@ -202,7 +202,7 @@ async def test_a_ready_is_executed_in_order(shell: Shell) -> None:
     assert shell.driver.commit_index(0) == 7
     shell.order(full_ready())
     await until(lambda: shell.core.done)
-    assert shell.world.story[:8] == [
+    assert shell.world.trace[:8] == [
         "pump",
         "send n2",
         "write",
@@ -230,39 +230,39 @@ async def test_many_wakeups_cause_one_iteration(shell: Shell) -> None:
     for _ in range(10):
         shell.driver.schedule()
     await asyncio.sleep(0.005)
-    assert shell.world.story == ["pump"]
+    assert shell.world.trace == ["pump"]
 
 
 async def test_work_left_by_one_iteration_is_done_by_the_next(shell: Shell) -> None:
     shell.world.more = 3
     shell.driver.schedule()
-    await until(lambda: len(shell.world.story) == 3)
-    assert shell.world.story == ["pump"] * 3
+    await until(lambda: len(shell.world.trace) == 3)
+    assert shell.world.trace == ["pump"] * 3
 
 
 async def test_the_loop_runs_other_callbacks_between_two_batcher_runs(shell: Shell) -> None:
     """Otherwise a request would wait for everything that a flood has queued."""
-    loop, story = asyncio.get_running_loop(), shell.world.story
+    loop, trace = asyncio.get_running_loop(), shell.world.trace
     shell.world.more = 3
     shell.driver.schedule()
-    loop.call_soon(loop.call_soon, lambda: story.append("request"))
-    await until(lambda: story.count("pump") == 3)
-    assert story == ["pump", "request", "pump", "pump"]
+    loop.call_soon(loop.call_soon, lambda: trace.append("request"))
+    await until(lambda: trace.count("pump") == 3)
+    assert trace == ["pump", "request", "pump", "pump"]
 
 
 async def test_a_read_is_confirmed_and_served_between_two_batcher_runs(
     shell: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("allsource.node.replica.driver.REST_US", 60_000_000)
-    story = shell.world.story
+    trace = shell.world.trace
     shell.world.more = 2
     shell.driver.schedule()
     await asyncio.sleep(0)
     shell.order(Ready(reads=[ReadResult(None, 0, 7, True)]))
     for _ in range(3):
         await asyncio.sleep(0)
-    assert story == ["pump", "read"]
-    await until(lambda: story == ["pump", "read", "pump"])
+    assert trace == ["pump", "read"]
+    await until(lambda: trace == ["pump", "read", "pump"])
 
 
 async def test_the_batcher_pauses_no_longer_than_its_limit(
@@ -271,7 +271,7 @@ async def test_the_batcher_pauses_no_longer_than_its_limit(
     monkeypatch.setattr("allsource.node.replica.driver.REST_ITERATIONS", 1 << 60)
     shell.world.more = 2
     shell.driver.schedule()
-    await until(lambda: shell.world.story == ["pump", "pump"])
+    await until(lambda: shell.world.trace == ["pump", "pump"])
 
 
 async def test_a_peer_request_does_not_make_the_batcher_run_earlier(shell: Shell) -> None:
@@ -311,11 +311,11 @@ async def test_a_node_whose_disk_stalls_does_not_look_alive(shell: Shell) -> Non
     await until(lambda: shell.sync_thread.running_for(clock()) > SUSPICION_US)
     shell.order(Ready(beats={"n2": BEAT}))
     await asyncio.sleep(0)
-    assert "beat n2" not in shell.world.story
+    assert "beat n2" not in shell.world.trace
     shell.world.gate.set()
     await until(lambda: shell.core.done)
     shell.order(Ready(beats={"n2": BEAT}))
-    await until(lambda: "beat n2" in shell.world.story)
+    await until(lambda: "beat n2" in shell.world.trace)
 
 
 async def test_a_full_disk_stops_everything_until_space_is_free(
@@ -324,14 +324,14 @@ async def test_a_full_disk_stops_everything_until_space_is_free(
     monkeypatch.setattr("allsource.cluster.shell.replica.DISK_FULL_RETRY_US", 1000)
     shell.world.full = True
     shell.order(full_ready(1), Ready(writes=[WRITE], number=2))
-    await until(lambda: shell.world.story.count("stuck") >= 3)
+    await until(lambda: shell.world.trace.count("stuck") >= 3)
     assert shell.driver.replica.stuck is not None
-    assert set(shell.world.story) == {"pump", "send n2", "stuck"}
+    assert set(shell.world.trace) == {"pump", "send n2", "stuck"}
     assert shell.core.done == []
     shell.world.full = False
     await until(lambda: 2 in shell.core.done)
-    assert shell.world.story.count("write") == 2
-    assert "unstuck" in shell.world.story
+    assert shell.world.trace.count("write") == 2
+    assert "unstuck" in shell.world.trace
     assert shell.driver.replica.stuck is None
 
 
@@ -355,7 +355,7 @@ async def test_a_full_disk_is_retried_four_times_a_second_regardless_of_load(she
     assert shell.core.ticks == 0
     await until(lambda: len(tries) >= 3)
     assert all(later - earlier >= DISK_FULL_RETRY_US for earlier, later in pairwise(tries))
-    assert shell.world.story.count("read") > 0
+    assert shell.world.trace.count("read") > 0
 
 
 async def test_a_short_sync_needs_no_thread() -> None:
@@ -378,11 +378,11 @@ async def test_a_protocol_violation_affects_only_the_peers_connection() -> None:
 
     shell.core.receive = shell.core.receive_beat = senseless  # type: ignore[method-assign]
     for hear, said in ((shell.driver.messages, []), (shell.driver.beat, BEAT)):
-        shell.world.story.clear()
+        shell.world.trace.clear()
         with pytest.raises(ProtocolViolation):
             hear("n2", said)  # type: ignore[operator]
-        await until(lambda: len(shell.world.story) >= 2)
-        assert shell.world.story == ["pump", "committed 7, told 7"]
+        await until(lambda: len(shell.world.trace) >= 2)
+        assert shell.world.trace == ["pump", "committed 7, told 7"]
 
 
 async def test_a_violated_invariant_ends_the_process() -> None:
@@ -398,13 +398,13 @@ async def test_a_violated_invariant_ends_the_process() -> None:
     shell.order(full_ready())
     await until(lambda: bool(found))
     shell.driver.messages("n2", [])  # the failed core receives no more input
-    assert shell.world.story == ["pump", "send n2", "broken: record 7 fails its CRC"]
+    assert shell.world.trace == ["pump", "send n2", "broken: record 7 fails its CRC"]
     assert len(found) == 1
 
     other = Shell()
     with pytest.raises(AssertionError):
         other.driver.messages("n2", [])
-    assert other.world.story == ["broken: two leaders in term 4 of partition 0"]
+    assert other.world.trace == ["broken: two leaders in term 4 of partition 0"]
 
 
 @pytest.mark.parametrize("name", ["changes", "committed", "reads", "beats"])
@@ -413,14 +413,14 @@ async def test_an_exception_stops_the_driver_before_anything_is_sent(shell: Shel
     quiet(asyncio.get_running_loop())
     shell.world.raises = {name: OSError(32, "Broken pipe"), "broken": OSError(32, "Broken pipe")}
     shell.order(full_ready(), Ready(committed=[(0, 10)]))
-    await until(lambda: any("broken" in words for words in shell.world.story))
-    told = list(shell.world.story)
+    await until(lambda: any("broken" in words for words in shell.world.trace))
+    told = list(shell.world.trace)
     shell.driver.schedule()
     shell.driver.messages("n2", [])
     shell.driver.connected("n2")
     for _ in range(5):
         await asyncio.sleep(0)
-    assert shell.world.story == told
+    assert shell.world.trace == told
     assert told[-1] == "broken: [Errno 32] Broken pipe"
     assert "committed 10, told 10" not in told
 
@@ -436,12 +436,12 @@ async def test_a_failed_sync_stops_the_driver_even_if_reporting_it_fails(sync_in
         shell.world.sync_error = OSError(5, "Input/output error")
         shell.world.raises = {"sync_failed": OSError(32, "Broken pipe")}
         shell.order(Ready(writes=[WRITE], number=1))
-        await until(lambda: any("sync failed" in words for words in shell.world.story))
-        told = list(shell.world.story)
+        await until(lambda: any("sync failed" in words for words in shell.world.trace))
+        told = list(shell.world.trace)
         shell.order(Ready(writes=[WRITE], number=2, beats={"n2": BEAT}))
         for _ in range(5):
             await asyncio.sleep(0)
-        assert shell.world.story == told
+        assert shell.world.trace == told
         assert shell.core.done == []
         shell.driver.stop()
 
@@ -451,7 +451,7 @@ async def test_metrics_are_recorded_after_the_outcomes_are_applied(shell: Shell)
     shell.world.raises = {"synced": RuntimeError("no more memory for counters")}
     shell.order(full_ready())
     await until(lambda: shell.core.done == [1])
-    assert shell.world.story.count("committed 9, told 9") == 1
+    assert shell.world.trace.count("committed 9, told 9") == 1
 
 
 def quiet(loop: asyncio.AbstractEventLoop) -> None:

@@ -57,7 +57,7 @@ async def test_a_silent_peer_is_redialled() -> None:
         assert {pair for pair in cluster.renewed if "n2" in pair} == set()
 
 
-class MortalLog:
+class BreakableLog:
     """A log that raises once `dead` is set, as structlog's does when its reader is gone."""
 
     dead = False
@@ -75,7 +75,7 @@ async def test_a_log_that_raises_loses_no_append(monkeypatch: pytest.MonkeyPatch
     exits: list[int] = []
     monkeypatch.setattr(ending.os, "_exit", exits.append)
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
-    cluster, logs = Cluster(3), {f"n{i}": MortalLog() for i in (1, 2, 3)}
+    cluster, logs = Cluster(3), {f"n{i}": BreakableLog() for i in (1, 2, 3)}
     cluster.logs = logs
     async with cluster:
         old = cluster.leader(0)
@@ -105,7 +105,7 @@ def test_a_fatal_error_ends_the_node_even_if_logging_fails(monkeypatch: pytest.M
     exits: list[int] = []
     monkeypatch.setattr(ending.os, "_exit", exits.append)
     member = object.__new__(ServingNode)
-    member._log = log = MortalLog()  # type: ignore[assignment]
+    member._log = log = BreakableLog()  # type: ignore[assignment]
     log.dead = True
     member.sync_failed(OSError(5, "Input/output error"))
     member.sync_failed(DiskRanFull("no space left"))

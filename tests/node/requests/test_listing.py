@@ -9,7 +9,7 @@ import pytest
 from allsource.cluster.protocol.requests import ListStreams, ReadStats, StatsPage, StreamsPage
 from allsource.node.requests.read import listing as module
 from allsource.storage.model.answers import StreamInfo
-from tests.node.requests.written import Log
+from tests.node.requests.read_path import Log
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from allsource.cluster.protocol.requests import (
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.read import long_polls as module
 from allsource.storage.model.errors import Corrupt, Overloaded, Unavailable
-from tests.node.requests.written import Log
+from tests.node.requests.read_path import Log
 
 SECOND = 1_000_000
 WAIT_US = 30 * SECOND

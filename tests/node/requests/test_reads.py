@@ -33,7 +33,7 @@ from allsource.storage.model.errors import (
 )
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.log import StreamHead, StreamSlice
-from tests.node.requests.written import Log
+from tests.node.requests.read_path import Log
 from tests.storage.logs import new_append
 
 

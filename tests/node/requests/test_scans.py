@@ -13,7 +13,7 @@ from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.read import runs as runs_module
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.events import Event
-from tests.node.requests.written import Log
+from tests.node.requests.read_path import Log
 
 TYPES = ("Opened", "Paid", "Closed")
 STREAMS = ("a-1", "a-2", "b-1", "{t}a-3")

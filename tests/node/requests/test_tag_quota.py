@@ -11,7 +11,7 @@ from allsource.storage.model.append import AppendRequest, append_part
 from allsource.storage.model.errors import AccessDenied
 from allsource.storage.model.events import BINARY, NewEvent
 from allsource.storage.model.partition import check_name
-from tests.node.requests.desk import Desk, P
+from tests.node.requests.write_path import P, WritePath
 
 
 def append_to(*streams: str, size: int = 100) -> AppendRequest:
@@ -19,17 +19,17 @@ def append_to(*streams: str, size: int = 100) -> AppendRequest:
     return AppendRequest(tuple([append_part(one, event(), "any", compress=False) for one in streams]))
 
 
-def stored(desk: Desk, user: str, tag: str) -> int:
-    mark = desk.storage.mark(P, mark_of(user, tag))
+def stored(write_path: WritePath, user: str, tag: str) -> int:
+    mark = write_path.storage.mark(P, mark_of(user, tag))
     return 0 if mark is None else mark.position
 
 
 def test_bytes_are_summed_by_user_and_tag_and_rejected_beyond_the_limit() -> None:
     """Appends of one loop iteration count together. A rejected append counts for none of its tags."""
-    desk = Desk(tag_bytes=400)
+    write_path = WritePath(tag_bytes=400)
     size = sum(len(chunk.data) for chunk in append_to("a").parts[0].chunks)
     asked = [
-        desk.ask(append_to(*streams), user=user)[1]
+        write_path.ask(append_to(*streams), user=user)[1]
         for user, streams in (
             ("ada", ["a{x}", "b{x}"]),
             ("ada", ["c{x}"]),
@@ -40,30 +40,30 @@ def test_bytes_are_summed_by_user_and_tag_and_rejected_beyond_the_limit() -> Non
             ("ada", ["e{y}"]),
         )
     ]
-    desk.settle()
+    write_path.settle()
     refused = asked.pop(2)[0]
     assert isinstance(refused, AccessDenied)
     assert refused.details == {"limit": "tag_bytes", "tag": "x", "stored": 3 * size, "most": 400}
     assert all(isinstance(answer, AppendResult) for [answer] in asked)
-    sums = [stored(desk, *whose) for whose in (("ada", "x"), ("bob", "x"), ("ada", "y"))]
+    sums = [stored(write_path, *whose) for whose in (("ada", "x"), ("bob", "x"), ("ada", "y"))]
     assert sums == [3 * size, size, size]
-    assert desk.metrics.counter(names.LIMITED, label="tag_bytes") == 1
+    assert write_path.metrics.counter(names.LIMITED, label="tag_bytes") == 1
 
 
 def test_a_retry_is_not_counted_again() -> None:
-    desk = Desk(tag_bytes=200)
+    write_path = WritePath(tag_bytes=200)
     request = append_to("a{x}")
     for _ in range(3):
-        desk.ask(request, user="ada")
-        desk.settle()
-    assert stored(desk, "ada", "x") < 200
+        write_path.ask(request, user="ada")
+        write_path.settle()
+    assert stored(write_path, "ada", "x") < 200
 
 
 def test_nothing_is_counted_for_a_user_without_a_quota() -> None:
-    desk = Desk()
-    desk.ask(append_to("a{x}"), user="ada")
-    desk.settle()
-    assert desk.storage.mark(P, mark_of("ada", "x")) is None
+    write_path = WritePath()
+    write_path.ask(append_to("a{x}"), user="ada")
+    write_path.settle()
+    assert write_path.storage.mark(P, mark_of("ada", "x")) is None
 
 
 def test_each_pair_of_user_and_tag_has_its_own_mark() -> None:

@@ -351,7 +351,7 @@ def test_files_are_shared_on_the_same_file_system(
     assert {table.stat().st_nlink for table in tables} == {2}
 
 
-class ToldLock:
+class SignallingLock:
     """A lock that signals when a thread starts to wait for it."""
 
     def __init__(self) -> None:
@@ -371,7 +371,7 @@ def test_checkpoints_are_serialized_and_close_waits_for_them(
     storage: RocksStorage, writing: Writing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun, go_on = held_up(monkeypatch, rocksdb_checkpoint, "_flush_the_bulk")
-    lock = ToldLock()
+    lock = SignallingLock()
     monkeypatch.setattr(storage, "_checkpointing", lock)
     with ThreadPoolExecutor(2) as pool:
         making = pool.submit(storage.checkpoint, tmp_path / "copy")

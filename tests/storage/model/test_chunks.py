@@ -86,7 +86,7 @@ def plain(raw: bytes, count: int = 1) -> Chunk:
     return Chunk(count, len(raw), PLAIN, raw)
 
 
-def squeezed(raw: bytes, count: int = 1, raw_size: int | None = None) -> Chunk:
+def compressed_chunk(raw: bytes, count: int = 1, raw_size: int | None = None) -> Chunk:
     frame = zstandard.ZstdCompressor(level=1).compress(raw)
     return Chunk(count, len(raw) if raw_size is None else raw_size, ZSTD, frame)
 
@@ -237,7 +237,7 @@ SHAPES = [
 ]
 
 
-@pytest.mark.parametrize("pack", [plain, squeezed])
+@pytest.mark.parametrize("pack", [plain, compressed_chunk])
 @pytest.mark.parametrize(("value", "says"), SHAPES)
 def test_wrong_shapes_are_rejected(value: object, says: str, pack: type) -> None:
     with pytest.raises(InvalidRequest, match=says):
@@ -272,7 +272,7 @@ def test_duplicate_ids_are_rejected() -> None:
         "bad utf-8", "trailing byte", "cut short",
     ],
 )  # fmt: skip
-@pytest.mark.parametrize("pack", [plain, squeezed])
+@pytest.mark.parametrize("pack", [plain, compressed_chunk])
 def test_malicious_bytes_are_rejected(raw: bytes, pack: type) -> None:
     with pytest.raises(InvalidRequest):
         check(pack(raw))

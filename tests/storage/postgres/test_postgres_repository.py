@@ -36,9 +36,9 @@ from allsource.storage.postgres.appending import Appending
 from allsource.storage.postgres.driver import connect, parse_target
 from allsource.storage.postgres.repository import TRIES, PostgresEventStreamRepository
 from allsource.storage.repository import EventStreamRepository, open_repository
+from tests.storage.competing_writers import MANY, ONE, PROCESSES, CompetingWriters
 from tests.storage.postgres_server import LossyProxy, PostgresServer
 from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract, new
-from tests.storage.rivals import MANY, ONE, PROCESSES, Rivals
 from tests.waiting import DEADLINE_S
 
 BUSY_S = 0.5
@@ -542,7 +542,7 @@ async def test_each_version_has_one_winner_among_four_processes(
     pipe = asyncio.subprocess.PIPE
     processes = [
         await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "tests.storage.rivals", postgres_url, str(number), *streams,
+            sys.executable, "-m", "tests.storage.competing_writers", postgres_url, str(number), *streams,
             stdin=pipe, stdout=pipe,
         )
         for number in range(PROCESSES)
@@ -553,10 +553,10 @@ async def test_each_version_has_one_winner_among_four_processes(
     answers = await asyncio.gather(*[process.communicate(b"go\n") for process in processes])
     attempts = [attempt for out, _ in answers for attempt in pickle.loads(bytes.fromhex(out.decode()))]
     async with open_repository(postgres_url) as events:
-        rivals = Rivals(events, streams)
+        writers = CompetingWriters(events, streams)
         for attempt in sorted(attempts, key=lambda attempt: attempt.ended):
-            rivals.history.add(attempt)
-        await rivals.check()
+            writers.history.add(attempt)
+        await writers.check()
     winners = {a.writer.rpartition("-")[0] for a in attempts if a.outcome == ACKNOWLEDGED}
     assert len(winners) == PROCESSES, "each process has won something"
 

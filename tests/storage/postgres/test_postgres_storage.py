@@ -76,7 +76,7 @@ def wait_for(url: str, question: str, wanted: object) -> None:
 
 
 @pytest.fixture(autouse=True)
-def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_retry_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the projection's retry delay.
 
     The contract's histories truncate committed entries, which no cluster does and which makes the

@@ -58,7 +58,7 @@ def change(logs: list[LogModel], storage: RocksStorage, random: Random) -> None:
         storage.write([log.write(log.events(("s", 1), ("{t}", 2), term=2, seed=random.getrandbits(30)))])
 
 
-def is_mended(storage: RocksStorage, logs: list[LogModel]) -> None:
+def assert_repaired(storage: RocksStorage, logs: list[LogModel]) -> None:
     assert not storage.is_suspect
     compact(storage)
     assert not takes_no_write(storage)
@@ -74,11 +74,11 @@ def test_a_corrupt_file_is_replaced_during_writes(path: Path, seed: int) -> None
     while storage.repair_step(random.choice((1, 5000, 50_000))):
         for _ in range(3):
             change(logs, storage, random)
-    is_mended(storage, logs)
+    assert_repaired(storage, logs)
     assert not storage.repair_step(1)
     storage.close()
     again = open_rocks(path)
-    is_mended(again, logs)
+    assert_repaired(again, logs)
     again.close()
 
 
@@ -109,7 +109,7 @@ def test_a_checkpoint_that_shares_a_corrupt_file_is_suspect(path: Path) -> None:
         assert copy.is_suspect is is_suspect
         while copy.repair_step(1 << 20):
             pass
-        is_mended(copy, logs)
+        assert_repaired(copy, logs)
         copy.close()
 
 
@@ -125,7 +125,7 @@ def test_a_partition_that_is_still_corrupt_is_named_and_must_be_dropped_first(pa
             named.add(fault.details["partition"])
             storage.drop(fault.details["partition"])
     assert named >= set(damaged)
-    is_mended(storage, [LogModel(p, storage.entries(p, 1, 100, 1 << 30)) for p in range(4)])
+    assert_repaired(storage, [LogModel(p, storage.entries(p, 1, 100, 1 << 30)) for p in range(4)])
     storage.close()
 
 
@@ -148,7 +148,7 @@ def test_a_crash_at_any_step_leaves_the_family_or_its_copy(path: Path) -> None:
         assert again.is_suspect is more
         while again.repair_step(1 << 20):
             pass
-        is_mended(again, logs)
+        assert_repaired(again, logs)
         again.close()
         shutil.rmtree(left)
     storage.close()
@@ -198,18 +198,18 @@ def test_a_partition_next_to_corruption_is_not_blamed(tmp_path: Path) -> None:
         flip(table, table.stat().st_size * (2 + number) // 16)
         storage = open_rocks(path)
         named: set[int] = set()
-        while len(named) < 3 and (fault := mended_until_damage(storage)) is not None:
+        while len(named) < 3 and (fault := repair_until_corrupt(storage)) is not None:
             assert fault not in named, "it was dropped, and is blamed again"
             named.add(fault)
             storage.drop(fault)
             logs[fault] = LogModel(fault)
             storage.write([logs[fault].write(logs[fault].noop())])  # recreated immediately
-        is_mended(storage, logs)
+        assert_repaired(storage, logs)
         assert len(named) <= 2, "a block has entries of two logs at most here"
         storage.close()
 
 
-def mended_until_damage(storage: RocksStorage) -> int | None:
+def repair_until_corrupt(storage: RocksStorage) -> int | None:
     """The partition that must be dropped first, or None if the repair is complete."""
     for partition in range(3):
         try:
@@ -236,7 +236,7 @@ def test_an_index_can_be_corrupt_too(tmp_path: Path) -> None:
     assert storage._damage.families == ["ids"]
     while storage.repair_step(1 << 20):
         pass
-    is_mended(storage, logs)
+    assert_repaired(storage, logs)
     storage.close()
 
 
@@ -257,7 +257,7 @@ def test_a_checkpoint_taken_during_a_repair_is_intact(path: Path, done: bool) ->
     storage.checkpoint(target)
     while storage.repair_step(1 << 20):
         pass
-    is_mended(storage, logs)
+    assert_repaired(storage, logs)
     storage.close()
     copy = RocksStorage(claim_existing(target), read_only=True)
     check_equal(copy, logs)

@@ -17,7 +17,7 @@ from allsource.cluster.membership.cluster_map import ClusterMap, Member
 from allsource.storage.model.entry import decode_entry
 from allsource.storage.model.log import PartitionState
 from tests import structs
-from tests.cluster.consensus.lab import Disk
+from tests.cluster.consensus.bench import Disk
 from tests.storage.logs import part
 
 STEP_US = 5_000
@@ -89,7 +89,7 @@ def _arrived(message: Message) -> Message:
     return structs.replace(message, entries=entries, records=[])
 
 
-class Town:
+class MiniCluster:
     """All nodes, by name. Messages to the nodes in `down` are lost."""
 
     def __init__(self, members: Sequence[str], rows: Sequence[Sequence[str]]) -> None:

@@ -15,12 +15,12 @@ from allsource.node.http.server import HttpServer
 from tests.toy_service import ToyService
 
 
-class Door:
+class RecordingListener:
     """An in-process HTTP listener that records its response statuses and log lines."""
 
     def __init__(
         self,
-        door_limits: ListenerLimits | None = None,
+        listener_limits: ListenerLimits | None = None,
         limits: Limits | None = None,
         certificates: NodeCertificates | None = None,
     ) -> None:
@@ -35,7 +35,7 @@ class Door:
             readiness=list,
             answered=self.told.append,
         )
-        self.server = HttpServer(app, "127.0.0.1", 0, limits=door_limits, certificates=certificates)
+        self.server = HttpServer(app, "127.0.0.1", 0, limits=listener_limits, certificates=certificates)
 
     async def send(self, raw: bytes) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         reader, writer = await asyncio.open_connection("127.0.0.1", self.server.port)

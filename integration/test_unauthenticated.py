@@ -21,7 +21,7 @@ import pytest
 from allsource.cli.trust import trust_of
 from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings
-from integration.harness import PATIENCE_S, Clusters, certified, greeting
+from integration.harness import PATIENCE_S, Clusters, append_body, enable_tls
 
 DESCRIPTORS = 1024
 IDLE = 1100
@@ -45,7 +45,7 @@ class FewFiles:
         """Append an event. A listener at its connection limit closes the longest-idle connection, which may
         be the one kept for this request. The request is then retried with the same event id, as clients do.
         Any response that does not confirm the event is a failure."""
-        url, body = f"{self.url}/v1/streams/{stream}/events", greeting(id=str(uuid.uuid4()))
+        url, body = f"{self.url}/v1/streams/{stream}/events", append_body(id=str(uuid.uuid4()))
         async with asyncio.timeout(PATIENCE_S):
             while True:
                 with suppress(aiohttp.ClientConnectionError, aiohttp.ClientPayloadError):
@@ -97,7 +97,7 @@ async def node_with_few_files(
     # A single node must not suspect itself because of a slow disk: that is not under test here.
     config, log = clusters.config(1, suspicion_timeout="60s"), tmp_path / "node.log"
     if encrypted:
-        await certified(config)
+        await enable_tls(config)
     settings, process = load_settings(config), _spawn(config, log)
     try:
         yield FewFiles(settings.nodes[0], process, log, trust_of(settings))

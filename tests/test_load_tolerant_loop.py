@@ -7,13 +7,13 @@ import time
 
 import pytest
 
-from tests.patient import PatientLoop
+from tests.load_tolerant_loop import LoadTolerantLoop
 
 
 async def test_time_that_the_machine_gives_to_others_does_not_count() -> None:
     """To the loop, a sleeping thread looks like a thread that is not scheduled."""
     loop = asyncio.get_running_loop()
-    assert isinstance(loop, PatientLoop)
+    assert isinstance(loop, LoadTolerantLoop)
     begun = loop.time()
     time.sleep(0.3)  # noqa: ASYNC251
     assert loop.time() - begun < 0.1

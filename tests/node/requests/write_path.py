@@ -95,7 +95,7 @@ class Core:
         self.reads.append((context, min_index))
 
 
-class Desk:
+class WritePath:
     """The write path, run one loop iteration at a time."""
 
     def __init__(

@@ -32,7 +32,7 @@ class _Waiting(selectors.DefaultSelector):
         return events
 
 
-class PatientLoop(asyncio.SelectorEventLoop):
+class LoadTolerantLoop(asyncio.SelectorEventLoop):
     """An event loop whose clock counts only its own CPU time and waits."""
 
     def __init__(self) -> None:

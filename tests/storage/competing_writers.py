@@ -4,9 +4,9 @@ The model is a compare-and-set register for each stream. Each version has one wi
 previous version. A loser is told a version that the stream really had during its attempt. The checker is
 the drill's (`allsource.cli.drill.checks`), which has its own tests.
 
-Run as a program, the module is one of several competing processes: `python -m tests.storage.rivals URL
-NUMBER STREAM...` writes with 16 tasks and prints the outcome of each attempt. It uses the machine's clock,
-so that attempts from different processes can be ordered.
+Run as a program, the module is one of several competing processes:
+`python -m tests.storage.competing_writers URL NUMBER STREAM...` writes with 16 tasks and prints the outcome
+of each attempt. It uses the machine's clock, so that attempts from different processes can be ordered.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ TIMEOUT_S = 60.0
 _STREAMS_EACH = 4
 
 
-class Rivals:
+class CompetingWriters:
     """Writers of these streams. Each tracks the versions that it expects, and updates them from
     responses."""
 
@@ -133,11 +133,11 @@ _PROCESS_TRIES = 16
 
 async def _main(url: str, number: str, streams: Sequence[str]) -> None:
     async with open_repository(url) as events:
-        rivals = Rivals(events, streams)
+        writers = CompetingWriters(events, streams)
         print("ready", flush=True)
         sys.stdin.readline()
-        await rivals.by_tasks(_PROCESS_TASKS, _PROCESS_TRIES, f"process-{number}")
-    print(pickle.dumps(rivals.history.attempts).hex())
+        await writers.by_tasks(_PROCESS_TASKS, _PROCESS_TRIES, f"process-{number}")
+    print(pickle.dumps(writers.history.attempts).hex())
 
 
 if __name__ == "__main__":

@@ -17,7 +17,7 @@ FLAP_S = 0.3
 
 
 @dataclass(frozen=True, slots=True)
-class Story:
+class Scenario:
     """One scenario. `nodes` is the size of the cluster that it runs on."""
 
     name: str
@@ -86,17 +86,17 @@ async def _all_links(lan: Lan, random: Random) -> None:
                 lan.cut(one, other)
 
 
-STORIES = {
-    story.name: story
-    for story in (
-        Story("isolate", 3, _isolate),
-        Story("mute", 3, _mute),
-        Story("deaf", 3, _deaf),
-        Story("bridge", 3, _bridge),
-        Story("one link one way", 3, _one_link_one_way),
-        Story("flapping", 3, _flapping),
-        Story("all links", 3, _all_links, writable=False),
-        Story("minority of five", 5, _halves),
-        Story("bridge of five", 5, _bridge),
+SCENARIOS = {
+    scenario.name: scenario
+    for scenario in (
+        Scenario("isolate", 3, _isolate),
+        Scenario("mute", 3, _mute),
+        Scenario("deaf", 3, _deaf),
+        Scenario("bridge", 3, _bridge),
+        Scenario("one link one way", 3, _one_link_one_way),
+        Scenario("flapping", 3, _flapping),
+        Scenario("all links", 3, _all_links, writable=False),
+        Scenario("minority of five", 5, _halves),
+        Scenario("bridge of five", 5, _bridge),
     )
 }

@@ -13,11 +13,11 @@ from allsource.eventsourcing.sharing import Lease
 from allsource.testing.node import MemoryNode
 
 SHARED_VARIABLE = "ALLSOURCE_TEST_CLUSTER"
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 """The timeout for operations that take milliseconds on an idle machine."""
 
 
-class Place(TestCase):
+class StoreMixin(TestCase):
     """Gives each test its own store, and points every application's settings at it."""
 
     def address(self) -> str:
@@ -41,19 +41,19 @@ class Place(TestCase):
         return lease
 
 
-class InMemory(Place):
+class InMemory(StoreMixin):
     def address(self) -> str:
         return "memory://"
 
 
-class InRocksDB(Place):
+class InRocksDB(StoreMixin):
     def address(self) -> str:
         directory = TemporaryDirectory()
         self.addCleanup(directory.cleanup)
         return f"rocksdb://{directory.name}/store"
 
 
-class InCluster(Place):
+class InCluster(StoreMixin):
     """Uses a private node, or the cluster that `integration/test_eventsourcing.py` runs."""
 
     def address(self) -> str:
