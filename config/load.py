@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 from allsource.config.client_secret import derived_client_secret
 from allsource.config.document import ConfigFault, Fault, Item, Items, Keys, Text, read_document
 from allsource.config.fields import NODES, SECTIONS, SettingField, all_settings, fields_of, keys_of
-from allsource.config.rules import contradictions, with_room_for_frames
+from allsource.config.rules import contradictions, with_frame_headroom
 from allsource.config.schema import (
     DeprecatedUse,
     NodeSettings,
@@ -113,7 +113,7 @@ class _Reader:
         settings = Settings(**values)
         self._check_rules(settings)
         if any(waiver.form == "frame_bytes_max" for waiver in self._waived):
-            settings = replace(settings, limits=with_room_for_frames(settings.limits))
+            settings = replace(settings, limits=with_frame_headroom(settings.limits))
         return replace(settings, waived=tuple(self._waived))
 
     # -- the parts of a file

@@ -21,7 +21,7 @@ _WILDCARDS = frozenset(("0.0.0.0", "::"))
 EVENT_OVERHEAD_BYTES = 256
 """The most that one event adds to a frame besides its data: the stream name (up to 128 bytes), numbers and
 msgpack framing."""
-ENTRY_ROOM_BYTES = 1 << 20
+ENTRY_HEADROOM_BYTES = 1 << 20
 """Extra frame space for the marks of an append, or for the small appends that share an entry. An entry that
 fits in no frame could not be replicated, and would block every later entry of its partition."""
 
@@ -101,9 +101,9 @@ def _sizes(limits: Limits) -> Iterator[Contradiction]:
             yield Contradiction(
                 ("limits.frame_bytes_max", f"limits.{bytes_max}", f"limits.{events_max}"),
                 f"found {written_size(limits.frame_bytes_max)}; allowed: at least {bytes_max} + "
-                f"{EVENT_OVERHEAD_BYTES} x {events_max} + {written_size(ENTRY_ROOM_BYTES)} "
+                f"{EVENT_OVERHEAD_BYTES} x {events_max} + {written_size(ENTRY_HEADROOM_BYTES)} "
                 f"({written_size(least)})",
-                "frame_bytes_max" if limits.frame_bytes_max >= least - ENTRY_ROOM_BYTES else "",
+                "frame_bytes_max" if limits.frame_bytes_max >= least - ENTRY_HEADROOM_BYTES else "",
             )
 
 
@@ -111,10 +111,10 @@ def _frame_bytes_min(limits: Limits, what: str) -> int:
     """The frame that the largest "append" or "read" needs."""
     size: int = getattr(limits, f"{what}_bytes_max")
     events: int = getattr(limits, f"{what}_events_max")
-    return size + EVENT_OVERHEAD_BYTES * events + ENTRY_ROOM_BYTES
+    return size + EVENT_OVERHEAD_BYTES * events + ENTRY_HEADROOM_BYTES
 
 
-def with_room_for_frames(limits: Limits) -> Limits:
+def with_frame_headroom(limits: Limits) -> Limits:
     """Limits that release 8472666 accepted, raised to what frames need today."""
     frame = max(
         limits.frame_bytes_max, _frame_bytes_min(limits, "append"), _frame_bytes_min(limits, "read")

@@ -99,7 +99,7 @@ class Parts(NamedTuple):
     peer_events: PeerEvents
     joining: Joining
     links: PeerLinks
-    part: Participation
+    participation: Participation
     users: UsersWatcher | None
     """None without a users file."""
     trail: AuditTrail
@@ -148,7 +148,7 @@ def build_node(
     _check_join_state(bootstrap)
     trail = AuditTrail(
         node_id,
-        lambda: part.member.service.submit if part.member is not None else None,
+        lambda: participation.member.service.submit if participation.member is not None else None,
         log,
         steady_us=clocks.steady,
         wall_us=clocks.wall,
@@ -157,7 +157,7 @@ def build_node(
     users = _users(settings, node_id, audit)
     accounts = Accounts(users.named if users is not None else _no_user, clocks.steady, instruments.limited)
     shares = FairShares(clocks.steady, worked_us, lambda name: accounts.limits_of(name).inflight)
-    part = Participation(
+    participation = Participation(
         settings,
         node_id,
         storage,
@@ -168,16 +168,16 @@ def build_node(
         conflict=lambda: bootstrap.conflict,
         founding_id=lambda: bootstrap.founding_id,
     )
-    book = AddressBook(
+    address_book = AddressBook(
         node_id, members_of(settings), lambda: bootstrap.map, lambda peer: links.reached_at(peer)
     )
-    part.view.locate = book.locate
+    participation.view.locate = address_book.locate
     incarnation_check = IncarnationCheck(
         bootstrap,
         log,
-        log_ends=lambda: part.now.log_ends(),
-        acknowledged_by=lambda peer: part.now.acknowledged_by(peer),
-        is_serving=lambda: part.member is not None,
+        log_ends=lambda: participation.now.log_ends(),
+        acknowledged_by=lambda peer: participation.now.acknowledged_by(peer),
+        is_serving=lambda: participation.member is not None,
         removed=left,
     )
 
@@ -198,7 +198,9 @@ def build_node(
     def dialled_by(hello: Hello, again: bool) -> None:
         """A peer that connects to this node is up, so connect back to it without the usual backoff."""
         if hello.listens_at is not None:
-            links.announced(hello.node_id, book.announce(hello.node_id, Endpoint(*hello.listens_at)))
+            links.announced(
+                hello.node_id, address_book.announce(hello.node_id, Endpoint(*hello.listens_at))
+            )
         links.peer_dialled_in(hello.node_id, again=again)
 
     def disconnect(peers_too: bool) -> None:
@@ -207,7 +209,7 @@ def build_node(
                 connection.close()
 
     def has_no_events() -> bool:
-        groups = part.member.core.groups if part.member is not None else {}
+        groups = participation.member.core.groups if participation.member is not None else {}
         return all(p in groups and groups[p].log.next_position == 1 for p in range(settings.partitions))
 
     origins = Origins(
@@ -221,7 +223,7 @@ def build_node(
         has_no_events=has_no_events,
     )
     map_store = MapStore(
-        lambda: bootstrap.map, remember=remember, left=left, look=origins.look, locate=book.locate
+        lambda: bootstrap.map, remember=remember, left=left, look=origins.look, locate=address_book.locate
     )
     joining = Joining(
         [
@@ -237,7 +239,7 @@ def build_node(
     peer_events = PeerEvents(
         bootstrap,
         incarnation_check,
-        part,
+        participation,
         lambda: build_member(
             ReplicaContext(
                 settings,
@@ -246,7 +248,7 @@ def build_node(
                 links,
                 map_store,
                 queue,
-                shared(part.view.describe, part.view.stamp, clocks.steady),
+                shared(participation.view.describe, participation.view.stamp, clocks.steady),
                 instruments,
                 log,
                 loop,
@@ -261,15 +263,24 @@ def build_node(
         stop=stop,
     )
     links = _build_links(
-        settings, identity, bootstrap.addresses, book, incarnation_check, origins, peer_events, certificates
+        settings,
+        identity,
+        bootstrap.addresses,
+        address_book,
+        incarnation_check,
+        origins,
+        peer_events,
+        certificates,
     )
     caps = caps_for(resource.getrlimit(resource.RLIMIT_NOFILE)[0], max(PEERS_EXPECTED, len(settings.nodes)))
     me = settings.node(node_id)
     server = Server(
-        NativeHandler(part, users.named, accounts, instruments.refused)
+        NativeHandler(participation, users.named, accounts, instruments.refused)
         if users is not None
-        else NativeHandler(part),
-        _acceptor(settings, identity, bootstrap, book, incarnation_check, origins, users or NoUsers()),
+        else NativeHandler(participation),
+        _acceptor(
+            settings, identity, bootstrap, address_book, incarnation_check, origins, users or NoUsers()
+        ),
         me.host,
         me.port,
         on_peer=dialled_by,
@@ -295,7 +306,7 @@ def build_node(
             settings,
             node_id,
             storage,
-            part,
+            participation,
             metrics,
             instruments,
             users,
@@ -307,7 +318,9 @@ def build_node(
         limits=ListenerLimits(caps.http, settings.limits.held_bytes_max),
         certificates=certificates,
     )
-    return Parts(storage, server, http, peer_events, joining, links, part, users, trail, certificates)
+    return Parts(
+        storage, server, http, peer_events, joining, links, participation, users, trail, certificates
+    )
 
 
 def _no_user(name: str) -> User | None:
@@ -384,7 +397,7 @@ def _http_app(
     settings: Settings,
     node_id: str,
     storage: Storage,
-    part: Participation,
+    participation: Participation,
     metrics: LockFreeMetrics,
     instruments: Instruments,
     users: UsersWatcher | None,
@@ -396,9 +409,9 @@ def _http_app(
         storage,
         node_id,
         settings.node(node_id).data_dir,
-        lambda: part.now.save_commits(),
+        lambda: participation.now.save_commits(),
         limits.checkpoints_max,
-        lambda: part.member,
+        lambda: participation.member,
     )
     # The host names under which a browser may reach this node.
     hosts = Hosts(
@@ -408,14 +421,14 @@ def _http_app(
     secrets = (settings.secret, settings.previous_secret)
     client_secrets = (settings.client_secret, settings.previous_client_secret)
     app = make_app(
-        part,
+        participation,
         limits=limits,
-        metrics_render=lambda: render(metrics, part.view),
-        readiness=part.waits_for,
+        metrics_render=lambda: render(metrics, participation.view),
+        readiness=participation.waits_for,
         answered=instruments.http_answered,
         checkpoints=checkpoints,
         secrets=secrets,
-        controller=lambda: part.member.controller if part.member is not None else None,
+        controller=lambda: participation.member.controller if participation.member is not None else None,
         partitions=settings.partitions,
         hosts=hosts,
         callers=None
@@ -423,7 +436,7 @@ def _http_app(
         else Callers(users, client_secrets, secrets, audit, admission.accounts),
         audit=audit,
         admission=admission,
-        founding_id=part.view.founding_id,
+        founding_id=participation.view.founding_id,
     )
     app[COMPACT_RETRIES] = settings.http.compact_retries
     app[MSGPACK_VALUES] = settings.http.msgpack_data == "values"
@@ -434,7 +447,7 @@ def _acceptor(
     settings: Settings,
     identity: Identity,
     bootstrap: Bootstrap,
-    book: AddressBook,
+    address_book: AddressBook,
     memory: IncarnationCheck,
     origins: Origins,
     users: KnownUsers,
@@ -444,7 +457,7 @@ def _acceptor(
         settings.secret,
         settings.client_secret,
         identity,
-        book,
+        address_book,
         settings.partitions,
         WireLimits(
             limits.frame_bytes_max,
@@ -466,7 +479,7 @@ def _build_links(
     settings: Settings,
     identity: Identity,
     addresses: Addresses,
-    book: AddressBook,
+    address_book: AddressBook,
     memory: IncarnationCheck,
     origins: Origins,
     peer_events: PeerEvents,
@@ -485,7 +498,7 @@ def _build_links(
             listens_at=(me.host, me.port, me.http_port),
         ),
         peer_events,
-        alternatives=book.alternatives,
+        alternatives=address_book.alternatives,
         jitter=random.random,
         # Short enough for several connection attempts within one suspicion timeout.
         connect_timeout_s=min(max(0.25, 0.6 * settings.suspicion_timeout_ms / 1000), 2.0),

@@ -185,7 +185,7 @@ class Node:
         """Reject new requests, finish those in flight, and transfer every leadership. Before that, flush
         the audit trail for at most a quarter of the time."""
         await self.parts.trail.flush(timeout_s / 4)
-        await self.parts.part.now.leave(timeout_s * 3 / 4)
+        await self.parts.participation.now.leave(timeout_s * 3 / 4)
 
     def look_again(self) -> None:
         """Reload the users file and the certificates, if they have changed."""
@@ -235,7 +235,7 @@ async def start_node(
         parts = build_node(
             settings, node_id, storage, log, left=left, join_addresses=join, stop=refused, obsolete=obsolete
         )
-        undo.callback(lambda: parts.part.now.stop())  # in case the node joins during shutdown
+        undo.callback(lambda: parts.participation.now.stop())  # in case the node joins during shutdown
         parts.trail.start()
         undo.push_async_callback(parts.trail.stop)
         if parts.users is not None:
@@ -262,12 +262,12 @@ async def start_node(
         undo.push_async_callback(parts.links.close)
         undo.push_async_callback(parts.joining.stop)
         # Stop serving before the links close, so that closing them does not make the peers suspect.
-        undo.callback(lambda: parts.part.now.stop())
+        undo.callback(lambda: parts.participation.now.stop())
         me = settings.node(node_id)
         log.info(
             "listening", host=me.host, port=me.port, http_port=me.http_port, compiled=loading.is_used()
         )
-        known, here = parts.part.view.address_of(node_id), (me.host, me.port, me.http_port)
+        known, here = parts.participation.view.address_of(node_id), (me.host, me.port, me.http_port)
         if known not in (None, here):
             log.warning(
                 "this node listens at another address than the cluster map has for it; if its config "

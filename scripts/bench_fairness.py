@@ -129,7 +129,7 @@ KINDS = ("appends", "batches", "reads", "subscriptions", "connections")
 async def flood(kind: str, addresses: list[str], secret: str) -> None:
     """Send as many requests of this kind as possible until standard input closes, then print the count.
 
-    A real flood comes from another machine, so this process yields the CPU to the nodes and the modest
+    A real flood comes from another machine, so this process yields the CPU to the nodes and the light
     user.
     """
     os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
@@ -147,7 +147,7 @@ async def flood(kind: str, addresses: list[str], secret: str) -> None:
     os._exit(0)  # thousands of calls are in flight, and nothing waits for them
 
 
-# -- the modest one
+# -- the light user
 
 
 class Latencies(NamedTuple):
@@ -170,7 +170,7 @@ class Clock:
 
 
 class OverHttp:
-    """The modest user as a client of one node's HTTP API."""
+    """The light user as a client of one node's HTTP API."""
 
     def __init__(self, streams: str, http: aiohttp.ClientSession) -> None:
         """`streams` is the base URL of the streams."""
@@ -193,7 +193,7 @@ class OverHttp:
                 raise RuntimeError(said)
 
 
-async def modest(client: Client | OverHttp, seconds: float, clock: Clock) -> Latencies:
+async def light_user(client: Client | OverHttp, seconds: float, clock: Clock) -> Latencies:
     """Send sequential requests for the given time."""
     events, found = Events(2), Latencies([], [])
     begin = time.perf_counter() + WARM_UP_S
@@ -217,7 +217,7 @@ async def modest(client: Client | OverHttp, seconds: float, clock: Clock) -> Lat
 async def beside(
     kind: str, client: Client | OverHttp, addresses: list[str], token: str, seconds: float, clock: Clock
 ) -> Latencies:
-    """Measure the modest user during a flood."""
+    """Measure the light user during a flood."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, __file__, "--flood", kind, *addresses),
         stdin=asyncio.subprocess.PIPE,
@@ -228,7 +228,7 @@ async def beside(
     try:
         process.stdin.write(f"{token}\n".encode())
         await process.stdout.readline()
-        found = await modest(client, seconds, clock)
+        found = await light_user(client, seconds, clock)
         process.stdin.close()
         answers = (await process.stdout.readline()).decode().strip()
         note(f"  {answers} answers a second for the flood")
@@ -246,7 +246,7 @@ def put_first(thread: int) -> None:
 
 class Cores:
     """CPU affinity: the nodes' event loops get the first core, and everything else gets the others. The
-    modest user never waits for a core, as if it had its own machine. Has no effect with a single core."""
+    light user never waits for a core, as if it had its own machine. Has no effect with a single core."""
 
     def __init__(self, pids: Sequence[int]) -> None:
         self._pids = pids
@@ -255,7 +255,7 @@ class Cores:
             try:
                 put_first(0)
             except OSError as error:
-                note(f"only root may put the modest one first, so it may wait for a core ({error})")
+                note(f"only root may put the light user first, so it may wait for a core ({error})")
 
     def deal_out(self) -> None:
         """Call before each round, because a new thread inherits the affinity of its creator."""
@@ -327,7 +327,7 @@ async def measure(
 
         async def round_alone() -> Latencies:
             cores.deal_out()
-            return await modest(client, seconds, clock)
+            return await light_user(client, seconds, clock)
 
         async def round_of(kind: str) -> Latencies:
             cores.deal_out()

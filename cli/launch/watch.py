@@ -52,9 +52,9 @@ def _members(children: Sequence[Child]) -> list[str]:
 
 async def _poll(child: Child, http: aiohttp.ClientSession) -> None:
     """Poll the node at a child's address and record the result."""
-    life = child.starts
+    starts = child.starts
     ready, status = await _ask(child, http)
-    if child.starts != life or not life:
+    if child.starts != starts or not starts:
         return  # the response may come from before a restart
     if status is not None and status.pid == child.node.pid and not child.is_up:
         ready, status = False, None  # it has ended since

@@ -34,7 +34,7 @@ LINK_BYTES_PER_S_MIN = 4 << 20
 """The slowest link that counts as working."""
 RENEW_DOUBLINGS_MAX = 4
 """The interval between renewals grows from one suspicion timeout to sixteen."""
-CALM_SUSPICIONS = 64
+BACKOFF_RESET_SUSPICIONS = 64
 """The backoff resets after this many suspicion timeouts without a renewal."""
 
 NEVER = -(1 << 62)
@@ -222,7 +222,7 @@ class LinkHealth:
         since = now - link.renewed_us
         if since < self._suspicion_us << link.renewals:
             return False
-        calm = since >= CALM_SUSPICIONS * self._suspicion_us
+        calm = since >= BACKOFF_RESET_SUSPICIONS * self._suspicion_us
         link.renewals = 0 if calm else min(link.renewals + 1, RENEW_DOUBLINGS_MAX)
         link.renewed_us = now
         return True

@@ -105,8 +105,8 @@ class Progress:
         while self._inflight and self._inflight[0].last_index <= index:
             self.inflight_bytes -= self._inflight.popleft().size
             self._window_size += 1
-        news = index > self.match
-        if news:
+        advanced = index > self.match
+        if advanced:
             self.match = index
             self.moved_us = now
         if self.next <= self.match:
@@ -117,7 +117,7 @@ class Progress:
             self.probe_sent_us = None
             self.inflight_bytes = 0
             self.next = self.match + 1
-        return news
+        return advanced
 
     def refused(self, prev_index: int, next_index: int) -> bool:
         """The follower's log does not match at `prev_index`; probe from `next_index`.

@@ -187,8 +187,8 @@ class RequestRouter:
         leader."""
         registry = self.registry
         leader = registry.leader_of(partition)
-        lives = leader is not None and leader != self.self_id and registry.is_healthy(leader)
-        if leader is not None and lives and registry.is_reached(leader):
+        is_alive = leader is not None and leader != self.self_id and registry.is_healthy(leader)
+        if leader is not None and is_alive and registry.is_reached(leader):
             return self._forward_to(leader)
         followed = [one for one in registry.leader_hints.of(partition) if self._counts(one)]
         bridge = self._bridge(followed)
@@ -196,7 +196,7 @@ class RequestRouter:
             return bridge
         if not registry.quorum_is_up(partition):
             return Unroutable(self._no_majority(partition))
-        if leader is not None and lives:
+        if leader is not None and is_alive:
             return Unroutable(_not_reached(partition, leader))
         if followed:
             return Unroutable(_not_reached(partition, max(followed).leader))

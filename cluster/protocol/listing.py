@@ -13,7 +13,7 @@ from heapq import merge
 from allsource.cluster.protocol.requests import ListStreams, StreamsPage
 from allsource.storage.model.answers import StreamInfo
 
-_ROOM = 8
+_PAGE_MARGIN = 8
 """The margin that is added to a partition's first page."""
 
 
@@ -24,7 +24,7 @@ class MergedStreams:
     def __init__(self, first: ListStreams, partitions: Sequence[int]) -> None:
         self.streams: list[StreamInfo] = []
         """The streams known to come first, ordered by the UTF-8 bytes of their names."""
-        share = min(first.limit, 2 * first.limit // len(partitions) + _ROOM)
+        share = min(first.limit, 2 * first.limit // len(partitions) + _PAGE_MARGIN)
         self._most = first.limit
         self._next = {one: first._replace(partition=one, limit=share) for one in partitions}
         """The next request for each partition that has more streams."""

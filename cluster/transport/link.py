@@ -67,7 +67,7 @@ class LinkSettings:
     """What all links of a node have in common."""
 
     config: DiallerConfig
-    news: LinkObserver
+    observer: LinkObserver
     jitter: Callable[[], float]
     """Returns a random number from 0 to 1, to spread the redials."""
     outgoing_bytes_max: int
@@ -198,7 +198,7 @@ class Link:
         self.welcome: Welcome | None = None
         self.outgoing_bytes_max = settings.outgoing_bytes_max
         self._certificates = settings.certificates
-        self._news = settings.news
+        self._observer = settings.observer
         self._config = replace(settings.config, channel=channel, expected_node=peer)
         self._loop = asyncio.get_running_loop()
         self._dialling: Dialling[LinkConnection] = Dialling(
@@ -277,7 +277,7 @@ class Link:
         self._up_since = self._loop.time()
         if silent is not None:
             silent.drop(ProtocolError("superseded", f"connected with node {self.peer} again"))
-        self._news.link_up(self.peer)
+        self._observer.link_up(self.peer)
 
     def ended(self, connection: LinkConnection, error: Exception | None) -> None:
         """The connection is gone, during its handshake or after it."""
@@ -299,7 +299,7 @@ class Link:
         self._dialling.redial.lost(self._loop.time() - self._up_since, error)
         if not self._dialling.is_at_work:
             self._dialling.retry()
-        self._news.link_lost(self.peer)
+        self._observer.link_lost(self.peer)
 
     def _failed(self, error: Exception) -> None:
         if self._config.previous_secret and _is_wrong_secret(error):
@@ -312,13 +312,13 @@ class Link:
         if self._dialling.dialled != self.address:
             # An alternative address that is unused, or used by another member, says nothing about the peer.
             if self.connection is None and is_refusal(error) and not _is_another_node(error):
-                self._news.link_refused(self.peer, error)
+                self._observer.link_refused(self.peer, error)
             return
         nobody_listens = isinstance(error, ConnectionRefusedError)
         if nobody_listens and self.connection is not None:
             self.connection.drop()  # the process is gone, and the old connection's FIN was lost
         if nobody_listens or is_refusal(error):
-            self._news.link_refused(self.peer, error)
+            self._observer.link_refused(self.peer, error)
 
     # -- hints from the node
 

@@ -29,7 +29,7 @@ class PeerEvents:
         self,
         bootstrap: Bootstrap,
         incarnation_check: IncarnationCheck,
-        part: Participation,
+        participation: Participation,
         make_member: Callable[[], ServingNode],
         log: FilteringBoundLogger,
         *,
@@ -41,7 +41,7 @@ class PeerEvents:
         node, with a reason."""
         self._bootstrap = bootstrap
         self._incarnation_check = incarnation_check
-        self._part = part
+        self._participation = participation
         self._make_member = make_member
         self._log = log
         self._asks_to_join = asks_to_join
@@ -63,7 +63,7 @@ class PeerEvents:
 
     def join(self) -> None:
         """Start serving if this node may, and otherwise log what it is waiting for."""
-        if self._part.member is not None:  # a cluster has added it while it listened
+        if self._participation.member is not None:  # a cluster has added it while it listened
             return
         self._incarnation_check.found_if_agreed()
         match self._bootstrap.join_state:
@@ -71,7 +71,9 @@ class PeerEvents:
                 self._start_serving()
             case JoinState.DOUBTED:
                 doubts = self._bootstrap.doubts()
-                self._part.peer_errors.update({peer: f"{REGRESSED}: {why}" for peer, why in doubts.items()})
+                self._participation.peer_errors.update(
+                    {peer: f"{REGRESSED}: {why}" for peer, why in doubts.items()}
+                )
                 self._log.error(
                     "not serving until its peers accept this node: they found that its data directory is "
                     "an older copy",
@@ -105,7 +107,7 @@ class PeerEvents:
 
     def _start_serving(self) -> None:
         member = self._make_member()
-        self._part.take(member)
+        self._participation.take(member)
         for peer, incarnation in self._incarnations.items():
             member.connected(peer, incarnation)
         self._log.info("serving", partitions=len(member.core.groups) - 1)  # without the map's
@@ -116,15 +118,15 @@ class PeerEvents:
         """Both of this node's connections to a peer have finished their handshakes."""
         assert welcome.start is not None, "a peer's welcome names its start"
         incarnation = self._incarnations[peer] = welcome.start.incarnation
-        self._part.peer_errors.pop(peer, None)
-        self._part.view.met(peer, incarnation)
+        self._participation.peer_errors.pop(peer, None)
+        self._participation.view.met(peer, incarnation)
         if self._founds_otherwise(peer, welcome):
             return
         if self._incarnation_check.peer_accepted(peer):
             self._start_serving()
             self._log.info("all members have accepted this node")
         else:
-            self._part.now.connected(peer, incarnation)
+            self._participation.now.connected(peer, incarnation)
 
     def _founds_otherwise(self, peer: str, welcome: Welcome) -> bool:
         """Whether this node and the peer list different founders, and so would found different clusters."""
@@ -144,13 +146,13 @@ class PeerEvents:
     def lost(self, peer: str) -> None:
         """A connection with a peer broke."""
         self._incarnations.pop(peer, None)
-        self._part.now.lost(peer)
+        self._participation.now.lost(peer)
 
     def refused(self, peer: str, error: Exception) -> None:
         """A peer is unreachable, or has rejected this node."""
         if isinstance(error, ProtocolError) and error.by_peer:
             self._incarnation_check.refused_by(peer, error)
-        self._part.now.refused(peer)
+        self._participation.now.refused(peer)
         if isinstance(error, ProtocolError):
             if error.code == NOT_A_MEMBER:  # one of the two nodes has an older map
                 if error.by_peer and self._bootstrap.join_state is JoinState.FORMING:
@@ -161,11 +163,11 @@ class PeerEvents:
                 self._stop(error.message)
 
     def _report_disagreement(self, peer: str, reason: str) -> None:
-        if self._part.peer_errors.get(peer) != reason:
-            self._part.peer_errors[peer] = reason
+        if self._participation.peer_errors.get(peer) != reason:
+            self._participation.peer_errors[peer] = reason
             self._log.error("a peer handshake was rejected", peer=peer, reason=reason)
 
     def joined(self) -> None:
         """The cluster has added this node."""
-        self._part.peer_errors.clear()
+        self._participation.peer_errors.clear()
         self._start_serving()

@@ -50,13 +50,13 @@ MESSAGES_BYTES = 4 << 10
 """Bytes from a WebSocket client that are handled per loop iteration. They may be 700 pings, which take as
 long as one iteration's packets."""
 
-_NO_ROOM_BODY = (
+_OVERLOADED_BODY = (
     b'{"error":"overloaded","message":"this node has reached its memory limit for HTTP requests; '
     b'nothing was done, try again later","definite":true}\n'
 )
-_NO_ROOM = (
+_OVERLOADED = (
     b"HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nRetry-After: 1\r\n"
-    b"Connection: close\r\nContent-Length: %d\r\n\r\n%b" % (len(_NO_ROOM_BODY), _NO_ROOM_BODY)
+    b"Connection: close\r\nContent-Length: %d\r\n\r\n%b" % (len(_OVERLOADED_BODY), _OVERLOADED_BODY)
 )
 
 
@@ -196,7 +196,7 @@ class HttpConnection(web.RequestHandler, ConnectionContext):
             "HTTP: memory limit reached; connection closed", held=self._listener.budget.held
         )
         if self._timeout_watch.phase in (Phase.HEAD, Phase.BODY) and self.transport is not None:
-            self.transport.write(_NO_ROOM)  # no response has started
+            self.transport.write(_OVERLOADED)  # no response has started
             self._enter(Phase.CLOSING)
             self.force_close()
         else:

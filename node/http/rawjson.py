@@ -33,7 +33,7 @@ import msgspec
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import too_many_events
 
-DEPTH_ROOM = 300
+DEPTH_HEADROOM = 300
 """Python 3.11 lets C code recurse about a thousand levels, including Python frames (later versions about
 ten thousand). Input must leave this many levels unused, so that every path can output it again."""
 
@@ -124,7 +124,7 @@ def is_json(text: bytes) -> bool:
 
 
 def check_json(text: bytes) -> None:
-    """Raise `InvalidRequest` unless the bytes are one JSON value, and no deeper than `DEPTH_ROOM`
+    """Raise `InvalidRequest` unless the bytes are one JSON value, and no deeper than `DEPTH_HEADROOM`
     allows."""
     _check_utf8(text)
     try:
@@ -137,9 +137,9 @@ def check_json(text: bytes) -> None:
 
 
 def check_depth(value: bytes) -> None:
-    """Raise `RecursionError` if a value that is JSON leaves less than `DEPTH_ROOM` levels."""
-    if value.count(b"[") + value.count(b"{") > DEPTH_ROOM:
-        _decode(b"[" * DEPTH_ROOM + value + b"]" * DEPTH_ROOM, _skip)
+    """Raise `RecursionError` if a value that is JSON leaves less than `DEPTH_HEADROOM` levels."""
+    if value.count(b"[") + value.count(b"{") > DEPTH_HEADROOM:
+        _decode(b"[" * DEPTH_HEADROOM + value + b"]" * DEPTH_HEADROOM, _skip)
 
 
 @lru_cache(maxsize=8)

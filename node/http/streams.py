@@ -57,7 +57,7 @@ STREAMS_MAX = 1000
 """The most streams in one page of a list."""
 _TYPES = ("type", "not_type")
 
-EVENT_ROOM = 300
+EVENT_ENVELOPE_BYTES = 300
 """Response bytes per event, besides its data."""
 
 Page = StreamPage | PartitionPage | TagPage
@@ -355,5 +355,5 @@ def size_of(page: Page) -> int:
     event's other fields."""
     size = 0
     for run in page.runs:
-        size += 2 * max(run.chunk.raw_size, len(run.chunk.data)) + EVENT_ROOM * run.take
+        size += 2 * max(run.chunk.raw_size, len(run.chunk.data)) + EVENT_ENVELOPE_BYTES * run.take
     return size

@@ -46,18 +46,18 @@ class _Answer:
 class NativeHandler:
     """Handles requests, consensus messages and heartbeats from the native port.
 
-    `part` drops consensus messages until this node has joined. `user_of` looks up a user's current entry.
-    `accounts` tracks per-user limits. `refused` is called for each request rejected here.
+    `participation` drops consensus messages until this node has joined. `user_of` looks up a user's current
+    entry. `accounts` tracks per-user limits. `refused` is called for each request rejected here.
     """
 
     def __init__(
         self,
-        part: Participation,
+        participation: Participation,
         user_of: Callable[[str], User | None] = lambda name: None,
         accounts: Accounts | None = None,
         refused: Callable[[AllsourceError], None] = lambda error: None,
     ) -> None:
-        self._part = part
+        self._participation = participation
         self._user_of = user_of
         self._accounts = accounts
         self._refused = refused
@@ -81,7 +81,7 @@ class NativeHandler:
                     self._refused(error)
                     reply(error)
                     return
-        self._part.now.submit(
+        self._participation.now.submit(
             request,
             timeout_ms=timeout_ms,
             forwarded=forwarded,
@@ -94,19 +94,19 @@ class NativeHandler:
         """A connection is writable again, or has closed."""
         if connection.closing and self._accounts is not None:
             self._accounts.disconnected(connection)
-        self._part.now.on_drain(connection)
+        self._participation.now.on_drain(connection)
 
     def messages(self, peer: str, messages: list[Message]) -> None:
         """Consensus messages of a peer, in order."""
-        self._part.now.messages(peer, messages)
+        self._participation.now.messages(peer, messages)
 
     def beat(self, peer: str, beat: Beat) -> None:
         """A peer's heartbeat."""
-        self._part.now.beat(peer, beat)
+        self._participation.now.beat(peer, beat)
 
     def lost(self, peer: str) -> None:
         """EOF on a connection that a peer had opened."""
-        self._part.now.lost(peer)
+        self._participation.now.lost(peer)
 
 
 def refusal_of(accounts: Accounts, connection: Connection) -> ProtocolError | None:

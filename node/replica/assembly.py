@@ -200,7 +200,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
                 now_s=lambda: clocks.wall() / 1e6,
                 log=log,
             ),
-            news=LeadershipLog(log.info, context.loop.call_later),
+            leadership_log=LeadershipLog(log.info, context.loop.call_later),
             cluster_clock=cluster_clock,
             clock=clocks.steady,
             instruments=context.instruments,

@@ -1,9 +1,9 @@
 """Runs a `Replica` on the event loop, and passes its outcomes to the node.
 
 Events are fed to the replica at once, and `schedule` requests a *turn*, which runs once per loop iteration.
-A turn proposes this node's queued work (`Work.pump`), and then carries out the core's `Ready` batches one
-by one, acting on each outcome (`Work.act`) before the next. So everything that arrived together shares one
-write, one sync and one frame per peer.
+A turn proposes this node's queued work (`Work.propose_queued`), and then carries out the core's `Ready`
+batches one by one, acting on each outcome (`Work.act`) before the next. So everything that arrived together
+shares one write, one sync and one frame per peer.
 
 An exception in any of these steps leaves a decision half applied (rule 31). So the driver stops permanently
 *before* it reports the failure (`Work.broken`, `Work.sync_failed`), and no later turn can confirm what this
@@ -28,8 +28,8 @@ from allsource.storage.model.errors import Corrupt, DiskFull
 from allsource.storage.model.log import PartitionState
 
 REST_ITERATIONS = 5
-"""Loop iterations for which the pump pauses when it has left work in the queue. A read needs this many from
-its socket to its response, and would otherwise wait for a pump in each. An idle iteration costs 2 us."""
+"""Loop iterations for which the batcher pauses when it has left work queued. A read needs this many from
+its socket to its response, and would otherwise wait for it in each. An idle iteration costs 2 us."""
 REST_US = 500
 """If the iterations are busy, the pause ends with the first one after this long."""
 
@@ -40,7 +40,7 @@ _R = TypeVar("_R")
 class Work(Protocol):
     """The node's side of the driver: what it proposes, and what it does with the outcomes."""
 
-    def pump(self) -> bool:
+    def propose_queued(self) -> bool:
         """Propose queued work. Returns True if work is left for another turn."""
 
     def act(self, outcome: Outcome) -> None:
@@ -90,7 +90,7 @@ class Driver(Generic[_W]):
         self._clock = clock
         self._is_scheduled = False
         self._batcher_paused = False
-        """Whether the pump is pausing to let other work run. Turns propose nothing meanwhile."""
+        """Whether the batcher is pausing to let other work run. Turns propose nothing meanwhile."""
         self._stopped = False
         self._reported_stuck: DiskFull | None = None
         """The last value passed to `Work.stuck`."""
@@ -282,7 +282,7 @@ class Driver(Generic[_W]):
             if outcome is not None:
                 act(outcome)
         if replica.stuck is None:
-            has_more = not self._batcher_paused and self.work.pump()
+            has_more = not self._batcher_paused and self.work.propose_queued()
             while (outcome := replica.carry_out()) is not None:
                 act(outcome)
             if has_more:
@@ -294,7 +294,7 @@ class Driver(Generic[_W]):
             self.work.stuck(self._reported_stuck)
 
     def _rest(self, iterations: int, until_us: int) -> None:
-        """Resume the pump after `iterations` loop iterations or at `until_us`, whichever is first."""
+        """Resume the batcher after `iterations` loop iterations or at `until_us`, whichever is first."""
         self._batcher_paused = iterations > 1 and self._clock() < until_us
         if self._batcher_paused:
             self._loop.call_soon(self._rest, iterations - 1, until_us)

@@ -52,7 +52,7 @@ class ServingNode:
         peers: PeerWatch,
         rounds: Rounds,
         scrub: Scrub,
-        news: LeadershipLog,
+        leadership_log: LeadershipLog,
         cluster_clock: ClusterClock,
         clock: Callable[[], int],
         instruments: Instruments,
@@ -74,7 +74,7 @@ class ServingNode:
         self._peers = peers
         self._rounds = rounds
         self.scrub = scrub
-        self._news = news
+        self._leadership_log = leadership_log
         self._cluster_clock = cluster_clock
         self._clock = clock
         self._instruments = instruments
@@ -86,7 +86,7 @@ class ServingNode:
         self.on_drain = service.on_drain
         self.messages = driver.messages
         self.save_commits = driver.save_commits
-        self.pump = batcher.pump
+        self.propose_queued = batcher.propose_queued
         self.synced = instruments.synced
 
     # -- lifecycle
@@ -120,7 +120,7 @@ class ServingNode:
         self.controller.stop()
         self.service.close()
         self.driver.stop()
-        self._news.tell()
+        self._leadership_log.tell()
 
     # -- data for handshakes
 
@@ -203,11 +203,11 @@ class ServingNode:
         if change.role == Role.LEADER:
             self._led.add(change.partition)
             self._instruments.leadership("gained")
-            self._news.changed(change.partition, change.term, gained=True)
+            self._leadership_log.changed(change.partition, change.term, gained=True)
         elif change.partition in self._led:
             self._led.discard(change.partition)
             self._instruments.leadership("lost")
-            self._news.changed(change.partition, change.term, gained=False)
+            self._leadership_log.changed(change.partition, change.term, gained=False)
         elif change.role == Role.FOLLOWER and change.leader is not None:
             self._log.debug("follows", partition=change.partition, term=change.term, leader=change.leader)
 

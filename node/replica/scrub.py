@@ -30,7 +30,7 @@ TURN_BYTES = 128 << 10
 """Bytes read in one step, which takes half a millisecond from the page cache."""
 INDEX_TURN_BYTES = TURN_BYTES // 8
 """Index rows are small, and each one costs a few calls."""
-MEND_BYTES_PER_S = 8 << 20
+REPAIR_BYTES_PER_S = 8 << 20
 """The rate of repair: an eighth of what the loop could copy."""
 PASS_EVERY_S = 24 * 3600
 AGAIN_S = 1.0
@@ -121,7 +121,7 @@ class Scrub:
             return 0
         try:
             if storage.repair_step(TURN_BYTES):
-                return TURN_BYTES / MEND_BYTES_PER_S
+                return TURN_BYTES / REPAIR_BYTES_PER_S
         except Corrupt as fault:
             if "partition" not in fault.details:
                 if not self.unrepairable:

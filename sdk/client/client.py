@@ -162,11 +162,11 @@ class Client:
         """
         if self._dispatcher is not None:
             raise InvalidRequest("a client is opened once; make a new one to connect again")
-        news = asyncio.Event()
+        wakeup = asyncio.Event()
 
         def changed() -> None:
             dispatcher.refuse_calls(two_clusters(dialler))
-            news.set()
+            wakeup.set()
 
         def learned(members: Mapping[str, Address]) -> None:
             dialler.dial_members(members)
@@ -176,9 +176,9 @@ class Client:
         dialler = Dialler(self._config, dispatcher, changed, self._tls)
         self._dispatcher, self._dialler = dispatcher, dialler
         try:
-            await connect_to_one(self._seeds, dialler, dispatcher.connected, news, self._timeout_s)
+            await connect_to_one(self._seeds, dialler, dispatcher.connected, wakeup, self._timeout_s)
             if not self._cluster.is_given:
-                await compare_seeds(self._seeds, dialler, news)
+                await compare_seeds(self._seeds, dialler, wakeup)
         except BaseException:  # also on cancellation, after which nobody would call `close`
             await self.close()
             raise

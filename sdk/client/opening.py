@@ -37,12 +37,12 @@ async def connect_to_one(
     seeds: Sequence[Address],
     dialler: Dialler,
     connected: asyncio.Event,
-    news: asyncio.Event,
+    wakeup: asyncio.Event,
     timeout_s: float,
 ) -> None:
     """Dial until one node is connected. Raises `ConnectionRefused` or `Unavailable`.
 
-    `news` is set whenever a node connects or an address fails.
+    `wakeup` is set whenever a node connects or an address fails.
     """
     loop = asyncio.get_running_loop()
     end = loop.time() + timeout_s
@@ -53,24 +53,24 @@ async def connect_to_one(
             break
         if refused:
             end = min(end, loop.time() + OTHERS_S)
-        news.clear()
+        wakeup.clear()
         try:
             async with asyncio.timeout_at(end):
-                await news.wait()
+                await wakeup.wait()
         except TimeoutError:
             break
     if not connected.is_set():
         raise _why_not(seeds, dialler, timeout_s)
 
 
-async def compare_seeds(seeds: Sequence[Address], dialler: Dialler, news: asyncio.Event) -> None:
+async def compare_seeds(seeds: Sequence[Address], dialler: Dialler, wakeup: asyncio.Event) -> None:
     """Wait briefly until each address has answered or failed. Raises `ConnectionRefused` if they belong to
     two clusters."""
     with suppress(TimeoutError):
         async with asyncio.timeout(COMPARE_S):
             while not all(seed in dialler.failures or dialler.is_connected(seed) for seed in seeds):
-                news.clear()
-                await news.wait()
+                wakeup.clear()
+                await wakeup.wait()
     if (error := two_clusters(dialler)) is not None:
         raise error
 

@@ -74,9 +74,9 @@ class _Shared:
 
     def open(self) -> _Opened:
         """Open the repository if necessary, which may take a while."""
-        life = self._process_state
-        with life.lock:
-            if life.opened is None:
+        state = self._process_state
+        with state.lock:
+            if state.opened is None:
                 repository, thread = open_repository(self._address), LoopThread("application")
                 thread.start()
                 try:
@@ -84,8 +84,8 @@ class _Shared:
                 except BaseException:
                     thread.stop(lambda: _leave(repository))  # Ctrl-C may arrive just after it has opened
                     raise
-                life.opened = _Opened(thread, repository)
-            return life.opened
+                state.opened = _Opened(thread, repository)
+            return state.opened
 
     @property
     def opened(self) -> _Opened | None:
@@ -108,9 +108,9 @@ class _Shared:
                 self.close()
 
     def close(self) -> None:
-        life = self._process_state
-        with life.lock:
-            opened, life.opened = life.opened, None
+        state = self._process_state
+        with state.lock:
+            opened, state.opened = state.opened, None
             if opened is not None:
                 opened.thread.stop(lambda: _leave(opened.repository))
 

@@ -131,7 +131,7 @@ class MemoryNode:
                 if attempt == _ATTEMPTS:
                     raise
         assert self._node is not None
-        part = self._node.parts.part
+        part = self._node.parts.participation
         while part.waits_for():  # noqa: ASYNC110 (for some milliseconds: it elects itself)
             await asyncio.sleep(0.001)
         assert part.member is not None

@@ -71,7 +71,7 @@ def asked(nodes: Nodes) -> Counter[bytes]:
         return counted
 
     for node in nodes.running.values():
-        member = node.parts.part.member
+        member = node.parts.participation.member
         assert member is not None
         member.submit = counting(member.submit)
     return asked

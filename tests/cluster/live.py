@@ -236,9 +236,9 @@ class Route:
         cuts = (self._cut, self._channels[channel])
         there_writer.write(hello)
         for source, target in ((reader, there_writer), (there_reader, writer)):
-            pump = asyncio.create_task(self._pump(source, target, cuts))
-            self._pumps.add(pump)
-            pump.add_done_callback(self._pumps.discard)
+            propose_queued = asyncio.create_task(self._pump(source, target, cuts))
+            self._pumps.add(propose_queued)
+            propose_queued.add_done_callback(self._pumps.discard)
 
     async def _pump(
         self, source: asyncio.StreamReader, target: asyncio.StreamWriter, cuts: tuple[asyncio.Event, ...]
@@ -258,8 +258,8 @@ class Route:
     async def close(self) -> None:
         assert self._server is not None
         self._server.close()
-        for pump in list(self._pumps):
-            pump.cancel()
+        for propose_queued in list(self._pumps):
+            propose_queued.cancel()
         await asyncio.gather(*self._pumps, return_exceptions=True)
         await hang_up_everything()
 

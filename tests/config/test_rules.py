@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from allsource.config.network_exposure import exposure_of
-from allsource.config.rules import ENTRY_ROOM_BYTES, EVENT_OVERHEAD_BYTES
+from allsource.config.rules import ENTRY_HEADROOM_BYTES, EVENT_OVERHEAD_BYTES
 from allsource.node.requests.write.pending import GROUP_APPENDS_MAX, GROUP_BYTES_MAX, size_in_record
 from allsource.storage.model.append import MARKS_MAX, STREAMS_MAX
 from allsource.storage.model.chunks import pack_events
@@ -234,11 +234,11 @@ def test_a_frame_has_room_for_the_longest_names_in_an_append() -> None:
     marks = [Mark(f"{number:0128}", NUMBER_MAX, NUMBER_MAX) for number in range(MARKS_MAX)]
     new = new_append(*[(stream, NUMBER_MAX, NUMBER_MAX, chunks) for stream in streams], marks=marks)
     beside_events = len(entry_of(new).record) - STREAMS_MAX * len(chunks[0].data)
-    assert beside_events + MESSAGE_BYTES < ENTRY_ROOM_BYTES + EVENT_OVERHEAD_BYTES * STREAMS_MAX
+    assert beside_events + MESSAGE_BYTES < ENTRY_HEADROOM_BYTES + EVENT_OVERHEAD_BYTES * STREAMS_MAX
 
 
 @pytest.mark.parametrize("stream", ["s", "s" * 128])
 def test_a_frame_has_room_for_the_appends_that_share_an_entry(stream: str) -> None:
     new = part(stream, NUMBER_MAX, first_tag_number=NUMBER_MAX)
     count = min(GROUP_APPENDS_MAX, GROUP_BYTES_MAX // size_in_record(new))
-    assert len(entry_of(*[new] * count).record) + MESSAGE_BYTES < ENTRY_ROOM_BYTES
+    assert len(entry_of(*[new] * count).record) + MESSAGE_BYTES < ENTRY_HEADROOM_BYTES

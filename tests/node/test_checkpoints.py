@@ -131,7 +131,7 @@ async def test_a_log_that_cannot_be_written(one: Nodes, monkeypatch: pytest.Monk
     """The commit indexes cannot be stored either, so the checkpoint would be incomplete."""
     await append(one)
     node = one.running["n1"]
-    storage, member = node.parts.storage, node.parts.part.member
+    storage, member = node.parts.storage, node.parts.participation.member
     assert member is not None
 
     def full(writes: object) -> None:

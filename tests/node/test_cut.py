@@ -66,7 +66,7 @@ async def append(nodes, within="60s"):
 
 
 def queued(nodes):
-    return nodes.running["n1"].parts.part.view.queue_length
+    return nodes.running["n1"].parts.participation.view.queue_length
 
 
 async def test_an_append_waits_for_the_release_and_reads_do_not(one):

@@ -221,7 +221,7 @@ async def test_a_first_start_waits_for_all_members(tmp_path: Path) -> None:
     await nodes.start("n1", "n2")
     try:
         first = nodes.running["n1"]
-        await until(lambda: ["n3" in why for why in first.parts.part.waits_for()] == [True])
+        await until(lambda: ["n3" in why for why in first.parts.participation.waits_for()] == [True])
         status, answer = await nodes.http("n1", "/health/ready")
         assert (status, "n3" in answer["message"]) == (503, True)
         body = {"expected_version": "any", "events": [{"type": "T", "data": 1}]}
@@ -245,7 +245,7 @@ async def test_a_wiped_node_does_not_participate(three: Nodes, tmp_path: Path) -
         ),
     )
     newcomer = three.running["n3"] = await start_node(wiped, "n3", structlog.get_logger())
-    part = newcomer.parts.part
+    part = newcomer.parts.participation
     await until(lambda: {"n1", "n2"} <= part.peer_errors.keys())
     assert "identity_changed" in part.peer_errors["n1"]
     assert part.member is None
@@ -261,7 +261,7 @@ async def test_a_node_with_another_secret_is_rejected(three: Nodes, tmp_path: Pa
     await three.stop("n3")
     settings = replace(three.settings, secret="another secret")
     stranger = three.running["n3"] = await start_node(settings, "n3", structlog.get_logger())
-    peer_errors = stranger.parts.part.peer_errors
+    peer_errors = stranger.parts.participation.peer_errors
     await until(lambda: {"n1", "n2"} <= peer_errors.keys())
     assert "wrong_secret" in peer_errors["n1"]
 
@@ -310,7 +310,7 @@ async def test_a_config_file_with_more_nodes_does_not_change_an_existing_cluster
     node = await start_node(settings, "n1", structlog.get_logger())
     await node.stop()
     node = await start_node(settings_in(tmp_path, 2), "n1", structlog.get_logger())
-    member = node.parts.part.member
+    member = node.parts.participation.member
     assert member is not None, "it waits for nobody"
     assert [one.id for one in member.reconciler.map.members] == ["n1"]
     await node.stop()
@@ -331,7 +331,7 @@ async def test_a_late_founder_starts_with_the_same_voters_as_the_others(
     nodes.settings = replace(settings, nodes=(n1, replace(n2, port=nobody), n3))
     await nodes.start("n3")
     await nodes.shows("n1", lambda view: view["map_version"] == 1)
-    first = nodes.running["n1"].parts.part.member
+    first = nodes.running["n1"].parts.participation.member
     assert first is not None
     await first.controller.change(partial(apply, wanted=members_of(more), replication_factor=3))
     await nodes.shows("n2", lambda view: len(view["nodes"]) == 4)
@@ -339,7 +339,7 @@ async def test_a_late_founder_starts_with_the_same_voters_as_the_others(
     await nodes.stop("n3")
     nodes.settings = more
     await nodes.start("n3")
-    late = nodes.running["n3"].parts.part
+    late = nodes.running["n3"].parts.participation
     await until(lambda: "a cluster of n1, n2, n3, and" in late.peer_errors.get("n2", ""))
     await nodes.stop("n3")
     nodes.settings = settings

@@ -31,7 +31,7 @@ class LimitedNode(MemoryNode):
         await super()._start()
         if self._clock is not None:
             assert self._node is not None
-            member = self._node.parts.part.member
+            member = self._node.parts.participation.member
             assert member is not None
             member.service._batcher._wall_us = self._clock
 

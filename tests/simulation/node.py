@@ -373,7 +373,7 @@ class SimNode:
             self.do(lambda: None)
 
     def _end_turn(self) -> None:
-        if self.service.pump():
+        if self.service.propose_queued():
             self.end_turn_soon()
         while (ready := self.core.ready()) is not None:
             self._carry_out(ready)

@@ -270,8 +270,8 @@ class NodeCode(RequestHandler):
     def leaving(self) -> None:
         self._real.stop_accepting()
 
-    def pump(self) -> bool:
-        return self._batcher.pump()
+    def propose_queued(self) -> bool:
+        return self._batcher.propose_queued()
 
     def role_changed(self, change: RoleChange) -> None:
         self._real.changed(change)

@@ -93,7 +93,7 @@ class RequestHandler(Protocol):
     def leaving(self) -> None:
         """The process is shutting down: it transfers its leaderships and accepts no new requests."""
 
-    def pump(self) -> bool:
+    def propose_queued(self) -> bool:
         """Start a loop iteration. Returns True if work remains for another one."""
         return False
 
@@ -179,7 +179,7 @@ class Service(RequestHandler):
         else:
             self._queue.append((operation, reply))
 
-    def pump(self) -> bool:
+    def propose_queued(self) -> bool:
         """Decide and propose the appends that arrived since the last loop iteration."""
         queue, self._queue = self._queue, []
         for operation, reply in queue:

@@ -137,9 +137,9 @@ class _Work:
         self._node = node
         self._led: set[int] = set()
 
-    def pump(self) -> bool:
+    def propose_queued(self) -> bool:
         self._led = set(self._node.leading)
-        return self._node.service.pump()
+        return self._node.service.propose_queued()
 
     def act(self, outcome: Outcome) -> None:
         node = self._node

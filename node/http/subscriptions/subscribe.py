@@ -16,7 +16,7 @@ from allsource.node.http.callers import Caller, Callers, caller_of
 from allsource.node.http.connection_context import ConnectionContext, connection_context_of
 from allsource.node.http.errors import error_body
 from allsource.node.http.queries import Query
-from allsource.node.http.streams import EVENT_ROOM
+from allsource.node.http.streams import EVENT_ENVELOPE_BYTES
 from allsource.node.http.subscriptions.feed import Service, ServiceFeed
 from allsource.node.http.subscriptions.transports import (
     GRANT_MAX,
@@ -217,7 +217,7 @@ def _cursor_after(events: Subscription, track: Track, event: Event) -> str:
 
 def _effort(events: Sequence[Event]) -> int:
     """The cost of rendering these events, as the number of body bytes that take as long to parse."""
-    return sum([len(event.data) // 2 + EVENT_ROOM // 4 for event in events])
+    return sum([len(event.data) // 2 + EVENT_ENVELOPE_BYTES // 4 for event in events])
 
 
 # -- query parameters

@@ -1,11 +1,11 @@
 """The core of the write path: drains the append queue and proposes batches to Raft.
 
-Appends collect in the bounded `LockFreeEventQueue`. Once per loop iteration, `Batcher.pump` drains the
-queue, decides each append, and proposes a partition's accepted appends as *one* entry. They share one
-write, one sync and one frame per peer. When the entry commits, `responder` responds to all of them. No code
-awaits an individual append.
+Appends collect in the bounded `LockFreeEventQueue`. Once per loop iteration, `Batcher.propose_queued`
+drains the queue, decides each append, and proposes a partition's accepted appends as *one* entry. They
+share one write, one sync and one frame per peer. When the entry commits, `responder` responds to all of
+them. No code awaits an individual append.
 
-A batch (`pending`) is proposed at the end of the pump. It is proposed earlier if it is full, or if a
+A batch (`pending`) is proposed at the end of that run. It is proposed earlier if it is full, or if a
 response depends on one of its appends, because a read barrier must not wait for an index that does not
 exist. Until then the batch is in no log, so the appends of a dropped batch were definitely not stored.
 """
@@ -49,11 +49,11 @@ from allsource.storage.model.errors import (
     QueueFull,
 )
 
-PUMP_US = 10_000
-"""Approximate time limit of one pump. An append costs from 20 us to, with thousands of events, 10 ms, and
+RUN_US = 10_000
+"""Approximate time limit of one run. An append costs from 20 us to, with thousands of events, 10 ms, and
 heartbeats must go out in between. What stays in the queue provides backpressure."""
-SHARED_PUMP_US = 250
-"""The time limit while several users are active: about ten appends, or one large one. A longer pump is more
+SHARED_RUN_US = 250
+"""The time limit while several users are active: about ten appends, or one large one. A longer run is more
 efficient, but other users must wait for it to end."""
 CHECKED_APART_BYTES = 16 << 10
 """While several users are active, an append of this size is validated ahead of time, over several loop
@@ -141,7 +141,7 @@ class Batcher:
         )
         self._backlogs: dict[int, PendingAppends] = {}
         self._open: list[PendingAppends] = []
-        """The partitions in which this pump opened a batch. Some may be proposed already."""
+        """The partitions in which this run opened a batch. Some may be proposed already."""
         self._touched: dict[int, LogView] = {}
         self._checking: tuple[RequestContext, Generator[None, None, list[CheckedEvents]]] | None = None
         """The queued append that is being validated in steps."""
@@ -152,7 +152,7 @@ class Batcher:
     # -- queueing and deciding
 
     def submit(self, context: RequestContext) -> None:
-        """Queue an append for the next pump. Rejects it if the queue is full, or if the queue delay would
+        """Queue an append for the next run. Rejects it if the queue is full, or if the queue delay would
         use more than half of its remaining time."""
         if self._on_held is not None:
             self._on_held(self._slack_us(context))
@@ -168,7 +168,7 @@ class Batcher:
         else:
             self._core.schedule()
 
-    def pump(self) -> bool:
+    def propose_queued(self) -> bool:
         """Decide and propose queued appends. Returns True if more can be proposed.
 
         Storage must already hold everything that earlier calls proposed.
@@ -180,9 +180,9 @@ class Batcher:
         if self._queue.is_empty or self._on_held is not None:
             return False
         slots = self._free_slots()
-        at_once, most_us, shared = DRAIN_AT_ONCE, PUMP_US, self._turns.are_shared()
+        at_once, most_us, shared = DRAIN_AT_ONCE, RUN_US, self._turns.are_shared()
         if shared:
-            at_once, most_us = 1, SHARED_PUMP_US
+            at_once, most_us = 1, SHARED_RUN_US
             if slots > 0 and (large := self._large_next()) is not None:
                 self._check_some(large)
                 return True
@@ -230,7 +230,7 @@ class Batcher:
             request, own = context.request, self._allows_reserved or context.partition == self._control
             assert isinstance(request, AppendRequest)
             self._checking = context, check_append_in_steps(request, self._limits, own=own)
-        steps, end = self._checking[1], self._now_us() + SHARED_PUMP_US
+        steps, end = self._checking[1], self._now_us() + SHARED_RUN_US
         try:
             while self._now_us() < end:
                 next(steps)
@@ -246,7 +246,7 @@ class Batcher:
         )
 
     def _free_slots(self) -> int:
-        """How many more appends may be proposed. At zero, the next responses schedule another pump."""
+        """How many more appends may be proposed. At zero, the next responses schedule another run."""
         per_us = self._rate.per_us
         most = PENDING_MAX if per_us is None else max(PENDING_MAX, int(PENDING_US * per_us))
         return most - self._responder.pending_count

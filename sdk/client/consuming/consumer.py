@@ -62,7 +62,7 @@ class Consumer(Generic[_H]):
         self._worker_tasks: dict[int, asyncio.Task[None]] = {}
         self._held: dict[int, PartitionWorker] = {}
         self._stop = asyncio.Event()
-        self._news = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self._failure: HandlerFailed | None = None
         self._is_running = False
 
@@ -78,7 +78,7 @@ class Consumer(Generic[_H]):
         """Finish the events in progress and let `run` return, even if it has not started yet. If the
         cluster is unreachable, another member handles again whatever could not be recorded."""
         self._stop.set()
-        self._news.set()
+        self._wakeup.set()
 
     async def run(self) -> None:
         """Join the group and handle its events. Raises `HandlerFailed` if the handler uses up its attempts,
@@ -117,15 +117,15 @@ class Consumer(Generic[_H]):
                     return
             if share.version != version:  # the group was changed, and perhaps its marks
                 version = share.version
-                for holding in self._held.values():
-                    holding.look_at_claim()
+                for worker in self._held.values():
+                    worker.look_at_claim()
                 with suppress(RetryAbandoned):
                     await self._create()  # a deleted group continues while it has members
             self._take_up(share)
-            self._news.clear()
+            self._wakeup.clear()
             with suppress(TimeoutError):
                 async with asyncio.timeout(BEAT_S):
-                    await self._news.wait()
+                    await self._wakeup.wait()
             self._reap_workers()
             try:
                 share = await self._beat()
@@ -135,7 +135,7 @@ class Consumer(Generic[_H]):
                 share = share._replace(partitions=tuple(self._worker_tasks))
 
     async def _beat(self) -> MemberShare:
-        behind = sum([holding.behind for holding in self._held.values()])
+        behind = sum([worker.behind for worker in self._held.values()])
         return await self._access.beat(
             self._options.group,
             self.member,
@@ -167,13 +167,13 @@ class Consumer(Generic[_H]):
         """Claim newly assigned partitions, and release those that are no longer assigned."""
         for partition in share.partitions:
             if partition not in self._worker_tasks:
-                holding = PartitionWorker(self._access, self._options, self._handle, partition)
-                task = asyncio.create_task(holding.run())
-                task.add_done_callback(lambda _: self._news.set())
-                self._worker_tasks[partition], self._held[partition] = task, holding
-        for partition, holding in self._held.items():
+                worker = PartitionWorker(self._access, self._options, self._handle, partition)
+                task = asyncio.create_task(worker.run())
+                task.add_done_callback(lambda _: self._wakeup.set())
+                self._worker_tasks[partition], self._held[partition] = task, worker
+        for partition, worker in self._held.items():
             if partition not in share.partitions:
-                holding.give_up()
+                worker.give_up()
 
     def _reap_workers(self) -> None:
         """Remove finished workers and raise their errors. After a handler failure, the other workers first

@@ -30,7 +30,7 @@ from allsource.storage.model.groups import DELETED, PARKED, REPLAY_ASKED, REPLAY
 ERROR_CHARACTERS_MAX = 1000
 STALE_LINKS_MAX = 1000
 """With more stale links than this, the live links are rewritten."""
-ANEW_MAX = 1000
+REWRITE_LINKS_MAX = 1000
 """The rewrite is one append, so it is skipped if there are more live links than this."""
 
 
@@ -96,7 +96,7 @@ class Parking:
         self.by_stream = {stream: dict.fromkeys(sorted(parked[stream])) for stream in parked}
         self.replay_requested = [stream for stream in parked if stream in asked]
         left = sum(map(len, parked.values()))
-        if count - left > STALE_LINKS_MAX and left <= ANEW_MAX:
+        if count - left > STALE_LINKS_MAX and left <= REWRITE_LINKS_MAX:
             return await self._rewrite_links(version)
         return version
 

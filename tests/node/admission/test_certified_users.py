@@ -47,7 +47,7 @@ async def node(tmp_path: Path, authorities: CertificateAuthorities) -> AsyncIter
         auth=AuthSettings(str(users)),
     )
     running = await start_node(settings, "n1", structlog.get_logger())
-    await until(lambda: not running.parts.part.waits_for())
+    await until(lambda: not running.parts.participation.waits_for())
     yield settings.nodes[0]
     await running.stop()
 

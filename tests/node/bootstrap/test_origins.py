@@ -89,13 +89,13 @@ class Site(Nodes):
             shutil.rmtree(self.settings.node(node_id).data_dir)
 
     def member(self, node_id):
-        return self.running[node_id].parts.part.member
+        return self.running[node_id].parts.participation.member
 
     def founding_id(self, node_id):
-        return self.running[node_id].parts.part.view.founding_id()
+        return self.running[node_id].parts.participation.view.founding_id()
 
     def is_told_to_replace(self, node_id):
-        reasons = self.running[node_id].parts.part.waits_for()
+        reasons = self.running[node_id].parts.participation.waits_for()
         return any(f"cluster replace {node_id}` with" in reason for reason in reasons)
 
     def put_meta(self, node_id, values):
@@ -161,7 +161,7 @@ async def test_all_founders_wiped_are_refused_by_a_later_member(site):
     await asyncio.gather(*(site.boot(node_id, listen_first_s=DEADLINE_S) for node_id in ("n1", "n2")))
     await site.stop("n3")
     for node_id, peer in (("n1", "n2"), ("n2", "n1")):
-        peer_errors = site.running[node_id].parts.part.peer_errors
+        peer_errors = site.running[node_id].parts.participation.peer_errors
         await until(lambda: peer in peer_errors)  # noqa: B023
         assert site.is_told_to_replace(node_id)
         assert site.member(node_id) is None
@@ -177,7 +177,7 @@ async def test_a_founder_that_learns_of_its_wipe_withdraws_from_bootstrap(site):
     file = replace(file, nodes=tuple(replace(n, port=free) if n.id == "n2" else n for n in file.nodes))
     for node_id in ("n1", "n2"):
         await site.boot(node_id, file)
-    waits_for = site.running["n2"].parts.part.waits_for
+    waits_for = site.running["n2"].parts.participation.waits_for
     await until(lambda: len(waits_for()) == 1)
     await site.boot("n4")
     await until(lambda: any("n1: wrong_cluster" in reason for reason in waits_for()))
@@ -202,13 +202,13 @@ async def test_a_second_cluster_stops_when_a_member_of_the_first_returns(grown):
     await grown.stop("n1")
     await grown.boot("n1")
     await grown.boot("n2")
-    peer_errors = grown.running["n2"].parts.part.peer_errors
+    peer_errors = grown.running["n2"].parts.participation.peer_errors
     await until(lambda: "wrong_cluster" in peer_errors.get("n1", ""))
     assert not grown.refusals
 
 
 async def refused_as_another_cluster(site, dialler, *peers):
-    peer_errors = site.running[dialler].parts.part.peer_errors
+    peer_errors = site.running[dialler].parts.participation.peer_errors
     await until(lambda: all("wrong_cluster" in peer_errors.get(peer, "") for peer in peers))
 
 
@@ -270,7 +270,7 @@ async def test_an_old_directory_does_not_stop_a_cluster_that_was_re_created(site
     await site.wipe("n3")
     (tmp_path / "old").rename(directory)
     await site.boot("n3")
-    peer_errors = site.running["n3"].parts.part.peer_errors
+    peer_errors = site.running["n3"].parts.participation.peer_errors
     await until(lambda: all("wrong_cluster" in peer_errors.get(peer, "") for peer in ("n1", "n2")))
     assert not site.refusals
 
@@ -300,7 +300,7 @@ async def test_the_nodes_of_a_released_cluster_agree_on_an_id(commit, tmp_path):
     config = write_config(unpack(commit, "cluster-3", tmp_path), sorted(CLUSTERS[3]), **SETTINGS)
     nodes = Nodes(load_settings(config))
     await nodes.start()
-    found = {node.parts.part.view.founding_id() for node in nodes.running.values()}
+    found = {node.parts.participation.view.founding_id() for node in nodes.running.values()}
     await nodes.stop()
     assert len(found) == 1
     assert "" not in found

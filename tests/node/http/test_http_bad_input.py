@@ -122,7 +122,7 @@ async def test_json_nested_too_deeply(service: ToyService) -> None:
     app = make_app(service, limits=limits, metrics_render=lambda: (b"", "text/plain"), readiness=list)
     first = first_refused()
     async with TestClient(TestServer(app), headers={"Content-Type": "application/json"}) as http:
-        for levels in (first + rawjson.DEPTH_ROOM // 2, 2 * first, 1_000_000):
+        for levels in (first + rawjson.DEPTH_HEADROOM // 2, 2 * first, 1_000_000):
             answer = await http.post("/v1/streams/s/events", data=BytesIO(nested(levels)))
             await refused(answer, 400, "invalid", "nested too deeply")
         assert service.seen == []

@@ -219,7 +219,7 @@ def test_accepted_nesting_is_still_valid_from_a_deeper_call_stack() -> None:
         return deeper(levels - 1) if levels else is_json(b"[" * deepest + b"]" * deepest)
 
     assert deepest > 200
-    assert deeper(rawjson.DEPTH_ROOM // 2)
+    assert deeper(rawjson.DEPTH_HEADROOM // 2)
 
 
 def _is_taken(body: bytes) -> bool:

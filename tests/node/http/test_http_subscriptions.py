@@ -193,7 +193,7 @@ async def test_the_cursor_moves_without_events(
 
 
 async def test_a_disconnected_client_leaves_no_state(node: Nodes, http: aiohttp.ClientSession) -> None:
-    member = node.running["n1"].parts.part.member
+    member = node.running["n1"].parts.participation.member
     assert member is not None
     long_polls = member.service.long_polls
     async with http.get("/v1/subscribe") as answer:
@@ -342,7 +342,7 @@ async def test_no_long_poll_runs_for_a_websocket_without_credit(
 ) -> None:
     monkeypatch.setattr(module, "UNWANTED_S", 0.05)
     monkeypatch.setattr(feed, "WAIT_MS", 600_000)
-    member = node.running["n1"].parts.part.member
+    member = node.running["n1"].parts.participation.member
     assert member is not None
     long_polls = member.service.long_polls
     await append(http, "s", 1, 2, 3)
@@ -381,7 +381,7 @@ async def test_an_unexpected_message_closes_a_websocket(
             while not socket.closed:
                 await socket.receive()
     assert socket.close_code == 1003
-    member = node.running["n1"].parts.part.member
+    member = node.running["n1"].parts.participation.member
     assert member is not None
     await until(lambda: member.service.long_polls.count == 0, "its reads to be forgotten")
 

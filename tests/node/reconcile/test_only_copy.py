@@ -44,7 +44,7 @@ async def running(directory, size):
 
 
 def member(nodes, node):
-    return nodes.running[node].parts.part.member
+    return nodes.running[node].parts.participation.member
 
 
 def entries_on_disk(nodes, node, partition):

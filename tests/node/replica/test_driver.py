@@ -114,7 +114,7 @@ class World:
         self.trace.append(f"beat {peer}")
 
     # work
-    def pump(self) -> bool:
+    def propose_queued(self) -> bool:
         self.trace.append("pump")
         self.more -= 1
         return self.more > 0

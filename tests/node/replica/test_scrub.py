@@ -14,8 +14,8 @@ import structlog
 from allsource.node.replica.quarantine import Suspect
 from allsource.node.replica.scrub import (
     INDEX_TURN_BYTES,
-    MEND_BYTES_PER_S,
     PASS_EVERY_S,
+    REPAIR_BYTES_PER_S,
     TURN_BYTES,
     Scrub,
     Store,
@@ -180,7 +180,7 @@ def test_a_corrupt_block_is_found_and_replaced(tmp_path: Path, rate: int) -> Non
         for partition in bench.found:
             storage.drop(partition)
         bench.turn()
-    assert bench.now_s - began_s < 5 + (2 << 20) / MEND_BYTES_PER_S
+    assert bench.now_s - began_s < 5 + (2 << 20) / REPAIR_BYTES_PER_S
     assert damaged_partitions(storage) == []
     storage.close()
 

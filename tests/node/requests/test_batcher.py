@@ -16,8 +16,8 @@ from allsource.node.requests.write import pending as lanes_module
 from allsource.node.requests.write.batcher import (
     CHECKED_APART_BYTES,
     DRAIN_AT_ONCE,
-    PUMP_US,
-    SHARED_PUMP_US,
+    RUN_US,
+    SHARED_RUN_US,
 )
 from allsource.node.requests.write.responder import ANSWERED_AT_ONCE
 from allsource.storage.model.chunks import Chunk, pack_events
@@ -278,7 +278,7 @@ def test_a_slow_burst_yields_to_the_loop() -> None:
     write_path = WritePath()
     for _ in range(3 * DRAIN_AT_ONCE):
         write_path.ask(append(("a", events())))
-    clock = iter(range(0, 100 * PUMP_US, PUMP_US))
+    clock = iter(range(0, 100 * RUN_US, RUN_US))
     write_path.batcher._now_us = lambda: next(clock)
     assert write_path.turn()
     assert write_path.turn()
@@ -298,7 +298,7 @@ def test_with_several_users_large_appends_get_separate_iterations() -> None:
     write_path = shared_write_path()
     for _ in range(3):
         write_path.ask(append(("a", events())))
-    clock = iter(range(0, 100 * SHARED_PUMP_US, SHARED_PUMP_US))
+    clock = iter(range(0, 100 * SHARED_RUN_US, SHARED_RUN_US))
     write_path.batcher._now_us = lambda: next(clock)
     assert [write_path.turn() for _ in range(3)] == [True, True, False]
     assert write_path.proposed() == [1, 1, 1]
@@ -306,7 +306,7 @@ def test_with_several_users_large_appends_get_separate_iterations() -> None:
 
 def test_with_several_users_a_large_append_is_validated_over_several_iterations() -> None:
     write_path = shared_write_path()
-    ticks = iter(range(0, 100 * SHARED_PUMP_US, SHARED_PUMP_US // 2 + 1))
+    ticks = iter(range(0, 100 * SHARED_RUN_US, SHARED_RUN_US // 2 + 1))
     write_path.batcher._now_us = lambda: next(ticks)
     two = pack_events([NewEvent("T", b"1" * 60) for _ in range(500)], compress=False)
     assert len(two) == 2

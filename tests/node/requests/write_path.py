@@ -135,7 +135,7 @@ class WritePath:
         return context, answers
 
     def turn(self) -> bool:
-        more = self.batcher.pump()
+        more = self.batcher.propose_queued()
         if self.core.unwritten:
             self.storage.write([PartitionWrite(P, entries=self.core.unwritten)])
             self.core.unwritten = []
