@@ -54,7 +54,7 @@ def _command(pid: int) -> str | None:
     )
 
 
-def left_behind(before: dict[int, str], *, shared: bool = False) -> list[str]:
+def kill_leaked(before: dict[int, str], *, shared: bool = False) -> list[str]:
     """Kill the processes leaked since `before`, and their descendants. Return their command lines."""
 
     def new() -> dict[int, str]:
@@ -89,7 +89,7 @@ def _leaves_no_process() -> Iterator[None]:
     """Fail a test that leaks a process."""
     before = children()
     yield
-    left = left_behind(before)
+    left = kill_leaked(before)
     assert not left, "left running: " + "; ".join(left)
 
 
@@ -99,5 +99,5 @@ def _session_leaves_no_process() -> Iterator[None]:
     adopt_orphans()
     before = children()
     yield
-    left = left_behind(before, shared=True)
+    left = kill_leaked(before, shared=True)
     assert not left, "left running: " + "; ".join(left)

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from tests import orphans
-from tests.orphans import children, left_behind
+from tests.orphans import children, kill_leaked
 
 SLEEPER = [sys.executable, "-c", "import time; print('up', flush=True); time.sleep(600)"]
 FLEES = f"import subprocess; subprocess.Popen({SLEEPER!r}, start_new_session=True)"
@@ -20,11 +20,11 @@ def test_a_leaked_child_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     forgotten = subprocess.Popen(SLEEPER, stdout=subprocess.PIPE)
     assert forgotten.stdout is not None
     assert forgotten.stdout.readline() == b"up\n"  # until then, /proc may not show its command line
-    (told,) = left_behind(before)
+    (told,) = kill_leaked(before)
     assert told.startswith(f"{forgotten.pid}: ")
     assert "time.sleep(600)" in told
     assert children() == before
-    assert forgotten.wait() == 0  # `left_behind` has reaped it, so its exit status is unknown
+    assert forgotten.wait() == 0  # `kill_leaked` has reaped it, so its exit status is unknown
     forgotten.stdout.close()
 
 
@@ -34,7 +34,7 @@ def test_a_daemonized_descendant_is_killed(
     monkeypatch.setattr(orphans, "_ENDING_S", 0.0)
     before = children()
     subprocess.run([sys.executable, "-c", FLEES], stdout=subprocess.DEVNULL, check=True)
-    (told,) = left_behind(before)
+    (told,) = kill_leaked(before)
     assert "time.sleep(600)" in told
     assert children() == before
 
@@ -42,5 +42,5 @@ def test_a_daemonized_descendant_is_killed(
 def test_an_exiting_process_is_waited_for() -> None:
     before = children()
     ending = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(0.05)"])
-    assert left_behind(before) == []
+    assert kill_leaked(before) == []
     assert ending.wait() == 0

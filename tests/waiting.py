@@ -23,7 +23,7 @@ async def until(condition: Callable[[], bool], what: str = "") -> None:
         await asyncio.sleep(0.001)
 
 
-def held_up(
+def block_calls(
     monkeypatch: pytest.MonkeyPatch, owner: ModuleType | type, function: str
 ) -> tuple[threading.Event, threading.Event]:
     """Block a function of a module or class in whichever thread calls it. The first event signals the call,

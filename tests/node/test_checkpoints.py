@@ -25,7 +25,7 @@ from allsource.storage.postgres.driver import NO_CHECKPOINTS
 from allsource.storage.repository import RocksDBEventStreamRepository
 from allsource.storage.rocksdb import checkpoint as rocksdb_checkpoint
 from tests.node.test_daemon import Nodes, settings_in
-from tests.waiting import held_up, until
+from tests.waiting import block_calls, until
 
 
 @pytest.fixture(autouse=True)
@@ -110,7 +110,7 @@ async def test_invalid_request_bodies(one: Nodes, body: Any) -> None:
 
 
 async def test_only_one_checkpoint_runs_at_a_time(one: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    begun, go_on = held_up(monkeypatch, rocksdb_checkpoint, "sync_files")
+    begun, go_on = block_calls(monkeypatch, rocksdb_checkpoint, "sync_files")
     first = asyncio.create_task(make(one, "first"))
     await until(begun.is_set)
     status, refusal = await make(one, "second")
@@ -201,7 +201,7 @@ async def test_before_the_cluster_has_formed(tmp_path: Path) -> None:
 async def test_a_caller_that_disconnects_does_not_abort_the_checkpoint(
     one: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begun, go_on = held_up(monkeypatch, rocksdb_checkpoint, "sync_files")
+    begun, go_on = block_calls(monkeypatch, rocksdb_checkpoint, "sync_files")
     node = one.settings.node("n1")
     async with aiohttp.ClientSession() as session:
         url = f"http://127.0.0.1:{node.http_port}/v1/checkpoints"

@@ -24,7 +24,7 @@ from tests.pyeventsourcing.events import stored
 PAGE = page("guides/eventsourcing-library")
 
 
-def facts(events: Sequence[StoredEvent]) -> list[tuple[Any, ...]]:
+def fields_of(events: Sequence[StoredEvent]) -> list[tuple[Any, ...]]:
     names = ("id", "originator_id", "originator_version", "topic", "state")
     return [tuple(getattr(event, name, None) for name in names) for event in events]
 
@@ -44,8 +44,10 @@ def test_existing_events_are_migrated(tmp_path: Path) -> None:
         assert (run.returncode, run.stdout) == (0, "1200 events are there\n"), run.stderr
     new = AllsourceFactory(Environment("Bank", {"ALLSOURCE_URL": address}))
     recorder = new.application_recorder()
-    assert facts(recorder.select_notifications(1, 2000)) == facts(source.select_notifications(1, 2000))
-    assert facts(recorder.select_events(ids[0])) == facts(source.select_events(ids[0]))
+    assert fields_of(recorder.select_notifications(1, 2000)) == fields_of(
+        source.select_notifications(1, 2000)
+    )
+    assert fields_of(recorder.select_events(ids[0])) == fields_of(source.select_events(ids[0]))
     new.close()
     old.close()
 

@@ -35,7 +35,7 @@ from tests.simulation.history import (
     ReadOperation,
 )
 from tests.simulation.plan import MARKS, Plan, stream_of, tags_of
-from tests.simulation.service import Answer, Lost, NotHere, Seen, Taken
+from tests.simulation.service import Answer, IdsInUse, Lost, ReadOutcome, Redirect
 from tests.simulation.world import World
 
 if TYPE_CHECKING:
@@ -234,7 +234,7 @@ class Client:
         if attempt != self._attempt:
             return
         if not node.alive or node.incarnation != incarnation:
-            self._answered(attempt, NotHere(None))
+            self._answered(attempt, Redirect(None))
             return
 
         def reply(answer: Answer) -> None:
@@ -253,14 +253,14 @@ class Client:
             self._placed(operation, answer)
         elif isinstance(answer, Conflict | MarkNotMoved):
             self._rejected(operation, answer)
-        elif isinstance(answer, Taken):
+        elif isinstance(answer, IdsInUse):
             self._finish(TAKEN)
-        elif isinstance(answer, Seen):
+        elif isinstance(answer, ReadOutcome):
             self._seen(operation, answer)
         else:
             self._failed(answer)
 
-    def _failed(self, answer: NotHere | Lost) -> None:
+    def _failed(self, answer: Redirect | Lost) -> None:
         """Retry on another node, unless the attempts are used up."""
         partition = self._operation.partition
         if isinstance(answer, Lost):
@@ -310,7 +310,7 @@ class Client:
             hopeless = bool(operation.intents)
         self._finish(REJECTED if hopeless or not self._dirty else UNKNOWN)
 
-    def _seen(self, operation: AppendOperation | ReadOperation, seen: Seen) -> None:
+    def _seen(self, operation: AppendOperation | ReadOperation, seen: ReadOutcome) -> None:
         assert isinstance(operation, ReadOperation)
         operation.ids, operation.numbers, operation.mark = seen.ids, seen.numbers, seen.mark
         if operation.stream.startswith(A_MARK):

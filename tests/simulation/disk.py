@@ -88,7 +88,7 @@ class Replica:
         return self.entries[index - 1] if 0 < index <= len(self.entries) else None
 
 
-class Held(NamedTuple):
+class IndexedEvent(NamedTuple):
     """One event in an index: its entry, its id, and its tag number (0 if it has no tag)."""
 
     index: int  # type: ignore[assignment]  # a field, not tuple.index
@@ -104,9 +104,9 @@ class Index:
     def __init__(self, entries: Sequence[Entry] = ()) -> None:
         self.configurations: list[ConfigurationAt] = []
         """Ascending; the newest is the one in force (rule 8)."""
-        self.streams: dict[str, list[Held]] = {}
+        self.streams: dict[str, list[IndexedEvent]] = {}
         """The events of each stream, by version."""
-        self.tags: dict[str, list[Held]] = {}
+        self.tags: dict[str, list[IndexedEvent]] = {}
         """The events of each tag, by number."""
         self.marks: dict[str, list[MarkAt]] = {}
         """Every state of each mark, oldest first."""
@@ -120,7 +120,7 @@ class Index:
             self.configurations.append(ConfigurationAt(entry.index, Configuration.decode(entry.payload())))
         for part, ids in parts_of(entry):
             number = part.first_tag_number
-            events = [Held(entry.index, id_, number and number + n) for n, id_ in enumerate(ids)]
+            events = [IndexedEvent(entry.index, id_, number and number + n) for n, id_ in enumerate(ids)]
             self.streams.setdefault(part.stream, []).extend(events)
             if tag := tag_of(part.stream):
                 self.tags.setdefault(tag, []).extend(events)
@@ -160,11 +160,11 @@ class Index:
         events = self.tags.get(tag)
         return (len(events), events[-1][0]) if events else (0, 0)
 
-    def events_up_to(self, stream: str, index: int) -> list[Held]:
+    def events_up_to(self, stream: str, index: int) -> list[IndexedEvent]:
         """The stream's events in entries up to `index`."""
         return _up_to(self.streams.get(stream, []), index)
 
-    def tagged_up_to(self, tag: str, index: int) -> list[Held]:
+    def tagged_up_to(self, tag: str, index: int) -> list[IndexedEvent]:
         """The tag's events in entries up to `index`."""
         return _up_to(self.tags.get(tag, []), index)
 
@@ -195,7 +195,7 @@ def _drop(lists: dict[str, list[T]], name: str, count: int) -> None:
         del lists[name]
 
 
-def _up_to(events: list[Held], index: int) -> list[Held]:
+def _up_to(events: list[IndexedEvent], index: int) -> list[IndexedEvent]:
     return events[: bisect_right(events, index, key=lambda event: event.index)]
 
 

@@ -24,7 +24,7 @@ class Refused(NamedTuple):
     index: int
 
 
-class Draft:
+class PendingLog:
     """One partition's log plus what is not on disk yet: proposed entries and the current batch."""
 
     def __init__(self, index: Index) -> None:

@@ -40,7 +40,7 @@ from tests.simulation.disaster_mutants import DISASTER_MUTANTS
 from tests.simulation.following_mutants import FOLLOWING_MUTANTS
 from tests.simulation.group_mutants import GROUP_MUTANTS
 from tests.simulation.member_mutants import MEMBER_MUTANTS
-from tests.simulation.node import Tools
+from tests.simulation.node import NodeComponents
 from tests.simulation.node_mutants import NODE_MUTANTS, NODE_THEMES
 from tests.simulation.service_mutants import SERVICE_MUTANTS
 
@@ -50,7 +50,7 @@ class Mutant:
     """What is broken, and how to break it temporarily."""
 
     what: str
-    tools: type[Tools] = Tools
+    tools: type[NodeComponents] = NodeComponents
     broken: Callable[[], AbstractContextManager[object]] = nullcontext
     theme: str = ""
     """The theme that targets this bug. If empty, any seed should do."""
@@ -63,7 +63,7 @@ def _patched(owner: type, name: str, replacement: object) -> Callable[[], Abstra
 # -- rules 1 and 2: durability
 
 
-class _InstantSync(Tools):
+class _InstantSync(NodeComponents):
     instant_sync = True
 
 
@@ -93,7 +93,7 @@ def _without_votes(states: Mapping[int, PartitionState]) -> dict[int, PartitionS
     return {p: replace(state, hard=state.hard._replace(vote="")) for p, state in states.items()}
 
 
-class _Forgetful(Tools):
+class _Forgetful(NodeComponents):
     core = _ForgetfulCore
 
 

@@ -30,7 +30,7 @@ from tests.simulation.world import World
 NEVER = 1 << 62
 
 
-class Tools:
+class NodeComponents:
     """What a run builds its nodes from; a mutant replaces one of them."""
 
     core: type[MultiRaft] = MultiRaft
@@ -50,7 +50,7 @@ class SimNode:
         plan: Plan,
         members: tuple[str, ...],
         hosted: tuple[int, ...],
-        tools: Tools,
+        tools: NodeComponents,
         invariants: Invariants,
     ) -> None:
         self.number = number
@@ -553,4 +553,4 @@ def _brief(message: Any) -> str:
     )
 
 
-__all__ = ["DATA", "SimNode", "Tools"]
+__all__ = ["DATA", "NodeComponents", "SimNode"]

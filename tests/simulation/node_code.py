@@ -82,7 +82,7 @@ from tests.simulation.history import (
 from tests.simulation.invariants import Violation
 from tests.simulation.network import ServiceMessage
 from tests.simulation.node_log import NodeLog
-from tests.simulation.service import Answer, Lost, NotHere, Reply, RequestHandler, Seen, Taken
+from tests.simulation.service import Answer, IdsInUse, Lost, ReadOutcome, Redirect, Reply, RequestHandler
 from tests.simulation.shell import Loop
 
 if TYPE_CHECKING:
@@ -311,19 +311,19 @@ def _failed(error: AllsourceError) -> Answer:
     if isinstance(error, MarkRefused):
         return MarkNotMoved(**error.details)
     if isinstance(error, EventIdConflict):
-        return Taken()
+        return IdsInUse()
     if isinstance(error, InvalidRequest):
         raise Violation("no refusal without cause", f"{error.code}: {error.message}")
-    return NotHere(None) if error.definite else Lost()
+    return Redirect(None) if error.definite else Lost()
 
 
 def _seen(result: Result | AllsourceError) -> Answer:
     if isinstance(result, NotFound):
-        return Seen(())
+        return ReadOutcome(())
     if isinstance(result, AllsourceError):
         return _failed(result)
     if isinstance(result, MarkState):
-        return Seen(mark=(result.generation, result.position))
+        return ReadOutcome(mark=(result.generation, result.position))
     assert isinstance(result, PartitionPage | StreamPage | TagPage)
     found = result.events()
     if isinstance(result, PartitionPage):
@@ -337,8 +337,8 @@ def _seen(result: Result | AllsourceError) -> Answer:
     return _events(found)
 
 
-def _events(found: Sequence[Event]) -> Seen:
-    return Seen(tuple(event.id for event in found), tuple(event.tag_number for event in found))
+def _events(found: Sequence[Event]) -> ReadOutcome:
+    return ReadOutcome(tuple(event.id for event in found), tuple(event.tag_number for event in found))
 
 
 class _Links:

@@ -10,7 +10,7 @@ from allsource.storage.model.entry import Entry, Place
 from allsource.storage.model.errors import DiskFull
 from allsource.storage.model.log import MarkAt, StreamHead, StreamSlice, TagHead, TagSlice
 from allsource.storage.model.partition import tag_of
-from tests.simulation.disk import Held
+from tests.simulation.disk import IndexedEvent
 
 if TYPE_CHECKING:
     from tests.simulation.node import SimNode
@@ -78,7 +78,7 @@ class NodeLog:
         ]
         return _wanted(found, from_number, forward)[:slices_max]
 
-    def _holding(self, partition: int, events: Sequence[Held]) -> list[Entry]:
+    def _holding(self, partition: int, events: Sequence[IndexedEvent]) -> list[Entry]:
         return self.entries_at(partition, list(dict.fromkeys(event.index for event in events)))
 
 

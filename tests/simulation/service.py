@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from allsource.cluster.consensus.messages import ReadResult, Role, RoleChange
 from allsource.storage.model.entry import Entry, Place
-from tests.simulation.disk import Held, ids_of, parts_of
-from tests.simulation.draft import Draft, Refused, stored_as
+from tests.simulation.disk import IndexedEvent, ids_of, parts_of
+from tests.simulation.draft import PendingLog, Refused, stored_as
 from tests.simulation.history import (
     A_MARK,
     A_TAG,
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from tests.simulation.node import SimNode
 
 
-class NotHere(NamedTuple):
+class Redirect(NamedTuple):
     """This attempt definitely had no effect. `owner` is the node to try next."""
 
     owner: str | None
@@ -45,11 +45,11 @@ class Lost(NamedTuple):
     """The outcome of this attempt is unknown."""
 
 
-class Taken(NamedTuple):
+class IdsInUse(NamedTuple):
     """Event ids of the append are stored with other content."""
 
 
-class Seen(NamedTuple):
+class ReadOutcome(NamedTuple):
     """What a read returned: event ids in order, with their numbers; or a mark: `(generation, position)`."""
 
     ids: tuple[bytes, ...] = ()
@@ -57,7 +57,7 @@ class Seen(NamedTuple):
     mark: tuple[int, int] = (0, 0)
 
 
-Answer = Placed | Conflict | MarkNotMoved | Taken | NotHere | Lost | Seen
+Answer = Placed | Conflict | MarkNotMoved | IdsInUse | Redirect | Lost | ReadOutcome
 
 
 Reply = Callable[[Answer], None]
@@ -132,13 +132,13 @@ class RequestHandler(Protocol):
 class Service(RequestHandler):
     """The model implementation of `RequestHandler`."""
 
-    drafts: type[Draft] = Draft
+    drafts: type[PendingLog] = PendingLog
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
         self._pending: dict[int, list[_Pending]] = {}
         """By partition, in order of arrival."""
-        self._drafts: dict[int, Draft] = {}
+        self._drafts: dict[int, PendingLog] = {}
         self._queue: list[tuple[AppendOperation, Reply]] = []
         """Appends of this loop iteration."""
         self._refused: list[tuple[int, int, _Rejection]] = []
@@ -167,7 +167,7 @@ class Service(RequestHandler):
             pending.reply(Lost())
         del self._drafts[partition], self._applied[partition]
         for _, reply in self._behind.pop(partition):
-            reply(NotHere(None))
+            reply(Redirect(None))
 
     # -- requests
 
@@ -175,7 +175,7 @@ class Service(RequestHandler):
         """Take one attempt to append; `reply` is called once, sooner or later."""
         core, partition = self._node.core, operation.partition
         if partition not in self._pending or not core.is_leader(partition):
-            reply(NotHere(core.leader_of(partition)))
+            reply(Redirect(core.leader_of(partition)))
         else:
             self._queue.append((operation, reply))
 
@@ -195,7 +195,7 @@ class Service(RequestHandler):
         core, partition = self._node.core, operation.partition
         draft = self._drafts[partition]
         if not core.is_leader(partition):
-            reply(NotHere(core.leader_of(partition)))
+            reply(Redirect(core.leader_of(partition)))
             return
         if len(draft.group) == self._node.plan.group_max:
             self._propose(partition, draft)
@@ -210,9 +210,9 @@ class Service(RequestHandler):
             self._pending[partition].append(_Pending(core.term_of(partition), place, reply))
         else:
             draft.take_back()
-            reply(NotHere(None))
+            reply(Redirect(None))
 
-    def _propose(self, partition: int, draft: Draft) -> None:
+    def _propose(self, partition: int, draft: PendingLog) -> None:
         if draft.group:
             self._node.core.propose(partition, draft.group, self._node.clock())
             draft.group = []
@@ -227,7 +227,7 @@ class Service(RequestHandler):
                 self._behind[partition].append((operation, reply))
             return
         if partition not in self._pending or not core.is_leader(partition):
-            reply(NotHere(core.leader_of(partition)))
+            reply(Redirect(core.leader_of(partition)))
             return
         self._after_barrier(partition, 0, _Read(stream, reply))
 
@@ -248,7 +248,7 @@ class Service(RequestHandler):
             if isinstance(answer, Placed) and operation.intents:
                 stored = ids_of(self._entry(operation.partition, place.index), place.ordinal)
                 if stored != [(intent.stream, intent.ids) for intent in operation.intents]:
-                    answer = Taken()
+                    answer = IdsInUse()
             elif isinstance(answer, Placed):  # known by its marks, which an append of events may have moved
                 answer = answer._replace(first_versions=())
             reply(answer)
@@ -310,7 +310,7 @@ class Service(RequestHandler):
         waiting, asked = self._open_reads.pop(result.context)
         # The replica may have been replaced in the same loop iteration (as in `Reads.serve_next`).
         if not result.ok or self._node.core.groups.get(result.partition) is not asked:
-            waiting.reply(NotHere(None))
+            waiting.reply(Redirect(None))
         elif isinstance(waiting, _Rejection):
             waiting.reply(waiting.conflict)
         else:
@@ -321,13 +321,13 @@ class Service(RequestHandler):
                 )
             waiting.reply(self._seen(result.partition, waiting.stream, result.index))
 
-    def _seen(self, partition: int, stream: str, commit: int) -> Seen:
+    def _seen(self, partition: int, stream: str, commit: int) -> ReadOutcome:
         index = self._node.disk.index[partition]
         if stream == WHOLE_PARTITION:
             return _events(_in_order(self._node.disk.view[partition].entries[:commit]))
         if stream.startswith(A_MARK):
             mark = index.mark(stream.removeprefix(A_MARK), commit)
-            return Seen(mark=(mark.generation, mark.position) if mark is not None else (0, 0))
+            return ReadOutcome(mark=(mark.generation, mark.position) if mark is not None else (0, 0))
         if stream.startswith(A_TAG):
             return _events(index.tagged_up_to(stream[1:-1], commit))
         return _events(index.events_up_to(stream, commit))
@@ -350,15 +350,15 @@ class Service(RequestHandler):
         return len(self._queue) + len(self._open_reads) + sum(map(len, self._pending.values()))
 
 
-def _in_order(entries: Sequence[Entry]) -> list[Held]:
+def _in_order(entries: Sequence[Entry]) -> list[IndexedEvent]:
     """All events of these entries."""
     return [
-        Held(entry.index, id_, part.first_tag_number and part.first_tag_number + n)
+        IndexedEvent(entry.index, id_, part.first_tag_number and part.first_tag_number + n)
         for entry in entries
         for part, ids in parts_of(entry)
         for n, id_ in enumerate(ids)
     ]
 
 
-def _events(held: Sequence[Held]) -> Seen:
-    return Seen(tuple([event.id for event in held]), tuple([event.number for event in held]))
+def _events(held: Sequence[IndexedEvent]) -> ReadOutcome:
+    return ReadOutcome(tuple([event.id for event in held]), tuple([event.number for event in held]))

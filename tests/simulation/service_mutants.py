@@ -9,9 +9,9 @@ from allsource.storage.model.entry import Mark, NewAppend, Place
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import tag_of
 from tests.simulation.disk import Index
-from tests.simulation.draft import Draft
+from tests.simulation.draft import PendingLog
 from tests.simulation.history import AppendOperation, Placed
-from tests.simulation.node import Tools
+from tests.simulation.node import NodeComponents
 from tests.simulation.service import Answer, Reply, Service
 
 # -- rules 6 and 27: answers
@@ -34,7 +34,7 @@ class _AnswersByIndex(_AnswersWhateverIsThere):
         pass
 
 
-class _KnowsNoIds(Draft):
+class _KnowsNoIds(PendingLog):
     def find(self, first_id: bytes) -> Place | None:
         return None
 
@@ -99,7 +99,7 @@ class _DropsWhatPrecedesAConflict(_AnswersWhateverIsThere):
 # -- tag numbers and marks
 
 
-class _RemembersNumbers(Draft):
+class _RemembersNumbers(PendingLog):
     """Continues after the last number that it assigned, even if that was never stored."""
 
     def __init__(self, index: Index) -> None:
@@ -121,7 +121,7 @@ class _NumbersFromMemory(Service):
     drafts = _RemembersNumbers
 
 
-class _HeedsPositionsAlone(Draft):
+class _HeedsPositionsAlone(PendingLog):
     def moves(self, before: MarkAt, mark: Mark) -> bool:
         return mark.position > before.position
 
@@ -130,11 +130,11 @@ class _ObeysTheFenced(Service):
     drafts = _HeedsPositionsAlone
 
 
-def _tools(around: type[Service]) -> type[Tools]:
-    return type(around.__name__, (Tools,), {"service": around})
+def _tools(around: type[Service]) -> type[NodeComponents]:
+    return type(around.__name__, (NodeComponents,), {"service": around})
 
 
-SERVICE_MUTANTS: dict[str, tuple[str, type[Tools], str]] = {
+SERVICE_MUTANTS: dict[str, tuple[str, type[NodeComponents], str]] = {
     "rule-6-by-index": ("Answers survive the leadership that they wait on", _tools(_AnswersByIndex), ""),
     "rule-27-no-ids": ("A retry is stored again", _tools(_StoresRetriesAgain), ""),
     "rejection-without-barrier": ("A deposed leader rejects", _tools(_RejectsAtOnce), ""),

@@ -27,7 +27,7 @@ from tests.simulation.faults import Faults
 from tests.simulation.history import OK, AppendOperation, History, ReadOperation
 from tests.simulation.invariants import Invariants, Violation
 from tests.simulation.network import BEAT, BOTH, DATA, Network
-from tests.simulation.node import SimNode, Tools
+from tests.simulation.node import NodeComponents, SimNode
 from tests.simulation.operator import Operator
 from tests.simulation.plan import Plan, stream_of
 from tests.simulation.subscribers import STUCK_US, Subscriber
@@ -63,7 +63,7 @@ class Simulation:
     """Executes a plan. `run` raises `Violation` (or the core's own AssertionError) if it fails."""
 
     def __init__(
-        self, plan: Plan, tools: Tools | None = None, trace: Callable[[str], None] | None = None
+        self, plan: Plan, tools: NodeComponents | None = None, trace: Callable[[str], None] | None = None
     ) -> None:
         self.plan = plan
         self.world = World(plan.seed, trace)
@@ -71,7 +71,7 @@ class Simulation:
         self.invariants = Invariants(self.world, self.history, plan.partitions + bool(plan.founders))
         self.members = tuple(f"n{number + 1}" for number in range(plan.nodes))
         self.replicas = replica_sets(self.members, plan.partitions, plan.replication_factor)
-        tools = self._tools = tools or Tools()
+        tools = self._tools = tools or NodeComponents()
         self.nodes = [
             SimNode(number, self.world, plan, self.members, self._hosted(name), tools, self.invariants)
             for number, name in enumerate(self.members)

@@ -20,8 +20,8 @@ from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.control.scratch import Scratch
 from allsource.cli.numbers import percentile
 from allsource.cli.targets import connect
-from tests.soak.judge import NodeFigures, judge_nodes, judge_terms, judge_writer
-from tests.soak.watch import Watch, figures, terms
+from tests.soak.judge import NodeUsage, judge_nodes, judge_terms, judge_writer
+from tests.soak.watch import NodeMonitor, resource_usage, terms
 from tests.soak.writer import Writers, fill
 
 MIB = 1 << 20
@@ -37,9 +37,9 @@ async def soak(cluster: ClusterProcess, minutes: float, seed: int, kinds: list[s
         await Writers(client, "warm").run(10)
         alone = Writers(client, "alone")
         await alone.run(30)
-        before = {node_id: figures(cluster, node_id) for node_id in cluster.ids}
+        before = {node_id: resource_usage(cluster, node_id) for node_id in cluster.ids}
         terms_before = await terms(cluster)
-        watch = Watch(cluster)
+        watch = NodeMonitor(cluster)
         watch.start()
         beside = Writers(client, "beside")
         abuse = asyncio.create_task(_abuse(cluster.config, minutes * 60, seed, kinds))
@@ -78,12 +78,12 @@ async def _abuse(config: Path, seconds: float, seed: int, kinds: list[str]) -> d
 
 
 async def _calm(
-    cluster: ClusterProcess, before: dict[str, NodeFigures], appends: int
-) -> dict[str, NodeFigures]:
+    cluster: ClusterProcess, before: dict[str, NodeUsage], appends: int
+) -> dict[str, NodeUsage]:
     """Wait until resource use is back to normal, or the time limit passes."""
     end = time.monotonic() + CALM_S
     while True:
-        after = {node_id: figures(cluster, node_id) for node_id in cluster.ids}
+        after = {node_id: resource_usage(cluster, node_id) for node_id in cluster.ids}
         if not judge_nodes(before, after, appends) or time.monotonic() > end:
             return after
         await asyncio.sleep(1)
@@ -93,9 +93,9 @@ def _show(
     counts: dict[str, int],
     alone: Writers,
     beside: Writers,
-    watch: Watch,
-    before: dict[str, NodeFigures],
-    after: dict[str, NodeFigures],
+    watch: NodeMonitor,
+    before: dict[str, NodeUsage],
+    after: dict[str, NodeUsage],
 ) -> None:
     print("abuse:  " + ", ".join(f"{name} {n}" for name, n in sorted(counts.items())))
     for name, writers in (("alone", alone), ("beside it", beside)):

@@ -23,7 +23,7 @@ DESCRIPTORS_GROWTH_MAX = 16
 
 
 @dataclass
-class NodeFigures:
+class NodeUsage:
     """One node at one moment."""
 
     rss: int
@@ -33,7 +33,7 @@ class NodeFigures:
 
 
 def judge_nodes(
-    before: Mapping[str, NodeFigures], after: Mapping[str, NodeFigures], appends: int = 0
+    before: Mapping[str, NodeUsage], after: Mapping[str, NodeUsage], appends: int = 0
 ) -> list[str]:
     """Memory, descriptors and logs are close to their earlier levels, allowing for `appends` more
     appends."""

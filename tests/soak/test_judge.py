@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.soak.judge import MIB, NodeFigures, judge_nodes, judge_terms, judge_writer
+from tests.soak.judge import MIB, NodeUsage, judge_nodes, judge_terms, judge_writer
 
-WELL = NodeFigures(rss=100 * MIB, descriptors=80, log_bytes=1000)
+WELL = NodeUsage(rss=100 * MIB, descriptors=80, log_bytes=1000)
 
 
 def test_a_quiet_run_passes() -> None:
@@ -25,7 +25,7 @@ def test_a_quiet_run_passes() -> None:
         (replace(WELL, log_bytes=2_000_000), "log"),
     ],
 )
-def test_a_node_that_leaks_resources_fails(now: NodeFigures, word: str) -> None:
+def test_a_node_that_leaks_resources_fails(now: NodeUsage, word: str) -> None:
     (complaint,) = judge_nodes({"n1": WELL}, {"n1": now})
     assert complaint.startswith("n1: ")
     assert word in complaint

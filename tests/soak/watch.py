@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from allsource.cli.control.cluster import ClusterProcess
-from tests.soak.judge import NodeFigures
+from tests.soak.judge import NodeUsage
 
 PROBE_S = 0.05
 """The interval between liveness probes of each node."""
@@ -26,11 +26,11 @@ class Probes:
         return max(self.took, default=0.0)
 
 
-def figures(cluster: ClusterProcess, node_id: str) -> NodeFigures:
+def resource_usage(cluster: ClusterProcess, node_id: str) -> NodeUsage:
     """The resource use of a running node, from proc(5)."""
     proc = Path(f"/proc/{cluster.nodes[node_id].pid}")
     status = dict(line.split(":", 1) for line in (proc / "status").read_text().splitlines())
-    return NodeFigures(
+    return NodeUsage(
         rss=int(status["VmRSS"].split()[0]) * 1024,
         descriptors=len(list((proc / "fd").iterdir())),
         log_bytes=len(cluster.log(node_id).encode()),
@@ -49,13 +49,13 @@ async def terms(cluster: ClusterProcess) -> list[int]:
     return [found[number] for number in sorted(found)]
 
 
-class Watch:
+class NodeMonitor:
     """Probes each node's liveness continuously, and samples its process."""
 
     def __init__(self, cluster: ClusterProcess) -> None:
         self._cluster = cluster
         self.probes = {node_id: Probes() for node_id in cluster.ids}
-        self.highest = {node_id: figures(cluster, node_id) for node_id in cluster.ids}
+        self.highest = {node_id: resource_usage(cluster, node_id) for node_id in cluster.ids}
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:
@@ -75,7 +75,7 @@ class Watch:
                 probes.failed += 1
             else:
                 probes.took.append(time.monotonic() - began)
-            now, highest = figures(self._cluster, node_id), self.highest[node_id]
+            now, highest = resource_usage(self._cluster, node_id), self.highest[node_id]
             highest.rss = max(highest.rss, now.rss)
             highest.descriptors = max(highest.descriptors, now.descriptors)
             await asyncio.sleep(PROBE_S)

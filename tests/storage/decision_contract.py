@@ -1,8 +1,8 @@
 """The part of the repository contract that covers the append decision (`storage.model.append`).
 
-`steps` generates valid and invalid appends that reach every branch. `truth` computes the expected outcome
-with the pure decision over a log of dictionaries. Every repository is compared with it here, and a
-partition's leader in `tests/node/requests/test_batcher.py`.
+`steps` generates valid and invalid appends that reach every branch. `expected_outcome` computes the
+expected outcome with the pure decision over a log of dictionaries. Every repository is compared with it
+here, and a partition's leader in `tests/node/requests/test_batcher.py`.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ async def outcome(call: Awaitable[AppendResult]) -> Any:
     return comparable(result)
 
 
-def truth(log: PureLog, step: Step) -> Any:
+def expected_outcome(log: PureLog, step: Step) -> Any:
     """The expected outcome of the step."""
     try:
         return comparable(log.append(packed(step), LIMITS))
@@ -109,7 +109,7 @@ def steps(random: Random, count: int) -> list[Step]:
             found.append(Step(_wrong(random, random.choice(sound))))
         else:
             found.append(_wrong_beside(random, random.choice(sound)))
-        truth(log, found[-1])
+        expected_outcome(log, found[-1])
     return found
 
 
@@ -209,7 +209,7 @@ async def against_the_pure_decision(backend: RepositoryBackend, seed: int) -> No
     log = PureLog(PARTITION)
     async with backend.make(limits=LIMITS) as events:
         for step in steps(Random(seed), 150):
-            assert await outcome(asked(events, step)) == truth(log, step), step
+            assert await outcome(asked(events, step)) == expected_outcome(log, step), step
         for name in ("m", "n"):
             mark = log.mark(name)
             assert await events.get_mark(PARTITION, name) == (mark and Mark(name, *mark[:2]))

@@ -33,7 +33,7 @@ def numbers(first: int, last: int) -> list[NewEvent]:
     return [NewEvent.json("Odd" if number % 2 else "Even", number) for number in range(first, last + 1)]
 
 
-def said(events: list[Event]) -> list[int]:
+def payloads(events: list[Event]) -> list[int]:
     return [event.json() for event in events]
 
 
@@ -43,16 +43,16 @@ class FollowingContract:
     async def test_subscribing_to_a_stream(self, events: EventStreamRepository) -> None:
         await events.append_to_stream("s", numbers(1, 3))
         async with events.subscribe(stream="s") as subscription:
-            assert said(await take(subscription, 3)) == [1, 2, 3]
+            assert payloads(await take(subscription, 3)) == [1, 2, 3]
             coming = asyncio.create_task(take(subscription, 3))
             await events.append_to_stream("another", numbers(0, 0))
             await events.append_to_stream("s", numbers(4, 5))
             await events.append_to_stream("s", numbers(6, 6))
-            assert said(await coming) == [4, 5, 6]
+            assert payloads(await coming) == [4, 5, 6]
             cursor = subscription.cursor
         await events.append_to_stream("s", numbers(7, 8))
         async with events.subscribe(stream="s", after=cursor) as subscription:
-            assert said(await take(subscription, 2)) == [7, 8]
+            assert payloads(await take(subscription, 2)) == [7, 8]
 
     async def test_caught_up_is_reported_after_a_full_page_too(
         self, events: EventStreamRepository, monkeypatch: pytest.MonkeyPatch
@@ -70,7 +70,7 @@ class FollowingContract:
         async with events.subscribe(stream="s") as subscription:
             coming = asyncio.create_task(take(subscription, 1))
             await events.append_to_stream("s", numbers(1, 1))
-            assert said(await coming) == [1]
+            assert payloads(await coming) == [1]
 
     async def test_subscribing_to_a_tag(self, events: EventStreamRepository) -> None:
         async with events.subscribe(tag="t", types=["Odd"]) as subscription:
@@ -89,7 +89,7 @@ class FollowingContract:
             for number in range(21, 41):
                 await events.append_to_stream(f"s{number % 5}", numbers(number, number))
             found = await coming
-        assert sorted(said(found)) == list(range(1, 41))
+        assert sorted(payloads(found)) == list(range(1, 41))
         for partition in {event.partition for event in found}:
             positions = [event.position for event in found if event.partition == partition]
             assert positions == list(range(1, len(positions) + 1))
@@ -99,7 +99,7 @@ class FollowingContract:
             await events.append_to_stream("order-1", numbers(1, 4))
             await events.append_to_stream("orders", numbers(5, 8))
             await events.append_to_stream("order-2", numbers(9, 11))
-            assert sorted(said(await take(subscription, 4))) == [1, 3, 9, 11]
+            assert sorted(payloads(await take(subscription, 4))) == [1, 3, 9, 11]
 
     @pytest.mark.parametrize("start", ["beginning", "end"])
     async def test_a_caught_up_subscriber_is_notified_at_once(
@@ -132,20 +132,20 @@ class FollowingContract:
             cursor = subscription.cursor
         await events.append_to_stream("s", numbers(6, 6))
         async with events.subscribe(stream="s", after=cursor) as subscription:
-            assert said(await take(subscription, 1)) == [6]
+            assert payloads(await take(subscription, 1)) == [6]
 
     async def test_subscribing_from_the_end_and_from_a_time(self, events: EventStreamRepository) -> None:
         await events.append_to_stream("s", numbers(1, 3))
         await events.append_to_stream("s", numbers(4, 5))
         async with events.subscribe(start="end") as subscription:
             await events.append_to_stream("s", numbers(6, 6))
-            assert said(await take(subscription, 1)) == [6]
+            assert payloads(await take(subscription, 1)) == [6]
         stored = await events.read_stream("s")
         middle = stored[3].timestamp
         expected = [event.json() for event in stored if event.timestamp >= middle]
         for where in ({"stream": "s"}, {}):
             async with events.subscribe(start=middle, **where) as subscription:  # type: ignore[arg-type]
-                assert said(await take(subscription, len(expected))) == expected
+                assert payloads(await take(subscription, len(expected))) == expected
 
     async def test_invalid_subscription_arguments_are_rejected(self, events: EventStreamRepository) -> None:
         for wrong in (

@@ -48,7 +48,7 @@ from allsource.storage.subscriptions import repository_feed
 from tests.examples import literal, replaced
 from tests.storage.repository_contract import Clock, RepositoryBackend, RepositoryContract, new
 from tests.storage.rocksdb.test_rocksdb import copy_while_open, open_rocks
-from tests.waiting import DEADLINE_S, held_up, until
+from tests.waiting import DEADLINE_S, block_calls, until
 
 
 class MemoryRepositoryBackend:
@@ -348,7 +348,7 @@ async def test_many_writers_share_few_syncs_and_each_is_covered() -> None:
 async def test_closing_waits_for_a_checkpoint_without_blocking_the_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begun, go_on = held_up(monkeypatch, rocksdb_checkpoint, "_flush_the_bulk")
+    begun, go_on = block_calls(monkeypatch, rocksdb_checkpoint, "_flush_the_bulk")
     async with RocksDBEventStreamRepository(tmp_path / "store") as events:
         await events.append_to_stream("a", new())
         making = asyncio.create_task(events.checkpoint(tmp_path / "copy"))
@@ -392,7 +392,7 @@ def test_a_cancelled_open_leaves_the_store_available() -> None:
 async def test_a_store_whose_exit_is_cancelled_is_still_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begun, go_on = held_up(monkeypatch, RocksStorage, "sync")
+    begun, go_on = block_calls(monkeypatch, RocksStorage, "sync")
     events = await RocksDBEventStreamRepository(tmp_path).__aenter__()
     appending = asyncio.create_task(events.append_to_stream("a", new()))
     assert await asyncio.to_thread(begun.wait, DEADLINE_S)

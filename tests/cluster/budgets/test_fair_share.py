@@ -172,7 +172,7 @@ def test_a_user_is_not_throttled_once_the_others_have_been_idle_for_long() -> No
 def test_a_throttled_connection_resumes_beside_ones_admitted_after_competition_ended() -> None:
     node = Node()
     UserConnection(node, requests=1)
-    held_up = UserConnection(node, "greedy", requests=1000)
+    block_calls = UserConnection(node, "greedy", requests=1000)
     node.now_us += MEMORY_US
     late = UserConnection(node, "greedy", requests=2 * FIRST)
     node.goes_round()
@@ -180,7 +180,7 @@ def test_a_throttled_connection_resumes_beside_ones_admitted_after_competition_e
     node.begun = deque(one for one in node.begun if one is not late)  # they stay in flight
     for _ in range(3):
         node.goes_round()
-    assert len(held_up.handed_over) == 1000
+    assert len(block_calls.handed_over) == 1000
 
 
 def test_many_connections_of_one_user_have_one_share() -> None:

@@ -37,7 +37,7 @@ def read(text: str) -> list[User]:
     return users
 
 
-def faults_of(text: str) -> list[str]:
+def errors_of(text: str) -> list[str]:
     faults: list[Fault] = []
     users_in(text, faults)
     return [str(fault) for fault in sorted(faults)]
@@ -125,7 +125,7 @@ FAULTS = {
 
 @pytest.mark.parametrize("text", FAULTS, ids=lambda text: text[:60])
 def test_an_error_names_its_location_and_the_allowed_values(text: str) -> None:
-    found = faults_of(text)
+    found = errors_of(text)
     assert len(found) == len(FAULTS[text]), found
     for told, words in zip(found, FAULTS[text], strict=True):
         assert words in told
@@ -161,14 +161,14 @@ def test_all_errors_are_reported_together(tmp_path: Path) -> None:
 def test_errors_do_not_quote_a_token_from_the_file(text: str) -> None:
     """The errors end up in logs."""
     token = token_of("orders").text
-    told = faults_of(text.replace("TOKEN", token).replace("TOKE", token[:-1]))
+    told = errors_of(text.replace("TOKEN", token).replace("TOKE", token[:-1]))
     assert told
     assert token[-43:-1] not in "".join(told)
 
 
 def test_the_size_of_the_file_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(users_file, "BYTES_MAX", 10)
-    assert "allowed: 10" in faults_of("- name: orders")[0]
+    assert "allowed: 10" in errors_of("- name: orders")[0]
 
 
 # -- what a change takes away

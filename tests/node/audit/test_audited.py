@@ -34,7 +34,7 @@ async def three(tmp_path: Path) -> AsyncIterator[Nodes]:
     await nodes.stop()
 
 
-def said(page: dict[str, Any]) -> list[tuple[str, ...]]:
+def audit_rows(page: dict[str, Any]) -> list[tuple[str, ...]]:
     return [
         (event["type"], *(event["data"][key] for key in ("node", "address", "what", "result")))
         for event in page["events"]
@@ -50,14 +50,14 @@ async def test_an_action_is_readable_on_all_nodes_and_outlives_its_node(three: N
         ("ActFailed", "n2", "127.0.0.1", "make checkpoint daily", "checkpoint_exists"),
     ]
     for node in ("n1", "n2", "n3"):
-        assert said((await three.http(node, AUDIT))[1]) == expected
+        assert audit_rows((await three.http(node, AUDIT))[1]) == expected
     async with three.client("n1") as client:
         assert "$audit" in [info.stream for info in await client.list_streams(prefix="$")]
         assert await client.list_streams() == []
     listed = (await three.http("n1", "/v1/streams?prefix=$a"))[1]["streams"]
     assert [info["stream"] for info in listed] == ["$audit"]
     await three.stop("n2")
-    assert said((await three.http("n3", AUDIT))[1]) == expected
+    assert audit_rows((await three.http("n3", AUDIT))[1]) == expected
 
 
 async def test_a_graceful_shutdown_stores_the_last_records(tmp_path: Path) -> None:

@@ -38,7 +38,7 @@ async def until(condition):
             await asyncio.sleep(0.01)
 
 
-class Site(Nodes):
+class FiveNodes(Nodes):
     """Five nodes, each of which keeps the config file of its first start."""
 
     def __init__(self, directory):
@@ -106,7 +106,7 @@ class Site(Nodes):
 
 @pytest.fixture
 async def site(tmp_path):
-    made = Site(tmp_path)
+    made = FiveNodes(tmp_path)
     yield made
     await made.stop()
 

@@ -77,7 +77,7 @@ async def page_of_a_node(directory: Path) -> str:
         await nodes.stop()
 
 
-def faults_of(where: str, expression: str, shown: Labels) -> Iterator[str]:
+def errors_of(where: str, expression: str, shown: Labels) -> Iterator[str]:
     """The metrics and labels that the expression uses but no node exports."""
     for name in sorted(metrics_in(expression) - shown.keys()):
         yield f"{where}: no node shows {name}"
@@ -88,7 +88,7 @@ def faults_of(where: str, expression: str, shown: Labels) -> Iterator[str]:
 
 
 def test_every_query_uses_metrics_that_a_node_exports(shown: Labels) -> None:
-    faults = [fault for where, text in expressions() for fault in faults_of(where, text, shown)]
+    faults = [fault for where, text in expressions() for fault in errors_of(where, text, shown)]
     for title, target in targets():
         left = grouped_by(target["expr"])
         if left is None:
@@ -136,10 +136,10 @@ def test_the_promql_reader_finds_metrics_and_labels() -> None:
 
 def test_invalid_queries_are_detected() -> None:
     shown = {"a_total": {"reason"}}
-    assert list(faults_of("p", "rate(a_total[5m])", shown)) == []
-    assert list(faults_of("p", "rate(b_total[5m])", shown)) == ["p: no node shows b_total"]
-    assert list(faults_of("p", "sum by (why) (a_total)", shown)) == ["p: no label why on a_total"]
-    assert list(faults_of("p", 'a_total{why="x"}', shown)) == ["p: no label why on a_total"]
+    assert list(errors_of("p", "rate(a_total[5m])", shown)) == []
+    assert list(errors_of("p", "rate(b_total[5m])", shown)) == ["p: no node shows b_total"]
+    assert list(errors_of("p", "sum by (why) (a_total)", shown)) == ["p: no label why on a_total"]
+    assert list(errors_of("p", 'a_total{why="x"}', shown)) == ["p: no label why on a_total"]
 
 
 def test_the_dashboard_is_consistent() -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 from allsource.storage.model.errors import InvalidRequest
 from tests.node.requests.write_path import P, WritePath
-from tests.storage.decision_contract import LIMITS, comparable, drawn_seed, packed, steps, truth
+from tests.storage.decision_contract import LIMITS, comparable, drawn_seed, expected_outcome, packed, steps
 from tests.storage.model.pure_log import PureLog
 
 
@@ -16,7 +16,7 @@ def test_every_outcome_matches_the_pure_decision() -> None:
     random, write_path, log = Random(drawn_seed()), WritePath(limits=LIMITS), PureLog(P)
     asked: list[tuple[Any, list[Any]]] = []
     for appends in steps(random, 400):
-        wanted = truth(log, appends)
+        wanted = expected_outcome(log, appends)
         try:
             _, answers = write_path.ask(packed(appends))
         except InvalidRequest as error:  # as the caller's API would report it

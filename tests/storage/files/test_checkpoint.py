@@ -39,7 +39,7 @@ from allsource.storage.rocksdb.storage import RocksStorage
 from tests.storage.contract import PARTITIONS
 from tests.storage.logs import LogModel
 from tests.storage.rocksdb.test_rocksdb import open_rocks
-from tests.waiting import DEADLINE_S, held_up
+from tests.waiting import DEADLINE_S, block_calls
 
 
 class Writing:
@@ -370,7 +370,7 @@ class SignallingLock:
 def test_checkpoints_are_serialized_and_close_waits_for_them(
     storage: RocksStorage, writing: Writing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    begun, go_on = held_up(monkeypatch, rocksdb_checkpoint, "_flush_the_bulk")
+    begun, go_on = block_calls(monkeypatch, rocksdb_checkpoint, "_flush_the_bulk")
     lock = SignallingLock()
     monkeypatch.setattr(storage, "_checkpointing", lock)
     with ThreadPoolExecutor(2) as pool:

@@ -101,7 +101,7 @@ def state_of(entries: Sequence[Entry], commit: int = 0) -> PartitionState:
     )
 
 
-def faults_of(stored: Stored) -> list[str]:
+def errors_of(stored: Stored) -> list[str]:
     log = stored.log
     return list(audit(state_of(log.entries), lambda: [(e.index, e.record) for e in log.entries], stored))
 
@@ -111,7 +111,7 @@ def faults_of(stored: Stored) -> list[str]:
 
 def test_correct_indexes_have_no_faults() -> None:
     stored = Stored(a_log())
-    assert faults_of(stored) == []
+    assert errors_of(stored) == []
     assert [len(stored.index_rows(0, index)) for index in INDEXES] == [6, 6, 4, 5]
 
 
@@ -179,7 +179,7 @@ def test_a_wrong_missing_or_extra_row_is_reported(what: str) -> None:
     stored = Stored(a_log())
     index, key, rest, says = WRONG[what]
     stored.rows[index][key] = rest
-    assert faults_of(stored) == [f"partition 0: {says}"]
+    assert errors_of(stored) == [f"partition 0: {says}"]
 
 
 def test_a_row_of_an_event_id_that_was_appended_twice_is_reported() -> None:
@@ -189,7 +189,7 @@ def test_a_row_of_an_event_id_that_was_appended_twice_is_reported() -> None:
         of(new_append(("a", 1, 0, pack_events(twice)))),
         of(new_append(("b", 1, 0, pack_events(twice))), 2, 2),
     ]
-    assert faults_of(Stored(log)) == [
+    assert errors_of(Stored(log)) == [
         f"partition 0: id {twice[0].id.hex()}: the index of event ids holds index 2, append 0, the log "
         "says index 1, append 0"
     ]
@@ -199,7 +199,7 @@ def test_a_lost_index_is_not_reported_row_by_row(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(index_rows, "BUCKETS_LISTED", 2)
     stored = Stored(a_log())
     stored.rows[IDS] = {row[:1]: None for row in stored.right_rows(IDS)}
-    *some, last = faults_of(stored)
+    *some, last = errors_of(stored)
     assert 2 <= len(some) < 6
     assert "the index of event ids differs in " in last
     assert last.endswith("of 4096 hash buckets; only the rows of 2 are listed")
@@ -214,7 +214,7 @@ def test_an_index_that_cannot_be_read_does_not_hide_the_others() -> None:
 
     stored = Damaged(a_log())
     stored.rows[MARKS][("n", 3, 1)] = None
-    unreadable, row = faults_of(stored)
+    unreadable, row = errors_of(stored)
     assert unreadable == "partition 0: the index of versions cannot be read: a block fails its CRC"
     assert "the index of marks holds nothing" in row
 
@@ -232,13 +232,13 @@ assert RIGHT_HEAD is not None
     ],
 )
 def test_a_wrong_or_missing_head_is_reported(head: StreamHead | None, says: str) -> None:
-    (fault,) = faults_of(Stored(a_log(), heads={"plain": head}))
+    (fault,) = errors_of(Stored(a_log(), heads={"plain": head}))
     assert fault.startswith(f"partition 0: stream 'plain': {says}")
 
 
 def test_a_stream_that_is_not_in_the_log_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_module, "_STREAMS", 2)
-    (fault,) = faults_of(Stored(a_log(), heads={"z": StreamHead(1, 2, 0, 0)}))
+    (fault,) = errors_of(Stored(a_log(), heads={"z": StreamHead(1, 2, 0, 0)}))
     assert fault.startswith("partition 0: stream 'z': its head is stored as StreamHead(version=1")
     assert fault.endswith("the log says None")
 
@@ -272,7 +272,7 @@ SENT = pack_events([EVENT])
 def claiming(entries: Sequence[Entry]) -> list[str]:
     """The faults of a log whose indexes match it."""
     log = LogModel(0, list(entries))
-    return faults_of(Stored(log))
+    return errors_of(Stored(log))
 
 
 def of(append: NewAppend, index: int = 1, first_position: int = 1, **changed: int) -> Entry:
