@@ -38,6 +38,8 @@ _BY_CLASSIFIER = {
     "License :: OSI Approved :: Mozilla Public License 2.0 (MPL 2.0)": "MPL-2.0",
 }
 """For packages that declare no SPDX expression. Other classifiers do not identify a single licence."""
+_BY_PACKAGE = {"jinja2": "BSD-3-Clause"}
+"""For packages whose metadata is ambiguous, the licence that their licence file contains."""
 
 
 class Material(NamedTuple):
@@ -70,14 +72,18 @@ def pinned(lock: str) -> Iterator[Material]:
 
 def licence_of(name: str) -> str:
     """The licence of an installed package, in the form that `Material` uses."""
-    said = distribution(name).metadata
-    text = said["License-Expression"] or said["License"] or ""
+    metadata = distribution(name).metadata
+    text = (
+        metadata["License-Expression"]
+        or metadata["License"]
+        or _BY_PACKAGE.get(canonicalize_name(name), "")
+    )
     try:
         return canonicalize_license_expression(text)
     except InvalidLicenseExpression:
-        classifiers = said.get_all("Classifier") or ()
+        classifiers = metadata.get_all("Classifier") or ()
         known = [_BY_CLASSIFIER[one] for one in classifiers if one in _BY_CLASSIFIER]
-        return " AND ".join(known) or text.partition("\n")[0] or "none that its metadata name"
+        return " AND ".join(known) or text.partition("\n")[0] or "not declared"
 
 
 def needed_by(name: str, extras: Iterable[str] = ()) -> set[str]:
@@ -140,9 +146,7 @@ def main() -> int:
     if strange := [one for one in materials if not one.is_allowed]:
         for one in strange:
             print(f"{one.name} {one.version}: licence {one.licence}", file=sys.stderr)
-        print(
-            f"read what these ask for, then add them to ALLOWED in {Path(__file__).name}", file=sys.stderr
-        )
+        print(f"review these licences, then add them to ALLOWED in {Path(__file__).name}", file=sys.stderr)
         return 1
     text = json.dumps(bill(materials), indent=2) + "\n"
     if options.out is None:

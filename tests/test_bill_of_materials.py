@@ -52,7 +52,7 @@ def test_a_disallowed_licence_is_reported_and_nothing_is_written(
     assert not (tmp_path / "bom.json").exists()
     told = capsys.readouterr().err.splitlines()
     assert f"hypothesis {version('hypothesis')}: licence MPL-2.0" in told
-    assert told[-1].startswith("read what these ask for")
+    assert told[-1].startswith("review these licences")
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_a_disallowed_licence_is_reported_and_nothing_is_written(
         ("MIT OR (Apache-2.0 AND BSD-3-Clause)", True),
         ("MIT OR (Apache-2.0 AND GPL-3.0-only)", False),
         ("Apache-2.0 WITH LLVM-exception", False),
-        ("none that its metadata name", False),
+        ("not declared", False),
         ("", False),
     ],
 )

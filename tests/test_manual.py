@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -69,6 +70,13 @@ def test_the_index_and_the_site_list_every_page() -> None:
     _, *parts = yaml.safe_load((ROOT / "mkdocs.yml").read_text())["nav"]
     listed = {name for part in parts for items in part.values() for one in items for name in one.values()}
     assert {name for name in listed if not name.startswith("source/")} == pages
+
+
+def test_the_site_builds_without_warnings(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
+    built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert built.returncode == 0, built.stderr
+    assert "idempotent" in (tmp_path / "guides" / "appending.html").read_text()
 
 
 def test_the_source_paths_that_pages_name_exist() -> None:
