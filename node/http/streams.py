@@ -328,7 +328,7 @@ class Streams:
         if isinstance(outcome, AllsourceError):
             raise outcome
         assert isinstance(outcome, kind), (
-            f"a {type(asked).__name__} was answered by a {type(outcome).__name__}"
+            f"unexpected response {type(outcome).__name__} to the request {type(asked).__name__}"
         )
         return outcome
 

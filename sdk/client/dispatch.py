@@ -221,7 +221,7 @@ class Dispatcher:
             else:
                 pending[id_] = call  # retried with the connection's other unanswered calls
                 name = type(call.request).__name__
-                raise ProtocolError("malformed", f"a {name} was answered by a {type(outcome).__name__}")
+                raise ProtocolError("malformed", f"unexpected response {type(outcome).__name__} to {name}")
 
     def refused(self, connection: NodeConnection, call: Call, error: AllsourceError) -> None:
         call.connection = None

@@ -52,8 +52,8 @@ def read_cluster_address(text: str, environment: Mapping[str, str]) -> ClusterAd
     options = dict(_options(query))
     if not options.get("ca") and (options.get("cert") or options.get("key")):
         raise InvalidRequest(
-            "the address has a certificate and no ca=FILE, the CA of the nodes' certificates: "
-            "nothing would be encrypted"
+            "the address has a client certificate but no CA, so the connection would not use TLS; "
+            "add ca=FILE with the CA of the nodes' certificates"
         )
     if options.get("key") and not options.get("cert"):
         raise InvalidRequest("the address has a key and no cert=FILE, the certificate that it belongs to")
