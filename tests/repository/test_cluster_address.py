@@ -76,8 +76,8 @@ WRONG = {
     "allsource://a:1?secret=hunter2&timeout_s=soon": "timeout_s",
     "allsource://a:1?secret=hunter2&timeout_s=0": "timeout_s",
     "allsource://a:1?secret=hunter2&cluster_id=%00": "cluster_id",
-    "allsource://a:1?secret=hunter2&cert=a.pem&key=a.key": "no ca=FILE",
-    "allsource://a:1?cert=a.pem": "no ca=FILE",
+    "allsource://a:1?secret=hunter2&cert=a.pem&key=a.key": "add ca=FILE",
+    "allsource://a:1?cert=a.pem": "add ca=FILE",
     "allsource://a:1?secret=hunter2&ca=ca.pem&key=a.key": "no cert=FILE",
 }
 
