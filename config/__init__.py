@@ -3,6 +3,7 @@
 * `schema`: every setting with its meaning, unit and default.
 * `backends`: the capabilities of each storage backend.
 * `values`: the kinds of value (sizes, durations, ...) and their syntax.
+* `connection_string`: the syntax of PostgreSQL connection strings.
 * `rules`: constraints between settings.
 * `document`: a YAML parser that keeps line numbers.
 * `fields`: the schema as a list.

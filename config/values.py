@@ -15,8 +15,9 @@ from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 from typing import Any, Protocol
-from urllib.parse import parse_qs, urlsplit
 from uuid import UUID
+
+from allsource.config.connection_string import parameters_of
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -288,37 +289,31 @@ class Secret:
 
 @dataclass(frozen=True)
 class Dsn(Secret):
-    """A PostgreSQL connection URL in libpq's form. It may contain a password."""
+    """A PostgreSQL connection string in either of libpq's forms. It may contain a password."""
 
     @property
     def allowed(self) -> str:
         return (
             "postgresql://user:password@host/database (percent-encode special characters in the "
-            f"password, such as %40), up to {self.most} characters, or {{env: NAME}}, or {{file: PATH}}"
+            f"password, such as %40) or host=HOST dbname=DATABASE, up to {self.most} characters, "
+            f"or {{env: NAME}}, or {{file: PATH}}"
         )
 
     def parse(self, text: str) -> str:
-        parts = urlsplit(super().parse(text))
-        if parts.scheme not in ("postgresql", "postgres") or not text.startswith(f"{parts.scheme}://"):
-            raise ValueError("another scheme")
-        if parts.fragment or any(ord(character) <= 0x20 for character in text):
-            raise ValueError(
-                "characters that would have to be escaped"
-            )  # the rest would be dropped silently
-        if "," not in parts.netloc:  # the driver parses a list of hosts and ports
-            _ = parts.port  # raises ValueError
-        parse_qs(parts.query, strict_parsing=bool(parts.query))
+        parameters_of(super().parse(text))
+        is_url = re.match(r"[\w+]+:", text)
+        if is_url and not re.fullmatch(r"[\w+]+://[^\0- ]*", text):
+            raise ValueError("no slashes, or characters that would have to be escaped")
         return text
 
     def is_confidential(self, value: str) -> bool:
-        parts = urlsplit(value)
-        return parts.password is not None or "password" in parse_qs(parts.query)
+        return bool(value) and not {"password", "sslpassword"}.isdisjoint(parameters_of(value))
 
 
 def dsn_host(dsn: str) -> str:
-    """The host that a `Dsn` names; empty for the local server's socket."""
-    parts = urlsplit(dsn)
-    return parts.hostname or parse_qs(parts.query).get("host", [""])[0]
+    """The first host that a `Dsn` names; empty for the local server's socket."""
+    given = parameters_of(dsn) if dsn else {}
+    return (given.get("hostaddr") or given.get("host", "")).partition(",")[0].lower()
 
 
 def is_loopback(host: str) -> bool:

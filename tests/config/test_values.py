@@ -122,7 +122,8 @@ def test_durations(text: str, milliseconds: int) -> None:
         (DSN, "postgresql://me:pass#word@db/x"),
         (DSN, "postgresql://me:pass word@db/x"),
         (DSN, "postgresql://db/x?schema"),
-        (DSN, "host=db dbname=x"),
+        (DSN, "host=db dbname"),
+        (DSN, "host=db password='open"),
         (Directory(), ""),
         (Directory(), "a\0b"),
         (Directory(), "~no-such-user-anywhere/data"),
@@ -208,6 +209,8 @@ def test_a_masked_secret_is_too_short_to_be_valid() -> None:
         ("postgresql:///x", ""),
         ("postgresql:///x?host=/var/run/postgresql", "/var/run/postgresql"),
         ("postgresql://a:1,b:2/x", "a"),
+        ("postgresql+psycopg://db/x", "db"),
+        ("host=db dbname=x", "db"),
     ],
 )
 def test_the_target_of_a_dsn(dsn: str, host: str) -> None:
@@ -220,6 +223,7 @@ def test_which_values_are_confidential() -> None:
     assert not Secret(8, 100).is_confidential("change-me-three-nodes")
     assert DSN.is_confidential("postgresql://me:hunter2@db/x")
     assert DSN.is_confidential("postgresql://db/x?password=hunter2")
+    assert DSN.is_confidential("host=db password=hunter2")
     assert not DSN.is_confidential("postgresql://me@db/x")
 
 
