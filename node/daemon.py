@@ -6,7 +6,7 @@ Exit statuses of `run_node`::
          reload
     2    invalid settings (no such node; missing or invalid users file or certificates)
     69   an address cannot be bound, the limit on open files is too low, or the PostgreSQL server is
-         unreachable, at startup or later (EX_UNAVAILABLE)
+         unavailable at startup or for too long (EX_UNAVAILABLE)
     70   the node found its own state inconsistent and exited at once (EX_SOFTWARE); a corrupt record
          only quarantines its partition (`replica.quarantine`; RULES.md rule 17)
     73   the data directory cannot be used as it is (EX_CANTCREAT): found at startup, or a peer shows
@@ -50,9 +50,15 @@ from allsource.node.assembly import NodeRemoved, Parts, build_node, open_node_st
 from allsource.node.bootstrap.origins import LISTEN_FIRST_S
 from allsource.node.compiled import loading
 from allsource.node.observe.logging import node_log
-from allsource.node.replica.exit import EXIT_LEFT, EXIT_STORAGE, EXIT_UNAVAILABLE
+from allsource.node.replica.exit import (
+    EXIT_LEFT,
+    EXIT_STORAGE,
+    EXIT_UNAVAILABLE,
+    end_for_failed_sync,
+    is_temporary,
+)
 from allsource.node.replica.quarantine import DamagedPartitions, Suspect
-from allsource.storage.interface import Storage
+from allsource.storage.interface import Remote, Storage
 from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import AllsourceError, DiskFull, InvalidRequest, StorageFault
 from allsource.storage.model.forced import FORCED
@@ -143,7 +149,7 @@ async def _run(
     except NodeRemoved as error:
         return _refuse(node_id, error.message, EXIT_LEFT)
     except (StorageFault, DiskFull) as error:
-        return _refuse(node_id, error.message, EXIT_STORAGE)
+        return _refuse(node_id, error.message, EXIT_UNAVAILABLE if is_temporary(error) else EXIT_STORAGE)
     except ConfigFault as fault:
         return _refuse(node_id, str(fault), EXIT_SETTINGS)
     except (BadCertificates, SettingsRefused) as error:
@@ -155,13 +161,19 @@ async def _run(
     _tune_memory()
     await signals.stop.wait()
     log.info("stopping")
+    if isinstance(node.parts.storage, Remote):
+        node.parts.storage.stop_waiting()
     leaving = asyncio.create_task(node.leave(LEAVE_TIMEOUT_S))
     forced = asyncio.create_task(signals.force_stop.wait())
     await asyncio.wait((leaving, forced), return_when=asyncio.FIRST_COMPLETED)
     leaving.cancel()
     forced.cancel()
     await asyncio.wait((leaving, forced))
-    await node.stop()
+    try:
+        await node.stop()
+    except StorageFault as error:  # the last sync failed
+        end_for_failed_sync(log, error)
+        raise
     log.info("stopped")
     if why_refused:
         return _refuse(node_id, why_refused, EXIT_STORAGE)

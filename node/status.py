@@ -32,7 +32,7 @@ from allsource.node.observe.prometheus import MembershipMetrics, PartitionMetric
 from allsource.node.replica.member import ServingNode
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue
-from allsource.storage.interface import Storage
+from allsource.storage.interface import Remote, Storage
 from allsource.storage.model.errors import Corrupt
 
 _UNJOINED_PEER_STATE = SUSPECT
@@ -95,6 +95,7 @@ class NodeStatus:
         self._settings = settings
         self._node_id = node_id
         self._storage = storage
+        self._remote = storage if isinstance(storage, Remote) else None
         self._queue = queue
         self._member = member
         self._incarnations = {node_id: storage.identity.incarnation}
@@ -218,6 +219,8 @@ class NodeStatus:
             return ["this node is shutting down"]
         replica = member.replica
         faults = ["the disk is full: the log cannot be written"] if replica.stuck is not None else []
+        if self._remote is not None and (outage := self._remote.outage) is not None:
+            faults.append(f"the log cannot be written: {outage}")
         if leaderless := self._leaderless_faults(member):
             faults += leaderless
         elif not self._has_caught_up:

@@ -28,11 +28,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from allsource.storage.model.append import AppendRequest
 from allsource.storage.model.entry import Entry, Place, decode_entry
-from allsource.storage.model.errors import Corrupt, DiskFull, Overloaded
+from allsource.storage.model.errors import Corrupt, Unavailable
 from allsource.storage.model.identity import Identity
 from allsource.storage.model.log import (
     MarkAt,
@@ -52,8 +52,8 @@ INDEX_MAX = 2**63 - 1
 class Refusal(NamedTuple):
     """The reason why new appends must be rejected now."""
 
-    error: type[DiskFull] | type[Overloaded]
-    """The error to raise: the disk is full, or cannot keep up."""
+    error: type[Unavailable]
+    """The error to raise: the disk is full or cannot keep up, or the server is unavailable."""
     reason: str
     up_to: Priority = Priority.MEMBERSHIP
     """The highest priority that is rejected."""
@@ -62,12 +62,26 @@ class Refusal(NamedTuple):
         """Whether this append is rejected."""
         return priority_of(request) <= self.up_to
 
-    def as_error(self, partition: int) -> DiskFull | Overloaded:
+    def as_error(self, partition: int) -> Unavailable:
         """The error for the writer of a rejected append."""
+        reads = "" if self.error is Unavailable else ", and reads still work"
         return self.error(
-            f"append rejected: {self.reason}; nothing was written, and reads still work",
-            partition=partition,
+            f"append rejected: {self.reason}; nothing was written{reads}", partition=partition
         )
+
+
+@runtime_checkable
+class Remote(Protocol):
+    """What a storage in a server offers in addition. Its syncs wait while the server is unavailable."""
+
+    @property
+    def outage(self) -> str | None:
+        """Why the server cannot be written to at present, or None."""
+        ...
+
+    def stop_waiting(self) -> None:
+        """Make syncs give up on the server within seconds, because the node is stopping."""
+        ...
 
 
 class Checked(NamedTuple):

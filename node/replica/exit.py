@@ -11,10 +11,19 @@ from contextlib import suppress
 
 from structlog.typing import FilteringBoundLogger
 
-from allsource.storage.model.errors import Corrupt, DiskFull, DiskRanFull, Unavailable
+from allsource.storage.model.errors import (
+    Corrupt,
+    DirectoryInUse,
+    DiskFull,
+    DiskRanFull,
+    ForeignDirectory,
+    Overloaded,
+    StorageFault,
+    Unavailable,
+)
 
 EXIT_UNAVAILABLE = 69
-"""An address cannot be bound, or the PostgreSQL server is unreachable (EX_UNAVAILABLE)."""
+"""An address cannot be bound, or the PostgreSQL server is unavailable (EX_UNAVAILABLE)."""
 EXIT_BROKEN = 70
 """The node found its own state inconsistent (EX_SOFTWARE)."""
 EXIT_STORAGE = 73
@@ -36,6 +45,15 @@ def end_process(status: int, say: Callable[[], object]) -> None:
             say()
     finally:
         os._exit(status)
+
+
+def is_temporary(error: BaseException) -> bool:
+    """Whether a storage error has a cause that passes, so that a supervisor should restart the node."""
+    return any(
+        type(one) in (Unavailable, Overloaded)
+        or (isinstance(one, StorageFault) and bool(one.details.get("temporary")))
+        for one in (error, error.__cause__)
+    )
 
 
 def end_for_failed_sync(log: FilteringBoundLogger, error: BaseException) -> None:
@@ -76,19 +94,25 @@ def end_for_broken_state(log: FilteringBoundLogger, error: Exception) -> None:
 
 
 def _exit_if_resource_failed(log: FilteringBoundLogger, error: BaseException) -> bool:
-    """Exit if the error is a full disk or an unreachable PostgreSQL server, and otherwise return False. The
-    next start finds out whether the interrupted write was stored."""
+    """Exit if the error is a full disk, or a PostgreSQL server that is unavailable or no longer has this
+    node's data, and otherwise return False. The next start finds out whether the interrupted write was
+    stored."""
     if isinstance(error, DiskRanFull | DiskFull):
         why = error.message
         end_process(EXIT_STORAGE, lambda: log.critical("the disk is full; exiting", reason=why))
-    elif type(error) is Unavailable or isinstance(error.__cause__, Unavailable):
+    elif is_temporary(error) or isinstance(error.__cause__, Unavailable):
         end_process(
             EXIT_UNAVAILABLE,
             lambda: log.critical(
-                "the PostgreSQL server does not answer, or was restarted; exiting. Start the node again "
+                "the PostgreSQL server is unavailable; exiting. Start the node again "
                 "once the server is available",
                 reason=str(error),
             ),
+        )
+    elif any(isinstance(one, DirectoryInUse | ForeignDirectory) for one in (error, error.__cause__)):
+        end_process(
+            EXIT_STORAGE,
+            lambda: log.critical("this node's PostgreSQL schema has changed; exiting", reason=str(error)),
         )
     else:
         return False

@@ -15,7 +15,7 @@ from allsource.cluster.membership.registry import Readiness
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.storage.interface import Refusal
-from allsource.storage.model.errors import DiskFull
+from allsource.storage.model.errors import DiskFull, Unavailable
 
 _RESUME_AFTER_US = 10_000_000
 """How long a disk that was nearly full must have free space before its node leads again. This keeps
@@ -69,7 +69,8 @@ class Store(Protocol):
 
 
 class DiskWatch:
-    """Moves leadership to other nodes while this node rejects appends for lack of disk space (rule 24)."""
+    """Moves leadership to other nodes while this node rejects appends for lack of disk space (rule 24), or
+    because its database server is unavailable."""
 
     def __init__(
         self,
@@ -85,7 +86,9 @@ class DiskWatch:
         self._clock = clock
         self._log = log
         self.full_at = 0
-        """When the disk was last found nearly full."""
+        """When the disk was last found nearly full, or the server unavailable."""
+        self._outage = False
+        """Whether the server, not the disk, caused this node to yield."""
 
     def look(self) -> None:
         """Check the free space, and yield or resume leadership."""
@@ -102,9 +105,21 @@ class DiskWatch:
                     "the disk is nearly full; transferring leadership to other nodes until space is freed",
                     reason=refusal.reason,
                 )
+        elif refusal is not None and refusal.error is Unavailable:
+            self.full_at = now
+            if not yields:
+                self._outage = True
+                self._yield_leadership(True)
+                self._log.error(
+                    "the PostgreSQL server is unavailable; this node is not ready", reason=refusal.reason
+                )
         elif yields and now - self.full_at >= _RESUME_AFTER_US:
             self._yield_leadership(False)
-            self._log.info("the disk has free space again; resuming leadership")
+            if self._outage:
+                self._log.info("the PostgreSQL server is available again; resuming leadership")
+            else:
+                self._log.info("the disk has free space again; resuming leadership")
+            self._outage = False
 
 
 class ClockWatch:

@@ -47,6 +47,7 @@ from allsource.storage.model.errors import (
     NoMajority,
     Overloaded,
     QueueFull,
+    Unavailable,
 )
 
 RUN_US = 10_000
@@ -292,6 +293,9 @@ class Batcher:
         except AccessDenied as denied:
             self._instruments.limited(LIMIT)
             self._responder.refuse(context, denied)
+            return
+        except Unavailable as outage:  # a lookup did not reach the database server
+            self._responder.refuse(context, outage)
             return
         if type(decision) is NewAppend:
             self._join(backlog, decision, context)
