@@ -1,4 +1,5 @@
-"""Decodes JSON while keeping event data exactly as written.
+"""The JSON rule of HTTP bodies, `allsource append` and `allsource import` (docs/reference/json.md). It
+keeps event data exactly as written.
 
 A parser that builds values would change `123456789012345678901234567890.1234`, `1e999`, key order, white
 space and `"\\ud800"`. It would also build a million objects from three megabytes of `[]`. So msgspec
@@ -42,6 +43,8 @@ SURROGATES_MAX = 10_000
 
 OPEN_KEYS_MAX = 100
 
+WHITE_SPACE = b" \t\r\n"
+
 _OTHER = object()
 _UTF8_STEP = 64 << 10
 _MESSAGE_MAX = 300
@@ -57,6 +60,8 @@ _SCALAR = re.compile(rb'"(?:[^"\\]++|\\.)*+"|[^"\[{,}\]\s]++')
 _PLACE = re.compile(r"^(.*) - at `\$\.?(.*)`$", re.DOTALL)
 
 _skip = msgspec.json.Decoder(msgspec.Raw).decode
+_members = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_encode = msgspec.json.Encoder().encode
 
 _T = TypeVar("_T", bound=msgspec.Struct)
 
@@ -85,9 +90,61 @@ class OpenItem(Item, forbid_unknown_fields=False):
     """An `Item` that may have other keys too, up to `OPEN_KEYS_MAX`, but no lists or objects in them."""
 
 
+def encoding_of(start: bytes) -> str:
+    """The codec of a JSON text, from its first four bytes: a byte order mark, or the zero bytes that ASCII
+    characters have in UTF-16 and UTF-32."""
+    return json.detect_encoding(start[:4]) if len(start) >= 4 else "utf-8"
+
+
+def in_utf8(text: bytes) -> bytes:
+    """A whole JSON text in UTF-8, without a byte order mark. Windows PowerShell writes UTF-16."""
+    encoding = encoding_of(text)
+    if encoding.startswith("utf-8"):
+        return text.removeprefix(codecs.BOM_UTF8)
+    try:
+        return text.decode(encoding).encode()
+    except UnicodeDecodeError as error:
+        raise InvalidRequest(
+            f"the text is not UTF-8, and not valid {encoding.upper()} either (near byte {error.start})"
+        ) from error
+
+
+def value_in(text: bytes) -> bytes:
+    """The bytes to store for a text that is one JSON value. Raises `InvalidRequest`."""
+    value = in_utf8(text).strip(WHITE_SPACE)
+    check_json(value)
+    return value
+
+
+def members(text: bytes) -> dict[str, bytes]:
+    """The members of a JSON object in UTF-8, each value as written. Raises `InvalidRequest`, also for a
+    duplicate key. Unlike `decode`, it takes any number of keys, and leaves `check_depth` to the caller."""
+    _check_utf8(text)
+    try:
+        found, plain = _decode(text, _members)
+    except RecursionError as error:
+        raise InvalidRequest("the JSON value is nested too deeply") from error
+    except msgspec.DecodeError as error:
+        raise InvalidRequest(f"not valid JSON: {error}") from error
+    if _encode(found) == text:  # compact, so no duplicate key was dropped
+        return {name: bytes(value) for name, value in found.items()}
+    written: dict[str, bytes] = {}
+    match = _OBJECT.match(plain, plain.index(b"{"))
+    assert match is not None
+    while (key := match[1]) is not None:
+        name, start = _name(key), match.end()
+        end = start + len(found[name])
+        following = _NEXT_KEY.match(plain, end)
+        if name in written or following is None or plain[start:end] != bytes(found[name]):
+            raise _twice(name or '""')
+        written[name], match = text[start:end], following
+    return written
+
+
 def decode(text: bytes, shape: type[_T], items_max: int) -> dict[str, Any]:
     """Decode an object by `shape`: structs become dictionaries, lists stay lists, and each `Raw` becomes
     bytes. Raises `InvalidRequest` with the location, or `TooLarge` for more than `items_max` `Item`s."""
+    text = in_utf8(text)
     found, plain = _shaped(text, shape, items_max)
     return _Walk(text, plain).tree(found)
 
@@ -95,6 +152,7 @@ def decode(text: bytes, shape: type[_T], items_max: int) -> dict[str, Any]:
 def decode_each(text: bytes, shape: type[Item], items_max: int) -> Iterator[dict[str, Any]]:
     """Decode a list and yield its objects as `decode` would return them, so that only one dictionary exists
     at a time."""
+    text = in_utf8(text)
     found, plain = _shaped(text, list[shape], items_max)  # type: ignore[valid-type]
     return _Walk(text, plain).items(found)
 
@@ -190,7 +248,9 @@ def _check_utf8(text: bytes) -> None:
             decoder.decode(view[at : at + _UTF8_STEP])
         decoder.decode(b"", final=True)
     except UnicodeDecodeError as error:
-        raise InvalidRequest(f"the body is not UTF-8 (near byte {at + error.start})") from error
+        raise InvalidRequest(
+            f"the text is not UTF-8 (near byte {at + error.start}); save it as UTF-8"
+        ) from error
 
 
 _WORDING = (
@@ -233,7 +293,7 @@ class _Walk:
         plain = self._plain
         match = _in_step(_OBJECT.match(plain, self._at), where)
         while (key := match[1]) is not None:  # the closing brace has none
-            name = key.decode() if b"\\" not in key else json.loads(b'"' + key + b'"')
+            name = _name(key)
             if name in found:
                 raise _twice(f"{where}{name}")
             start = match.end()
@@ -279,6 +339,11 @@ class _Walk:
         if not items and not match[0].endswith(b"]"):
             raise _twice(where)
         self._at = match.end()
+
+
+def _name(key: bytes) -> str:
+    """A key, from the text between its quotes."""
+    return key.decode() if b"\\" not in key else str(json.loads(f'"{key.decode()}"'))
 
 
 def _in_step(match: re.Match[bytes] | None, where: str) -> re.Match[bytes]:

@@ -56,7 +56,7 @@ BAD_BODIES: list[tuple[Any, list[str]]] = [
     (b"{", ["not valid JSON"]),
     (b"{'a': 1}", ["not valid JSON"]),
     (b"\xff\xfe", ["not UTF-8", "byte 0"]),
-    ('{"events":[]}'.encode("utf-16"), ["not UTF-8"]),
+    ('{"events":["\xe9"]}'.encode("cp1252"), ["not UTF-8"]),
     (b"[" * 10, ["must be an object"]),
     (b"[1]", ["the body: must be an object"]),
     (b'{"events":[{"type":"T","data":NaN}]}', ["not valid JSON", "byte 30"]),
