@@ -6,6 +6,8 @@ Shared modules
     migrate        creates or upgrades a schema, and rejects a foreign one
     format1        migrates a schema of log format 1
     tables         writes the query tables `events`, `event_streams` and `marks`
+    jsonb          decides which JSON texts are also stored as JSONB
+    lookups        conditions whose cost does not depend on the planner's statistics
 
 Modules of the repository
     repository     `PostgresEventStreamRepository`, which many processes can share

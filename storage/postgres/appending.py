@@ -26,14 +26,14 @@ from allsource.storage.model.append import (
     result_of,
     result_of_retry,
 )
-from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events, unpack_chunks
+from allsource.storage.model.chunks import CheckedEvents, Chunk, pack_events
 from allsource.storage.model.entry import NewAppend, Part, Place, StoredAppend
 from allsource.storage.model.errors import EventIdConflict
 from allsource.storage.model.events import Event
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import tag_of
 from allsource.storage.postgres.driver import driver
-from allsource.storage.postgres.tables import APPEND_AT_END, EVENT_COLUMNS, Recording, events_of
+from allsource.storage.postgres.tables import APPEND_AT_END, EVENT_COLUMNS, Recording, events_of, rows_of
 
 _LOOK = "SELECT * FROM lock_for_append($1, $2, $3, $4, $5)"
 _APPENDED = f"""
@@ -102,7 +102,7 @@ class Appending:
             expected if expected >= 0 else None,
             self.clock_us(),
             self.checked[0].count,
-            *zip(*unpack_chunks(chunks), strict=True),
+            *zip(*rows_of(chunks), strict=True),
         )
         if before is None:
             return None

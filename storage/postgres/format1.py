@@ -23,7 +23,7 @@ BATCH_BYTES = 4 << 20
 _BEGIN = """
     LOCK TABLE partitions, event_streams, events, store IN ACCESS EXCLUSIVE MODE;
     SET LOCAL enable_seqscan = on; SET LOCAL enable_hashjoin = on; SET LOCAL enable_mergejoin = on;
-    SET LOCAL synchronous_commit = on; SET LOCAL statement_timeout = 0
+    SET LOCAL enable_sort = on; SET LOCAL synchronous_commit = on; SET LOCAL statement_timeout = 0
 """
 _WORK = """
     SELECT (SELECT sum(last_position) FROM partitions)::bigint + (SELECT count(*) FROM log)

@@ -1,7 +1,7 @@
 """Queries on the indexes of the replicated log: streams, event ids, tags and marks.
 
 Every query takes a `bound`, and ignores rows at or above that log index. Those rows were removed by a
-truncation that is still only in memory (`overlay`).
+truncation that is still only in memory (`overlay`). `lookups` explains the form of the statements.
 """
 
 from __future__ import annotations
@@ -11,20 +11,21 @@ from typing import Any
 from allsource.storage.model.entry import Place
 from allsource.storage.model.index_rows import IDS, MARKS, SLICES, TAG_SLICES, Index, Row
 from allsource.storage.model.log import MarkAt, StreamHead, StreamSlice, TagHead, TagSlice
+from allsource.storage.postgres.lookups import prefix_end
 
 _APPEND = """
     SELECT log_index, ordinal FROM log_parts
-    WHERE partition_id = $1 AND first_id = $2 AND log_index < $3
-    ORDER BY log_index DESC, ordinal DESC LIMIT 1
+    WHERE partition_id = $1 AND first_id BETWEEN $2 AND $2 AND log_index < $3
+    ORDER BY first_id DESC, log_index DESC, ordinal DESC LIMIT 1
 """
 # Used twice: for one stream, and for each stream of a page.
 _HEAD = """
     SELECT last.first_version + last.event_count - 1, last.log_index, first.timestamp_us, last.timestamp_us
     FROM (SELECT * FROM log_parts
           WHERE partition_id = $1 AND stream_id = {stream} AND log_index < $2
-          ORDER BY first_version DESC LIMIT 1) AS last
-    JOIN log_parts AS first
-      ON first.partition_id = $1 AND first.stream_id = {stream} AND first.first_version = 1
+          ORDER BY first_version DESC LIMIT 1) AS last,
+         (SELECT timestamp_us FROM log_parts WHERE partition_id = $1 AND stream_id = {stream}
+          ORDER BY first_version LIMIT 1) AS first
 """
 _TAG_HEAD = """
     SELECT first_tag_number + event_count - 1, log_index FROM log_parts
@@ -33,8 +34,8 @@ _TAG_HEAD = """
 """
 _MARK = """
     SELECT position, generation, log_index, ordinal FROM log_marks
-    WHERE partition_id = $1 AND name = $2 AND log_index < $3
-    ORDER BY log_index DESC, ordinal DESC LIMIT 1
+    WHERE partition_id = $1 AND name BETWEEN $2 AND $2 AND log_index < $3
+    ORDER BY name DESC, log_index DESC, ordinal DESC LIMIT 1
 """
 
 
@@ -45,7 +46,8 @@ class _Slices:
         every = f"""
             FROM log_parts WHERE partition_id = $1 AND {key} = $2 AND log_index < $3 AND {number}"""
         self.forward = f"""
-            SELECT {columns} {every} >= coalesce((SELECT max({number}) {every} <= $4), 0)
+            SELECT {columns} {every} >= coalesce(
+                (SELECT {number} {every} <= $4 ORDER BY {number} DESC LIMIT 1), 0)
             ORDER BY {number} LIMIT $5
         """
         self.backward = f"SELECT {columns} {every} <= $4 ORDER BY {number} DESC LIMIT $5"
@@ -59,19 +61,19 @@ _TAG_SLICES = _Slices("first_tag_number, event_count, log_index, part", "tag", "
 _STREAMS = f"""
     WITH RECURSIVE names AS (
         (SELECT stream_id FROM log_parts
-         WHERE partition_id = $1 AND log_index < $2 AND stream_id > $3 AND stream_id >= $4
+         WHERE partition_id = $1 AND log_index < $2 AND stream_id > $3 AND stream_id BETWEEN $4 AND $6
          ORDER BY stream_id LIMIT 1)
         UNION ALL
         SELECT (SELECT p.stream_id FROM log_parts p
                 WHERE p.partition_id = $1 AND p.log_index < $2 AND p.stream_id > names.stream_id
+                  AND p.stream_id <= $6
                 ORDER BY p.stream_id LIMIT 1)
         FROM names WHERE names.stream_id IS NOT NULL
     )
     SELECT page.stream_id, head.* FROM (
-        SELECT stream_id FROM names WHERE starts_with(stream_id, $4) LIMIT $5
+        SELECT stream_id FROM names WHERE stream_id IS NOT NULL LIMIT $5
     ) AS page CROSS JOIN LATERAL ({_HEAD.format(stream="page.stream_id")})
     AS head (version, log_index, created_us, updated_us)
-    ORDER BY page.stream_id
 """
 # All rows of an index in key order, starting after a given key.
 _ROWS = {
@@ -87,7 +89,8 @@ _ROWS = {
     """,
     TAG_SLICES: """
         SELECT tag, first_tag_number, event_count, log_index, part FROM log_parts
-        WHERE partition_id = $1 AND log_index < $2 AND (tag, first_tag_number) > ($3, $4)
+        WHERE partition_id = $1 AND log_index < $2 AND tag IS NOT NULL
+          AND (tag, first_tag_number) > ($3, $4)
         ORDER BY tag, first_tag_number
     """,
     MARKS: """
@@ -149,8 +152,8 @@ async def _slices(
 async def streams(
     connection: Any, log_id: int, prefix: str, after: str, bound: int, limit: int
 ) -> list[tuple[str, StreamHead]]:
-    """As `Storage.streams`."""
-    rows = await connection.fetch(_STREAMS, log_id, bound, after, prefix, limit)
+    """As `Storage.streams`, in any order."""
+    rows = await connection.fetch(_STREAMS, log_id, bound, after, prefix, limit, prefix_end(prefix))
     return [(row[0], StreamHead(*row[1:])) for row in rows]
 
 

@@ -27,7 +27,10 @@ _ENTRIES = f"""
     ) AS found WHERE total <= $4 OR log_index = $2
     ORDER BY log_index
 """
-_ENTRIES_AT = "SELECT log_index, record FROM log WHERE partition_id = $1 AND log_index = ANY ($2::bigint[])"
+_ENTRIES_AT = """
+    SELECT found.* FROM unnest($2::bigint[]) AS wanted, LATERAL (
+        SELECT log_index, record FROM log WHERE partition_id = $1 AND log_index = wanted LIMIT 1) AS found
+"""
 _POSITION = """
     SELECT log_index FROM log
     WHERE partition_id = $1 AND event_count > 0 AND first_position <= $2 AND log_index < $3

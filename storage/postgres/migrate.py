@@ -4,11 +4,16 @@ Migrations are SQL files, `migrations/NNNN_name.sql`. They are applied in order 
 transaction, so a schema is never between versions. An advisory lock makes a second process wait for the
 first. Never change a released file; add a new one. A schema of log format 1 is migrated in the same
 transaction (`format1`).
+
+A release refuses a schema with a migration that it does not know. `revision.sql` therefore holds the
+changes that only make version `REVISED_VERSION` faster. It is optional, and is recorded under a negative
+number, which older releases ignore. The next migration must include it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from dataclasses import dataclass
 from importlib import resources
 from typing import Any
@@ -18,12 +23,17 @@ from allsource.storage.model.entry import FORMAT
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory, FormatTooNew, StorageFault
 from allsource.storage.model.identity import Identity
 from allsource.storage.postgres import format1
-from allsource.storage.postgres.driver import Target, quoted
+from allsource.storage.postgres.driver import Target, driver, quoted
 
 REPOSITORY, NODE = "repository", "node"
 SERVER_VERSION_MIN = 14
 LOCK_TIMEOUT_S = 10.0
 """How long a start waits until the connection of a process that was just killed is gone."""
+REVISED_VERSION = 5
+REVISION = 1
+"""Raise it with every change of `revision.sql`."""
+
+_log = logging.getLogger("allsource.migration")
 
 _LOCK = "SELECT pg_advisory_xact_lock(hashtextextended('allsource migrations ' || $1, 0))"
 _NODE_LOCK = "SELECT pg_try_advisory_lock(hashtextextended('allsource node ' || $1, 0))"
@@ -31,11 +41,12 @@ _TABLE = """
     CREATE TABLE IF NOT EXISTS allsource_migrations (
         version integer PRIMARY KEY, name text NOT NULL, applied_at timestamptz NOT NULL DEFAULT now())
 """
-_FOREIGN_TABLE = (
-    "SELECT relname FROM pg_class WHERE relnamespace = to_regnamespace($1) ORDER BY relname LIMIT 1"
-)
-
-
+# A cached lookup such as to_regnamespace can miss what was created during the wait for the lock.
+_SCHEMA = """
+    SELECT has_schema_privilege(n.oid, 'USAGE') AS usable,
+           (SELECT min(relname::text) FROM pg_class WHERE relnamespace = n.oid) AS relation
+    FROM pg_namespace n WHERE nspname = $1
+"""
 _HAS_FORMAT_COLUMN = """
     SELECT count(*) FROM pg_attribute WHERE attrelid = to_regclass('store') AND attname = 'log_format'
 """
@@ -80,6 +91,13 @@ async def prepare(
     node of log format 1 is running) without changing anything, or `StorageFault` if the server is unusable.
     """
     await _check_server(connection, target)
+    try:
+        return await _prepare(connection, target, wanted, lock_timeout_s)
+    except driver().InsufficientPrivilegeError as error:
+        raise await _not_permitted(connection, target, str(error)) from error
+
+
+async def _prepare(connection: Any, target: Target, wanted: SchemaOwner, lock_timeout_s: float) -> Identity:
     progress = None
     async with connection.transaction():
         await connection.execute(_LOCK, target.schema)
@@ -94,6 +112,7 @@ async def prepare(
         if progress is not None:
             await format1.convert_data(connection, progress, is_node=wanted.kind == NODE)
         identity = await _owner(connection, target, wanted)
+        await _revise(connection, target)
     if progress is not None:
         progress.finish()
     return identity
@@ -128,21 +147,42 @@ async def _check_server(connection: Any, target: Target) -> None:
         )
     encoding = await connection.fetchval("SHOW server_encoding")
     if encoding != "UTF8":
-        raise StorageFault(f"{target.shown}: the database is encoded in {encoding}; it must be UTF8")
+        raise StorageFault(
+            f"{target.shown}: the database is encoded in {encoding}; it must be UTF8. Create one"
+            " with: CREATE DATABASE name ENCODING 'UTF8' LOCALE 'C' TEMPLATE template0"
+        )
 
 
 async def _make_schema(connection: Any, target: Target) -> None:
-    name = quoted(target.schema)
-    if await connection.fetchval("SELECT to_regnamespace($1)", name) is None:
-        await connection.execute(f"CREATE SCHEMA {name}")
-    elif await schema_version(connection) == 0:
-        foreign = await connection.fetchval(_FOREIGN_TABLE, name)
-        if foreign is not None:
-            raise ForeignDirectory(
-                f"{target.shown} is not empty and not allsource's (it holds {foreign!r});"
-                " name another schema in the URL: ?schema=NAME",
-                schema=target.schema,
-            )
+    found = await connection.fetchrow(_SCHEMA, target.schema)
+    if found is None:
+        await connection.execute(f"CREATE SCHEMA {quoted(target.schema)}")
+    elif not found["usable"]:
+        raise await _not_permitted(connection, target, "permission denied for the schema")
+    elif found["relation"] is not None and await schema_version(connection) == 0:
+        raise ForeignDirectory(
+            f"{target.shown} is not empty and not allsource's (it holds {found['relation']!r});"
+            " name another schema in the URL: ?schema=NAME",
+            schema=target.schema,
+        )
+
+
+async def _not_permitted(connection: Any, target: Target, reason: str) -> StorageFault:
+    """The error for a missing privilege, with the SQL that grants it."""
+    found = await connection.fetchrow(_SCHEMA, target.schema)
+    schema, role = quoted(target.schema), quoted(await connection.fetchval("SELECT current_user"))
+    advice = "Have an administrator run"
+    if found is None:
+        sql = f"CREATE SCHEMA {schema} AUTHORIZATION {role};"
+    elif found["relation"] is None:
+        sql = f"GRANT USAGE, CREATE ON SCHEMA {schema} TO {role};"
+    else:
+        advice = "Only the owner of the tables can migrate them. To use them, have the owner run"
+        sql = (
+            f"GRANT USAGE ON SCHEMA {schema} TO {role};"
+            f" GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {schema} TO {role};"
+        )
+    return StorageFault(f"{target.shown}: {reason}. {advice}: {sql}", sql=sql)
 
 
 async def _log_format(connection: Any, target: Target) -> int:
@@ -183,10 +223,37 @@ async def _migrate(connection: Any, partitions: int) -> None:
         )
 
 
+async def _revise(connection: Any, target: Target) -> None:
+    """Apply `revision.sql` if it is due, unless this session may not, or a table is in use for long."""
+    lowest, highest = await connection.fetchrow(
+        "SELECT min(version), max(version) FROM allsource_migrations"
+    )
+    if highest != REVISED_VERSION or lowest <= -REVISION:
+        return
+    asyncpg = driver()
+    script = resources.files("allsource.storage.postgres") / "revision.sql"
+    try:
+        async with connection.transaction():  # a savepoint
+            await connection.execute("SET LOCAL lock_timeout = '1s'")
+            await connection.execute(script.read_text(encoding="utf-8"))
+            await connection.execute("INSERT INTO allsource_migrations VALUES ($1, 'revision')", -REVISION)
+    except (
+        asyncpg.InsufficientPrivilegeError,
+        asyncpg.ReadOnlySQLTransactionError,
+        asyncpg.LockNotAvailableError,
+        asyncpg.DeadlockDetectedError,
+    ) as error:
+        _log.warning(
+            "%s works, but keeps slower lookups until the owner of its tables opens it (%s)",
+            target.shown,
+            error,
+        )
+
+
 async def _owner(connection: Any, target: Target, wanted: SchemaOwner) -> Identity:
-    await connection.execute(
+    row = await connection.fetchrow("SELECT * FROM store") or await connection.fetchrow(
         "INSERT INTO store (log_format, kind, partitions, cluster_id, node_id, replica_id)"
-        " VALUES ($1, $2, $3, $4, $5, $6) ON CONFLICT DO NOTHING",
+        " VALUES ($1, $2, $3, $4, $5, $6) RETURNING *",
         FORMAT,
         wanted.kind,
         wanted.partitions,
@@ -194,7 +261,6 @@ async def _owner(connection: Any, target: Target, wanted: SchemaOwner) -> Identi
         wanted.node_id,
         uuid4().hex,
     )
-    row = await connection.fetchrow("SELECT * FROM store")
     _check_owner(row, target, wanted)
     return Identity(row["cluster_id"], row["node_id"], row["replica_id"], row["incarnation"])
 

@@ -5,6 +5,9 @@ stored commit index, with a short lag. Each transaction copies a range of severa
 progress in `partitions.log_index`. The node does not depend on this copy, so a failure, such as a manual
 change or a lost server, is only counted and retried on a new connection.
 
+No event stops the copy. If the server rejects a transaction because of a JSONB value, for example in an
+index that a user added, the rows are stored with NULL in place of exactly the values that it rejects.
+
 A commit index decreases only to 0, when the partition is dropped (`Storage.drop`). A copy beyond the commit
 index thus belongs to a dropped log, and is removed and rebuilt. If the new log has already grown past the
 copy, copying simply continues, because committed entries are the same in every replica.
@@ -13,18 +16,20 @@ copy, copying simply continues, because committed entries are the same in every 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from allsource.storage.model.entry import Entry, decode_entry
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.postgres import log_tables
-from allsource.storage.postgres.driver import all_errors
+from allsource.storage.postgres.driver import all_errors, driver
 from allsource.storage.postgres.tables import Recording
 
 EVENTS_MAX = 1000
 """The approximate number of events per transaction."""
 BYTES_MAX = 4 << 20
+"""The approximate size of a transaction's events, uncompressed."""
 RETRY_AFTER_S = 0.5
 _REMOVE = (
     "DELETE FROM events WHERE partition_id = ANY ($1::integer[])",
@@ -33,6 +38,18 @@ _REMOVE = (
     "UPDATE partitions SET last_position = 0, last_timestamp_us = 0, log_index = 0"
     " WHERE partition_id = ANY ($1::integer[])",
 )
+_SET_PAYLOAD, _SET_METADATA = (
+    f"""
+    UPDATE events SET {column} = try_jsonb({source}) WHERE ctid = (
+        SELECT ctid FROM events WHERE partition_id = $1 AND position BETWEEN $2 AND $2
+        ORDER BY position LIMIT 1)
+    """
+    for column, source in (("payload", "data"), ("metadata", "metadata_bytes"))
+)
+_VALUE_ERRORS = ("22", "23", "53200", "54", "XX000")
+"""The SQLSTATEs that a value can cause: invalid data, a constraint, no memory, a limit, an allocation."""
+
+_log = logging.getLogger("allsource.storage")
 
 
 class Projection:
@@ -102,18 +119,37 @@ class Projection:
             start = self._done.get(partition, 0)
             if start < commit:
                 done[partition] = await self._add(recording, partition, start + 1, commit)
-                if len(recording) >= EVENTS_MAX:
+                if _is_full(recording):
                     break
         if not done:
             return False
+        if await _rejection(self._write(recording)):
+            await self._write(recording, recording.take_jsonb())
+        self._done.update(done)
+        return True
+
+    async def _write(self, recording: Recording, values: Sequence[tuple[int, int, bool]] = ()) -> None:
+        """Write a recording, and then each of the JSONB `values` that the server accepts."""
         async with self._connection.transaction():
             moved = await self._connection.fetchval(recording.statement, *recording.arguments())
             if moved != recording.moved_count:
                 raise Corrupt(
                     "event_streams or marks were changed by hand: one is not where it was copied last"
                 )
-        self._done.update(done)
-        return True
+            for partition, position, is_data in values:
+                if error := await _rejection(self._set_jsonb(partition, position, is_data)):
+                    _log.warning(
+                        "events.%s is NULL at position %d of partition %d, because the server rejects the"
+                        " value (SQLSTATE %s); check the indexes and constraints that you added",
+                        "payload" if is_data else "metadata",
+                        position,
+                        partition,
+                        error,
+                    )
+
+    async def _set_jsonb(self, partition: int, position: int, is_data: bool) -> None:
+        async with self._connection.transaction():  # a savepoint
+            await self._connection.execute(_SET_PAYLOAD if is_data else _SET_METADATA, partition, position)
 
     async def _remove_dropped(self) -> None:
         dropped = [p for p, commit in self._commits.items() if commit < self._done.get(p, 0)]
@@ -130,7 +166,7 @@ class Projection:
             raise Corrupt(f"partition {partition} has no entry {first}, which is committed")
         for index, record in rows:  # noqa: B007  # the last one is the answer
             _record(recording, decode_entry(record, whole=False))
-            if len(recording) >= EVENTS_MAX:
+            if _is_full(recording):
                 break
         return index
 
@@ -138,6 +174,22 @@ class Projection:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.terminate()
+
+
+async def _rejection(write: Awaitable[None]) -> str | None:
+    """Run a write. Returns the SQLSTATE if a value may have caused it to fail, and raises other errors."""
+    try:
+        await write
+    except driver().PostgresError as error:
+        state: str = error.sqlstate or ""
+        if not state.startswith(_VALUE_ERRORS):
+            raise
+        return state
+    return None
+
+
+def _is_full(recording: Recording) -> bool:
+    return len(recording) >= EVENTS_MAX or recording.size >= BYTES_MAX
 
 
 def _record(recording: Recording, entry: Entry) -> None:

@@ -47,6 +47,7 @@ from allsource.storage.postgres.driver import (
     is_transient,
     parse_target,
 )
+from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.tables import EVENT_COLUMNS, events_of
@@ -54,8 +55,17 @@ from allsource.storage.postgres.tables import EVENT_COLUMNS, events_of
 TRIES = 5
 RETRY_AFTER_S = 0.01
 """The delay before the first retry. It doubles for each further one."""
+MERGED_TYPES_MAX = 16
+"""A read of up to this many event types merges a page of each type, instead of filtering the partition."""
 
+# `lookups` explains the form of the statements.
 _INFO = "stream_id, partition_id, current_version, created_at, updated_at"
+_STREAM = "FROM event_streams WHERE stream_id BETWEEN $1 AND $1 AND current_version > 0 ORDER BY stream_id"
+_GAPLESS = f"""
+    SELECT (SELECT count(*) = current_version AND max(version) = current_version
+            FROM (SELECT version FROM events WHERE stream_id = $1 ORDER BY version) AS found)
+    {_STREAM}
+"""
 
 
 class PostgresEventStreamRepository(EventStreamRepository):
@@ -143,7 +153,7 @@ class PostgresEventStreamRepository(EventStreamRepository):
         where = _Where()
         where.add("stream_id = {}", wanted.stream)
         where.begin("version", wanted.start, backward=wanted.backward)
-        where.moment("<=", wanted.until_us)
+        where.period("version", None, wanted.until_us)
         rows = await self._pool.fetch(
             f"SELECT {EVENT_COLUMNS} FROM events {where}"
             f" ORDER BY version {_order(wanted.backward)} {where.limit(wanted.most)}",
@@ -158,14 +168,20 @@ class PostgresEventStreamRepository(EventStreamRepository):
         where = _Where()
         where.add("partition_id = {}", wanted.partition)
         where.begin("position", wanted.start, backward=wanted.backward)
-        if wanted.types is not None:
-            where.add("event_type = ANY ({}::text[])", list(wanted.types))
-        where.moment(">=", wanted.since_us)
-        where.moment("<=", wanted.until_us)
+        where.period("position", wanted.since_us, wanted.until_us)
+        order = _order(wanted.backward)
+        page = f"position {order} {where.limit(wanted.most)}"
+        if wanted.types is not None and len(wanted.types) <= MERGED_TYPES_MAX:
+            source = f"""
+                unnest({where.bind(list(set(wanted.types)))}::text[]) AS wanted, LATERAL (
+                    SELECT * FROM events {where} AND event_type = ANY (ARRAY[wanted])
+                    ORDER BY event_type {order}, {page}) AS found"""
+        else:
+            if wanted.types is not None:
+                where.add("event_type = ANY ({}::text[])", list(wanted.types))
+            source = f"events {where}"
         rows = await self._pool.fetch(
-            f"SELECT {EVENT_COLUMNS} FROM events {where}"
-            f" ORDER BY position {_order(wanted.backward)} {where.limit(wanted.most)}",
-            *where.arguments,
+            f"SELECT {EVENT_COLUMNS} FROM {source} ORDER BY {page}", *where.arguments
         )
         return events_of(rows)
 
@@ -200,28 +216,27 @@ class PostgresEventStreamRepository(EventStreamRepository):
     # -- stream metadata
 
     async def _stream_info(self, stream: EntityId) -> StreamInfo:
-        rows = await self._pool.fetch(
-            f"SELECT {_INFO} FROM event_streams WHERE stream_id = $1 AND current_version > 0", stream
-        )
+        rows = await self._pool.fetch(f"SELECT {_INFO} {_STREAM}", stream)
         if not rows:
             raise NotFound(f"there is no stream {stream!r}", stream=stream)
         return _info(rows[0])
 
     async def verify_gapless(self, entity_id: str) -> bool:
-        """Asks the database's own `verify_stream_gapless`; raises `NotFound`."""
+        """Counts the stream's rows, like the SQL function `verify_stream_gapless`; raises `NotFound`."""
         stream = (await self.get_stream_info(entity_id)).stream
-        rows = await self._pool.fetch("SELECT verify_stream_gapless($1)", stream)
-        return bool(rows[0][0])
+        rows = await self._pool.fetch(_GAPLESS, stream)
+        return bool(rows and rows[0][0])
 
     async def _streams(self, wanted: StreamsRead) -> list[StreamInfo]:
-        where = _Where("current_version > 0")
+        where, order = _Where("current_version > 0"), "stream_id"
         if wanted.partition is not None:
-            where.add("partition_id = {}", wanted.partition)
+            where.add("partition_id = ANY (ARRAY[{}::integer])", wanted.partition)
+            order = "partition_id, stream_id"
         where.add("stream_id > {}", wanted.after)
         where.add("stream_id >= {}", wanted.prefix)
-        where.add("starts_with(stream_id, {})", wanted.prefix)
+        where.add("stream_id <= {}", prefix_end(wanted.prefix))
         rows = await self._pool.fetch(
-            f"SELECT {_INFO} FROM event_streams {where} ORDER BY stream_id {where.limit(wanted.most)}",
+            f"SELECT {_INFO} FROM event_streams {where} ORDER BY {order} {where.limit(wanted.most)}",
             *where.arguments,
         )
         return [_info(row) for row in rows]
@@ -261,25 +276,32 @@ class _Where:
         self._conditions = list(conditions)
         self.arguments: list[Any] = []
 
+    def bind(self, argument: Any) -> str:
+        """Add an argument, and return its placeholder."""
+        self.arguments.append(argument)
+        return f"${len(self.arguments)}"
+
     def add(self, condition: str, argument: Any) -> None:
         """Add a condition, in which `{}` is the placeholder for `argument`."""
-        self.arguments.append(argument)
-        self._conditions.append(condition.format(f"${len(self.arguments)}"))
+        self._conditions.append(condition.format(self.bind(argument)))
 
     def begin(self, column: str, start: int | None, *, backward: bool) -> None:
         """Start at this version or position. None adds no condition."""
         if start is not None:
             self.add(f"{column} <= {{}}" if backward else f"{column} >= {{}}", start)
 
-    def moment(self, comparison: str, time_us: int | None) -> None:
-        """Compare the events' timestamps with `time_us`, unless it is None."""
-        if time_us is not None:
-            self.add(f"timestamp {comparison} {{}}", as_datetime(time_us))
+    def period(self, column: str, since_us: int | None, until_us: int | None) -> None:
+        """Restrict the versions or positions to the events of this period. None leaves an end open. The
+        first condition must select the stream or the partition."""
+        key = self._conditions[0]
+        if since_us is not None:
+            self.add(f"{column} > {last_until(key, column, '< {}')}", as_datetime(since_us))
+        if until_us is not None:
+            self.add(f"{column} <= {last_until(key, column, '<= {}')}", as_datetime(until_us))
 
     def limit(self, most: int) -> str:
         """A page's size."""
-        self.arguments.append(most)
-        return f"LIMIT ${len(self.arguments)}"
+        return f"LIMIT {self.bind(most)}"
 
     def __str__(self) -> str:
         return "WHERE " + " AND ".join(self._conditions)

@@ -15,8 +15,9 @@ from typing import Any, NamedTuple
 
 from allsource.storage.model.chunks import Chunk, unpack_chunks
 from allsource.storage.model.entry import Mark, Part
-from allsource.storage.model.events import Event
+from allsource.storage.model.events import JSON, Event
 from allsource.storage.model.partition import tag_of
+from allsource.storage.postgres.jsonb import fits_jsonb
 
 _APPENDED = """
 WITH wanted AS (
@@ -37,18 +38,23 @@ WITH wanted AS (
     WHERE s.current_version = 0
     RETURNING 1
 ), moved AS (
-    UPDATE event_streams s
-    SET current_version = w.version, watermark = w.version,
-        expected_version = w.expected, updated_at = w.updated_at
-    FROM wanted w
-    WHERE w.before > 0 AND s.stream_id = w.stream_id AND s.current_version = w.before
-    RETURNING 1
+    -- An update through ON CONFLICT, which always uses the primary key; a join might scan the table.
+    -- `watermark` carries the version that was read. It stays behind only if the row was missing.
+    INSERT INTO event_streams AS s
+        (stream_id, partition_id, current_version, watermark, expected_version, updated_at)
+    SELECT stream_id, partition_id, version, before, expected, updated_at
+    FROM wanted WHERE before > 0
+    ON CONFLICT (stream_id) DO UPDATE
+    SET current_version = excluded.current_version, watermark = excluded.current_version,
+        expected_version = excluded.expected_version, updated_at = excluded.updated_at
+    WHERE s.current_version = excluded.watermark
+    RETURNING watermark = current_version AS existed
 ), ended AS (
     UPDATE partitions p
     SET last_position = e.last_position, last_timestamp_us = e.timestamp_us, log_index = e.log_index
     FROM unnest($8::integer[], $9::bigint[], $10::bigint[], $11::bigint[])
          AS e (partition_id, last_position, timestamp_us, log_index)
-    WHERE p.partition_id = e.partition_id
+    WHERE p.partition_id = e.partition_id AND p.partition_id = ANY ($8)
 ), stored AS (
     INSERT INTO events
         (id, stream_id, version, partition_id, position, tag, tag_number, event_type, payload, metadata,
@@ -56,20 +62,21 @@ WITH wanted AS (
     SELECT encode(e.id, 'hex')::uuid, e.stream_id, ($12::bigint[])[e.part] + e.number,
            ($13::integer[])[e.part], ($14::bigint[])[e.part] + e.number,
            e.tag, CASE WHEN e.tag IS NOT NULL THEN ($15::bigint[])[e.part] + e.number END, e.event_type,
-           CASE WHEN e.encoding = 0 THEN try_jsonb(e.data) END,
-           CASE WHEN e.metadata <> '' THEN try_jsonb(e.metadata) END,
+           CASE WHEN e.data_fits THEN try_jsonb(e.data) END,
+           CASE WHEN e.metadata_fits THEN try_jsonb(e.metadata) END,
            timestamptz 'epoch' + ($16::bigint[])[e.part] * interval '1 microsecond',
            e.encoding, e.data, e.metadata, ($17::bigint[])[e.part],
            CASE WHEN e.number = ($18::bigint[])[e.part] THEN ($19::integer[])[e.part] END
     FROM unnest($20::integer[], $21::text[], $22::text[], $23::bytea[], $24::text[],
-                $25::bytea[], $26::bytea[], $27::smallint[])
-         WITH ORDINALITY AS e (part, stream_id, tag, id, event_type, data, metadata, encoding, number)
+                $25::bytea[], $26::bytea[], $27::smallint[], $28::boolean[], $29::boolean[])
+         WITH ORDINALITY AS e (part, stream_id, tag, id, event_type, data, metadata, encoding,
+                               data_fits, metadata_fits, number)
 )
 """
-_COUNT = "SELECT (SELECT count(*) FROM made) + (SELECT count(*) FROM moved)"
+_COUNT = "SELECT (SELECT count(*) FROM made) + (SELECT count(*) FROM moved WHERE existed)"
 _MARKED = """, marked AS (
     INSERT INTO marks AS m (partition_id, name, position, generation, append_position)
-    SELECT * FROM unnest($28::integer[], $29::text[], $30::bigint[], $31::bigint[], $32::bigint[])
+    SELECT * FROM unnest($30::integer[], $31::text[], $32::bigint[], $33::bigint[], $34::bigint[])
     ON CONFLICT (partition_id, name) DO UPDATE
     SET position = excluded.position, generation = excluded.generation,
         append_position = excluded.append_position
@@ -91,14 +98,14 @@ WITH ended AS (
     UPDATE partitions
     SET last_position = last_position + $5::integer, last_timestamp_us = greatest(last_timestamp_us, $4)
     WHERE partition_id = $1
-      -- "The next id", because only the index of ids has that order. Asked for an equal id, a plan that is
-      -- made while the table is empty may read the whole partition by another index.
+      -- "The next id", because only the index of ids has that order (`lookups`).
       AND ($6::bytea[])[1] IS DISTINCT FROM (
           SELECT uuid_send(id) FROM events
           WHERE partition_id = $1 AND part_count IS NOT NULL AND id >= encode($6[1], 'hex')::uuid
           ORDER BY id LIMIT 1)
-      AND ($3::bigint IS NULL
-           OR $3 = coalesce((SELECT current_version FROM event_streams WHERE stream_id = $2), 0))
+      AND ($3::bigint IS NULL OR $3 = coalesce((
+          SELECT current_version FROM event_streams WHERE stream_id BETWEEN $2 AND $2
+          ORDER BY stream_id LIMIT 1), 0))
     RETURNING last_position - $5 AS position,
               timestamptz 'epoch' + last_timestamp_us * interval '1 microsecond' AS timestamp
 ), moved AS (
@@ -114,18 +121,19 @@ WITH ended AS (
         (id, stream_id, version, partition_id, position, event_type, payload, metadata,
          timestamp, encoding, data, metadata_bytes, append_position, part_count)
     SELECT encode(e.id, 'hex')::uuid, $2, version + e.number, $1, position + e.number, e.event_type,
-           CASE WHEN e.encoding = 0 THEN try_jsonb(e.data) END,
-           CASE WHEN e.metadata <> '' THEN try_jsonb(e.metadata) END,
+           CASE WHEN e.data_fits THEN try_jsonb(e.data) END,
+           CASE WHEN e.metadata_fits THEN try_jsonb(e.metadata) END,
            timestamp, e.encoding, e.data, e.metadata, position + 1, CASE WHEN e.number = 1 THEN $5 END
-    FROM ended, moved, unnest($6, $7::text[], $8::bytea[], $9::bytea[], $10::smallint[])
-         WITH ORDINALITY AS e (id, event_type, data, metadata, encoding, number)
+    FROM ended, moved,
+         unnest($6, $7::text[], $8::bytea[], $9::bytea[], $10::smallint[], $11::boolean[], $12::boolean[])
+         WITH ORDINALITY AS e (id, event_type, data, metadata, encoding, data_fits, metadata_fits, number)
 )
 SELECT position, version FROM ended, moved
 """
 """Locks the partition and appends events to the end of one untagged stream.
 
 The arguments are the partition, the stream, the exact expected version or NULL, the time in microseconds,
-the event count, and the events' five columns. It returns the previous last position and version. These are
+the event count, and the columns of `rows_of`. It returns the previous last position and version. These are
 current as of the lock, because UPDATE and ON CONFLICT use a row's newest version (PostgreSQL manual,
 13.2.1). The two subqueries see only the statement's snapshot. They let most retries and conflicts skip the
 write and return no row, but guarantee nothing.
@@ -138,6 +146,14 @@ EVENT_COLUMNS = (
     " uuid_send(id), event_type, data, metadata_bytes, encoding, coalesce(tag_number, 0)"
 )
 """The fields of an `Event`, in its order."""
+
+
+def rows_of(chunks: Iterable[Chunk]) -> list[tuple[bytes, str, bytes, bytes, int, bool, bool]]:
+    """Each event's packed fields, and whether its data and its metadata are also stored as JSONB."""
+    return [
+        (id_, type_, data, metadata, encoding, encoding == JSON and fits_jsonb(data), fits_jsonb(metadata))
+        for id_, type_, data, metadata, encoding in unpack_chunks(chunks)
+    ]
 
 
 def events_of(rows: Iterable[Iterable[Any]]) -> list[Event]:
@@ -191,6 +207,8 @@ class Recording:
     _events: list[tuple[Any, ...]] = field(default_factory=list)
     _marks: dict[tuple[int, str], tuple[int, int, int]] = field(default_factory=dict)
     """Position, generation and the append's position."""
+    size: int = 0
+    """The uncompressed bytes of the events."""
 
     def __len__(self) -> int:
         return len(self._events)
@@ -228,7 +246,8 @@ class Recording:
                 )
             )
             place = (len(self._parts), part.stream, tag_of(part.stream) if part.first_tag_number else None)
-            self._events += [(*place, *event) for event in unpack_chunks(chunks)]
+            self._events += [(*place, *event) for event in rows_of(chunks)]
+            self.size += sum([chunk.raw_size for chunk in chunks])
             position += part.count
         for name, mark_position, generation in marks:
             self._marks[partition, name] = (mark_position, generation, first_position)
@@ -246,6 +265,18 @@ class Recording:
             )
         else:
             moved.version, moved.updated_us = part.last_version, timestamp_us
+
+    def take_jsonb(self) -> list[tuple[int, int, bool]]:
+        """Make the statement store no JSONB. Returns the values that it omits: the event's partition and
+        position, and True for its data or False for its metadata."""
+        taken = []
+        for number, (part_number, *_, data_fits, metadata_fits) in enumerate(self._events, 1):
+            part = self._parts[part_number - 1]
+            for is_data, fits in ((True, data_fits), (False, metadata_fits)):
+                if fits:
+                    taken.append((part.partition, part.position_base + number, is_data))
+        self._events = [(*event[:-2], False, False) for event in self._events]
+        return taken
 
     @property
     def statement(self) -> str:
@@ -268,7 +299,7 @@ class Recording:
             [end.timestamp_us for end in ends],
             [end.log_index for end in ends],
             *_columns(self._parts, 8),
-            *_columns(self._events, 8),
+            *_columns(self._events, 10),
             *(_columns([(*key, *mark) for key, mark in self._marks.items()], 5) if self._marks else ()),
         ]
 
