@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from datetime import datetime
 from urllib.parse import unquote_to_bytes
 
 from aiohttp import web
@@ -18,7 +17,7 @@ from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import check_event_type
 from allsource.storage.model.expected import VERSION_MAX
 from allsource.storage.model.partition import check_beginning, check_name, check_stream_id, check_tag
-from allsource.storage.model.times import as_microseconds
+from allsource.storage.model.times import TIME_FORMS, as_microseconds, read_time
 
 TIMEOUT_MS_MAX = 60_000
 
@@ -114,11 +113,9 @@ class Query:
         if text is None:
             return None
         try:
-            return as_microseconds(datetime.fromisoformat(text))
-        except (ValueError, InvalidRequest):
-            raise InvalidRequest(
-                f"query parameter {name!r} must be a time like 2026-01-31T12:00:00Z, not {text!r}"
-            ) from None
+            return as_microseconds(read_time(text))
+        except ValueError:
+            raise InvalidRequest(f"query parameter {name!r} must be {TIME_FORMS}, not {text!r}") from None
 
     def beginning(self, name: str) -> str:
         """A prefix of stream names, or a bound to compare them with."""

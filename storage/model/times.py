@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 
@@ -11,6 +12,33 @@ from allsource.storage.model.errors import InvalidRequest
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 _LAST_US = (datetime.max.replace(tzinfo=UTC) - _EPOCH) // _MICROSECOND
+
+_TYPED = re.compile(
+    r"(?P<date>\d{4}-\d\d-\d\d)(?:(?:T| +)(?P<time>\d\d?:\d\d(?::\d\d(?:[.,]\d+)?)?))?"
+    r"(?: *(?:Z|UTC|GMT)| *(?P<sign>(?(time)[-+ ]|[-+]))(?P<offset>\d\d(?::?\d\d)?))?",
+    re.ASCII | re.IGNORECASE,
+)
+
+TIME_FORMS = "a time like 2026-01-31, 2026-01-31 12:00 (both in UTC) or 2026-01-31T12:00:00+01:00"
+"""What `read_time` accepts, for error messages."""
+
+
+def read_time(text: str) -> datetime:
+    """Parse a time from a command or a URL. Raises `ValueError`.
+
+    A date alone means its midnight. Without a zone the time is in UTC, in which events are shown, so the
+    same text selects the same events on every machine. A space before the offset is a `+` that a URL
+    decoded.
+    """
+    found = _TYPED.fullmatch(text.strip())
+    if found is not None:
+        hour, _, rest = (found["time"] or "00:00").partition(":")
+        zone = f"{found['sign'].strip() or '+'}{found['offset']}" if found["offset"] else "Z"
+        text = f"{found['date']}T{hour:0>2}:{rest}{zone}"
+    moment = datetime.fromisoformat(text)
+    if moment.tzinfo is None:  # a compact form of ISO 8601, which a position or a Unix time can resemble
+        raise ValueError(text)
+    return moment
 
 
 def as_datetime(microseconds: int) -> datetime:

@@ -161,8 +161,9 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:
                 yield from ((route, name, value, True) for value in ("T", "ü", "x" * 255))
                 yield from ((route, name, value, False) for value in ("", "x" * 256, "\x00"))
             elif allowed == "a time":
-                yield route, name, "2026-01-31T12:00:00Z", True
-                yield from ((route, name, value, False) for value in ("", "2026-01-31T12:00:00", "now"))
+                times = ("2026-01-31T12:00:00Z", "2026-01-31T12:00:00", "2026-01-31")
+                yield from ((route, name, value, True) for value in times)
+                yield from ((route, name, value, False) for value in ("", "01/02/2026", "now"))
             elif allowed == "a prefix":
                 yield from ((route, name, value, True) for value in ("", "order ", "x" * 128))
                 yield from ((route, name, value, False) for value in ("x" * 129, "\x00"))
