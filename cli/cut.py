@@ -10,11 +10,12 @@ from typing import NamedTuple
 import aiohttp
 
 from allsource.cli.numbers import ranges
+from allsource.cli.web import ask_together
 from allsource.node.cut import HOLD_S
 
 ATTEMPTS_MIN = 5
 _PAUSE_S = 0.2
-_REQUEST_TIMEOUT = aiohttp.ClientTimeout(total=3 * HOLD_S)
+_RESPONSE_S = 3 * HOLD_S
 """A node may wait for the pause after its last hold, and then for a quorum."""
 
 
@@ -48,14 +49,14 @@ async def find_cut(
     end, attempts = loop.time() + timeout_s, 0
     while True:
         # Appends are held only if that can succeed, and never for a node that does not answer.
-        probe = await _read(http, urls, hold=False)
+        probe = await _read(http, urls, partitions, hold=False, wait_s=end - loop.time())
         if missing := [p for p in range(partitions) if p not in probe.indexes]:
             failure = f"no leader of partition {ranges(missing)} responded"
             if probe.outdated:
                 failure += f" (upgrade {', '.join(sorted(probe.outdated))} first)"
         else:
-            first = await _read(http, probe.answered, hold=True)
-            second = await _read(http, first.answered, hold=False)
+            first = await _read(http, probe.answered, partitions, hold=True)
+            second = await _read(http, first.answered, partitions, hold=False)
             if len(first.indexes) == partitions and first.indexes == second.indexes:
                 return CutSearch([first.indexes[p] for p in range(partitions)], "", probe.outdated)
             failure = "in every attempt, a leader changed or appends could not be paused"
@@ -66,13 +67,22 @@ async def find_cut(
         await asyncio.sleep(_PAUSE_S)
 
 
-async def _read(http: aiohttp.ClientSession, urls: Mapping[str, str], *, hold: bool) -> _Round:
+async def _read(
+    http: aiohttp.ClientSession,
+    urls: Mapping[str, str],
+    partitions: int,
+    *,
+    hold: bool,
+    wait_s: float = 0.0,
+) -> _Round:
+    """Ask every node. `wait_s`: the time for a request that may have to open its connection."""
+    timeout = aiohttp.ClientTimeout(total=max(wait_s, _RESPONSE_S))
     indexes: dict[int, int] = {}
     answered, outdated = {}, set()
 
     async def ask(node: str, url: str) -> None:
         try:
-            async with http.post(url, json={"hold": hold}, timeout=_REQUEST_TIMEOUT) as response:
+            async with http.post(url, json={"hold": hold}, timeout=timeout) as response:
                 body = await response.json()
         except (aiohttp.ClientError, TimeoutError, OSError):
             return  # its partitions have other leaders, or are reported as missing
@@ -84,5 +94,7 @@ async def _read(http: aiohttp.ClientSession, urls: Mapping[str, str], *, hold: b
                 if index is not None:  # after a leader change, two nodes may report it
                     indexes[partition] = max(index, indexes.get(partition, 0))
 
-    await asyncio.gather(*[ask(node, url) for node, url in urls.items()])
+    await ask_together(
+        [ask(node, url) for node, url in urls.items()], lambda: len(indexes) == partitions, _RESPONSE_S
+    )
     return _Round(indexes, answered, frozenset(outdated))

@@ -3,8 +3,10 @@ by signing each request with the cluster secret."""
 
 from __future__ import annotations
 
+import asyncio
 import ssl
-from typing import NamedTuple
+from collections.abc import Callable, Coroutine, Iterable
+from typing import Any, NamedTuple
 
 import aiohttp
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
@@ -12,6 +14,7 @@ from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
 from allsource.cli.trust import trust_of
 from allsource.cluster.protocol.access_token import read_access_token
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
+from allsource.cluster.sockets.http import connector
 from allsource.config.admin_key import SIGNATURE_HEADER, signature
 from allsource.config.schema import Settings
 
@@ -46,7 +49,7 @@ class Web(NamedTuple):
         """A new session. If `founding_id` is given, nodes with another one reject its requests."""
         bearer = {"Authorization": f"Bearer {self.token}"} if self.token else {}
         return aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=True if self.tls is None else self.tls),
+            connector=connector(lambda: self.tls),
             headers={**bearer, **only_for(founding_id)},
             middlewares=(self._sign,) if self.secret else (),
             timeout=timeout,
@@ -76,6 +79,28 @@ def only_for(founding_id: str) -> dict[str, str]:
     """Request headers that make nodes with another founding id reject the request; none if the id is
     empty."""
     return {FOUNDING_HEADER: founding_id} if founding_id else {}
+
+
+async def ask_together(
+    requests: Iterable[Coroutine[Any, Any, None]], has_enough: Callable[[], bool], grace_s: float
+) -> None:
+    """Run requests concurrently. Once `has_enough` holds, the others have `grace_s` to finish, so a slow
+    cluster gets all the time of its requests, and one silent node does not."""
+    tasks = [asyncio.create_task(one) for one in requests]
+    running, end = set(tasks), None
+    loop = asyncio.get_running_loop()
+    try:
+        while running and (end is None or loop.time() < end):
+            left_s = None if end is None else end - loop.time()
+            done, running = await asyncio.wait(running, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+            if end is None and has_enough():
+                end = loop.time() + grace_s
+    finally:
+        for task in running:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def web_of(settings: Settings) -> Web:

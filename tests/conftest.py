@@ -10,9 +10,10 @@ import structlog
 from hypothesis import settings
 
 from tests.load_tolerant_loop import LoadTolerantLoop
+from tests.network import impostors, names
 from tests.orphans import _leaves_no_process, _session_leaves_no_process
 
-__all__ = ["_leaves_no_process", "_session_leaves_no_process"]
+__all__ = ["_leaves_no_process", "_session_leaves_no_process", "impostors", "names"]
 
 # No deadline per example: the machine may be busy, and a slow example is not a failure
 # (pytest-timeout ends a hanging test). The printed blob reproduces a failure.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Mapping
 from http import HTTPStatus
@@ -15,13 +14,17 @@ import click
 from allsource.cli.control.status import ClusterStatus, founding_conflict
 from allsource.cli.members.progress import listening
 from allsource.cli.targets import given_secret
-from allsource.cli.web import only_for, web_of
+from allsource.cli.web import ask_together, only_for, web_of
 from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.sockets.http import why_no_response
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
 from allsource.storage.model.errors import Corrupt
 
-POLL_TIMEOUT_S = 2.0
+FIRST_RESPONSE_S = 15.0
+"""How long to wait for any node, including the name lookup and the handshakes."""
+OTHERS_S = 2.0
+"""How long to wait for the other nodes after the first response."""
 CHANGE_TIMEOUT_S = 15.0
 _VIEW = "/v1/cluster"
 
@@ -40,6 +43,10 @@ class ClusterApi:
         self._settings = settings
         self._web = web_of(settings).with_credential(given_secret())
         self._addresses = {node.id: written_address(node.host, node.http_port) for node in settings.nodes}
+        self._failures: dict[str, str] = {}
+        """By address, why the latest query got no valid response."""
+        self._is_silent = False
+        """Whether no node responded to the latest query, not even with an error."""
 
     async def __aenter__(self) -> ClusterApi:
         self._http = self._web.session()
@@ -55,13 +62,13 @@ class ClusterApi:
         cluster or two clusters respond, and `NoResponse` if no node responds."""
         statuses = await self.statuses()  # maps do not say which founding they belong to
         found: list[ClusterMap] = []
-        for body in await self._ask_all("/v1/cluster/map"):
+        for body in [] if self._is_silent else await self._ask_all("/v1/cluster/map"):
             try:
                 found.append(ClusterMap.decode(body))
             except Corrupt:  # another program at that port
                 continue
         if not found:
-            raise NoResponse(f"no node of the cluster responds; tried {self._address_list()}")
+            raise NoResponse(self._no_response())
         for one in found:
             _check_same(one, self._settings)
         newest = max(found, key=lambda one: one.version)
@@ -88,14 +95,15 @@ class ClusterApi:
         """Ask one node to change the map. Raises `ClickException` with the reason if it is rejected."""
         path, body = f"/v1/cluster/{name}", json.dumps(request).encode()
         headers = {"Content-Type": "application/json", **only_for(self.founding_id)}
-        timeout = aiohttp.ClientTimeout(total=CHANGE_TIMEOUT_S, sock_connect=POLL_TIMEOUT_S)
-        refusal = f"no node of the cluster responds; tried {self._address_list()}"
-        for address in self._addresses.values():
+        timeout = aiohttp.ClientTimeout(total=FIRST_RESPONSE_S + CHANGE_TIMEOUT_S, connect=FIRST_RESPONSE_S)
+        refusal = ""
+        for address in sorted(self._addresses.values(), key=self._failures.__contains__):
             url = self._web.url(address, path)
             try:
                 async with self._http.post(url, data=body, headers=headers, timeout=timeout) as response:
                     content = await response.read()
-            except aiohttp.ClientConnectorError:
+            except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+                self._failures[address] = why_no_response(error)  # nothing was sent
                 continue
             except (aiohttp.ClientError, TimeoutError) as error:
                 reason = str(error) or type(error).__name__
@@ -108,28 +116,39 @@ class ClusterApi:
             refusal = _refusal(content, response.status)
             if response.status != 503:  # after a 503, another node may succeed
                 break
-        raise click.ClickException(refusal)
+        raise click.ClickException(refusal or self._no_response())
 
-    def _address_list(self) -> str:
-        return ", ".join(self._addresses.values())
+    def _no_response(self) -> str:
+        tried = (f"{one} ({self._failures.get(one, 'not a node')})" for one in self._addresses.values())
+        return f"no node of the cluster responds; tried {', '.join(tried)}"
 
     async def _ask_all(self, path: str) -> list[bytes]:
         """The response bodies of all nodes that respond successfully."""
         headers = {} if path == _VIEW else only_for(self.founding_id)  # a view says its founding id
-        asked = [self._ask(self._web.url(address, path), headers) for address in self._addresses.values()]
-        return [body for body in await asyncio.gather(*asked) if body is not None]
+        timeout = aiohttp.ClientTimeout(total=FIRST_RESPONSE_S)
+        addresses = list(self._addresses.values())
+        bodies: dict[str, bytes] = {}
+        self._failures, self._is_silent = dict.fromkeys(addresses, "no response in time"), True
 
-    async def _ask(self, url: str, headers: Mapping[str, str]) -> bytes | None:
-        try:
-            async with self._http.get(
-                url, headers=headers, timeout=aiohttp.ClientTimeout(total=POLL_TIMEOUT_S)
-            ) as response:
-                content = await response.read()
-                if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PRECONDITION_FAILED):
-                    raise click.ClickException(_refusal(content, response.status))
-                return content if response.ok else None
-        except (aiohttp.ClientError, TimeoutError, OSError):
-            return None
+        async def ask(address: str) -> None:
+            url = self._web.url(address, path)
+            try:
+                async with self._http.get(url, headers=headers, timeout=timeout) as response:
+                    content = await response.read()
+            except (aiohttp.ClientError, OSError) as error:
+                self._failures[address] = why_no_response(error)
+                return
+            self._is_silent = False
+            if response.status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.PRECONDITION_FAILED):
+                raise click.ClickException(_refusal(content, response.status))
+            if response.ok:
+                bodies[address] = content
+                self._failures.pop(address, None)
+            else:
+                self._failures[address] = _refusal(content, response.status)
+
+        await ask_together(map(ask, addresses), lambda: bool(bodies), OTHERS_S)
+        return [bodies[address] for address in addresses if address in bodies]
 
 
 def _check_same(now: ClusterMap, settings: Settings) -> None:

@@ -1,4 +1,4 @@
-"""The reconnect backoff: how long to wait after failed connection attempts. Pure.
+"""What failed connection attempts mean, and how long to wait after them. Pure.
 
 The first retry is immediate, because the usual cause is a restarting process or a brief network fault.
 Further retries back off exponentially. After a rejected handshake the wait is the longest one immediately,
@@ -6,6 +6,9 @@ because the cause will not be fixed within milliseconds.
 """
 
 from __future__ import annotations
+
+import errno
+from collections.abc import Mapping
 
 from allsource.cluster.protocol.frames import ProtocolError
 
@@ -17,6 +20,11 @@ STEADY_AFTER_S = 1.0
 to avoid a busy loop."""
 _ENOUGH = 10
 """The number of failures at which the wait is always the longest."""
+_SOMETHING_ELSE = frozenset(
+    ("frame_too_large", "malformed", "self", "tls", "wrong_certificate", "wrong_node")
+)
+"""The codes which suggest that another program or another node listens at the address."""
+_NO_IPV6 = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
 
 def backoff_s(failures: int, jitter: float, longest_s: float) -> float:
@@ -33,6 +41,25 @@ def backoff_s(failures: int, jitter: float, longest_s: float) -> float:
 def is_refusal(error: Exception | None) -> bool:
     """Whether the other side was reached and the handshake was rejected."""
     return isinstance(error, ProtocolError) and error.code != "timeout"
+
+
+def error_of_round(errors: Mapping[str, Exception]) -> Exception:
+    """The error that stands for a host, given the error at each of its IP addresses.
+
+    A node's own rejection counts whatever happened at the other addresses. Otherwise the node may be behind
+    any address that gave no definite answer, so the host has refused only if every address has (rule 29).
+    IPv6 addresses do not count on a machine without IPv6.
+    """
+    usable = [why for ip, why in errors.items() if not (":" in ip and getattr(why, "errno", 0) in _NO_IPV6)]
+    return min(usable or errors.values(), key=_precedence)
+
+
+def _precedence(error: Exception) -> int:
+    if isinstance(error, ProtocolError) and is_refusal(error):
+        return 3 if error.code in _SOMETHING_ELSE else 0
+    if isinstance(error, ConnectionRefusedError):
+        return 4
+    return 1 if isinstance(error, TimeoutError) else 2
 
 
 class Redial:

@@ -116,6 +116,11 @@ class Session(Generic[EventT]):
         """Bytes of the items that wait to be cut into frames."""
         raise AssertionError("each side counts its own queues")
 
+    @property
+    def has_frames(self) -> bool:
+        """Whether complete frames wait to be taken, such as a reply in the handshake."""
+        return bool(self._ready)
+
     def receive(self, data: bytes) -> Iterator[EventT]:
         """The events that the bytes complete, in order. Exhaust the iterator before the next `receive`.
 

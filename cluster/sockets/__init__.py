@@ -2,6 +2,8 @@
 
   connection  connects one socket to its protocol session
   dialling    resolves an address, connects, and redials after a failure
+  resolver    looks up host names
+  http        the connector of HTTP clients; the client library does not import it
   tls         the client's TLS context, and explanations of failed TLS handshakes
 
 Clients import this package, so it must not contain code that only nodes need, or depend on consensus. The

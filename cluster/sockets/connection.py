@@ -60,6 +60,9 @@ class Connection(asyncio.Protocol, Generic[EventT]):
         """Handle an event from the session."""
         raise AssertionError("each side handles its own events")
 
+    def on_handshake_step(self) -> None:
+        """The other side has sent a valid part of the handshake, and the reply is about to be sent."""
+
     def on_flushed(self) -> None:
         """Everything queued was handed to the transport."""
 
@@ -93,6 +96,8 @@ class Connection(asyncio.Protocol, Generic[EventT]):
             self.fail(error)
             return
         if not self.established:
+            if self._base_session.has_frames:
+                self.on_handshake_step()
             self.flush()
 
     def eof_received(self) -> bool:

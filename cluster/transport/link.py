@@ -2,10 +2,9 @@
 
 A broken network path produces no error. The connection stays open, data waits, and the kernel retransmits
 less and less often, so the connection can stay silent for seconds after the path recovers. A silent
-connection is therefore *renewed*: new connections are dialled alongside it, a few per second and each with
-a short timeout, because the kernel waits a full second to retransmit a lost SYN. The old connection is
-closed once a new one is up. That is always safe: consensus resends its messages, and requests in flight
-fail with `OutcomeUnknown`.
+connection is therefore *renewed*: new connections are dialled alongside it, a few per second, because the
+kernel waits a full second to retransmit a lost SYN. The old connection is closed once a new one is up. That
+is always safe: consensus resends its messages, and requests in flight fail with `OutcomeUnknown`.
 
 A peer may have several candidate addresses (`membership.addresses`), which a link tries in rotation. The
 *current* address is the one that last worked or was announced. It is dialled first after a loss, and only
@@ -28,13 +27,12 @@ from allsource.cluster.protocol.redial import STEADY_AFTER_S, is_refusal
 from allsource.cluster.protocol.requests import Request, Result
 from allsource.cluster.protocol.session import DiallerEvent, Established, Results
 from allsource.cluster.sockets.connection import Connection
-from allsource.cluster.sockets.dialling import Dialling, DialOptions
+from allsource.cluster.sockets.dialling import LIMIT_S, Dialling, DialOptions
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.storage.model.errors import AllsourceError, OutcomeUnknown, Overloaded, Unavailable
 
 CONNECT_TIMEOUT_S = 0.3
-"""The TCP connect timeout. A longer one would only wait for the kernel to retransmit a lost packet."""
-HANDSHAKE_TIMEOUT_S = 2.0
+"""How long a TCP connect may take before another is started beside it."""
 SWEEP_S = 0.25
 ANSWER_GRACE_S = 0.5
 """How long past its deadline to wait for the response to a forwarded request."""
@@ -107,11 +105,10 @@ class LinkConnection(Connection[DiallerEvent]):
 
     @property
     def handshake_timeout_s(self) -> float:
-        return HANDSHAKE_TIMEOUT_S
+        return LIMIT_S
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._link.opened(self)
-        super().connection_made(transport)
+    def on_handshake_step(self) -> None:
+        self._link.advanced(self)
 
     def rejection_reason(self, transport: asyncio.BaseTransport) -> ProtocolError | None:
         return self._link.rejection_reason(transport)
@@ -201,7 +198,7 @@ class Link:
         self._observer = settings.observer
         self._config = replace(settings.config, channel=channel, expected_node=peer)
         self._loop = asyncio.get_running_loop()
-        self._dialling: Dialling[LinkConnection] = Dialling(
+        self._dialling: Dialling = Dialling(
             self.address,
             self._make,
             self._failed,
@@ -252,9 +249,9 @@ class Link:
             config = replace(config, secret=config.previous_secret)
         return LinkConnection(self, self._loop, PeerSession(config, os.urandom(32)))
 
-    def opened(self, connection: LinkConnection) -> None:
-        """The socket is connected, and the handshake begins."""
-        self._dialling.opened(connection)
+    def advanced(self, connection: LinkConnection) -> None:
+        """The handshake has advanced by one step."""
+        self._dialling.advanced(connection)
 
     def rejection_reason(self, transport: asyncio.BaseTransport) -> ProtocolError | None:
         """An error if the other side's certificate does not name this peer."""
@@ -271,8 +268,8 @@ class Link:
         """The handshake has succeeded."""
         silent, self.connection = self.connection, connection
         self.welcome = welcome
+        self._dialling.established(connection)
         self.address = self._dialling.dialled
-        self._dialling.over(connection)
         self._renews = False
         self._up_since = self._loop.time()
         if silent is not None:
@@ -281,17 +278,14 @@ class Link:
 
     def ended(self, connection: LinkConnection, error: Exception | None) -> None:
         """The connection is gone, during its handshake or after it."""
-        was_up = connection is self.connection
-        if was_up:
-            self.connection = None
-        elif not self._dialling.over(connection):
-            return  # abandoned or replaced: the next attempt has already started
+        if connection is not self.connection:  # also a connection that was replaced
+            self._dialling.ended(connection, error or ConnectionResetError("closed during the handshake"))
+            return
+        self.connection = None
         if self._closed:
-            self._settle()
-        elif was_up:
-            self._lost(error)
+            self._gone.set()
         else:
-            self._dialling.failed(error or ConnectionResetError("closed during the handshake"))
+            self._lost(error)
 
     def _lost(self, error: Exception | None) -> None:
         self._renews = False
@@ -343,15 +337,9 @@ class Link:
         are answered."""
         self._closed = True
         await self._dialling.stop()
-        for connection in (self._dialling.trying, self.connection):
-            if connection is not None:
-                connection.close()
-        self._settle()
-        await self._gone.wait()
-
-    def _settle(self) -> None:
-        if self._dialling.trying is None and self.connection is None:
-            self._gone.set()
+        if self.connection is not None:
+            self.connection.close()
+            await self._gone.wait()
 
 
 def _is_wrong_secret(error: Exception) -> bool:

@@ -21,6 +21,7 @@ import ssl
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
+from allsource.cluster.sockets.resolver import Resolver
 from allsource.cluster.sockets.tls import why_no_tls
 from allsource.cluster.transport.accept_budget import AcceptBudget
 from allsource.cluster.transport.tls_throttle import PIECES_PER_ITERATION, IterationBudgets, encrypt
@@ -146,7 +147,11 @@ class Listener:
 
     async def start(self, host: str, port: int) -> None:
         """Listen; raises `OSError`."""
-        found = await self._loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        found = [
+            one
+            for ip in await Resolver().resolve(host)
+            for one in socket.getaddrinfo(ip, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        ]
         refusal = OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))
         for family, kind, protocol, _, address in dict.fromkeys(found):
             try:

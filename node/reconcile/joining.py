@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import aiohttp
@@ -21,12 +22,15 @@ import msgspec
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.membership.cluster_map import ClusterMap
+from allsource.cluster.sockets.http import connector, first_result, why_no_response
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.admin_key import signed_headers
 from allsource.storage.model.errors import Corrupt
 
 JOIN_PATH = "/v1/cluster/join"
 TIMEOUT_S = 10.0
+NEXT_S = 2.0
+"""How long a request may be unanswered before the next address is asked too."""
 PAUSE_S = 1.0
 """The pause between two rounds of requests to all addresses."""
 ANSWER_BYTES_MAX = 8 << 20
@@ -70,13 +74,12 @@ class Joining:
 
     async def _ask_all(self) -> None:
         timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
-        async with aiohttp.ClientSession(timeout=timeout) as session:
+        async with aiohttp.ClientSession(connector=connector(self._trust), timeout=timeout) as session:
             while True:
-                for address in self._addresses:
-                    found = await self._ask_one(session, address)
-                    if found is not None:
-                        self._taken_in(found)
-                        return
+                found = await first_result(self._addresses, partial(self._ask_one, session), NEXT_S)
+                if found is not None:
+                    self._taken_in(found)
+                    return
                 await asyncio.sleep(PAUSE_S)
 
     async def _ask_one(self, session: aiohttp.ClientSession, address: str) -> ClusterMap | None:
@@ -86,19 +89,19 @@ class Joining:
                 f"{self._scheme}://{address}{JOIN_PATH}",
                 data=self._body,
                 headers=headers,
-                ssl=self._trust(),
+                ssl=self._trust() or True,
             ) as response:
                 body = await _read_body(response.content)
                 if response.status == 200:
                     return ClusterMap.decode(body)
                 self._refused(address, _message_in(body) or f"HTTP status {response.status}")
-        except (aiohttp.ClientError, TimeoutError, Corrupt) as error:
-            self._refused(address, str(error) or type(error).__name__)
+        except (aiohttp.ClientError, OSError, Corrupt) as error:
+            self._refused(address, why_no_response(error))
         return None
 
-    def _trust(self) -> ssl.SSLContext | bool:
-        """The TLS context for the request. True selects aiohttp's default."""
-        return True if self._certificates is None else self._certificates.now.asking
+    def _trust(self) -> ssl.SSLContext | None:
+        """The current TLS context; None without TLS."""
+        return None if self._certificates is None else self._certificates.now.asking
 
     def _refused(self, address: str, reason: str) -> None:
         if reason != self._refusals.get(address):

@@ -224,20 +224,21 @@ def settles(request: Request, error: WrongExpectedVersion | WrongExpectedTag | M
     return isinstance(expected, int) and isinstance(actual, int) and actual > expected
 
 
-def error_at_deadline(call: Call) -> AllsourceError:
+def error_at_deadline(call: Call, unreachable: str = "") -> AllsourceError:
     """The error for a call that timed out: `OutcomeUnknown` if it may have committed, otherwise the reason
-    why it did not."""
+    why it did not. `unreachable`: why no node is connected, if none is."""
+    why = f" ({unreachable})" if unreachable else ""
     if call.may_have_happened or (call.writes and call.sent_at):
         return OutcomeUnknown(
-            "no answer in time: the append may or may not have happened; "
+            f"no answer in time{why}: the append may or may not have happened; "
             "append the same events (with the same ids) again to find out"
         )
     error = call.last_error
     if isinstance(error, Rejected) and not isinstance(error, NotOwner):
         return error
     if call.partition < 0 or not call.writes:
-        return Unavailable("no node answered in time; nothing was changed")
+        return Unavailable(f"no node answered in time{why}; nothing was changed")
     return NoOwner(
-        f"no leader of partition {call.partition} could be reached in time; nothing was appended",
+        f"no leader of partition {call.partition} could be reached in time{why}; nothing was appended",
         partition=call.partition,
     )

@@ -172,8 +172,11 @@ class Client:
             dialler.dial_members(members)
             changed()
 
-        dispatcher = Dispatcher(self._inflight, learned, lambda: shut_out(dialler))
-        dialler = Dialler(self._config, dispatcher, changed, self._tls)
+        def unreachable() -> str:
+            return dialler.reasons()
+
+        dispatcher = Dispatcher(self._inflight, learned, lambda: shut_out(dialler), unreachable)
+        dialler = Dialler(self._config, dispatcher, changed, self._tls, self._timeout_s)
         self._dispatcher, self._dialler = dispatcher, dialler
         try:
             await connect_to_one(self._seeds, dialler, dispatcher.connected, wakeup, self._timeout_s)

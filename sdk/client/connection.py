@@ -56,8 +56,17 @@ class Listener(Protocol):
 class ConnectionOwner(Protocol):
     """The owner of the connection, which redials when it closes."""
 
-    def opened(self, connection: NodeConnection) -> None:
-        """The socket is connected; the handshake begins."""
+    @property
+    def limit_s(self) -> float:
+        """How long a handshake may take."""
+        ...
+
+    def advanced(self, connection: NodeConnection) -> None:
+        """The handshake has advanced by one step."""
+        ...
+
+    def established(self, connection: NodeConnection) -> None:
+        """The handshake is done."""
         ...
 
     def ended(self, connection: NodeConnection, why: Exception) -> None:
@@ -79,6 +88,9 @@ class NodeConnection(Connection[DiallerEvent]):
         self._why: Exception | None = None
         self.pending: dict[int, Call] = {}
         self.watching: dict[int, Call] = {}
+        self.round_trip_s = 0.0
+        """How long the node's last response in the handshake took."""
+        self._proved_at = 0.0
         self._awaiting_since = 0.0
         self._awaits_response = False
         self._written = 0
@@ -159,9 +171,13 @@ class NodeConnection(Connection[DiallerEvent]):
 
     # -- from Connection
 
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._owner.opened(self)
-        super().connection_made(transport)
+    @property
+    def handshake_timeout_s(self) -> float:
+        return self._owner.limit_s
+
+    def on_handshake_step(self) -> None:
+        self._proved_at = self._loop.time()
+        self._owner.advanced(self)
 
     def data_received(self, data: bytes) -> None:
         if self.closing:
@@ -175,6 +191,8 @@ class NodeConnection(Connection[DiallerEvent]):
             self._listener.answered(self, event.items)
         else:
             assert isinstance(event.by, Welcome)
+            self.round_trip_s = self._loop.time() - self._proved_at
+            self._owner.established(self)
             self._listener.established(self, event.by)
 
     def resume_writing(self) -> None:

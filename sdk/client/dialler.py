@@ -1,7 +1,7 @@
 """Keeps one connection to every node, and redials when one closes.
 
-Dialling works as between nodes (`cluster.sockets.dialling`), but with a longer timeout, because clients may
-be far away.
+Dialling works as between nodes (`cluster.sockets.dialling`). An attempt may take the client's whole
+timeout.
 """
 
 from __future__ import annotations
@@ -11,12 +11,14 @@ import random
 import ssl
 from collections.abc import Callable, Iterable, Mapping
 
+from allsource.client.addresses import written_address
 from allsource.client.cluster_map import Address
 from allsource.client.connection import AlreadyConnected, Listener, NodeConnection
 from allsource.cluster.protocol.handshake import DiallerConfig
-from allsource.cluster.sockets.dialling import Dialling, DialOptions
+from allsource.cluster.sockets.dialling import LIMIT_S, Dialling, DialOptions, reason_of
 
-CONNECT_TIMEOUT_S = 5.0
+CONNECT_TIMEOUT_S = 1.0
+"""How long a TCP connect may take before another is started beside it."""
 
 
 class Dialler:
@@ -29,13 +31,14 @@ class Dialler:
         listener: Listener,
         on_failure: Callable[[], None],
         tls: ssl.SSLContext | None = None,
+        timeout_s: float = 0.0,
     ) -> None:
-        """`tls`: the context for every connection; None for plain TCP."""
+        """`tls`: the context for every connection; None for plain TCP. `timeout_s`: the client's."""
         self.config = config
         self.listener = listener
         self._on_failure = on_failure
         self.dial_options = DialOptions(
-            random.random, CONNECT_TIMEOUT_S, None if tls is None else lambda: tls
+            random.random, CONNECT_TIMEOUT_S, None if tls is None else lambda: tls, max(LIMIT_S, timeout_s)
         )
         self._lines: dict[Address, _AddressDialler] = {}
         self.failures: dict[Address, Exception] = {}
@@ -55,6 +58,15 @@ class Dialler:
         """Whether a handshake at this address has succeeded, and its connection is still open."""
         line = self._lines.get(address)
         return line is not None and bool(line.node_id)
+
+    def reasons(self, addresses: Iterable[Address] | None = None) -> str:
+        """Each of these addresses, by default all, with the reason why it is not connected."""
+        found = []
+        for address in self._lines if addresses is None else addresses:
+            line, failure = self._lines.get(address), self.failures.get(address)
+            reason = (line.reasons() if line else "") or (reason_of(failure) if failure else "no response")
+            found.append(f"{written_address(*address)}: {reason}")
+        return "; ".join(found)
 
     async def close(self) -> None:
         """Close every connection and stop dialling."""
@@ -81,23 +93,23 @@ class _AddressDialler:
         self._opened_at = 0.0
         self._closed = False
         self._gone = asyncio.Event()
-        self._dialling: Dialling[NodeConnection] = Dialling(
-            address, self._make, self._failed, dialler.dial_options
-        )
+        self._connection: NodeConnection | None = None
+        self.limit_s = dialler.dial_options.limit_s
+        self._dialling = Dialling(address, self._make, self._failed, dialler.dial_options)
+        self.reasons = self._dialling.reasons
         self._dialling.dial()
 
     @property
     def node_id(self) -> str:
         """The connected node's id; empty if there is none."""
-        connection = self._dialling.trying
-        return connection.node_id if connection is not None else ""
+        return self._connection.node_id if self._connection is not None else ""
 
     async def close(self) -> None:
         """Disconnect and stop dialling. Returns when the socket is closed."""
         self._closed = True
         await self._dialling.stop()
-        if self._dialling.trying is not None:
-            self._dialling.trying.drop()
+        if self._connection is not None:
+            self._connection.drop()
             await self._gone.wait()
 
     def _make(self) -> NodeConnection:
@@ -108,18 +120,20 @@ class _AddressDialler:
 
     # -- called by the connection
 
-    def opened(self, connection: NodeConnection) -> None:
-        self._opened_at = self._loop.time()
-        self._dialling.opened(connection)
+    def advanced(self, connection: NodeConnection) -> None:
+        self._dialling.advanced(connection)
+
+    def established(self, connection: NodeConnection) -> None:
+        self._connection, self._opened_at = connection, self._loop.time()
+        self._dialling.established(connection)
 
     def ended(self, connection: NodeConnection, why: Exception) -> None:
-        if not self._dialling.over(connection):
+        if connection is not self._connection:
+            self._dialling.ended(connection, why)
             return
+        self._connection = None
         if self._closed:
             self._gone.set()
-        if connection.welcome is None:
-            self._dialling.failed(why)
-            return
         if not isinstance(why, AlreadyConnected):
             self._dialling.redial.lost(self._loop.time() - self._opened_at, why)
             self._dialling.retry()

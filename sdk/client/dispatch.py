@@ -35,13 +35,15 @@ _HINTS_MAX = 3
 
 class Dispatcher:
     """Routes and retries calls. `on_members` receives the members' addresses whenever a node reports them.
-    `shut_out` returns the reason if every node rejects this client permanently."""
+    `shut_out` returns the reason if every node rejects this client permanently, and `unreachable` says
+    why each address is not connected."""
 
     def __init__(
         self,
         inflight: InflightLimit,
         on_members: Callable[[Mapping[str, Address]], None],
         shut_out: Callable[[], AllsourceError | None] = lambda: None,
+        unreachable: Callable[[], str] = str,
     ) -> None:
         self.map = ClusterMap()
         self.routes = Routes(self.map)
@@ -50,6 +52,7 @@ class Dispatcher:
         """Set while at least one node is connected."""
         self._on_members = on_members
         self._shut_out = shut_out
+        self._unreachable = unreachable
         self._monitor = ClusterMonitor(self.routes, self)
         self._loop = asyncio.get_running_loop()
         self._waiting: list[Call] = []
@@ -352,10 +355,11 @@ class Dispatcher:
         if late:
             over = set(late)
             self._waiting = [call for call in self._waiting if call not in over]
+        reasons = self._unreachable() if late and not self.routes.open else ""
         for call in late:
             if not self.routes.open:
                 call.last_error = self._shut_out() or call.last_error
-            self._settle(call, error_at_deadline(call))
+            self._settle(call, error_at_deadline(call, reasons))
 
     def _retry_due_calls(self, now: float) -> None:
         if self._waiting:

@@ -21,7 +21,8 @@ SILENT_S = 0.25
 QUIET_S = 1.0
 """A node that has only long polls is pinged after this long."""
 DEAD_S = 3.0
-"""A connection that is silent for this long is closed and redialled."""
+"""A connection that is silent for this long is closed and redialled. Like the timeout of a probe, it is
+extended by two round trips of the connection, so that a slow network does not look like a dead node."""
 
 _LOOK_EVERY_S = 2.0
 _LOOK_SELDOM_S = 30.0
@@ -80,14 +81,14 @@ class ClusterMonitor:
     def _ask(self, connection: NodeConnection) -> None:
         node_id = connection.node_id
         self._awaiting_status.add(node_id)
-        call = self._dispatcher.ask(connection, DescribeCluster(), _LOOK_TIMEOUT_S)
+        call = self._dispatcher.ask(connection, DescribeCluster(), _extended(_LOOK_TIMEOUT_S, connection))
         call.future.add_done_callback(partial(self._on_status, node_id))
 
     def _ping(self, connection: NodeConnection) -> None:
         """Ask the node for any response."""
         node_id = connection.node_id
         self._awaiting_status.add(node_id)
-        call = self._dispatcher.ask(connection, Ping(), _LOOK_TIMEOUT_S)
+        call = self._dispatcher.ask(connection, Ping(), _extended(_LOOK_TIMEOUT_S, connection))
         call.future.add_done_callback(partial(self._heard, node_id))
 
     def _heard(self, node_id: str, answer: asyncio.Future[Pong]) -> None:
@@ -120,5 +121,10 @@ class ClusterMonitor:
             self.look_soon()
             self._dispatcher.leave_silent()
         for node, silence_s in silences.items():
-            if silence_s > DEAD_S:
-                self._routes.open[node].drop(TimeoutError(f"node {node} has been silent for {DEAD_S:g} s"))
+            connection = self._routes.open[node]
+            if silence_s > _extended(DEAD_S, connection):
+                connection.drop(TimeoutError(f"node {node} has been silent for {silence_s:.1f} s"))
+
+
+def _extended(timeout_s: float, connection: NodeConnection) -> float:
+    return timeout_s + 2 * connection.round_trip_s

@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
+from allsource.client.addresses import written_address
 from allsource.client.cluster_map import Address
 from allsource.client.connection import AlreadyConnected
 from allsource.client.dialler import Dialler
@@ -20,8 +21,8 @@ from allsource.cluster.protocol.frames import ProtocolError
 from allsource.storage.model.errors import AllsourceError, Unavailable
 
 OTHERS_S = 0.5
-"""After one node has rejected the client, the others have this long to accept it, because an operator may
-be rotating the secret node by node."""
+"""After one node has rejected the client, the others that are down have this long to accept it, because an
+operator may be rotating the secret node by node. One that is only slow has the client's whole timeout."""
 
 COMPARE_S = 0.25
 """How long the other addresses have to answer after the first one, so that a client that is given nodes of
@@ -51,7 +52,9 @@ async def connect_to_one(
         refused = [seed for seed in seeds if _is_permanent(dialler.failures.get(seed))]
         if len(refused) == len(seeds):
             break
-        if refused:
+        if refused and not any(
+            isinstance(dialler.failures.get(seed), TimeoutError | None) for seed in seeds
+        ):
             end = min(end, loop.time() + OTHERS_S)
         wakeup.clear()
         try:
@@ -98,12 +101,11 @@ def _is_permanent(failure: Exception | None) -> bool:
 
 
 def _why_not(seeds: Sequence[Address], dialler: Dialler, timeout_s: float) -> AllsourceError:
-    failures = [dialler.failures.get(seed) for seed in seeds]
-    for (host, port), failure in zip(seeds, failures, strict=True):
+    reasons = dialler.reasons(seeds)
+    for seed in seeds:
+        failure = dialler.failures.get(seed)
         if isinstance(failure, ProtocolError) and failure.code in _PERMANENT:
-            return ConnectionRefused(f"{host}:{port}: {failure.message}", reason=failure.code)
-    reasons = "; ".join(
-        f"{host}:{port}: {failure or 'no answer'}"
-        for (host, port), failure in zip(seeds, failures, strict=True)
-    )
+            first = f"{written_address(*seed)}: {failure.message}"
+            is_all = reasons == f"{written_address(*seed)}: {failure}"
+            return ConnectionRefused(first if is_all else f"{first} (tried {reasons})", reason=failure.code)
     return Unavailable(f"no node could be reached within {timeout_s:g} s ({reasons})")

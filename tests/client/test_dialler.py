@@ -28,7 +28,6 @@ async def test_closing_does_not_wait_for_a_connection_whose_dial_was_cancelled(
 
     async def connect(_loop: Any, make: Callable[[], NodeConnection], *_: Any) -> None:
         connection = make()
-        connection._owner.opened(connection)
         made.append(connection)
         await asyncio.Event().wait()
 

@@ -635,6 +635,9 @@ class FullAtFirst:
     def dial(self, addresses: list[tuple[str, int]]) -> None:
         self.dialled += addresses
 
+    def reasons(self, addresses: list[tuple[str, int]]) -> str:
+        return "; ".join(str(self.failures[address]) for address in addresses)
+
 
 async def test_a_wrong_cluster_is_reported_immediately(cluster: FakeCluster) -> None:
     with pytest.raises(ConnectionRefused) as caught:

@@ -20,6 +20,7 @@ class FakeConnection:
         self.node_id = node_id
         self.silence = 0.0
         self.quiet = 0.0
+        self.round_trip_s = 0.0
         self.pending: dict[int, Call] = {}
         self.closed_because: Exception | None = None
 

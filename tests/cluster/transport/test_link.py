@@ -27,6 +27,7 @@ from allsource.storage.model.errors import AllsourceError, OutcomeUnknown, Overl
 from allsource.storage.model.events import BINARY, NewEvent
 from tests.cluster.live import Recorder, Route, serve, until
 from tests.cluster.protocol.wire_samples import BEAT, dialler
+from tests.network import NameServer
 
 pytestmark = pytest.mark.usefixtures("hang_up")
 
@@ -47,14 +48,14 @@ class Cut:
 
 
 @asynccontextmanager
-async def linked(handler: Recorder, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cut]:
+async def linked(
+    handler: Recorder, monkeypatch: pytest.MonkeyPatch, host: str = "127.0.0.1"
+) -> AsyncIterator[Cut]:
     """While the route is cut, connection attempts get no response, because the first packet is lost too."""
     server = await serve(handler)
     route = await Route(server.port).open()
     told = Recorder()
-    links = PeerLinks(
-        {"n2": ("127.0.0.1", route.port)}, dialler(), told, lambda: 0.5, connect_timeout_s=0.02
-    )
+    links = PeerLinks({"n2": (host, route.port)}, dialler(), told, lambda: 0.5, connect_timeout_s=0.02)
     cut = Cut(links, told, route, server)
     original = dialling.connect
 
@@ -181,22 +182,17 @@ async def test_a_peer_that_replaces_an_old_connection_is_redialled(
 
 
 async def test_a_failed_name_lookup_does_not_delay_a_renewal(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, names: NameServer
 ) -> None:
     """The same cut may make the name server unreachable, so its last result is used."""
-    async with linked(Recorder(), monkeypatch) as cut:
-        old, asked = cut.connections, asyncio.Event()
-
-        async def silent(*_: Any) -> list[str]:
-            asked.set()
-            await asyncio.Event().wait()
-            return []
-
-        monkeypatch.setattr(dialling, "resolve", silent)
-        monkeypatch.setattr(dialling, "RESOLVE_TIMEOUT_S", 10_000.0)
+    names.addresses["n2.test"] = ["127.0.0.1"]
+    async with linked(Recorder(), monkeypatch, "n2.test") as cut:
+        old = cut.connections
+        names.hold()
+        monkeypatch.setattr(dialling, "LOOKUP_OVERDUE_S", 10_000.0)
         cut.links.renew("n2")
         await until(lambda: not set(cut.connections) & set(old))
-        assert asked.is_set()
+        assert names.waiting
 
 
 async def test_closing_ends_a_renewal_too(monkeypatch: pytest.MonkeyPatch) -> None:
