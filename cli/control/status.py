@@ -80,6 +80,8 @@ class ClusterStatus:
     """A warning about what anyone on the network can do; empty if there is none."""
     founding_id: str = ""
     """Empty if the node is not a member yet, or runs a version without founding ids."""
+    clock_warnings: tuple[str, ...] = ()
+    """A sentence for each problem with a clock that the responding node sees."""
 
     @classmethod
     def read(cls, value: Mapping[str, Any]) -> ClusterStatus:
@@ -98,6 +100,7 @@ class ClusterStatus:
             tuple(_move(one) for one in value.get("moves", ())),
             value.get("open_to_others", ""),
             value.get("founding_id", ""),
+            tuple(value.get("clock_warnings", ())),
         )
 
     @property

@@ -68,6 +68,8 @@ def lines(overview: Overview, width: int) -> list[Line]:
     result: list[Line] = [[Span(f"ALARM: {alarm}", BAD)] for alarm in overview.alarms()]
     if overview.status is not None and overview.status.open_to_others:
         result.append([Span(f"INSECURE: {overview.status.open_to_others}", DOUBT)])
+    if overview.status is not None:
+        result += [[Span(f"CLOCK: {warning}", DOUBT)] for warning in overview.status.clock_warnings]
     result += _table([_cells(overview, node) for node in overview.nodes], width)
     result += [_warning(node) for node in overview.nodes if _still_holds(node)]
     if (status := overview.status) is not None:
@@ -129,7 +131,7 @@ def _cells(overview: Overview, node: NodeSample) -> dict[str, Span]:
         "free": Span("" if node.disk_free is None else size(node.disk_free)),
         "http": Span(node.http.partition("://")[2]),
         "address": Span(node.address),
-        "starts": Span(str(node.starts) if node.starts != 1 else "1"),
+        "starts": Span("" if node.state is ChildState.UNLAUNCHED else str(node.starts)),
     }
 
 
@@ -149,6 +151,9 @@ def _state(overview: Overview, node: NodeSample) -> Span:
         if (membership := overview.membership(node.id)) != "member":
             return Span(f"{word}, {membership or 'asks to join'}", DOUBT)
         return Span(word, GOOD if node.is_ready else DOUBT)
+    if node.state is ChildState.UNLAUNCHED:
+        verdict = overview.verdict(node.id)
+        return Span("silent, up to others", DOUBT) if verdict == UP else Span(verdict or "silent", BAD)
     if node.given_up:
         return Span("given up", BAD)
     if node.exit_signal:

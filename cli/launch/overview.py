@@ -27,6 +27,7 @@ class ChildState(Enum):
     READY = "it answers that it is ready"
     ENDED = "its process is gone"
     WAITING = "its process is gone, and will be started again"
+    UNLAUNCHED = "it is a member that the config file does not list, so it has no child process"
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +90,10 @@ class Overview:
         return said.most_common(1)[0][0] if said else ""
 
     def is_up(self, node: NodeSample) -> bool:
-        """Whether a node responds and its peers consider it up."""
+        """Whether a node responds and its peers consider it up. A member on another machine may be out of
+        our reach, so its peers decide alone."""
+        if node.state is ChildState.UNLAUNCHED and node.status is None:
+            return self.verdict(node.id) == UP
         return node.status is not None and self.verdict(node.id) in ("", UP)
 
     def missing(self) -> frozenset[str]:

@@ -13,6 +13,7 @@ from allsource.cli.control.processes import uptime_s
 from allsource.cli.launch.lines import bare
 from allsource.cli.launch.overview import NodeSample, Overview, Rates
 from allsource.cli.launch.supervisor import Child
+from allsource.cli.launch.watch import Unlaunched
 
 _DISK_EVERY_S, _DISK_AT_FIRST_S = 5.0, 0.5
 _RATES_EVERY_S = 0.5
@@ -21,7 +22,8 @@ _RATES_EVERY_S = 0.5
 class Sampler:
     """Samples the children. Run `poll_disks` as a background task to keep the disk sizes current."""
 
-    def __init__(self, children: Sequence[Child]) -> None:
+    def __init__(self, children: Sequence[Child], unlaunched: Unlaunched) -> None:
+        self._unlaunched = unlaunched
         self._children = children
         self._rates = Rates()
         self._rated_at = 0.0
@@ -29,13 +31,14 @@ class Sampler:
         self._free: dict[str, int] = {}
 
     def overview(self) -> Overview:
-        """The current state of all children."""
+        """The current state of all children, and of the other members."""
         now = time.monotonic()
-        statuses = [child.status for child in self._children if child.status is not None]
+        nodes = [*(self._seen(child, now) for child in self._children), *self._unlaunched.samples]
+        statuses = [node.status for node in nodes if node.status is not None]
         if statuses and now - self._rated_at >= _RATES_EVERY_S:
             self._rates.add(now, statuses)
             self._rated_at = now
-        return Overview([self._seen(child, now) for child in self._children], self._rates.by_partition())
+        return Overview(nodes, self._rates.by_partition())
 
     def _seen(self, child: Child, now: float) -> NodeSample:
         pid = child.node.pid if child.is_up else None

@@ -19,6 +19,8 @@ from allsource.cli.launch.lines import exit_message, restart_message, welcome
 from allsource.cli.launch.overview import Overview
 from allsource.cli.launch.sampling import Sampler
 from allsource.cli.launch.supervisor import Child
+from allsource.cli.launch.watch import Unlaunched
+from allsource.cli.web import web_of
 from allsource.config.schema import Settings
 from allsource.storage.model.printable import printable
 
@@ -31,25 +33,29 @@ class TableDisplay:
     def __init__(self, settings: Settings, config: Path, children: Sequence[Child]) -> None:
         self._settings = settings
         self._config = config
-        self._sampler = Sampler(children)
+        self._unlaunched = Unlaunched(children, web_of(settings))
+        self._sampler = Sampler(children, self._unlaunched)
         console = Console()
         self._live = Live(
             console=console,
             get_renderable=lambda: draw(self._sampler.overview(), console.width),
             refresh_per_second=_REFRESH_PER_S,
         )
-        self._disks: asyncio.Task[None] | None = None
+        self._polling: list[asyncio.Task[None]] = []
 
     def __enter__(self) -> TableDisplay:
         self._live.start()
-        self._disks = asyncio.create_task(self._sampler.poll_disks())
+        self._polling = [
+            asyncio.create_task(self._sampler.poll_disks()),
+            asyncio.create_task(self._unlaunched.watch()),
+        ]
         if places := where(self._settings):
             self._print(f"data in {places}", "")
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._disks is not None:
-            self._disks.cancel()
+        for task in self._polling:
+            task.cancel()
         self._live.stop()
 
     def started(self, child: Child) -> None:

@@ -16,7 +16,7 @@ import pytest
 from aiohttp import web
 
 from allsource.cli.control.processes import NodeProcess, until
-from allsource.cli.control.status import ClusterStatus
+from allsource.cli.control.status import ClusterStatus, NodeStatus
 from allsource.cli.launch import supervisor as supervising
 from allsource.cli.launch.lines import (
     JsonDisplay,
@@ -27,8 +27,9 @@ from allsource.cli.launch.lines import (
     welcome,
 )
 from allsource.cli.launch.overview import ChildState
+from allsource.cli.launch.sampling import Sampler
 from allsource.cli.launch.supervisor import FAILURES_MAX, Child, Supervisor
-from allsource.cli.launch.watch import watch
+from allsource.cli.launch.watch import Unlaunched, watch
 from allsource.cli.targets import DEFAULT_CONFIG
 from allsource.cli.web import PLAIN
 from allsource.config.load import load_settings
@@ -244,6 +245,25 @@ async def answering(node: str, pid: int, asked: list[str], founding_id: str = ""
         yield f"http://127.0.0.1:{runner.addresses[0][1]}"
     finally:
         await runner.cleanup()
+
+
+async def test_a_member_that_the_file_does_not_list_is_polled_until_it_leaves() -> None:
+    one = child("pass")
+    await Supervisor([one], RecordingDisplay(), restart=False).run()
+    async with answering("n4", 44, []) as url:
+        members = (
+            NodeStatus(one.id, "up", False, (), 1, "a", "h"),
+            NodeStatus("n4", "up", False, (), 1, "a", url.removeprefix("http://")),
+        )
+        one.status = ClusterStatus(one.id, 1, "c", "memory", "memory", "", members, (), map_version=2)
+        others = Unlaunched([one], PLAIN)
+        watching = asyncio.create_task(others.watch())
+        await until(lambda: any(sample.is_ready for sample in others.samples), TIMEOUT_S, "n4 to be seen")
+        assert [(node.id, node.pid) for node in Sampler([one], others).overview().nodes[1:]] == [("n4", 44)]
+        one.status = replace(one.status, nodes=members[:1], map_version=3)
+        await until(lambda: not others.samples, TIMEOUT_S, "n4 to leave")
+        watching.cancel()
+        await asyncio.gather(watching, return_exceptions=True)
 
 
 @pytest.mark.parametrize(("node", "is_by_hand"), [("n1", True), ("n2", False)])

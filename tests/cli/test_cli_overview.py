@@ -84,6 +84,15 @@ def row(overview: Overview, node_id: str, width: int = 200) -> str:
     return found
 
 
+@pytest.mark.parametrize("verdict", ["up", "down"])
+def test_the_peers_decide_about_a_member_that_does_not_respond_to_the_launch(verdict: str) -> None:
+    view = status("n1", ["n1"], ids=("n1", "n4"), states={"n4": verdict})
+    joined = NodeSample("n4", "a", "http://h", ChildState.UNLAUNCHED, by_hand=True)
+    overview = Overview([seen(1, status=view), joined])
+    assert verdict in row(overview, "n4")
+    assert bool(overview.alarms()) == (verdict == "down")
+
+
 def test_a_healthy_cluster() -> None:
     overview = Overview([seen(1), seen(2), seen(3)], {0: 1000.0, 1: 500.0})
     head, *rows = text_of(overview)[:4]
