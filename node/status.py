@@ -28,7 +28,7 @@ from allsource.config.schema import Settings
 from allsource.config.values import written_address
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.consumer_groups.idle import IdleGroups
-from allsource.node.observe.prometheus import MembershipMetrics, PartitionMetrics
+from allsource.node.observe.prometheus import ClockMetrics, MembershipMetrics, PartitionMetrics
 from allsource.node.replica.member import ServingNode
 from allsource.node.requests.context import RequestContext
 from allsource.node.requests.queue import LockFreeEventQueue
@@ -135,7 +135,7 @@ class NodeStatus:
 
     def describe(self) -> dict[str, Any]:
         """The cluster as JSON."""
-        promise, newest = guarantee_of(self._settings), self._map()
+        promise, newest, member = guarantee_of(self._settings), self._map(), self._member()
         return {
             "node": self._node_id,
             "pid": os.getpid(),
@@ -146,6 +146,7 @@ class NodeStatus:
             "durability": promise.durability,
             "durability_means": promise.meaning,
             "open_to_others": exposure_of(self._settings),
+            "clock_warnings": member.clock_watch.warnings() if member is not None else [],
             "replication_factor": newest.replication_factor,
             "map_version": newest.version,
             **self._recently_stored(),
@@ -324,6 +325,11 @@ class NodeStatus:
             sum(one.lacks or 0 for move in moves for one in move.catching_up),
             len(self._unavailable(self._member())),
         )
+
+    def clock_figures(self) -> ClockMetrics:
+        """The state of the clocks."""
+        member = self._member()
+        return member.clock_watch.figures if member is not None else ClockMetrics()
 
     def peer_states(self) -> Mapping[str, str]:
         """The state of every other node."""

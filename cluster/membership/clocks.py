@@ -49,6 +49,15 @@ class ClusterClock:
         bases = sorted([own, *fresh])
         return own - bases[(len(bases) - 1) // 2]
 
+    def peer_differences(self, wall_us: int, now: int) -> dict[str, int]:
+        """How far each recently heard peer's clock is ahead of that median."""
+        median = wall_us - now - self.difference(wall_us, now)
+        return {
+            peer: told.base_us - median
+            for peer, told in self._peers.items()
+            if now - told.heard_us <= FRESH_US
+        }
+
     def time(self, wall_us: int, now: int) -> int:
         """The timestamp for new events: this node's time, or the median if the two are too far apart."""
         difference = self.difference(wall_us, now)

@@ -229,6 +229,7 @@ class ClusterView(TypedDict):
     durability: str
     durability_means: str
     open_to_others: str
+    clock_warnings: list[str]
     replication_factor: int
     map_version: int
     stored_bytes: _Count

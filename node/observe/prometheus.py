@@ -75,6 +75,17 @@ class MembershipMetrics(NamedTuple):
     """Partitions of the whole cluster for which this node knows no live leader."""
 
 
+class ClockMetrics(NamedTuple):
+    """The state of the clocks, in seconds."""
+
+    offset_s: float = 0.0
+    """How far this node's clock is ahead of the median of the nodes' clocks."""
+    step_s: float = 0.0
+    """How far this node's clock has recently stepped forward."""
+    timestamps_ahead_s: float = 0.0
+    """How far the newest timestamp in this node's partitions is in the future."""
+
+
 class NodeView(Protocol):
     """The node state that `/metrics` exports in addition to the counters."""
 
@@ -103,6 +114,8 @@ class NodeView(Protocol):
         ...
 
     def membership_figures(self) -> MembershipMetrics: ...
+
+    def clock_figures(self) -> ClockMetrics: ...
 
     @property
     def waiting_reads(self) -> int: ...
@@ -275,6 +288,7 @@ class _NodeCollector(Collector):
         )
         yield from _groups(view.group_figures())
         yield _peers(view.peer_states())
+        yield from _clocks(view.clock_figures())
         yield _gauge(
             "storage_pressure",
             "1 while this node would reject appends because its disk is too slow or nearly full. If it "
@@ -291,6 +305,24 @@ def _build() -> dict[str, str]:
 
 def _gauge(name: str, text: str, value: float) -> Metric:
     return GaugeMetricFamily(f"allsource_{name}", text, value)
+
+
+def _clocks(clocks: ClockMetrics) -> Iterator[Metric]:
+    yield _gauge(
+        "clock_offset_seconds",
+        "How far this node's clock is ahead of the median of the nodes' clocks; negative if it is behind.",
+        clocks.offset_s,
+    )
+    yield _gauge(
+        "clock_step_seconds",
+        "For an hour after this node's clock has stepped by more than 5 s: how far; negative if backward.",
+        clocks.step_s,
+    )
+    yield _gauge(
+        "clock_timestamps_ahead_seconds",
+        "How far the newest event timestamp in this node's partitions is in the future.",
+        clocks.timestamps_ahead_s,
+    )
 
 
 def _counters(snapshot: MetricsSnapshot) -> Iterator[Metric]:

@@ -3,7 +3,8 @@
     assembly     builds a `ServingNode`
     member       `ServingNode`: acts on the outcomes of consensus
     driver       runs consensus on the event loop, and stops it on any exception
-    monitors     periodic checks of the peers, the disk and the clock
+    monitors     periodic checks of the peers and the disk
+    clock_watch  reports wrong wall clocks
     quarantine   the durable record of corrupt replicas
     scrub        the background scan for corruption
     exit         exit statuses, and immediate exit after a fatal error

@@ -30,9 +30,10 @@ from allsource.node.observe.leadership import LeadershipLog
 from allsource.node.reconcile.controller import Controller
 from allsource.node.reconcile.local_replicas import LocalReplicas
 from allsource.node.reconcile.reconciler import Reconciler
+from allsource.node.replica.clock_watch import ClockWatch
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.member import ServingNode
-from allsource.node.replica.monitors import ClockWatch, DiskWatch, PeerWatch, Rounds
+from allsource.node.replica.monitors import DiskWatch, PeerWatch, Rounds
 from allsource.node.replica.quarantine import DamagedPartitions
 from allsource.node.replica.scrub import Scrub
 from allsource.node.requests.context import RequestContext
@@ -139,7 +140,14 @@ def build_member(context: ReplicaContext) -> ServingNode:
         pages = Pages(storage, entries, settings.limits)
         service, batcher = _build_requests(context, driver, entries, pages, cluster_clock)
         disk = DiskWatch(storage, core, driver.yield_leadership, clocks.steady, log)
-        clock = ClockWatch(cluster_clock, clocks.steady, clocks.wall, log)
+        clock = ClockWatch(
+            context.node_id,
+            cluster_clock,
+            clocks.steady,
+            clocks.wall,
+            lambda: max((group.log.last_timestamp_us for group in core.groups.values()), default=0),
+            log,
+        )
         reconciler = Reconciler(
             context.node_id,
             present,
@@ -202,6 +210,7 @@ def build_member(context: ReplicaContext) -> ServingNode:
             ),
             leadership_log=LeadershipLog(log.info, context.loop.call_later),
             cluster_clock=cluster_clock,
+            clock_watch=clock,
             clock=clocks.steady,
             instruments=context.instruments,
             log=log,

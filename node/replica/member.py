@@ -21,6 +21,7 @@ from allsource.node.observe.leadership import LeadershipLog
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.reconcile.controller import Controller
 from allsource.node.reconcile.reconciler import Reconciler
+from allsource.node.replica.clock_watch import ClockWatch
 from allsource.node.replica.driver import Driver
 from allsource.node.replica.exit import end_for_broken_state, end_for_failed_sync
 from allsource.node.replica.monitors import PeerWatch, Rounds
@@ -54,6 +55,7 @@ class ServingNode:
         scrub: Scrub,
         leadership_log: LeadershipLog,
         cluster_clock: ClusterClock,
+        clock_watch: ClockWatch,
         clock: Callable[[], int],
         instruments: Instruments,
         log: FilteringBoundLogger,
@@ -76,6 +78,7 @@ class ServingNode:
         self.scrub = scrub
         self._leadership_log = leadership_log
         self._cluster_clock = cluster_clock
+        self.clock_watch = clock_watch
         self._clock = clock
         self._instruments = instruments
         self._log = log

@@ -1,4 +1,4 @@
-"""Periodic checks of a node's peers, disk and clock, and the reactions to them."""
+"""Periodic checks of a node's peers and disk, and the reactions to them."""
 
 from __future__ import annotations
 
@@ -9,11 +9,9 @@ from typing import Protocol
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.consensus.multiraft import MultiRaft
-from allsource.cluster.membership.clocks import DIFFERENCE_MAX_US, ClusterClock
 from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
 from allsource.cluster.membership.registry import Readiness
 from allsource.node.observe.instruments import Instruments
-from allsource.node.observe.log_backoff import LogBackoff
 from allsource.storage.interface import Refusal
 from allsource.storage.model.errors import DiskFull, Unavailable
 
@@ -120,33 +118,6 @@ class DiskWatch:
             else:
                 self._log.info("the disk has free space again; resuming leadership")
             self._outage = False
-
-
-class ClockWatch:
-    """Warns when this node's wall clock differs from the cluster's."""
-
-    def __init__(
-        self,
-        cluster_clock: ClusterClock,
-        clock: Callable[[], int],
-        wall_us: Callable[[], int],
-        log: FilteringBoundLogger,
-    ) -> None:
-        self._cluster_clock = cluster_clock
-        self._clock = clock
-        self._wall_us = wall_us
-        self._log = log
-        self._differs = LogBackoff(clock)
-
-    def look(self) -> None:
-        """Compare the two clocks."""
-        difference_us = self._cluster_clock.difference(self._wall_us(), self._clock())
-        if abs(difference_us) > DIFFERENCE_MAX_US and self._differs.holds():
-            self._log.warning(
-                "this node's clock differs from the cluster's; correct it. Event timestamps use the median "
-                "of the nodes' clocks",
-                ahead_s=round(difference_us / 1e6, 1),
-            )
 
 
 class Rounds:

@@ -14,7 +14,13 @@ from allsource.cluster.protocol.requests import AppendResult
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.observe import metrics as names
 from allsource.node.observe.metrics import LockFreeMetrics
-from allsource.node.observe.prometheus import MembershipMetrics, NodeView, PartitionMetrics, render
+from allsource.node.observe.prometheus import (
+    ClockMetrics,
+    MembershipMetrics,
+    NodeView,
+    PartitionMetrics,
+    render,
+)
 from allsource.storage.open import open_storage
 from allsource.storage.postgres.storage import PostgresStorage
 from tests.node.appends import append, events
@@ -32,6 +38,9 @@ class View:
     refuses_appends = True
     waiting_reads = 41
     damaged: Mapping[int, str] = MappingProxyType({5: "record 7 fails its CRC"})
+
+    def clock_figures(self) -> ClockMetrics:
+        return ClockMetrics(-7.5, 60.0, 0.0)
 
     def info(self) -> Mapping[str, str]:
         return {"node": "n1", "cluster": 'a \\ "b"\n'}

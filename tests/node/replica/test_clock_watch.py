@@ -1,0 +1,63 @@
+"""A wrong clock is reported in the log, the metrics and the status."""
+
+from __future__ import annotations
+
+import structlog
+
+from allsource.cli.control.status import ClusterStatus
+from allsource.cluster.membership.clocks import ClusterClock
+from allsource.node.replica.clock_watch import STEP_REPORTED_US, ClockWatch
+from tests.node.appends import append, events
+from tests.node.members import Cluster, until
+
+YEAR_S = 365 * 86_400
+YEAR_US = YEAR_S * 1_000_000
+
+
+def warnings_of(cluster, node):
+    return ClusterStatus.read(cluster.views[node].describe()).clock_warnings
+
+
+def test_a_step_is_logged_at_once_and_reported_for_a_while():
+    now, ahead = 5, 0
+    with structlog.testing.capture_logs() as lines:
+        watch = ClockWatch(
+            "n1", ClusterClock(), lambda: now, lambda: now + ahead, lambda: 0, structlog.get_logger()
+        )
+        watch.look()
+        assert (lines, watch.warnings()) == ([], [])
+        ahead = YEAR_US
+        watch.look()
+        watch.look()
+    assert [(line["log_level"], line["ahead_s"]) for line in lines] == [("warning", YEAR_S)]
+    now += STEP_REPORTED_US + 1
+    watch.look()
+    watch.look()
+    assert (watch.figures.step_s, watch.warnings()) == (0, [])
+
+
+async def test_a_single_node_reports_its_step_and_then_the_timestamps_that_it_left():
+    async with Cluster(1) as cluster:
+        view = cluster.views["n1"]
+        assert warnings_of(cluster, "n1") == ()
+        cluster.ahead_us["n1"] = YEAR_US
+        await until(lambda: view.clock_figures().step_s > YEAR_S - 60)
+        assert "365 days" in warnings_of(cluster, "n1")[0]
+        await cluster.ask("n1", append(("s", events(1))))
+        cluster.ahead_us["n1"] = 0
+        await until(lambda: view.clock_figures().timestamps_ahead_s > YEAR_S - 600)
+        assert any("timestamp on node n1 is 365 days" in one for one in warnings_of(cluster, "n1"))
+
+
+async def test_every_node_names_the_wrong_clock_and_no_event_gets_its_time():
+    async with Cluster(3) as cluster:
+        cluster.ahead_us["n2"] = YEAR_US
+        await until(lambda: all(warnings_of(cluster, node) for node in cluster.members))
+        await until(lambda: cluster.views["n2"].clock_figures().offset_s > YEAR_S - 60)
+        for node in cluster.members:
+            assert any("node n2 is 365 days ahead" in one for one in warnings_of(cluster, node))
+        for number in range(32):
+            await cluster.ask("n2", append((f"s-{number}", events(1))))
+        for member in cluster.members.values():
+            member.clock_watch.look()
+            assert member.clock_watch.figures.timestamps_ahead_s < 600
