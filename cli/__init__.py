@@ -12,7 +12,8 @@ Shared code:
 - `app` dispatches and reports errors; `loop` and `stdio` set up the process; `__main__` starts it
 - `targets`, `web` and `trust` connect to a cluster; `control` runs nodes as local processes
 - `output`, `show` and `numbers` format output; `atomic_file` writes files
-- `append_input` parses events; `cut` finds a consistent cut
+- `append_input` reads the input of `append`; `records` splits JSON input, and `event_fields` parses it
+- `cut` finds a consistent cut
 - `legacy_data_dir` and `postgres_check` run checks before a node starts
 
 Each command is imported on first use, so a node does not load the others. Results go to standard output, as

@@ -9,19 +9,25 @@ from __future__ import annotations
 import os
 import stat
 import sys
-from codecs import BOM_UTF8
-from uuid import UUID
+from itertools import islice
 
 import click
 
+from allsource.cli.event_fields import EVENT_KEYS, check_keys, event_of, fields_of, id_in, value_of
+from allsource.cli.loop import run_loop
 from allsource.cli.output import note
+from allsource.cli.records import Record, Splitter, text_bytes_max
+from allsource.cli.targets import Target
+from allsource.client.limits import limits_of
+from allsource.cluster.protocol.handshake_frames import WireLimits
 from allsource.config import compat
-from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import JSON, NewEvent, new_event_id
-from allsource.storage.model.json_text import members, parse_json
-from allsource.storage.model.printable import printable
+from allsource.node.http.rawjson import in_utf8
+from allsource.storage.model.errors import InvalidRequest, TooLarge
+from allsource.storage.model.events import NewEvent, new_event_id
 
-_KEYS = {"type", "data", "metadata", "id"}
+EVENTS_MAX = 100_000
+"""The highest value of `limits.append_events_max`."""
+_USE_IMPORT = "use `allsource import` for many events"
 
 
 def deprecated(form: str) -> None:
@@ -37,47 +43,81 @@ def nothing_is_piped_in() -> bool:
         return False
 
 
-def given_data(data: str | None) -> bytes:
+def given_data(data: str | None, target: Target) -> bytes:
     """The bytes of DATA: the argument's, or standard input's if it is `-` or missing."""
     if data is not None and data != "-":
         return os.fsencode(data)
     if sys.stdin is None or (data is None and sys.stdin.isatty()):
         raise click.UsageError("missing DATA: pass one JSON value such as '{\"total\": 42}', or pipe it in")
-    raw = sys.stdin.buffer.read()
+    raw = _standard_input(target)
     if not raw.strip():
         raise click.UsageError("missing DATA: standard input is empty")
     return raw
 
 
-def events_of_lines(raw: bytes) -> list[NewEvent]:
-    """Parse one event per non-empty line. Raises `InvalidRequest` with the line number."""
-    lines = raw.removeprefix(BOM_UTF8).splitlines()
-    return [_event(line, number) for number, line in enumerate(lines, 1) if line.strip()]
+def _standard_input(target: Target) -> bytes:
+    """Read as much as one append can hold. Only input above the default limit needs the cluster's."""
+    most = text_bytes_max(WireLimits())
+    raw = sys.stdin.buffer.read(most + 1)
+    if len(raw) > most:
+        most = text_bytes_max(run_loop(_limits(target)))
+        raw += sys.stdin.buffer.read(max(0, most + 1 - len(raw)))
+    if len(raw) > most:
+        raise TooLarge(
+            f"standard input is too large: it has more than {most:,} bytes, which no append can hold"
+            f" (limits.append_bytes_max); {_USE_IMPORT}",
+            limit=most,
+        )
+    return raw
 
 
-def _event(line: bytes, number: int) -> NewEvent:
-    what = f"line {number}"
-    match parse_json(line, what):
-        case {"type": str(type_), "data": _, **others} if others.keys() <= _KEYS:
-            text = members(line.decode())
-            metadata = b"" if others.get("metadata") is None else text["metadata"].encode()
-            try:
-                return NewEvent(type_, text["data"].encode(), metadata, JSON, _id(others.get("id")))
-            except InvalidRequest as error:
-                raise InvalidRequest(f"{what}: {error.message}") from None
-        case dict(found):
-            wrong = [key for key in ("type", "data") if key not in found] or sorted(found.keys() - _KEYS)
-            shown = f" (check {', '.join(map(repr, wrong))})" if wrong else ""
-            raise InvalidRequest(
-                f'{what} is not {{"type": text, "data": value, "metadata"?: value, "id"?: UUID}}{shown}'
-            )
-    raise InvalidRequest(f"{what} is not a JSON object: {printable(line.decode())[:60]}")
+async def _limits(target: Target) -> WireLimits:
+    async with target.connect() as client:
+        return await limits_of(client)
 
 
-def _id(value: object) -> bytes:
-    if value is None:
-        return new_event_id()
+def data_of(raw: bytes) -> bytes:
+    """The bytes to store for DATA that is JSON."""
     try:
-        return UUID(value).bytes if isinstance(value, str) else b""
-    except ValueError:
-        raise InvalidRequest(f"id {value!r} is not a UUID") from None
+        return value_of(raw, "DATA")
+    except InvalidRequest as error:
+        lines = "use --lines for one event per line; " if b"\n" in raw.strip() else ""
+        raise InvalidRequest(
+            f'{error.message} ({lines}use --binary for other data; a JSON string needs quotes: "text")'
+        ) from None
+
+
+def metadata_of(option: str | None) -> bytes:
+    """The bytes to store for `--metadata`. `null` is no metadata, as over HTTP."""
+    try:
+        value = b"null" if option is None else value_of(os.fsencode(option), "--metadata")
+    except InvalidRequest as error:
+        raise InvalidRequest(f'{error.message} (a JSON string needs quotes: "text")') from None
+    return b"" if value == b"null" else value
+
+
+def events_of_lines(raw: bytes) -> list[NewEvent]:
+    """Parse one event per JSON object. Raises `InvalidRequest` with the line number."""
+    text = in_utf8(raw)
+    records = list(islice(Splitter(len(text)).feed(text, last=True), EVENTS_MAX + 1))
+    if len(records) > EVENTS_MAX:
+        raise TooLarge(
+            f"the input is too large: no append can hold more than {EVENTS_MAX:,} events; {_USE_IMPORT}",
+            limit=EVENTS_MAX,
+        )
+    lines: dict[bytes, Record] = {}
+    events = []
+    for record in records:
+        events.append(event := _event(record))
+        if (first := lines.setdefault(event.id, record)) is not record:
+            raise InvalidRequest(f"{record.place}: {first.place} has the same id; give each event its own")
+    return events
+
+
+def _event(record: Record) -> NewEvent:
+    fields = fields_of(record)
+    try:
+        check_keys(fields, ("type", "data"), EVENT_KEYS)
+        return event_of(fields, id_in(fields) or new_event_id())
+    except InvalidRequest as error:
+        raise InvalidRequest(f"{record.place}: {error.message}") from None

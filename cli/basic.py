@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, aclosing
 from shutil import get_terminal_size
@@ -12,7 +11,14 @@ from uuid import UUID
 
 import click
 
-from allsource.cli.append_input import deprecated, events_of_lines, given_data, nothing_is_piped_in
+from allsource.cli.append_input import (
+    data_of,
+    deprecated,
+    events_of_lines,
+    given_data,
+    metadata_of,
+    nothing_is_piped_in,
+)
 from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows, owner_map
 from allsource.cli.groups import echo_groups, states_of_groups
 from allsource.cli.loop import run_loop
@@ -24,9 +30,7 @@ from allsource.client.arguments import Consistency
 from allsource.client.client import PAGE_EVENTS
 from allsource.cluster.protocol.requests import AppendResult
 from allsource.config.backends import BACKENDS
-from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, new_event_id
-from allsource.storage.model.json_text import check_json
 
 GROUPS_S = 2.0
 """How long `status` waits for consumer groups. Short, because people run it on unhealthy clusters."""
@@ -152,13 +156,13 @@ def append(
     if data is None and type_ != _TYPE and not binary and nothing_is_piped_in():
         deprecated("append_without_data")
         data = "null"
-    raw = given_data(data)
+    raw = given_data(data, target)
     if lines:
         events = events_of_lines(raw)
     else:
-        extra = b"" if metadata is None else _checked(os.fsencode(metadata), "--metadata")
+        extra = metadata_of(metadata)
         chosen = new_event_id() if id_ is None else id_.bytes
-        body = raw if binary else _checked(raw, "DATA")
+        body = raw if binary else data_of(raw)
         events = [NewEvent(type_, body, extra, BINARY if binary else JSON, chosen)]
     result = run_loop(_append(target, stream, events, _expected(expected_version)))
     if as_json:
@@ -178,19 +182,6 @@ async def _append(
 ) -> AppendResult:
     async with target.connect() as client:
         return await client.append(stream, events, expected_version)
-
-
-def _checked(raw: bytes, what: str) -> bytes:
-    """Validate JSON text and strip the white space around it."""
-    try:
-        check_json(raw, what)
-    except InvalidRequest as error:
-        hint = ""
-        if what == "DATA":  # these options apply only to DATA
-            lines = "use --lines for one event per line; " if b"\n" in raw.strip() else ""
-            hint = f"{lines}use --binary for other data; "
-        raise InvalidRequest(f'{error.message} ({hint}a JSON string needs quotes: "text")') from None
-    return raw.strip(b" \t\r\n")
 
 
 def _appended(result: AppendResult) -> dict[str, Any]:

@@ -27,14 +27,16 @@ from allsource.cli.transfer.lines import (
 from allsource.cli.transfer.progress import ProgressLine, reporting_outages
 from allsource.cli.transfer.sections import (
     COMPRESSED,
+    ExistingExport,
     PlainSink,
+    ResumedSink,
     Sink,
     is_misnamed,
     sink_for,
     what_is_in,
 )
 from allsource.cli.transfer.selection import EndPositions, start_of, subscribed, type_options
-from allsource.client import Event, Subscription
+from allsource.client import Client, Event, Subscription
 from allsource.storage.model.errors import HistoryChanged, InvalidRequest
 from allsource.storage.model.groups import is_group_event
 from allsource.storage.model.subscriptions import Selection, selection_of
@@ -83,37 +85,25 @@ def export(
     selection = selection_of(None, tag, None, prefix, types, not_types)
     command = Export(selection, start_of(from_), what)
     place = "standard output" if str(file) == "-" else str(file)
-    with _opened(file) as opened:
-        try:
-            run_loop(command.run(target, file, opened))
-        except HistoryChanged as error:
-            raise HistoryChanged(
-                f"{place} has events that a restore or a forced recovery has lost since, so it cannot be"
-                " continued. Keep it if you need those events, and export into a new file",
-                **error.details,
-            ) from error
-        except KeyboardInterrupt:
-            note(f"interrupted after {command.progress.events:,} events")
-            if str(file) != "-":
-                note(f"{place} is intact up to that point; run the same command to resume")
-            raise
-    note(f"{command.progress.events:,} events exported to {place}")
-    return 0
-
-
-@contextmanager
-def _opened(file: Path) -> Iterator[BinaryIO]:
-    if str(file) != "-":
-        file.touch()
-        with file.open("r+b") as opened:
-            _claim(file, opened)
-            yield opened
-        return
-    if sys.stdout.isatty():
+    if str(file) == "-" and sys.stdout.isatty():
         raise click.UsageError(
             "cannot export to a terminal: redirect the output, or view events with `allsource tail`"
         )
-    yield sys.stdout.buffer
+    try:
+        run_loop(command.run(target, file))
+    except HistoryChanged as error:
+        raise HistoryChanged(
+            f"{place} has events that a restore or a forced recovery has lost since, so it cannot be"
+            " continued. Keep it if you need those events, and export into a new file",
+            **error.details,
+        ) from error
+    except KeyboardInterrupt:
+        note(f"interrupted after {command.progress.events:,} events")
+        if str(file) != "-" and file.exists():
+            note(f"{place} is intact up to that point; run the same command to resume")
+        raise
+    note(f"{command.progress.events:,} events exported to {place}")
+    return 0
 
 
 def _claim(file: Path, opened: BinaryIO) -> None:
@@ -139,27 +129,49 @@ class Export:
         self._count = 0
         """The number of events in the file, including earlier runs."""
 
-    async def run(self, target: Target, path: Path, file: BinaryIO) -> None:
+    async def run(self, target: Target, path: Path) -> None:
         async with target.connect() as client:
             now = await EndPositions.of(client, self._selection)
-            view = await client.cluster()
-            header = self._header(view)
-            sink, after = self._begin(path, file, header)
-            start: Start = "beginning" if after else self._start
-            async with subscribed(client, self._selection, after=after, start=start) as events:
-                if not after:
-                    sink.write(other_bytes(header))
-                    sink.end_section(SectionEnd(cursor=events.cursor, count=0))
-                async with reporting_outages(events):
+            header = self._header(await client.cluster())
+            if str(path) == "-":
+                await self._start_new(client, now, header, PlainSink(sys.stdout.buffer))
+                return
+            with self._opened(path) as file:
+                found = what_is_in(path, file)
+                if found is None:
+                    await self._start_new(client, now, header, sink_for(path, file))
+                    return
+                self._check_same(path, found, header)
+                async with subscribed(client, self._selection, after=found.mark.after) as events:
+                    self._count = found.mark.count
+                    sink = ResumedSink(path, file, found.size)
+                    if found.mark.continues and not now.missing(events.cursor):
+                        sink.end_section(SectionEnd.at(events.cursor, self._count, continues=False))
                     await self._write(events, now, sink)
 
-    def _begin(self, path: Path, file: BinaryIO, header: Header) -> tuple[Sink, str]:
-        """Return the sink and the cursor to resume from, which is empty for a new export."""
-        if str(path) == "-":
-            return PlainSink(file), ""
-        found = what_is_in(path, file)
-        if found is None:
-            return sink_for(path, file), ""
+    @contextmanager
+    def _opened(self, path: Path) -> Iterator[BinaryIO]:
+        """Open or create the file. A new file is removed if the export fails before its first event."""
+        is_new = not path.exists()
+        if is_new:
+            path.touch()
+        with path.open("r+b") as file:
+            _claim(path, file)
+            try:
+                yield file
+            except BaseException:
+                if is_new and not self._count:
+                    path.resolve().unlink(missing_ok=True)
+                raise
+
+    async def _start_new(self, client: Client, now: EndPositions, header: Header, sink: Sink) -> None:
+        async with subscribed(client, self._selection, start=self._start) as events:
+            sink.write(other_bytes(header))
+            sink.end_section(SectionEnd.at(events.cursor, 0, continues=now.missing(events.cursor) > 0))
+            await self._write(events, now, sink)
+
+    def _check_same(self, path: Path, found: ExistingExport, header: Header) -> None:
+        """Raise `InvalidRequest` unless this run continues the export in the file."""
         foundings = {founding_digest(found.header.export), founding_digest(header.export)} - {""}
         if found.header.cluster_id != header.cluster_id or len(foundings) > 1:
             raise InvalidRequest(f"{path} has events of another cluster; name another file")
@@ -168,10 +180,6 @@ class Export:
                 f"{path} was exported with {_options(found.header.events)}, but this command has"
                 f" {_options(self._what)}: use the same options or another file"
             )
-        file.truncate(found.size)
-        file.seek(found.size)
-        self._count = found.mark.count
-        return sink_for(path, file), found.mark.cursor
 
     def _header(self, view: Mapping[str, Any]) -> Header:
         whole = self._start == "beginning" and not (self._selection.types or self._selection.not_types)
@@ -190,20 +198,21 @@ class Export:
             return
         cursor, size, ends = events.cursor, 0, time.monotonic() + SECTION_S
         try:
-            async for batch in events.batches():
-                lines = _lines(batch.events)
-                sink.write(b"".join(lines))
-                cursor, missing = batch.cursor, now.missing(batch.cursor)
-                size += sum(map(len, lines))
-                self._count += len(lines)
-                self.progress.passed(len(lines), 1 - missing / total)
-                if size >= SECTION_BYTES or time.monotonic() >= ends or not missing:
-                    sink.end_section(SectionEnd(cursor=cursor, count=self._count))
-                    size, ends = 0, time.monotonic() + SECTION_S
-                if not missing:
-                    return
+            async with reporting_outages(events):
+                async for batch in events.batches():
+                    lines = _lines(batch.events)
+                    sink.write(b"".join(lines))
+                    cursor, missing = batch.cursor, now.missing(batch.cursor)
+                    size += sum(map(len, lines))
+                    self._count += len(lines)
+                    self.progress.passed(len(lines), 1 - missing / total)
+                    if size >= SECTION_BYTES or time.monotonic() >= ends or not missing:
+                        sink.end_section(SectionEnd.at(cursor, self._count, continues=missing > 0))
+                        size, ends = 0, time.monotonic() + SECTION_S
+                    if not missing:
+                        return
         except asyncio.CancelledError:
-            sink.end_section(SectionEnd(cursor=cursor, count=self._count))
+            sink.end_section(SectionEnd.at(cursor, self._count, continues=missing > 0))
             raise
         finally:
             self.progress.end()

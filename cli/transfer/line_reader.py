@@ -1,96 +1,151 @@
-"""Reads lines from a file or a pipe in a background thread and returns them in batches.
+"""Reads the input of `import` as UTF-8 text, in blocks of bounded size.
 
-Each batch holds the lines that arrived while the previous one was being stored. A fast source therefore
-gives large batches, and a slow one (`allsource tail -f --json | allsource import -`) has no delay.
+Compression and encoding are recognized by the content, because standard input has no name. A background
+thread reads ahead, so each batch holds the text that arrived while the previous one was being stored. A
+fast source therefore gives large batches, and a slow one (`allsource tail -f --json | allsource import -`)
+has no delay.
 """
 
 from __future__ import annotations
 
+import codecs
 import threading
-from collections import deque
-from collections.abc import Callable
-from io import BufferedReader
-from typing import Protocol, cast
+import zlib
+from collections.abc import Callable, Iterator
+from itertools import chain
+from typing import Protocol
 
 import zstandard
 
+from allsource.node.http.rawjson import encoding_of
 from allsource.storage.model.errors import InvalidRequest
 
 AHEAD_BYTES_MAX = 8 << 20
 """The limit for text that was read but not yet taken."""
-LINE_BYTES_MAX = 512 << 20
-"""Fits an event of 256 MiB encoded as base64."""
 _BLOCK = 1 << 20
-_FRAME = b"\x28\xb5\x2f\xfd"
+_ZSTD_STEP = 512
+"""The compressed bytes per decompression step, which expand to 16 MiB at most."""
+_GZIP = b"\x1f\x8b"
+_ZSTD = (b"\x28\xb5\x2f\xfd", b"\x50\x2a\x4d\x18")
+"""A frame, or the skippable frame with which `pzstd` begins."""
+_UNSUPPORTED = {b"BZh": "bzip2", b"\xfd7zX": "xz", b"PK\x03\x04": "zip", b"\x04\x22\x4d\x18": "lz4"}
 
 
 class Source(Protocol):
-    """A file or a decompressing reader."""
+    """A file or a pipe."""
 
     def read1(self, size: int = -1, /) -> bytes: ...
 
 
-class _PartialReads:
-    """Adapts a pipe so that `read` returns the available bytes without waiting for more."""
+def text_of(file: Source) -> Iterator[bytes]:
+    """Yield the file's text. Raises `InvalidRequest` if it is corrupt or its compression is cut off."""
+    start, blocks = _peek(iter(lambda: file.read1(_BLOCK), b""))
+    for magic, name in _UNSUPPORTED.items():
+        if start.startswith(magic):
+            raise InvalidRequest(
+                f"the input is compressed with {name}, but only gzip and zstd are read: decompress it into"
+                " a pipe to `allsource import -`"
+            )
+    if start.startswith(_GZIP):
+        blocks = _from_gzip(blocks)
+    elif start.startswith(_ZSTD):
+        blocks = _from_zstd(blocks)
+    start, blocks = _peek(blocks)
+    encoding = encoding_of(start)
+    yield from blocks if encoding.startswith("utf-8") else _in_utf8(blocks, encoding)
 
-    def __init__(self, file: BufferedReader) -> None:
-        self.read = file.read1
+
+def _peek(blocks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
+    """At least the first four bytes, if there are that many, and all blocks."""
+    start = b""
+    for block in blocks:
+        start += block
+        if len(start) >= 4:
+            break
+    return start[:4], chain([start], blocks)
 
 
-def unpacked(file: BufferedReader) -> Source:
-    """Return the file's text, decompressed if it starts with zstd's magic number."""
-    if not file.peek(len(_FRAME)).startswith(_FRAME):
-        return file
-    unpacker = zstandard.ZstdDecompressor()
-    return cast(Source, unpacker.stream_reader(_PartialReads(file), read_across_frames=True, closefd=False))  # type: ignore[arg-type]
+def _from_gzip(blocks: Iterator[bytes]) -> Iterator[bytes]:
+    member = None
+    try:
+        for block in blocks:
+            rest = block
+            while rest := rest if member else rest.lstrip(b"\0"):  # members may be padded with zeros
+                member = member or zlib.decompressobj(wbits=zlib.MAX_WBITS | 16)
+                yield member.decompress(rest, _BLOCK)
+                rest = member.unconsumed_tail
+                if member.eof:
+                    rest, member = member.unused_data, None
+    except zlib.error as error:
+        raise InvalidRequest(f"the gzip data is corrupt: {error}") from None
+    if member:
+        raise InvalidRequest("the gzip data is cut off")
 
 
-class LineReader:
-    """Reads a source in a daemon thread, which calls `notify` whenever there is something to take."""
+def _from_zstd(blocks: Iterator[bytes]) -> Iterator[bytes]:
+    decompressor, frame = zstandard.ZstdDecompressor(), None
+    try:
+        for block in blocks:
+            for at in range(0, len(block), _ZSTD_STEP):
+                rest = block[at : at + _ZSTD_STEP]
+                while rest:
+                    frame = frame or decompressor.decompressobj()
+                    yield frame.decompress(rest)
+                    rest, frame = (frame.unused_data, None) if frame.eof else (b"", frame)
+    except zstandard.ZstdError as error:
+        raise InvalidRequest(f"the zstd data is corrupt: {error}") from None
+    if frame:
+        raise InvalidRequest("the zstd data is cut off")
 
-    def __init__(self, source: Source, notify: Callable[[], None]) -> None:
+
+def _in_utf8(blocks: Iterator[bytes], encoding: str) -> Iterator[bytes]:
+    decoder = codecs.getincrementaldecoder(encoding)()
+    try:
+        for block in blocks:
+            yield decoder.decode(block).encode()
+        decoder.decode(b"", final=True)
+    except UnicodeDecodeError as error:
+        raise InvalidRequest(
+            f"the input begins as {encoding.upper()}, but is cut off or continues in another encoding"
+            f" ({error.reason}): save all of it as UTF-8"
+        ) from None
+
+
+class ReadAhead:
+    """Reads blocks in a daemon thread, which calls `notify` whenever there is something to take."""
+
+    def __init__(self, source: Iterator[bytes], notify: Callable[[], None]) -> None:
         self._source = source
         self._notify = notify
-        self._blocks: deque[bytes] = deque()
+        self._blocks: list[bytes] = []
         self._held = 0
         self._change = threading.Condition()
         self._error: Exception | None = None
         self._ended = False
-        self._rest = b""
-        threading.Thread(target=self._read, name="allsource-inflow", daemon=True).start()
+        threading.Thread(target=self._read, name="allsource-import", daemon=True).start()
 
-    def take(self) -> list[bytes] | None:
-        """Return the complete lines read so far: an empty list if there are none yet, None at the end. Text
-        after the last line break counts as a line. Raises the reading thread's error."""
+    def take(self) -> bytes | None:
+        """Return the text read so far: empty if there is none yet, None at the end. Raises the reading
+        thread's error, after the text that preceded it."""
         with self._change:
-            blocks, ended, error = list(self._blocks), self._ended, self._error
-            self._blocks.clear()
-            self._held = 0
+            blocks, ended = self._blocks, self._ended
+            self._blocks, self._held = [], 0
             self._change.notify()
-        lines = b"".join([self._rest, *blocks]).split(b"\n")
-        self._rest = lines.pop()
-        if len(self._rest) > LINE_BYTES_MAX:
-            raise InvalidRequest(
-                f"a line is longer than {LINE_BYTES_MAX} bytes: the input is not an export"
-            )
-        if lines or not ended:
-            return lines
-        if error is not None:
-            raise error
-        rest, self._rest = self._rest, b""
-        return [rest] if rest else None
+        if blocks or not ended:
+            return b"".join(blocks)
+        if self._error is not None:
+            raise self._error
+        return None
 
     def _read(self) -> None:
         try:
-            while block := self._source.read1(_BLOCK):
+            for block in filter(None, self._source):
                 with self._change:
                     self._blocks.append(block)
                     self._held += len(block)
                     self._notify()
                     while self._held > AHEAD_BYTES_MAX:
                         self._change.wait()
-        except zstandard.ZstdError as error:
-            self._error = InvalidRequest(f"the file is corrupt: {error}")
         except Exception as error:
             self._error = error
         with self._change:

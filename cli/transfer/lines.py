@@ -14,26 +14,28 @@ byte if they fit on one line. Anything else is base64-encoded:
 `version`, `position` and `timestamp` record where and when the event was originally stored.
 
 The first line of an export is its `Header`. Each section ends in a line with the cursor to resume from.
+The cursor ends in `...` if the export was not finished there.
 """
 
 from __future__ import annotations
 
 import base64
-import binascii
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 from uuid import uuid4
 
 import msgspec
 
+from allsource.cli.records import Place
 from allsource.client import Event, InvalidRequest, NewEvent
-from allsource.storage.model.events import BINARY, JSON
-from allsource.storage.model.partition import check_stream_id, tag_of
-from allsource.storage.model.printable import printable
+from allsource.storage.model.events import BINARY
+from allsource.storage.model.partition import tag_of
 from allsource.storage.model.times import rfc3339
 
 FORMAT = 1
+_CONTINUES = "..."
+"""Part of the cursor, because the `import` of 103af6a rejects unknown fields."""
 
 
 class Header(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
@@ -68,9 +70,22 @@ class SectionEnd(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
     """The end of a section."""
 
     cursor: str
-    """Resumes after the preceding events."""
     count: int
     """The number of events since the start of the export."""
+
+    @classmethod
+    def at(cls, cursor: str, count: int, *, continues: bool) -> SectionEnd:
+        return cls(cursor=cursor + _CONTINUES if continues else cursor, count=count)
+
+    @property
+    def continues(self) -> bool:
+        """Whether the export had more events to write. Release 103af6a never says so."""
+        return self.cursor.endswith(_CONTINUES)
+
+    @property
+    def after(self) -> str:
+        """The cursor that resumes after the preceding events."""
+        return self.cursor.removesuffix(_CONTINUES)
 
 
 class Stored(NamedTuple):
@@ -80,31 +95,18 @@ class Stored(NamedTuple):
     version: int
     """Its original version; 0 if the line has none."""
     event: NewEvent
-
-
-class _ExportLine(msgspec.Struct):
-    id: str
-    stream: str
-    type: str
-    data: msgspec.Raw
-    encoding: Literal["json", "base64", "json+base64"] = "json"
-    metadata: msgspec.Raw = msgspec.Raw(b"null")
-    metadata_encoding: Literal["json", "base64"] = "json"
-    version: int = 0
+    place: Place = Place(0)
 
 
 _raw = msgspec.json.Decoder(msgspec.Raw)
-_line = msgspec.json.Decoder(_ExportLine)
 _header = msgspec.json.Decoder(Header)
 _mark = msgspec.json.Decoder(SectionEnd)
-_text = msgspec.json.Decoder(str)
+_members = msgspec.json.Decoder(dict[str, msgspec.Raw])
 _encode = msgspec.json.Encoder().encode
 
 _EVENT = (
     b'{"id":"%b","stream":%b,"version":%d,"partition":%d,"position":%d%b,"type":%b,"timestamp":"%b"%b%b}\n'
 )
-_HEADER = b'{"allsource_export"'
-_MARK = b'{"cursor"'
 
 
 # -- writing
@@ -172,11 +174,14 @@ def other_bytes(line: Header | SectionEnd) -> bytes:
 def header_in(line: bytes) -> Header | None:
     """Parse a header; None if the line is not one. Raises `InvalidRequest` if it is invalid or
     unsupported."""
-    if not line.startswith(_HEADER):
+    try:
+        if "allsource_export" not in _members.decode(line):
+            return None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
     try:
         header = _header.decode(line)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise InvalidRequest(f"the export's first line cannot be read: {error}") from None
     if header.allsource_export != FORMAT:
         raise InvalidRequest(
@@ -187,63 +192,7 @@ def header_in(line: bytes) -> Header | None:
 
 def section_end_in(line: bytes) -> SectionEnd | None:
     """Parse a section end; None if the line is not one."""
-    if not line.startswith(_MARK):
-        return None
     try:
         return _mark.decode(line)
-    except msgspec.DecodeError:
+    except (msgspec.DecodeError, UnicodeDecodeError):
         return None
-
-
-def event_in(line: bytes) -> Stored:
-    """Parse an event. Raises `InvalidRequest` if the line is invalid."""
-    try:
-        found = _line.decode(line)
-    except (msgspec.DecodeError, RecursionError) as error:
-        raise InvalidRequest(f"{error}: {_beginning(line)}") from None
-    check_stream_id(found.stream)
-    if found.encoding == "json":
-        data = bytes(found.data)
-    else:
-        data = _bytes(found.data, "data")
-    metadata = b""
-    if found.metadata_encoding != "json":
-        metadata = _bytes(found.metadata, "metadata")
-    elif (given := bytes(found.metadata)) != b"null":
-        metadata = given
-    id_ = _id(found.id)
-    if found.encoding == "json+base64":  # stored as JSON, but `NewEvent` might reject these bytes
-        event = NewEvent(found.type, b"null", metadata, JSON, id_)
-        return Stored(found.stream, found.version, _with(event, data))
-    return Stored(
-        found.stream,
-        found.version,
-        NewEvent(found.type, data, metadata, JSON if found.encoding == "json" else BINARY, id_),
-    )
-
-
-def _with(event: NewEvent, data: bytes) -> NewEvent:
-    """A copy of the event with previously stored data, which is not validated again."""
-    again = Event("", 0, 0, 0, 0, event.id, event.type, data, event.metadata, event.encoding)
-    return NewEvent.again(again)
-
-
-def _id(text: str) -> bytes:
-    try:
-        raw = bytes.fromhex(text.replace("-", ""))
-    except ValueError:
-        raw = b""
-    if len(raw) != 16:
-        raise InvalidRequest(f"id {text!r} is not a UUID")
-    return raw
-
-
-def _bytes(raw: msgspec.Raw, what: str) -> bytes:
-    try:
-        return base64.b64decode(_text.decode(raw), validate=True)
-    except (msgspec.DecodeError, binascii.Error, ValueError):
-        raise InvalidRequest(f"{what} is not a base64 string, although its encoding is base64") from None
-
-
-def _beginning(line: bytes) -> str:
-    return printable(line[:60].decode(errors="replace"))

@@ -1,4 +1,4 @@
-"""`allsource import`: appends exported events to a running cluster.
+"""`allsource import`: appends the events of a file or a pipe to a running cluster.
 
 The cluster records the progress in a mark named after the export's id. The mark moves to the end of a
 section once all earlier events are stored. An import can therefore resume from any machine, and a
@@ -6,6 +6,9 @@ re-created cluster starts from the beginning.
 
 Two files can have the same id but different content, if one was copied or truncated by a power cut and both
 were continued. The mark therefore also stores a checksum of the section's last line.
+
+Other input, and an export that was filtered or whose keys were reordered, has no mark. Every event is then
+checked against its stream.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 from hashlib import blake2b
 from io import BufferedReader
 from pathlib import Path
@@ -22,14 +26,19 @@ from typing import NamedTuple
 
 import click
 
+from allsource.cli.event_fields import Fields, fields_of
 from allsource.cli.loop import run_loop
-from allsource.cli.output import say
+from allsource.cli.output import note, say
+from allsource.cli.records import Record, Splitter, text_bytes_max
 from allsource.cli.targets import Target, target_options
-from allsource.cli.transfer.line_reader import LineReader, unpacked
-from allsource.cli.transfer.lines import Header, Stored, event_in, header_in, section_end_in
+from allsource.cli.transfer.completeness import Completeness, LinesMissing
+from allsource.cli.transfer.events import EventReader
+from allsource.cli.transfer.line_reader import ReadAhead, text_of
+from allsource.cli.transfer.lines import Header, Stored, header_in, other_bytes, section_end_in
 from allsource.cli.transfer.progress import ProgressLine
 from allsource.cli.transfer.storing import Storing
 from allsource.client import Client, InvalidRequest, Mark, MarkRefused
+from allsource.client.limits import limits_of
 from allsource.storage.model.partition import partition_of
 
 
@@ -42,22 +51,31 @@ from allsource.storage.model.partition import partition_of
     help="If a stream already has other events, append the file's events after them.",
 )
 @click.option("--again", is_flag=True, help="Check every event, even in parts imported earlier.")
-def load(target: Target, file: Path, behind: bool, again: bool) -> int:
-    """Import events written by `allsource export`.
+@click.option(
+    "--partial", is_flag=True, help="Accept an export that was filtered, split or cut on purpose."
+)
+def load(target: Target, file: Path, behind: bool, again: bool, partial: bool) -> int:
+    """Import events from an export or other JSON.
 
-    `-` is standard input. Events keep their ids, types, data, metadata and order, and get new timestamps.
-    They keep their versions if their stream was empty. The import is idempotent: if it was interrupted or
-    the file has grown, run it again.
+    FILE holds JSON objects, one after the other or in an array, and may be compressed with gzip or zstd.
+    `-` is standard input. An object is a CloudEvent whose subject names its stream, or has the keys
+    "stream", "type" and "data", and optionally "metadata" and "id". Unknown keys are an error.
 
-    The import stops at a stream that has other events than the file, unless you pass --behind. An export
-    that was filtered by type or time is always appended after the existing events.
+    Events keep their ids, types, data, metadata and order, and get new timestamps. Exported events keep
+    their versions if their stream was empty. The import is idempotent, also without ids: if it was
+    interrupted or the file has grown, run it again.
+
+    The import fails if an export is cut off or lacks lines, unless you pass --partial. It stops at a stream
+    that has other events than the export, unless you pass --behind. Other input, and an export that was
+    filtered by type or time, is always appended after the existing events.
     """
-    command = Import(behind=behind, again=again)
+    command = Import(behind=behind, again=again, partial=partial)
     with _opened(file) as opened:
         try:
             run_loop(command.run(target, opened))
         except InvalidRequest as error:  # caused by the file or the cluster, not by the arguments
-            raise click.ClickException(error.message) from None
+            so_far = f" (so far: {command.summary()})" if command.progress.events else ""
+            raise click.ClickException(error.message + so_far) from None
         finally:
             command.progress.end()
     say(command.summary())
@@ -79,29 +97,27 @@ def _opened(file: Path) -> Iterator[BufferedReader]:
 class Import:
     """One run of `import`."""
 
-    def __init__(self, *, behind: bool, again: bool) -> None:
+    def __init__(self, *, behind: bool, again: bool, partial: bool = False) -> None:
         self.progress = ProgressLine("imported")
         self._behind = behind
         self._again = again
-        self._storing: Storing | None = None
-        self._place: _ImportMark | None = None
-        self._line = 0
-        self._at = 0
-        """Bytes of text that were read."""
-        self._known: _Section | None = None
-        """The last section that was imported earlier; None once the reader has passed it."""
-        self._ended: _Section | None = None
-        """The last section that was read."""
-        self._skipped = 0
-        """The number of events skipped because they were imported earlier."""
+        self._partial = partial
+        self._reader = EventReader()
+        self._completeness = Completeness()
+        self._part: _Part | None = None
+        self._new = 0
+        self._known = 0
+        """The number of events that were imported earlier."""
+        self._last_line = 0
+        self._noted_timestamps = False
 
     def summary(self) -> str:
         """What was done."""
-        stored = self._storing
-        new, known = (stored.new, stored.known) if stored else (0, 0)
-        words = [f"{new:,} events imported"]
-        if self._skipped + known:
-            words.append(f"{self._skipped + known:,} were there already")
+        words = [f"{self._new:,} events imported"]
+        if self._known:
+            words.append(f"{self._known:,} were there already")
+        if self._reader.repeated:
+            words.append(f"{self._reader.repeated:,} were repeated in the input")
         return ", ".join(words)
 
     async def run(self, target: Target, file: BufferedReader) -> None:
@@ -113,66 +129,144 @@ class Import:
 
         size = os.fstat(file.fileno()).st_size
         async with target.connect() as client:
-            reader = LineReader(unpacked(file), notify)
-            while (lines := reader.take()) is not None:
-                if lines:
-                    await self._take(client, lines)
-                    self._report_progress(file, size)
+            splitter = Splitter(text_bytes_max(await limits_of(client)))
+            source = ReadAhead(text_of(file), notify)
+            while (text := _taken(source, splitter)) is not None:
+                if text:
+                    await self._take(client, splitter.feed(text))
+                    self.progress.passed(
+                        0, os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size else None
+                    )
                 else:
                     await readable.wait()
                     readable.clear()
-            if self._known is not None:
-                raise _other_text()
+            await self._take(client, splitter.feed(b"", last=True))
+        if not self._partial:
+            self._check_end(is_blank=splitter.is_blank)
 
-    async def _take(self, client: Client, lines: list[bytes]) -> None:
-        if self._storing is None:
-            await self._begin(client, header_in(lines[0]))
-        assert self._storing is not None
-        events: list[Stored] = []
-        before = self._ended
+    def _check_end(self, *, is_blank: bool) -> None:
+        if is_blank:
+            raise InvalidRequest("the input is empty; if that is expected, pass --partial")
+        if self._part is not None and self._part.imported is not None:
+            raise _other_text(self._last_line)
         try:
-            self._read(lines, events)
-        finally:  # still store the events before an invalid line
-            await self._storing.store(events)
-            if self._place is not None and self._ended is not None and self._ended is not before:
-                await self._place.move(client, self._ended)
+            self._completeness.end()
+        except InvalidRequest as error:
+            raise InvalidRequest(f"line {self._last_line}: {error.message}") from None
+        if self._completeness.in_export and not self._completeness.events:
+            note("allsource: the export has no events")
 
-    async def _begin(self, client: Client, header: Header | None) -> None:
+    async def _take(self, client: Client, records: Iterator[Record]) -> None:
+        try:
+            for record in records:
+                self._last_line = record.place.line
+                if self._part is not None and self._part.imported is not None:
+                    self._pass_over(record, self._part, self._part.imported)
+                    continue
+                fields = fields_of(record)
+                if self._part is None or "allsource_export" in fields:
+                    await self._store()
+                    self._part = await self._begin(client, record)
+                if "allsource_export" not in fields:
+                    self._read(record, fields, self._part)
+                elif self._part.header is None:
+                    raise InvalidRequest(f"{record.place}: the export's first line cannot be read")
+        except InvalidRequest:
+            await self._store()  # the events before an invalid line
+            raise
+        await self._store()
+
+    async def _begin(self, client: Client, record: Record) -> _Part:
+        try:
+            header = header_in(record.text)
+            if header is not None and not self._partial:
+                self._completeness.header()
+        except InvalidRequest as error:
+            raise InvalidRequest(f"{record.place}: {error.message}") from None
         partitions = len((await client.cluster())["partitions"])
-        whole = header is not None and header.whole_streams
-        self._storing = Storing(client, partitions, whole=whole, behind=self._behind)
-        if header is not None:
-            self._place = _ImportMark(header.export, partitions)
-            self._known = await self._place.read(client, again=self._again)
+        whole = header is not None and header.whole_streams and not self._partial
+        part = _Part(header, Storing(client, partitions, whole=whole, behind=self._behind))
+        if header is not None and not self._partial and other_bytes(header) == record.text + b"\n":
+            part.size = len(record.text) + 1
+            part.mark = _ImportMark(client, header.export, partitions)
+            part.imported = await part.mark.read(again=self._again)
+        return part
 
-    def _read(self, lines: list[bytes], events: list[Stored]) -> None:
-        """Parse the lines that were not imported earlier into `events`."""
-        for line in lines:
-            self._line += 1
-            self._at += len(line) + 1
-            if self._known is not None:
-                self._pass_over(line, self._known)
-            elif section_end_in(line):
-                self._ended = _Section.ending(self._at, line)
-            elif line.strip() and not (self._line == 1 and header_in(line)):
-                try:
-                    events.append(event_in(line))
-                except InvalidRequest as error:
-                    raise InvalidRequest(f"line {self._line}: {error.message}") from None
+    def _read(self, record: Record, fields: Fields, part: _Part) -> None:
+        """Add an event or a section end to what is to be stored."""
+        part.size += len(record.text) + 1
+        try:
+            if "cursor" in fields and (end := section_end_in(record.text)):
+                if not self._partial:
+                    self._completeness.section_end(end)
+                part.ended = _Section.ending(part.size, record.text)
+                return
+            event = self._reader.read(record, fields, in_export=part.header is not None)
+        except InvalidRequest as error:
+            if isinstance(error, LinesMissing):  # their versions may have gaps
+                part.events, part.ended = [], None
+            raise InvalidRequest(f"{record.place}: {error.message}") from None
+        self._completeness.event()
+        if event is not None:
+            part.events.append(event)
+        if "timestamp" in fields and "position" not in fields and not self._noted_timestamps:
+            self._noted_timestamps = True
+            note(
+                f"allsource: {record.place}: 'timestamp' is not stored, because events get the time of the"
+                " import; move it into 'metadata' to keep it"
+            )
 
-    def _pass_over(self, line: bytes, known: _Section) -> None:
-        if self._at < known.size:
+    def _pass_over(self, record: Record, part: _Part, imported: _Section) -> None:
+        """Skip a line that was imported earlier."""
+        part.size += len(record.text) + 1
+        if part.size < imported.size:
             return
-        mark = section_end_in(line)
-        if mark is None or _Section.ending(self._at, line) != known:
-            raise _other_text()
-        self._skipped = mark.count
-        self._known = None
+        end = section_end_in(record.text)
+        if end is None or _Section.ending(part.size, record.text) != imported:
+            raise _other_text(record.place.line)
+        self._completeness.skipped_to(end)
+        self._known += end.count
+        part.imported = None
 
-    def _report_progress(self, file: BufferedReader, size: int) -> None:
-        assert self._storing is not None
-        done = self._storing.new + self._storing.known - self.progress.events
-        self.progress.passed(done, os.lseek(file.fileno(), 0, os.SEEK_CUR) / size if size else None)
+    async def _store(self) -> None:
+        """Store the events that were read, and then move the mark."""
+        if (part := self._part) is None:
+            return
+        events, ended, storing = part.events, part.ended, part.storing
+        part.events, part.ended = [], None
+        new, known = storing.new, storing.known
+        try:
+            await storing.store(events)
+        finally:
+            self._new += storing.new - new
+            self._known += storing.known - known
+            self.progress.events += storing.new - new + storing.known - known
+        if part.mark is not None and ended is not None:
+            await part.mark.move(ended)
+
+
+def _taken(source: ReadAhead, splitter: Splitter) -> bytes | None:
+    try:
+        return source.take()
+    except InvalidRequest as error:
+        raise InvalidRequest(f"line {splitter.line}: {error.message}") from None
+
+
+@dataclass
+class _Part:
+    """One of the exports in the input, or the events before the first."""
+
+    header: Header | None
+    storing: Storing
+    mark: _ImportMark | None = None
+    imported: _Section | None = None
+    """The last section that was imported earlier; None once the reader has passed it."""
+    size: int = 0
+    """The bytes that were read, counting one line break per record."""
+    events: list[Stored] = field(default_factory=list)
+    """The events that were read but not yet stored."""
+    ended: _Section | None = None
+    """The last section that ended among them."""
 
 
 class _Section(NamedTuple):
@@ -192,30 +286,32 @@ class _ImportMark:
     """The mark that records an import's progress. Its generation, which only increases, holds the restart
     count in the high bits and the byte offset in the low bits. Its position holds the checksum."""
 
-    def __init__(self, export: str, partitions: int) -> None:
+    def __init__(self, client: Client, export: str, partitions: int) -> None:
+        self._client = client
         self._name = f"import:{export}"
         self._partition = partition_of(self._name, partitions)
         self._times = 0
 
-    async def read(self, client: Client, *, again: bool) -> _Section | None:
+    async def read(self, *, again: bool) -> _Section | None:
         """The last imported section; None to start from the beginning."""
-        found = await client.read_mark(self._partition, self._name)
+        found = await self._client.read_mark(self._partition, self._name)
         self._times, size = divmod(found.generation, _SIZES)
         if again:
             self._times += 1
         return _Section(size, found.position) if size and not again else None
 
-    async def move(self, client: Client, section: _Section) -> None:
+    async def move(self, section: _Section) -> None:
         generation = self._times * _SIZES + section.size
         with suppress(MarkRefused):  # another import is further ahead
-            await client.move_marks(self._partition, [Mark(self._name, section.check, generation)])
+            await self._client.move_marks(self._partition, [Mark(self._name, section.check, generation)])
 
 
 _SIZES = 1 << 44
 
 
-def _other_text() -> InvalidRequest:
+def _other_text(line: int) -> InvalidRequest:
     return InvalidRequest(
-        "this file does not match what was already imported from the same export: it is an older copy, or"
-        " it was continued separately. Pass --again to check every event and store the missing ones"
+        f"line {line}: this file does not match what was already imported from the same export: it is cut"
+        " off, edited or an older copy, or it was continued separately. Pass --again to check every event"
+        " and store the missing ones"
     )

@@ -11,6 +11,7 @@ from __future__ import annotations
 import io
 import os
 from collections.abc import Iterator
+from functools import cached_property
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, Protocol
 
@@ -81,6 +82,28 @@ class PackedSink:
         self._file.write(self._frame.compress(other_bytes(mark)) + self._frame.flush())
         sync(self._file)
         self._frame = self._compressor.compressobj()
+
+
+class ResumedSink:
+    """Continues an export. What follows its last section is removed only when there is something to write,
+    so a run that fails before that leaves the file as it was."""
+
+    def __init__(self, path: Path, file: BinaryIO, size: int) -> None:
+        self._path = path
+        self._file = file
+        self._size = size
+
+    @cached_property
+    def _sink(self) -> Sink:
+        self._file.truncate(self._size)
+        self._file.seek(self._size)
+        return sink_for(self._path, self._file)
+
+    def write(self, lines: bytes) -> None:
+        self._sink.write(lines)
+
+    def end_section(self, mark: SectionEnd) -> None:
+        self._sink.end_section(mark)
 
 
 def sync(file: BinaryIO) -> None:

@@ -22,6 +22,7 @@ from typing import NamedTuple, ParamSpec, TypeVar
 from allsource.cli.output import note
 from allsource.cli.transfer.lines import Stored
 from allsource.client import (
+    AccessDenied,
     Client,
     Event,
     EventIdConflict,
@@ -29,10 +30,10 @@ from allsource.client import (
     NewEvent,
     NotFound,
     OutcomeUnknown,
-    TooLarge,
     Unavailable,
     WrongExpectedVersion,
 )
+from allsource.storage.model.errors import Rejected
 from allsource.storage.model.partition import is_reserved, partition_of
 
 APPEND_EVENTS_MAX = 1000
@@ -76,7 +77,8 @@ class Storing:
         self._waits = False
 
     async def store(self, events: Iterable[Stored]) -> None:
-        """Store the events durably. Raises `StreamMismatch`, or `InvalidRequest` for an invalid event."""
+        """Store the events durably. Raises `StreamMismatch`, or the cluster's error for an event, with its
+        line. Of several errors, it raises the one on the earliest line."""
         by_partition: dict[int, list[Stored]] = {}
         for one in events:
             if is_reserved(one.stream):
@@ -85,9 +87,8 @@ class Storing:
         done = await asyncio.gather(
             *map(self._store_partition, by_partition.values()), return_exceptions=True
         )
-        for result in done:
-            if result is not None:
-                raise result
+        if errors := [error for error in done if error is not None]:
+            raise min(errors, key=lambda error: getattr(error, "details", {}).get("line", 0))
 
     async def _name_for_reserved(self, stream: str) -> str:
         """Where a format-1 stream with a reserved name goes. No client can create such a stream,
@@ -114,16 +115,13 @@ class Storing:
         while events:
             try:
                 done = await self._retrying(self._client.append_many, self._parts(events), timeout_s=CALL_S)
-            except TooLarge:
-                if len(events) == 1:
-                    raise
-                half = len(events) // 2
-                await self._append(events[:half])
-                events = events[half:]
+            except (InvalidRequest, AccessDenied) as error:
+                events = await self._append_first_half(events, error)
             except (WrongExpectedVersion, EventIdConflict) as error:
                 left = await self._not_there(events)
                 if len(left) == len(events) and isinstance(error, EventIdConflict):
-                    raise  # the ids are in another stream
+                    events = await self._append_first_half(events, error)  # an id is in another stream
+                    continue
                 self.known += len(events) - len(left)
                 events = left
             else:
@@ -134,6 +132,14 @@ class Storing:
                 else:
                     self.new += len(events)
                 return
+
+    async def _append_first_half(self, events: Sequence[Stored], error: Rejected) -> Sequence[Stored]:
+        """Halve a rejected append, until it fits or one event is the cause. Returns the other half."""
+        if len(events) == 1:
+            raise _at_line(events[0], error)
+        half = len(events) // 2
+        await self._append(events[:half])
+        return events[half:]
 
     def _parts(self, events: Sequence[Stored]) -> list[tuple[str, list[NewEvent], int]]:
         """Build a multi-stream append that keeps the event order, so a stream may appear several times."""
@@ -187,11 +193,12 @@ class Storing:
             if found is not None:
                 return found
             if not self._behind:
-                raise StreamMismatch(
+                mismatch = StreamMismatch(
                     f"stream {events[0].stream!r} has other events in the cluster than in the file, at"
                     f" version {events[0].version} or before; pass --behind to append the file's events"
-                    " after them"
+                    " after them, or --partial if you removed lines from the export"
                 )
+                raise _at_line(events[0], mismatch)
         return await self._anywhere(events)
 
     async def _at_their_versions(self, events: Sequence[Stored]) -> _Existing | None:
@@ -252,6 +259,10 @@ class Storing:
                 continue
             self._waits = False
             return answer
+
+
+def _at_line(one: Stored, error: Rejected) -> Rejected:
+    return type(error)(f"{one.place}: {error.message}", **error.details, line=one.place.line)
 
 
 def _stream(one: Stored) -> str:

@@ -123,14 +123,15 @@ def _check_keys(value: Any, what: str) -> None:
                 pending.append(one)
 
 
-def check_json(raw: bytes, what: str) -> None:
-    """Raise `InvalidRequest`, with the error's location, unless the bytes are one JSON value in UTF-8."""
+def check_json(raw: bytes, what: str, first_line: int = 1) -> None:
+    """Raise `InvalidRequest`, with the error's location, unless the bytes are one JSON value in UTF-8.
+    `first_line` is the line of a file on which they begin."""
     try:
         if not raw.isascii():
             raw.decode()
         _skip(raw)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        _parse(raw, what, _LENIENT)  # locates the error, and accepts escaped lone surrogates
+        _parse(raw, what, _LENIENT, first_line)  # locates the error, and accepts escaped lone surrogates
 
 
 def parse_json(raw: bytes, what: str) -> Any:
@@ -138,7 +139,7 @@ def parse_json(raw: bytes, what: str) -> Any:
     return _parse(raw, what, _STRICT)
 
 
-def _parse(raw: bytes, what: str, decoder: json.JSONDecoder) -> Any:
+def _parse(raw: bytes, what: str, decoder: json.JSONDecoder, first_line: int = 1) -> Any:
     try:
         text = raw.decode()
     except UnicodeDecodeError as error:
@@ -146,7 +147,7 @@ def _parse(raw: bytes, what: str, decoder: json.JSONDecoder) -> Any:
     try:
         return decoder.decode(text)
     except json.JSONDecodeError as error:
-        raise InvalidRequest(f"{what} is not JSON: {_pointer(text, error)}") from None
+        raise InvalidRequest(f"{what} is not JSON: {_pointer(text, error, first_line)}") from None
     except RecursionError:
         raise InvalidRequest(f"{what} is not JSON: it is nested too deeply") from None
     except ValueError as error:  # a repeated key, NaN, an integer of 5000 digits
@@ -178,38 +179,14 @@ def in_ascii(text: str) -> str:
     return "".join(c if c < _DELETE else json.dumps(c)[1:-1] for c in text)
 
 
-_SPACE = re.compile(r"[ \t\r\n]*")
-
-
-def members(text: str) -> dict[str, str]:
-    """The members of a JSON object, each value as its original text. `text` must be a valid JSON object."""
-    found: dict[str, str] = {}
-    at = _skip_space(text, _skip_space(text, 0) + 1)
-    while text[at] != "}":
-        key, at = _STRICT.raw_decode(text, at)
-        start = _skip_space(text, _skip_space(text, at) + 1)
-        _, at = _STRICT.raw_decode(text, start)
-        found[key] = text[start:at]
-        at = _skip_space(text, at)
-        if text[at] == ",":
-            at = _skip_space(text, at + 1)
-    return found
-
-
-def _skip_space(text: str, at: int) -> int:
-    match = _SPACE.match(text, at)
-    assert match is not None
-    return match.end()
-
-
-def _pointer(text: str, error: json.JSONDecodeError) -> str:
+def _pointer(text: str, error: json.JSONDecodeError, first_line: int) -> str:
     """What is wrong, where, and the text around it with an arrow."""
     line = text[error.pos - error.colno + 1 :].split("\n", 1)[0]
     start = max(0, error.colno - 1 - _AROUND_SHOWN)
     before = ("..." if start else "") + line[start : error.colno - 1]
     before += " " if before else ""
     after = line[error.colno - 1 : error.colno - 1 + _AROUND_SHOWN]
-    where = f"at line {error.lineno}, column {error.colno}"
+    where = f"at line {first_line + error.lineno - 1}, column {error.colno}"
     return f"{error.msg[:1].lower()}{error.msg[1:]} {where}: {before}-->{after or '(the end)'}"
 
 
@@ -228,5 +205,5 @@ def _refuse_constant(name: str) -> NoReturn:
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False).encode
 _encode_quickly = msgspec.json.Encoder().encode
 _STRICT = json.JSONDecoder(object_pairs_hook=_unique, parse_constant=_refuse_constant)
-_LENIENT = json.JSONDecoder(parse_constant=_refuse_constant)
+_LENIENT = json.JSONDecoder(parse_int=str, parse_constant=_refuse_constant)
 _skip = msgspec.json.Decoder(msgspec.Raw).decode

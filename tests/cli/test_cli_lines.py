@@ -9,12 +9,15 @@ from pathlib import Path
 
 import pytest
 
+from allsource.cli.event_fields import fields_of
+from allsource.cli.records import Place, Record
 from allsource.cli.show import event_json
+from allsource.cli.transfer.events import EventReader
 from allsource.cli.transfer.lines import (
     Header,
     SectionEnd,
+    Stored,
     event_bytes,
-    event_in,
     header_in,
     other_bytes,
     section_end_in,
@@ -22,6 +25,13 @@ from allsource.cli.transfer.lines import (
 from allsource.cli.transfer.sections import sink_for, what_is_in
 from allsource.client import Event, InvalidRequest, NewEvent
 from allsource.storage.model.events import BINARY, JSON, new_event_id
+
+
+def event_in(line: bytes) -> Stored:
+    record = Record(line, Place(1))
+    found = EventReader().read(record, fields_of(record))
+    assert found is not None
+    return found
 
 
 def stored(data: bytes, metadata: bytes = b"", encoding: int = JSON, stream: str = "{a}b") -> Event:

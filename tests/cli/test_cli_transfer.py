@@ -112,10 +112,7 @@ async def exported(target: Target, path: Path, **what: Any) -> int:
     """Export to a file as the command does, and return the number of events."""
     selection = selection_of(None, None, None, None, what.get("type", ()), ())
     command = Export(selection, "beginning", what)
-    with path.open("a+b"):  # create it if missing
-        pass
-    with path.open("r+b") as file:
-        await command.run(target, path, file)
+    await command.run(target, path)
     return command.progress.events
 
 

@@ -1,4 +1,4 @@
-"""Reformatting JSON text (one line, ASCII, split into members) preserves its value."""
+"""Reformatting JSON text (one line, ASCII) preserves its value."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.json_text import check_json, in_ascii, is_json, members, one_line, parse_json
+from allsource.storage.model.json_text import check_json, in_ascii, is_json, one_line, parse_json
 from tests.json_values import JSON_VALUES
 
 
@@ -37,13 +37,6 @@ def test_one_line_and_ascii_forms_keep_the_value(
 )
 def test_on_one_line(text: str, line: str) -> None:
     assert one_line(text) == line
-
-
-@given(st.dictionaries(st.text(), JSON_VALUES), st.sampled_from([None, 2]))
-def test_object_members_keep_their_original_text(value: dict[str, object], indent: int | None) -> None:
-    found = members(json.dumps(value, indent=indent))
-    assert {key: json.loads(text) for key, text in found.items()} == value
-    assert members(' { "n" : 1.50 , "o" : {"n":[1 ]}} ') == {"n": "1.50", "o": '{"n":[1 ]}'}
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,66 @@
+"""Checks that the input of `import` holds whole exports. Pure.
+
+Every section end counts the events before it, and says whether the export continues. So an export is whole
+if all counts are right, and its last line is a section end that does not continue.
+"""
+
+from __future__ import annotations
+
+from allsource.cli.transfer.lines import SectionEnd
+from allsource.storage.model.errors import InvalidRequest
+
+_PARTIAL = "pass --partial"
+
+
+class LinesMissing(InvalidRequest):
+    """Lines were removed from an export, or added to it."""
+
+
+class Completeness:
+    """Follows the lines of the input. Each method raises `InvalidRequest` at a sign of missing lines."""
+
+    def __init__(self) -> None:
+        self.in_export = False
+        self.events = 0
+        """The number of events in the current export."""
+        self._is_whole = True
+
+    def header(self) -> None:
+        """Another export begins."""
+        if not self._is_whole:
+            raise _cut_off("another export begins here, but the previous one")
+        self.in_export, self.events, self._is_whole = True, 0, False
+
+    def event(self) -> None:
+        self.events += 1
+        self._is_whole = not self.in_export
+
+    def skipped_to(self, end: SectionEnd) -> None:
+        """The lines up to this one were checked by an earlier import."""
+        self.events = end.count
+        self.section_end(end)
+
+    def section_end(self, end: SectionEnd) -> None:
+        if not self.in_export:
+            raise LinesMissing(
+                "this cursor line belongs to an export whose first line is missing. If you removed lines on"
+                f" purpose, {_PARTIAL}"
+            )
+        if end.count != self.events:
+            raise LinesMissing(
+                f"the export had {end.count:,} events up to this line, but the input has {self.events:,}."
+                f" If you removed or added lines on purpose, {_PARTIAL}"
+            )
+        self._is_whole = not end.continues
+
+    def end(self) -> None:
+        """The input has ended."""
+        if not self._is_whole:
+            raise _cut_off("the input ends here, but the export")
+
+
+def _cut_off(what: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"{what} lacks its closing cursor line, so it is cut off. Copy it again, or finish it by repeating"
+        f" `allsource export`, and then repeat the import. If you edited it on purpose, {_PARTIAL}"
+    )

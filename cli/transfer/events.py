@@ -1,0 +1,127 @@
+"""Turns the objects that `import` reads into events with ids. Pure.
+
+An object is a line as `export` writes it, of which only `stream`, `type` and `data` are required, or a
+CloudEvent. `EventReader.read` takes the object's fields, so other formats only need to rename theirs.
+
+An event without an id gets a hash of its content and of the previous such id in its stream. So the same
+input always gives the same ids, and two equal lines get different ones. The chain is per stream because an
+error stops each stream at a different line: a corrected file must keep the ids of the other streams.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from hashlib import blake2b
+
+from allsource.cli.event_fields import (
+    EVENT_KEYS,
+    Fields,
+    check_keys,
+    event_of,
+    id_in,
+    shown_json,
+    string_in,
+)
+from allsource.cli.records import Place, Record
+from allsource.cli.transfer.lines import Stored
+from allsource.node.http.cloudevents.incoming import Mode, cloud_events
+from allsource.storage.model.errors import InvalidRequest
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.partition import check_stream_id
+
+REMEMBERED_IDS = 100_000
+"""A repeated id is recognized at least this many events after its first use."""
+
+_REQUIRED = ("stream", "type", "data")
+_ORIGIN = ("version", "partition", "position", "tag", "tag_number", "timestamp")
+_KEYS = dict.fromkeys(("stream", *EVENT_KEYS, *_ORIGIN))
+_NO_ID = bytes(16)
+
+_Seen = dict[tuple[str, int, bytes], tuple[int, Place]]
+"""By stream, version and id: a hash of the event's content, and its place."""
+
+
+class EventReader:
+    """Reads the events of one input, in order. `repeated` counts the events that it listed again."""
+
+    def __init__(self) -> None:
+        self.repeated = 0
+        self._last_ids: dict[str, bytes] = {}
+        self._recent: _Seen = {}
+        self._older: _Seen = {}
+
+    def read(self, record: Record, fields: Fields, *, in_export: bool = False) -> Stored | None:
+        """The event; None if it repeats an earlier one with its id. Raises `InvalidRequest`."""
+        if "specversion" in fields:
+            found = _cloud_event(record)
+            # A redelivery may have other attributes, such as `traceparent`.
+            return self._once(found, hash((found.event.type, found.event.data)))
+        check_keys(fields, _REQUIRED, _KEYS)
+        stream = string_in(fields, "stream")
+        check_stream_id(stream)
+        id_ = id_in(fields)
+        event = event_of(fields, id_ or self._derived_id(stream, fields), was_stored=in_export)
+        found = Stored(stream, _version(fields), event, record.place)
+        return found if in_export or id_ is None else self._once(found, hash(event))
+
+    def _derived_id(self, stream: str, fields: Fields) -> bytes:
+        """A UUID of version 8. This derivation must never change, or a repeated import adds events."""
+        digest = blake2b(self._last_ids.get(stream, _NO_ID), digest_size=16)
+        for key in ("stream", "type", "data", "metadata", "version", "timestamp"):
+            digest.update(_canonical(fields.get(key, b"null")) + b"\n")
+        raw = bytearray(digest.digest())
+        raw[6], raw[8] = raw[6] & 0x0F | 0x80, raw[8] & 0x3F | 0x80
+        self._last_ids[stream] = id_ = bytes(raw)
+        return id_
+
+    def _once(self, found: Stored, content: int) -> Stored | None:
+        key = (found.stream, found.version, found.event.id)
+        earlier = self._recent.get(key) or self._older.get(key)
+        if earlier is None:
+            if len(self._recent) >= REMEMBERED_IDS:
+                self._older, self._recent = self._recent, {}
+            self._recent[key] = (content, found.place)
+            return found
+        if earlier[0] != content:
+            raise InvalidRequest(f"a different event on {earlier[1]} has the same id; give each its own")
+        self.repeated += 1
+        return None
+
+
+def _version(fields: Fields) -> int:
+    raw = fields.get("version", b"0")
+    if not raw.isdigit() or len(raw) > 18:
+        raise InvalidRequest(f"version must be the event's number in its stream, not {shown_json(raw)}")
+    return int(raw)
+
+
+def _canonical(raw: bytes) -> bytes:
+    """A text that does not depend on white space, key order or escapes. Numbers count as written."""
+    if raw[:1] not in b"[{" and raw.isascii() and b"\\" not in raw:
+        return raw
+    try:
+        return _encode_sorted(_decode_keeping_digits(raw.decode())).encode(errors="surrogatepass")
+    except RecursionError:
+        return raw
+
+
+_decode_keeping_digits = json.JSONDecoder(parse_int="#".__add__, parse_float="#".__add__).decode
+_encode_sorted = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode
+
+
+def _cloud_event(record: Record) -> Stored:
+    """The event that `POST /v1/append` stores for this CloudEvent."""
+    ((subject, draft),) = cloud_events(Mode.STRUCTURED, (), record.text, 1)
+    if subject is None:
+        raise InvalidRequest("subject: is missing; in a CloudEvent it names the event's stream")
+    check_stream_id(subject)
+    data = draft.data.raw
+    if draft.data.is_base64:
+        try:
+            data = base64.b64decode(data, validate=True)
+        except ValueError as error:
+            raise InvalidRequest(f"data_base64: not valid base64: {error}") from None
+    metadata = draft.metadata.raw if draft.metadata else b""
+    event = NewEvent(draft.type, data, metadata, draft.data.encoding, draft.id)
+    return Stored(subject, 0, event, record.place)
