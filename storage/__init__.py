@@ -12,6 +12,7 @@ Modules
     embedded/       the event store as a library, without a cluster
     repository      opens a repository by URL
     subscriptions/  subscriptions, for repositories and the cluster client
+    concurrency/    threads and background tasks, for the blocking APIs, the client and nodes
 
 One example per backend, to paste into ``python -m asyncio``::
 
@@ -32,8 +33,8 @@ One example per backend, to paste into ``python -m asyncio``::
 
 Constraints
     This package does not talk to other nodes. It stores Raft terms but does not act on them. It uses
-    asyncio only in `embedded`, `postgres`, `subscriptions` and `files.sync_thread`. From the rest of
-    allsource it imports only `config.schema` and `config.compat`. The pure modules do no I/O.
+    asyncio only in `concurrency`, `embedded`, `postgres`, `subscriptions` and `files.sync_thread`. From the
+    rest of allsource it imports only `config.schema` and `config.compat`. The pure modules do no I/O.
 
 Trade-offs
     *The log is the event store.* Events are not stored a second time by stream: a stream is read through an

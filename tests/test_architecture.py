@@ -53,6 +53,7 @@ MAY_IMPORT = {
         "allsource.cluster.protocol",
         "allsource.cluster.sockets",
         "allsource.config.compat",
+        "allsource.storage.concurrency",
         "allsource.storage.subscriptions",
         "allsource.storage.model",
     ),

@@ -21,10 +21,10 @@ from allsource.client.blocking_groups import BlockingConsumer, BlockingGroup, in
 from allsource.client.blocking_subscription import BlockingSubscription
 from allsource.client.client import DEFAULT_BACKOFF, PAGE_EVENTS, Client
 from allsource.client.consuming.options import Backoff, Poison, Table
-from allsource.client.loop_thread import LoopThread
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, PartitionPage
 from allsource.config import compat
+from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.model.answers import PartitionStats, StreamInfo
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event, Events
@@ -35,6 +35,8 @@ _T = TypeVar("_T")
 _H = TypeVar("_H", bound=Callable[..., Any])
 
 _AT_ONCE = 1000
+_STALL_S_MIN = 3.0
+"""A busy loop may run no callback for a moment, so a shorter timeout does not make it count as blocked."""
 
 
 class BlockingClient:
@@ -72,7 +74,7 @@ class BlockingClient:
             tls=tls,
             founding_id=founding_id,
         )
-        self._thread = LoopThread()
+        self._thread = LoopThread(stall_s=max(timeout_s, _STALL_S_MIN))
 
     @classmethod
     def connect(
@@ -113,8 +115,8 @@ class BlockingClient:
             raise
 
     def close(self) -> None:
-        """Close every connection and stop the thread. It is safe to call twice, and while other threads
-        wait: their calls end as described in `Client.close`."""
+        """Close every connection and stop the thread. It is safe to call twice, from a finalizer, and
+        while other threads wait: their calls end as described in `Client.close`."""
         self._thread.stop(self._client.close)
 
     def __enter__(self) -> BlockingClient:
@@ -141,7 +143,7 @@ class BlockingClient:
         """See `Client.append`."""
         if expected is not compat.UNSET:
             expected_version = arguments.deprecated_expected(expected, expected_version)
-        return self._wait(
+        return self._write(
             self._client.append(
                 stream,
                 events,
@@ -161,7 +163,7 @@ class BlockingClient:
         timeout_s: float | None = None,
     ) -> AppendResult:
         """See `Client.append_many`."""
-        return self._wait(
+        return self._write(
             self._client.append_many(parts, expected_tag=expected_tag, marks=marks, timeout_s=timeout_s)
         )
 
@@ -173,7 +175,7 @@ class BlockingClient:
         timeout_s: float | None = None,
     ) -> AppendResult:
         """See `Client.move_marks`."""
-        return self._wait(self._client.move_marks(partition, marks, timeout_s=timeout_s))
+        return self._write(self._client.move_marks(partition, marks, timeout_s=timeout_s))
 
     def read_stream(
         self,
@@ -464,7 +466,10 @@ class BlockingClient:
         return self._wait(self._client.cluster(timeout_s=timeout_s))
 
     def _wait(self, call: Coroutine[Any, Any, _T]) -> _T:
-        return self._thread.wait(call)
+        return self._thread.request(call)
+
+    def _write(self, call: Coroutine[Any, Any, _T]) -> _T:
+        return self._thread.request(call, writes=True)
 
     def _each(self, found: AsyncGenerator[_T, None], at_once: int = _AT_ONCE) -> Iterator[_T]:
         return self._thread.each(found, at_once)

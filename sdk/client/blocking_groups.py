@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from concurrent.futures import Future
-from contextvars import copy_context
+from contextvars import ContextVar
 from functools import partial, wraps
 from queue import Empty, SimpleQueue
 from threading import Semaphore, Thread
@@ -13,7 +12,8 @@ from typing import Any, Generic, TypeVar
 
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.group import ConsumerGroup, GroupState, ParkedEvent
-from allsource.client.loop_thread import LoopThread
+from allsource.storage.concurrency.loop_thread import LoopThread
+from allsource.storage.concurrency.threads import Starter, greenlet_starter, in_own_thread
 from allsource.storage.model.arguments import is_async, shown
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.subscriptions.subscription import Start
@@ -24,6 +24,10 @@ IDLE_S = 10.0
 _NOT_HANDED_ON = (SystemExit, KeyboardInterrupt, StopIteration)
 """If a handler raised these, they would stop the event loop or be lost."""
 _H = TypeVar("_H", bound=Callable[..., Any])
+
+_start_greenlet: ContextVar[Starter | None] = ContextVar("start_greenlet", default=None)
+"""Under gevent, handlers are greenlets in the thread that runs the consumer, because the application's
+connections belong to that thread."""
 
 
 class _Threads:
@@ -62,23 +66,15 @@ def in_a_thread(handler: Callable[..., Any]) -> Callable[..., Any]:
 
     threads = _Threads()
 
+    def call(*arguments: Any) -> None:
+        try:
+            handler(*arguments)
+        except _NOT_HANDED_ON as error:
+            raise RuntimeError(f"the handler raised {error!r}") from None
+
     @wraps(handler)
     async def handle(*arguments: Any) -> None:
-        ended: Future[None] = Future()
-        ended.set_running_or_notify_cancel()
-
-        def call() -> None:
-            try:
-                handler(*arguments)
-            except _NOT_HANDED_ON as error:
-                ended.set_exception(RuntimeError(f"the handler raised {error!r}"))
-            except BaseException as error:
-                ended.set_exception(error)
-            else:
-                ended.set_result(None)
-
-        threads.run(partial(copy_context().run, call))
-        await asyncio.wrap_future(ended)
+        await in_own_thread(partial(call, *arguments), _start_greenlet.get() or threads.run)
 
     return handle
 
@@ -103,7 +99,10 @@ class BlockingConsumer(Generic[_H]):
         """Run until another thread calls `stop()`, or until Ctrl-C. Both finish the events in progress
         first; a second Ctrl-C does not wait for them. Raises as `Consumer.run` does."""
 
+        starter = greenlet_starter()
+
         async def start() -> asyncio.Task[None]:
+            _start_greenlet.set(starter)
             return asyncio.create_task(self._consumer.run())
 
         async def end() -> None:
@@ -123,7 +122,7 @@ class BlockingConsumer(Generic[_H]):
         async def stop() -> None:
             self._consumer.stop()
 
-        self._thread.wait(stop())
+        self._thread.finish(stop())
 
 
 class BlockingGroup:
@@ -131,7 +130,7 @@ class BlockingGroup:
 
     def __init__(self, thread: LoopThread, group: ConsumerGroup) -> None:
         self.name = group.name
-        self._wait = thread.wait
+        self._wait = thread.request
         self._group = group
 
     def state(self) -> GroupState:

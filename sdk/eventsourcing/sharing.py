@@ -16,18 +16,20 @@ At interpreter exit the repositories close first, while their threads can still 
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import os
+import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
-from allsource.client.loop_thread import LoopThread
 from allsource.eventsourcing.errors import translated
 from allsource.eventsourcing.library import OperationalError
+from allsource.storage.concurrency.loop_thread import LoopThread
+from allsource.storage.concurrency.threads import current_owner, in_thread, start_thread
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.repository import EventStreamRepository, open_repository
 
@@ -36,9 +38,6 @@ _P = ParamSpec("_P")
 
 Question = Callable[Concatenate[EventStreamRepository, _P], Coroutine[Any, Any, _T]]
 """A call that is made in the repository's event loop."""
-
-_OWN_THREADS = "allsource-"
-"""The prefix of our threads' names."""
 
 
 class _Opened(NamedTuple):
@@ -96,10 +95,13 @@ class _Shared:
             self._leases.add(lease)
 
     def give_back(self, lease: int) -> None:
-        if threading.current_thread().name.startswith(_OWN_THREADS):
-            threading.Thread(target=self._give_back, args=(lease,)).start()
-        else:
+        if sys.is_finalizing():  # a frozen thread may hold the lock
+            return
+        if current_owner() is None:
             self._give_back(lease)
+        else:
+            with suppress(RuntimeError):  # the process exits, and `_at_exit` closes the repository
+                start_thread(partial(self._give_back, lease), "allsource-close")
 
     def _give_back(self, lease: int) -> None:
         with self._process_state.lock:
@@ -116,9 +118,7 @@ class _Shared:
 
 
 async def _leave(repository: EventStreamRepository) -> None:
-    # An exiting interpreter starts no thread. Every append that returned is already durable.
-    with suppress(RuntimeError):
-        await repository.__aexit__(None, None, None)
+    await repository.__aexit__(None, None, None)
 
 
 class Lease:
@@ -142,7 +142,7 @@ class Lease:
         with self._in_use() as shared:
             opened = shared.opened
             if opened is None:
-                opened = await asyncio.to_thread(shared.open)
+                opened = await in_thread(shared.open)
             return await opened.thread.answer(question(opened.repository, *given, **named))
 
     @contextmanager

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from allsource.client.blocking_subscription import BlockingSubscription
-from allsource.client.loop_thread import LoopThread
+from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamAppend, StreamInfo
 from allsource.storage.model.entry import Mark
@@ -64,6 +64,9 @@ class BlockingRepository:
     def _wait(self, call: Coroutine[Any, Any, _T]) -> _T:
         return self._thread.wait(call)
 
+    def _write(self, call: Coroutine[Any, Any, _T]) -> _T:
+        return self._thread.request(call, writes=True)
+
     @property
     def partition_count(self) -> int:
         """The number of partitions."""
@@ -85,7 +88,7 @@ class BlockingRepository:
 
     def save_stream(self, stream: EventStream) -> AppendResult | None:
         """See `EventStreamRepository.save_stream`."""
-        return self._wait(self._events.save_stream(stream))
+        return self._write(self._events.save_stream(stream))
 
     # -- appending
 
@@ -93,7 +96,7 @@ class BlockingRepository:
         self, entity_id: str, events: Events, expected_version: Expectation = "any"
     ) -> AppendResult:
         """See `EventStreamRepository.append_to_stream`."""
-        return self._wait(self._events.append_to_stream(entity_id, events, expected_version))
+        return self._write(self._events.append_to_stream(entity_id, events, expected_version))
 
     def append(
         self,
@@ -103,7 +106,7 @@ class BlockingRepository:
         marks: Iterable[Mark] = (),
     ) -> AppendResult:
         """See `EventStreamRepository.append`."""
-        return self._wait(
+        return self._write(
             self._events.append(
                 *appends, expected_version=expected_version, expected_tag=expected_tag, marks=marks
             )
@@ -117,11 +120,11 @@ class BlockingRepository:
         marks: Iterable[Mark] = (),
     ) -> AppendResult:
         """See `EventStreamRepository.append_many`."""
-        return self._wait(self._events.append_many(parts, expected_tag=expected_tag, marks=marks))
+        return self._write(self._events.append_many(parts, expected_tag=expected_tag, marks=marks))
 
     def move_marks(self, partition: int, marks: Iterable[Mark]) -> AppendResult:
         """See `EventStreamRepository.move_marks`."""
-        return self._wait(self._events.move_marks(partition, marks))
+        return self._write(self._events.move_marks(partition, marks))
 
     # -- reading
 

@@ -21,9 +21,9 @@ from structlog.typing import FilteringBoundLogger
 
 from allsource.cli.control.ports import LOOPBACK, free_ports
 from allsource.client import BlockingClient, Client
-from allsource.client.loop_thread import LoopThread
 from allsource.config.schema import AuthSettings, NodeSettings, Settings, StorageSettings
 from allsource.node.daemon import Node, start_node
+from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.model.arguments import seconds
 from allsource.storage.model.errors import AllsourceError
 from allsource.testing.faults import Faults

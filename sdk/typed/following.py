@@ -43,6 +43,10 @@ class TypedSubscription(Generic[V]):
     ) -> None:
         await self.base.__aexit__(kind, error, trace)
 
+    async def close(self) -> None:
+        """See `Subscription.close`."""
+        await self.base.close()
+
     @property
     def cursor(self) -> str:
         """The resume point after the last event or batch that was yielded."""
@@ -56,8 +60,8 @@ class TypedSubscription(Generic[V]):
     async def batches(self) -> AsyncGenerator[TypedBatch[V], None]:
         """Yield batches of events, each with the cursor after it."""
         base = self.base
-        while True:
-            track, span = await base.next_unpassed()
+        while found := await base.next_unless_closed():
+            track, span = found
             values: list[Recorded[V]] = []
             following = span.next
             for event in span.events:

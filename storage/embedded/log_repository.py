@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import os
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from pathlib import Path
@@ -16,6 +17,7 @@ from types import TracebackType
 from typing import NamedTuple, Self, TypeVar
 
 from allsource.config.schema import Limits
+from allsource.storage.concurrency.threads import in_thread
 from allsource.storage.embedded.group_sync import GroupSync
 from allsource.storage.embedded.queries import (
     NO_LIMIT,
@@ -26,6 +28,7 @@ from allsource.storage.embedded.queries import (
 )
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.interface import Storage
+from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamInfo
 from allsource.storage.model.append import (
     AppendRequest,
@@ -78,6 +81,8 @@ class LogRepository(EventStreamRepository):
         self._opener = opener
         self._is_entered = False
         self._opened: Storage | None = None
+        self._process = 0
+        """The id of the process that opened the storage."""
         self._sync: GroupSync
         self._ends: dict[int, PartitionState] = {}
         """The current end of each partition's log."""
@@ -90,13 +95,13 @@ class LogRepository(EventStreamRepository):
         self._is_entered = True
         opening: Future[Storage] = Future()
         try:
-            await asyncio.to_thread(_open, self._opener, opening)
+            await in_thread(_open, self._opener, opening)
             self._sync = GroupSync(opening.result())
         except BaseException:
             self._is_entered = False
             opening.add_done_callback(_close_again)  # if cancelled, the thread keeps running
             raise
-        self._opened = opening.result()
+        self._opened, self._process = opening.result(), os.getpid()
         self._ends, self._durable = {}, {}
         return self
 
@@ -105,12 +110,13 @@ class LogRepository(EventStreamRepository):
     ) -> None:
         storage, self._opened = self._opened, None
         self._is_entered = False
-        if storage is not None:
+        self._news.tell()  # subscriptions then find that the repository is closed
+        if storage is not None and self._process == os.getpid():  # a child must not close its parent's
             try:
                 await self._sync.close()
             finally:  # even if this task is cancelled, or the storage would stay locked
                 # Use a thread, because closing waits for a running checkpoint and a final sync.
-                await asyncio.to_thread(storage.close)
+                await in_thread(storage.close)
 
     @property
     def partition_count(self) -> int:
@@ -330,7 +336,7 @@ class LogRepository(EventStreamRepository):
     # -- checkpoints
 
     async def checkpoint(self, path: Path | str) -> None:
-        await asyncio.to_thread(self._storage.checkpoint, Path(path))
+        await in_thread(self._storage.checkpoint, Path(path))
 
     # -- stream metadata
 
@@ -381,6 +387,10 @@ class LogRepository(EventStreamRepository):
     def _storage(self) -> Storage:
         if self._opened is None:
             raise StorageFault("this repository is not open; use it in `async with`")
+        if self._process != os.getpid() and not isinstance(self._opened, MemoryStorage):
+            raise StorageFault(
+                "this repository was opened before the process forked, and works only in the parent"
+            )
         if self._sync.failure is not None:
             raise StorageFault(f"a sync failed ({self._sync.failure}); close this repository and reopen it")
         return self._opened

@@ -17,9 +17,10 @@ successful retry proves nothing. Any other error that ends the thread is also re
 from __future__ import annotations
 
 import os
-import threading
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
+
+from allsource.storage.concurrency.threads import Thread, current_owner, start_thread
 
 QUIET_ITERATIONS = 3
 """After this many loop iterations without a write, no request is in flight from a socket to the log."""
@@ -67,7 +68,7 @@ class SyncThread:
         self._wanted = self._reported = 0
         self._synced = self._took_us = self._began_us = 0
         """Written by the thread alone."""
-        self._thread: threading.Thread | None = None
+        self._thread: Thread | None = None
 
     def start(self) -> None:
         """Start the thread. Raises `OSError` if the process may open no more files."""
@@ -78,8 +79,7 @@ class SyncThread:
             self._orders.close()
             raise
         self._loop.add_reader(self._answers.reader, self._on_synced)
-        self._thread = threading.Thread(target=self._run, name="allsource-sync", daemon=True)
-        self._thread.start()
+        self._thread = start_thread(self._run, "allsource-sync", current_owner())
         self._order_next()
 
     def request(self, number: int) -> None:

@@ -8,10 +8,10 @@ are served from memory (`overlay`, `key_filter`).
 
 from __future__ import annotations
 
-import asyncio
-import threading
 from collections.abc import Coroutine
 from typing import Any, TypeVar
+
+from allsource.storage.concurrency.loop_thread import LoopThread
 
 T = TypeVar("T")
 
@@ -20,28 +20,14 @@ class Bridge:
     """A private event loop in a thread."""
 
     def __init__(self) -> None:
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._run, name="postgres", daemon=True)
+        self._thread = LoopThread("PostgreSQL session")
         self._thread.start()
 
     def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the private loop, and wait for its result."""
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
+        """Run a coroutine on the private loop, and wait for its result. Raises `Unavailable` if the loop
+        has ended."""
+        return self._thread.wait(coroutine)
 
     def close(self) -> None:
         """Cancel the remaining tasks and stop the thread."""
-        self.call(_cancel_others())
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
-
-    def _run(self) -> None:
-        asyncio.set_event_loop(self._loop)
-        self._loop.run_forever()
-
-
-async def _cancel_others() -> None:
-    others = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in others:
-        task.cancel()
-    await asyncio.gather(*others, return_exceptions=True)
+        self._thread.stop()

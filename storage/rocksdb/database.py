@@ -47,6 +47,7 @@ from allsource.storage.rocksdb.families import (
     options_on_disk,
     role_of,
 )
+from allsource.storage.rocksdb.forking import protect_from_children
 from allsource.storage.rocksdb.keys import (
     EVENTS,
     IDS,
@@ -93,6 +94,7 @@ class Database:
     ) -> None:
         """Open or create the database. Raises `StorageFault` or a subclass. With `read_only`, write nothing
         below `path`, and ignore the files in `without`."""
+        protect_from_children(self)
         self.path = path
         self._links = _link_files(path, without) if read_only else None
         access = AccessType.read_only(False) if read_only else AccessType.read_write()

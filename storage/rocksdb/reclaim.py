@@ -74,7 +74,8 @@ class Reclaimer:
         """Reclaim the space of these partitions, and any garbage in the blob files."""
         waiting = list(partitions)
         if waiting or has_garbage(self._database.blob_files()):
-            self._last = self._thread.submit(self._reclaim, waiting)
+            with suppress(RuntimeError):  # the main thread has returned; the next start resumes the work
+                self._last = self._thread.submit(self._reclaim, waiting)
 
     def close(self) -> None:
         """Abort the work; the next start resumes it."""

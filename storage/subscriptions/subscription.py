@@ -106,7 +106,8 @@ class Subscription:
     """An ordered, resumable iterator over stored and new events.
 
     Use it in `async with`. Iterate over either the subscription or `batches()`, not both at once. After a
-    `break` or a timeout, a new iteration resumes at the cursor.
+    `break` or a timeout, a new iteration resumes at the cursor. `close` and the end of the block end the
+    iteration.
     """
 
     def __init__(
@@ -147,10 +148,13 @@ class Subscription:
         self._held = 0
         self._at_end: set[Track] = set()
         self._failure: Exception | None = None
+        self.is_closed = False
+        """Whether `close` was called, or the `async with` has ended."""
         self.trouble: AllsourceError | None = None
         """The error that is currently delaying events, if any. The subscription retries indefinitely."""
 
     async def __aenter__(self) -> Self:
+        self.is_closed = False
         tracks = self._selection.tracks(self._feed.partition_count)
         if self._after:
             self._cursor, self._lineages = read_cursor_and_lineages(self._after, tracks)
@@ -166,6 +170,13 @@ class Subscription:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Stop fetching, and end the iteration, even if it waits in another task. `cursor` stays valid.
+        It is safe to call twice."""
+        self.is_closed = True
+        self._changed.set()
         await self._stop()
 
     async def rest(self) -> None:
@@ -178,7 +189,8 @@ class Subscription:
 
     def go_on(self) -> None:
         """Start fetching after the cursor."""
-        self._tasks = [asyncio.create_task(self._pull(track)) for track in self._cursor]
+        if not self.is_closed:
+            self._tasks = [asyncio.create_task(self._pull(track)) for track in self._cursor]
 
     async def _stop(self) -> None:
         for task in self._tasks:
@@ -194,17 +206,19 @@ class Subscription:
         return write_cursor(self._cursor, self._lineages)
 
     async def __aiter__(self) -> AsyncGenerator[Event, None]:
-        while True:
-            track, span = await self.next_unpassed()
+        while found := await self.next_unless_closed():
+            track, span = found
             for event in span.events:
+                if self.is_closed:
+                    return
                 self.passed(track, track.number_of(event) + 1)
                 yield event
             self.passed(track, span.next)
 
     async def batches(self) -> AsyncGenerator[Batch, None]:
         """Iterate over batches of events, each with its cursor. This is faster than event by event."""
-        while True:
-            track, span = await self.next_unpassed()
+        while found := await self.next_unless_closed():
+            track, span = found
             self.passed(track, span.next)
             yield Batch(span.events, write_cursor(self._cursor, self._lineages), self.is_caught_up)
 
@@ -220,6 +234,15 @@ class Subscription:
     def passed(self, track: Track, following: int) -> None:
         """Record that everything before the number `following` was delivered."""
         self._cursor[track] = following
+
+    async def next_unless_closed(self) -> tuple[Track, Span] | None:
+        """Like `next_unpassed`, but return None once the subscription is closed."""
+        try:
+            return None if self.is_closed else await self.next_unpassed()
+        except InvalidRequest:
+            if self.is_closed:
+                return None
+            raise
 
     async def next_unpassed(self) -> tuple[Track, Span]:
         """Like `next_span`, but first return the rest of a span that was only partly `passed`."""
@@ -239,12 +262,14 @@ class Subscription:
                 self._failure.details["cursor"] = await self._rewound()
             if self._failure is not None:
                 raise self._failure
-            if not self._tasks:
+            if self.is_closed or not self._tasks:
                 raise InvalidRequest(
                     "this subscription is not open: iterate over it within its `async with`"
                 )
             self._changed.clear()
             await self._changed.wait()
+            if self.is_closed:  # a span that has arrived meanwhile stays after the cursor
+                raise InvalidRequest("this subscription was closed")
         track, span = self._ready.popleft()
         self._held -= _size_of(span)
         if self._held <= self.held_bytes_max:

@@ -27,7 +27,7 @@ from allsource.client import (
     Unavailable,
     blocking_groups,
 )
-from allsource.client.loop_thread import LoopThread
+from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.model.partition import partition_of
 from allsource.testing.node import MemoryNode
 from tests.client.fake_node import SECRET, FakeCluster

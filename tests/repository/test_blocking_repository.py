@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from allsource.client.loop_thread import LoopThread
 from allsource.repository import BlockingRepository, EventStreamRepository
+from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.entry import Mark

@@ -1,0 +1,11 @@
+"""concurrency: threads and background tasks that cannot leave a caller waiting.
+
+Modules
+    threads      OS threads and wake-ups that also work under gevent and after the main thread has returned
+    loop_thread  `LoopThread`: the event loop behind every blocking API
+    background   restarts a background task after an unexpected exception
+
+Constraints
+    The client imports this package, so it uses only the standard library and `model.errors`. It uses gevent
+    only if the application has applied gevent's monkey patches.
+"""

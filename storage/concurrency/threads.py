@@ -1,0 +1,188 @@
+"""Threads that work where `threading` and asyncio's executor do not.
+
+gevent's monkey patches turn a `threading.Thread` into a greenlet. A greenlet cannot run an event loop,
+because asyncio allows one loop per OS thread, and it cannot wait for the disk without stopping all others.
+So `start_thread` always starts an OS thread, and `Wakeup` lets a greenlet wait for one cooperatively. The
+patches are looked up at each use, because an application may apply them after it has imported this module.
+
+An executor refuses work once the main thread has returned, although other threads and `atexit` handlers
+still run. `in_thread` and `look_up` then start a thread of their own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from importlib import import_module
+from typing import Any, Protocol, TypeVar
+
+_T = TypeVar("_T")
+
+Starter = Callable[[Callable[[], None]], object]
+"""Starts a function concurrently, and returns at once."""
+
+_owners: dict[int, object] = {}
+"""By OS thread id, the object that each of our threads works for."""
+
+
+def _gevent() -> Any:
+    """The module `gevent` if its patches have replaced threads or sockets; otherwise None."""
+    monkey = sys.modules.get("gevent.monkey")
+    is_patched = getattr(monkey, "is_module_patched", None)  # absent while another thread imports it
+    if is_patched is not None and (is_patched("threading") or is_patched("socket")):
+        return sys.modules["gevent"]
+    return None
+
+
+def _unpatched(module: str, name: str) -> Any:
+    gevent = _gevent()
+    if gevent is None:
+        return getattr(sys.modules[module], name)
+    return gevent.monkey.get_original(module, name)
+
+
+class Wakeup:
+    """A signal from any thread to the thread or greenlet that created this object. It is used once."""
+
+    def __init__(self) -> None:
+        self.set: Callable[[], object]
+        self.wait: Callable[[float], bool]
+        """Wait for at most this many seconds. Returns whether the signal came."""
+        gevent = _gevent()
+        # A signal handler or a finalizer may run in gevent's hub, which cannot wait cooperatively.
+        if gevent is None or gevent.getcurrent() is gevent.get_hub():
+            lock = _unpatched("_thread", "allocate_lock")()
+            lock.acquire()
+            self.set, self.wait = lock.release, partial(lock.acquire, True)
+        else:
+            event = import_module("gevent.event").Event()
+            self.set = partial(gevent.get_hub().loop.run_callback_threadsafe, event.set)
+            self.wait = event.wait
+
+
+class Thread(Protocol):
+    """A running or finished thread."""
+
+    def is_alive(self) -> bool: ...
+
+    def join(self, timeout: float | None = None) -> None: ...
+
+
+class _UnpatchedThread:
+    """An OS thread in a process that gevent has patched."""
+
+    def __init__(self, target: Callable[[], None]) -> None:
+        self._running = _unpatched("_thread", "allocate_lock")()
+        self._running.acquire()
+        _unpatched("_thread", "start_new_thread")(self._run, (target,))
+
+    def _run(self, target: Callable[[], None]) -> None:
+        try:
+            target()
+        finally:
+            self._running.release()
+            _gevent().get_hub().destroy(destroy_loop=True)  # each thread's hub holds file descriptors
+
+    def is_alive(self) -> bool:
+        return bool(self._running.locked())
+
+    def join(self, timeout: float | None = None) -> None:
+        """Blocks the caller's other greenlets too, so use it only for a thread that is about to end."""
+        if self._running.acquire(True, -1 if timeout is None else timeout):
+            self._running.release()
+
+
+def current_owner() -> object:
+    """The object that the calling thread works for; None in the application's threads."""
+    return _owners.get(_unpatched("_thread", "get_ident")()) if _owners else None
+
+
+def start_thread(target: Callable[[], None], name: str, owner: object = None) -> Thread:
+    """Start a daemon OS thread. Raises `RuntimeError` if none can be started.
+
+    `owner` is an object that waits for this thread, and for which the thread therefore must not wait. The
+    garbage collector can run a finalizer in any thread, so the owner checks `current_owner`.
+    """
+    if sys.is_finalizing():  # the thread would never run, and `start` would wait for it
+        raise RuntimeError("no thread can start while the interpreter shuts down")
+
+    def run() -> None:
+        thread_id = _unpatched("_thread", "get_ident")()
+        _owners[thread_id] = owner
+        try:
+            target()
+        finally:
+            _owners.pop(thread_id, None)
+
+    if _gevent() is not None:
+        return _UnpatchedThread(run)
+    thread = threading.Thread(target=run, name=name, daemon=True)
+    thread.start()
+    return thread
+
+
+def greenlet_starter() -> Starter | None:
+    """Under gevent, a function with which any thread can start a greenlet in the calling thread."""
+    gevent = _gevent()
+    if gevent is None:
+        return None
+    return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
+
+
+def _start_worker(work: Callable[[], None]) -> None:
+    try:
+        start_thread(work, "allsource-worker", current_owner())
+    except RuntimeError:  # Python 3.12 starts no thread in an `atexit` handler
+        work()
+
+
+def in_own_thread(call: Callable[[], _T], start: Starter = _start_worker) -> asyncio.Future[_T]:
+    """Run a blocking function in a new daemon thread, or wherever `start` runs it. Cancelling the future
+    does not stop the function."""
+    loop = asyncio.get_running_loop()
+    future: asyncio.Future[_T] = loop.create_future()
+
+    def settle(setter: Callable[[Any], None], outcome: object) -> None:
+        if not future.done():
+            setter(outcome)
+
+    def work() -> None:
+        try:
+            report = partial(settle, future.set_result, call())
+        except BaseException as error:
+            report = partial(settle, future.set_exception, error)
+        with suppress(RuntimeError):  # the loop is closed, so nobody waits
+            loop.call_soon_threadsafe(report)
+
+    start(partial(copy_context().run, work))
+    return future
+
+
+async def in_thread(function: Callable[..., _T], *arguments: Any) -> _T:
+    """Like `asyncio.to_thread`, but also works after the main thread has returned."""
+    call = partial(function, *arguments)
+    try:
+        future = asyncio.get_running_loop().run_in_executor(None, copy_context().run, call)
+    except RuntimeError as error:
+        if "shutdown" not in str(error):  # the executor may have queued the call
+            raise
+        future = in_own_thread(call)
+    return await future
+
+
+def getaddrinfo(host: Any, port: Any, **options: int) -> asyncio.Future[Any]:
+    """Look up a name in a thread of its own, so that a slow lookup delays neither others nor the exit."""
+    return in_own_thread(partial(_unpatched("socket", "getaddrinfo"), host, port, **options))
+
+
+async def look_up(host: str, port: int, **options: int) -> Any:
+    """Like `loop.getaddrinfo`, but also works after the main thread has returned."""
+    try:
+        return await asyncio.get_running_loop().getaddrinfo(host, port, **options)
+    except RuntimeError:
+        return await getaddrinfo(host, port, **options)
