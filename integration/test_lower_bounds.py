@@ -1,0 +1,70 @@
+"""allsource works with the oldest version of each dependency that pyproject.toml allows."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tomllib
+from importlib.metadata import distributions
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from packaging.version import Version
+
+ROOT = Path(__file__).resolve().parent.parent
+LOCK = ROOT / "scripts" / "lower-bounds.lock"
+
+SMOKE_TESTS = (
+    "integration/test_any_node.py::test_append_conflict_retry_read_and_map_through_each_node",
+    "tests/cli/certs/test_certs_command.py",
+    "tests/cli/test_cli_app.py",
+    "tests/cli/test_cli_output.py",
+    "tests/cli/test_cli_overview.py",
+    "tests/config",
+    "tests/node/http/test_http_reference.py",
+    "tests/node/observe",
+    "tests/pyeventsourcing/test_postgres.py",
+    "tests/storage/model/test_entry.py",
+    "tests/storage/postgres/test_postgres_schema.py",
+    "tests/telemetry",
+    "tests/typed",
+)
+"""Together, they use every runtime dependency."""
+
+
+def lower_bounds() -> dict[str, Version]:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = [
+        one for name, every in project["optional-dependencies"].items() if name != "dev" for one in every
+    ]
+    return {
+        canonicalize_name(requirement.name): Version(bound.version)
+        for requirement in map(Requirement, [*project["dependencies"], *extras])
+        if requirement.marker is None or requirement.marker.evaluate()
+        for bound in requirement.specifier
+        if bound.operator in (">=", "==")
+    }
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 12), reason="the oldest releases lack wheels for newer Pythons")
+def test_the_smoke_tests_pass_with_the_oldest_dependencies(tmp_path):
+    install = ["install", "--quiet", "--no-deps", "--require-hashes", "--target", tmp_path, "-r", LOCK]
+    subprocess.run([sys.executable, "-m", "pip", *install], check=True)
+    installed = {
+        canonicalize_name(one.name): Version(one.version) for one in distributions(path=[str(tmp_path)])
+    }
+    bounds = lower_bounds()
+    assert {name: installed.get(name) for name in bounds} == bounds, "run scripts/lock --keep"
+
+    ran = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *SMOKE_TESTS],
+        cwd=ROOT,
+        env={**os.environ, "PYTHONPATH": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert ran.returncode == 0, ran.stdout[-5000:]
