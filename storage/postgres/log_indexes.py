@@ -15,7 +15,7 @@ from allsource.storage.postgres.lookups import prefix_end
 
 _APPEND = """
     SELECT log_index, ordinal FROM log_parts
-    WHERE partition_id = $1 AND first_id BETWEEN $2 AND $2 AND log_index < $3
+    WHERE partition_id = $1 AND first_id BETWEEN {id} AND {id} AND log_index < $2
     ORDER BY first_id DESC, log_index DESC, ordinal DESC LIMIT 1
 """
 # Used twice: for one stream, and for each stream of a page.
@@ -82,10 +82,12 @@ _ROWS = {
         WHERE partition_id = $1 AND log_index < $2 AND (stream_id, first_version) > ($3, $4)
         ORDER BY stream_id, first_version
     """,
-    IDS: """
-        SELECT DISTINCT ON (first_id) first_id, log_index, ordinal FROM log_parts
-        WHERE partition_id = $1 AND log_index < $2 AND first_id > $3
-        ORDER BY first_id, log_index DESC, ordinal DESC
+    IDS: f"""
+        SELECT ids.first_id, newest.* FROM (
+            SELECT DISTINCT ON (first_id) first_id FROM log_parts
+            WHERE partition_id = $1 AND log_index < $2 AND first_id > $3 ORDER BY first_id
+        ) AS ids, LATERAL ({_APPEND.format(id="ids.first_id")}) AS newest
+        ORDER BY ids.first_id
     """,
     TAG_SLICES: """
         SELECT tag, first_tag_number, event_count, log_index, part FROM log_parts
@@ -105,7 +107,7 @@ _ROWS_MAX = 10_000
 
 async def place_of_append(connection: Any, log_id: int, first_event_id: bytes, bound: int) -> Place | None:
     """Where the append is whose part begins with the event of this id."""
-    row = await connection.fetchrow(_APPEND, log_id, first_event_id, bound)
+    row = await connection.fetchrow(_APPEND.format(id="$3"), log_id, bound, first_event_id)
     return Place(*row) if row else None
 
 
