@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, TypeVar
 
@@ -28,32 +29,45 @@ def groups() -> None:
     """Inspect and control consumer groups."""
 
 
-def _ask(target: Target, name: str, question: Callable[[ConsumerGroup], Awaitable[_T]]) -> _T:
+def _ask(
+    target: Target, name: str, question: Callable[[ConsumerGroup], Awaitable[_T]], *, deleted: bool = False
+) -> _T:
     async def ask() -> _T:
         async with target.connect() as client:
-            await _check_known(client, name)
+            await _check_known(client, name, deleted=deleted)
             return await question(client.group(name))
 
     return run_loop(ask())
 
 
-async def _check_known(client: Client, name: str) -> None:
-    """Raise `NotFound` for a group that never had a member. A mistyped name would otherwise look like a
-    group that has handled nothing."""
+async def _check_known(client: Client, name: str, *, deleted: bool) -> None:
+    """Raise `NotFound` for a group that never had a member, and unless `deleted` for one that was deleted.
+    A mistyped name would otherwise look like a group that has handled nothing."""
     check_group(name)
-    try:
-        await client.stream_info(stream_of_group(name))
-    except NotFound:
-        raise NotFound(
-            f"no consumer group {name!r}; `allsource groups list` shows them", group=name
-        ) from None
+    with suppress(NotFound):
+        if await _exists(client, name) or deleted:
+            return
+    raise NotFound(f"no consumer group {name!r}; `allsource groups list` shows them", group=name)
+
+
+async def _exists(client: Client, name: str) -> bool:
+    newest = (await client.read_stream(stream_of_group(name), limit=1, backward=True)).events[0]
+    return group_exists(newest.type)
+
+
+def _say_if_idle(state: GroupState) -> None:
+    """Say why a change has no effect yet."""
+    if state.paused:
+        say(f"the group is paused; resume it with `{to_type('groups', 'resume', state.name)}`")
+    elif not state.members:
+        say("no member is at work now; the group continues when one runs")
 
 
 @groups.command("list")
 @target_options
 @_JSON
 def list_(target: Target, as_json: bool) -> int:
-    """List the groups with their member count and lag."""
+    """List the groups with their state, member count, lag and last error."""
     states = run_loop(_states(target))
     if as_json:
         echo_json([_as_json(state) for state in states])
@@ -64,11 +78,12 @@ def list_(target: Target, as_json: bool) -> int:
 
 def echo_groups(states: Sequence[GroupState]) -> None:
     """Print one table row per group."""
-    rows = [
-        [state.name, "paused" if state.paused else "works", str(len(state.members)), f"{state.lag:,}"]
-        for state in states
-    ]
-    echo_table("", ("group", "state", "members", "events behind"), rows)
+    columns = ["group", "state", "members", "events behind"]
+    rows = [[state.name, state.status, str(len(state.members)), f"{state.lag:,}"] for state in states]
+    if any(state.failures for state in states):
+        columns.append("last error")
+        rows = [[*row, state.last_error or "-"] for row, state in zip(rows, states, strict=True)]
+    echo_table("", columns, rows)
 
 
 async def _states(target: Target) -> list[GroupState]:
@@ -80,11 +95,7 @@ async def states_of_groups(client: Client) -> list[GroupState]:
     """The state of every existing group, sorted by name."""
     streams = await client.list_streams(prefix=GROUPS, limit=None)
     names = [name for one in streams if (name := group_of_stream(one.stream))]
-    known = []
-    for name in names:
-        newest = (await client.read_stream(stream_of_group(name), limit=1, backward=True)).events[0]
-        if group_exists(newest.type):
-            known.append(name)
+    known = [name for name in names if await _exists(client, name)]
     return list(await asyncio.gather(*[client.group(name).state() for name in known]))
 
 
@@ -93,23 +104,36 @@ async def states_of_groups(client: Client) -> list[GroupState]:
 @click.argument("name")
 @_JSON
 def show(target: Target, name: str, as_json: bool) -> int:
-    """Show each partition's member, position and lag."""
+    """Show each partition's member, position and lag, and the group's failures."""
     state = _ask(target, name, lambda group: group.state())
     if as_json:
         echo_json(_as_json(state))
         return 0
-    say(f"group {state.name}: {'paused' if state.paused else 'works'}, {state.lag:,} events behind")
+    say(f"group {state.name}: {state.status}, {state.lag:,} events behind")
     rows = [
         [str(one.partition), one.member or "-", f"{one.position:,}", f"{one.newest:,}", f"{one.lag:,}"]
         for one in state.partitions
     ]
     echo_table("", ("partition", "member", "handled up to", "newest", "behind"), rows)
+    for failure in state.failures:
+        say(f"partition {failure.partition} failed at {failure.time:%Y-%m-%dT%H:%M:%SZ}: {failure.error}")
+        if failure.position:
+            command = to_type("groups", "skip", name, str(failure.partition), str(failure.position))
+            say(f"  fix the handler, or skip the event with `{command}`")
     return 0
 
 
 def _as_json(state: GroupState) -> dict[str, Any]:
     partitions = [{**one._asdict(), "lag": one.lag} for one in state.partitions]
-    return {"group": state.name, "paused": state.paused, "lag": state.lag, "partitions": partitions}
+    return {
+        "group": state.name,
+        "paused": state.paused,
+        "lag": state.lag,
+        "partitions": partitions,
+        "status": state.status,
+        "last_error": state.last_error or None,
+        "failures": [{**one._asdict(), "time": one.time.isoformat()} for one in state.failures],
+    }
 
 
 @groups.command()
@@ -130,8 +154,17 @@ def pause(target: Target, name: str) -> int:
 @click.argument("name")
 def resume(target: Target, name: str) -> int:
     """Resume a paused group."""
-    _ask(target, name, lambda group: group.resume())
-    say(f"group {name} is resumed")
+
+    async def change(group: ConsumerGroup) -> GroupState:
+        before = await group.state()
+        await group.resume()
+        return before
+
+    before = _ask(target, name, change)
+    if before.paused:
+        say(f"group {name} is resumed")
+    else:
+        say(f"group {name} was not paused; it is {before.status}")
     return 0
 
 
@@ -151,7 +184,7 @@ def reset(target: Target, name: str, to: str, partition: int | None, yes: bool) 
         question = f"Reset group {printable(name)} to {to}? Its handlers will repeat or skip events"
         click.confirm(question, abort=True, err=True)
     _ask(target, name, lambda group: group.reset(start, partition))
-    say(f"group {name} was reset to {to}")
+    say(f"group {name} was reset to {to}{'' if partition is None else f' in partition {partition}'}")
     return 0
 
 
@@ -179,8 +212,19 @@ def skip(target: Target, name: str, partition: int, position: int) -> int:
 
     Use this to get past an event that the handler keeps failing on.
     """
-    _ask(target, name, lambda group: group.skip(partition, position))
-    say(f"group {name} continues after position {position} of partition {partition}")
+
+    async def change(group: ConsumerGroup) -> GroupState:
+        before = await group.state()
+        await group.skip(partition, position)
+        return before
+
+    before = _ask(target, name, change)
+    place = f"position {position} of partition {partition}"
+    if before.partitions[partition].position >= position:
+        say(f"nothing was skipped: group {name} is already at or after {place}")
+    else:
+        say(f"group {name} continues after {place}")
+        _say_if_idle(before)
     return 0
 
 
@@ -210,8 +254,16 @@ def _parked_row(event: ParkedEvent) -> list[str]:
 @click.option("--stream", default="", help="Only the parked events of this stream.")
 def replay(target: Target, name: str, stream: str) -> int:
     """Deliver parked events to the group again."""
-    count = _ask(target, name, lambda group: group.replay(stream))
-    say(f"{count} parked events will be delivered again to {name}" if count else "no parked events")
+
+    async def change(group: ConsumerGroup) -> tuple[GroupState, int]:
+        return await group.state(), await group.replay(stream)
+
+    before, count = _ask(target, name, change)
+    if count:
+        say(f"{count} parked events will be delivered again to {name}")
+        _say_if_idle(before)
+    else:
+        say(f"no parked events{f' of stream {stream}' if stream else ''}")
     return 0
 
 
@@ -227,6 +279,16 @@ def delete(target: Target, name: str, yes: bool) -> int:
     if not yes:
         require_terminal("pass --yes to proceed")
         click.confirm(f"Delete group {printable(name)} and its positions?", abort=True, err=True)
-    _ask(target, name, lambda group: group.delete())
+
+    async def change(group: ConsumerGroup) -> tuple[GroupState, bool]:
+        before = await group.state(), await group.has_table()
+        await group.delete()
+        return before
+
+    before, has_table = _ask(target, name, change, deleted=True)
     say(f"group {name} was deleted")
+    if has_table:
+        say("its positions in your database remain; to start over, delete its rows in allsource_marks")
+    if before.members:
+        say("it still has members, which create it again; stop them first to delete it for good")
     return 0

@@ -11,7 +11,7 @@ and in a test::
         ...
 
 fixtures  `allsource_node` and `allsource_client`
-node      `MemoryNode`, for fixtures of another scope
+node      `MemoryNode`, for fixtures of another scope, and for programs without pytest
 faults    the faults that can be injected
 
 The plugin is enabled by name, because an entry point would load it into every project that installs
@@ -20,6 +20,10 @@ drill`. Faults follow the real protocol: an outcome becomes unknown at the call'
 takes as long as its `timeout_s`. No other package imports this one.
 """
 
-from allsource.testing.fixtures import allsource_client, allsource_node
-
-__all__ = ["allsource_client", "allsource_node"]
+try:
+    from allsource.testing.fixtures import allsource_client, allsource_node
+except ModuleNotFoundError as error:  # `MemoryNode` works without pytest
+    if error.name != "pytest":
+        raise
+else:
+    __all__ = ["allsource_client", "allsource_node"]

@@ -4,7 +4,8 @@ A snapshot is a `Snapshot` event in a separate stream, and holds the state at on
 stream has no `{tag}`, whose numbers it would use up, so it is in another partition. A snapshot is only an
 optimization. It is ignored if it cannot be read, or if its last event is not in the stream, as after a
 restore. Each schema version has its own stream, so an old and a new program do not keep replacing each
-other's snapshots.
+other's snapshots. If the user's grants do not cover that stream, one with a scoped name is used
+(`model.snapshots`).
 """
 
 from __future__ import annotations
@@ -12,24 +13,28 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import aclosing
-from hashlib import blake2b
 from typing import Any, Generic, NamedTuple, TypeVar, get_args
 
 import msgspec
 
 from allsource.storage.model.answers import StreamAppend
 from allsource.storage.model.arguments import whole_number
-from allsource.storage.model.errors import AllsourceError, InvalidRequest, NotFound, WrongExpectedVersion
+from allsource.storage.model.errors import (
+    AccessDenied,
+    AllsourceError,
+    InvalidRequest,
+    NotFound,
+    WrongExpectedVersion,
+)
 from allsource.storage.model.events import Event, NewEvent
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.json_text import json_of
-from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, EntityId
+from allsource.storage.model.partition import EntityId
+from allsource.storage.model.snapshots import SNAPSHOT as SNAPSHOT
+from allsource.storage.model.snapshots import scoped_snapshot_stream, snapshot_stream
 from allsource.typed.bases import append, pages
 from allsource.typed.codecs import Codec, codec_for, encoded, fault, is_same
 from allsource.typed.store import Typed
-
-SNAPSHOT = "Snapshot"
-"""The event type of all snapshots. A subscription can exclude them with `not_types`."""
 
 V = TypeVar("V")
 S = TypeVar("S")
@@ -79,7 +84,7 @@ class Snapshots(Generic[S, V]):
         account = await accounts.load("account-7")
         await events.append("account-7", account.state.withdraw(5), account.version)
 
-    It keeps nothing in memory, and may be used by many tasks.
+    It keeps no state of a stream in memory, and may be used by many tasks.
     """
 
     def __init__(
@@ -107,6 +112,8 @@ class Snapshots(Generic[S, V]):
         self._schema_version = whole_number("schema_version", schema_version)
         self._every = whole_number("every", every, 0)
         self._codec = codec or codec_for(state)
+        self._is_scoped = False
+        """Whether the grants required the scoped name last time, so that it is tried first."""
 
     async def load(self, stream: str) -> Loaded[S]:
         """Return the current state: the newest snapshot with the later events applied. A stream that does
@@ -151,8 +158,7 @@ class Snapshots(Generic[S, V]):
 
     async def _newest(self, stream: str) -> _Found:
         try:
-            async with aclosing(pages(self._events.base, self.stream_of(stream), None, True, 1)) as found:
-                event = (await anext(found))[0]
+            event = await self._read_newest(stream)
         except NotFound:
             return self._beginning(0)
         except AllsourceError as error:  # if the stream is unreadable too, its read raises
@@ -164,6 +170,23 @@ class Snapshots(Generic[S, V]):
         except Exception as error:  # the class's own validation may raise anything
             _log.warning("the newest snapshot of %s cannot be read: %s", stream, fault(error))
         return self._beginning(event.version)
+
+    async def _read_newest(self, stream: str) -> Event:
+        async def read(name: str) -> Event:
+            async with aclosing(pages(self._events.base, name, None, True, 1)) as found:
+                return (await anext(found))[0]
+
+        is_scoped = self._is_scoped
+        try:
+            return await read(self._stream_of(stream, is_scoped=is_scoped))
+        except AccessDenied:
+            try:
+                event = await read(self._stream_of(stream, is_scoped=not is_scoped))
+            except NotFound:
+                self._is_scoped = not is_scoped
+                raise
+            self._is_scoped = not is_scoped
+            return event
 
     async def _replay(self, stream: str, found: _Found) -> tuple[Loaded[S], Event | None]:
         """The state after all events, and the last event. That is None if there are no events, or if the
@@ -196,14 +219,22 @@ class Snapshots(Generic[S, V]):
             )
         metadata = json_of({"stream": stream, **msgspec.to_builtins(of)}, "metadata")
         event = NewEvent(SNAPSHOT, data, metadata, self._codec.encoding)
-        await append(self._events.base, [StreamAppend(self.stream_of(stream), event, number)], None, ())
+        base, is_scoped = self._events.base, self._is_scoped
+        try:
+            await append(base, [StreamAppend(self.stream_of(stream), event, number)], None, ())
+        except AccessDenied:  # the user may read more than it may append to
+            other = self._stream_of(stream, is_scoped=not is_scoped)
+            await append(base, [StreamAppend(other, event)], None, ())
+            self._is_scoped = not is_scoped
 
     def stream_of(self, stream: str) -> str:
-        """The stream that has the snapshots of this one."""
-        name = f"snapshots-{self._name}.{self._schema_version}-{EntityId(stream)}"
-        if "{" not in stream and len(name.encode()) <= STREAM_ID_BYTES_MAX:
-            return name
-        return f"snapshots-{blake2b(name.encode(), digest_size=32).hexdigest()}"
+        """The stream that has the snapshots of this one. It changes once the user's grants have required
+        the scoped name."""
+        return self._stream_of(stream, is_scoped=self._is_scoped)
+
+    def _stream_of(self, stream: str, *, is_scoped: bool) -> str:
+        name = scoped_snapshot_stream if is_scoped else snapshot_stream
+        return name(f"{self._name}.{self._schema_version}", str(EntityId(stream)))
 
 
 _log = logging.getLogger("allsource.typed")

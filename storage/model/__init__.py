@@ -24,6 +24,7 @@ Modules
     streams        `EventStream`: one stream as an aggregate
     subscriptions  selections, cursors and batches
     groups         the stream, mark and event names of consumer groups
+    snapshots      the names of the streams that hold snapshots
     verification   checks a log against its indexes
     index_rows     the rows that the indexes should hold
     recent         a bounded cache of recently used values

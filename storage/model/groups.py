@@ -19,9 +19,13 @@ CREATED, PAUSED, RESUMED, DELETED = "GroupCreated", "GroupPaused", "GroupResumed
 PARKED, REPLAYED, REPLAY_ASKED, REPLAY_BEGUN = "EventParked", "EventReplayed", "ReplayAsked", "ReplayBegun"
 """Event types in a group's parked streams, which can also contain `DELETED`. A replay that began and never
 ended may have crashed its process, so it restarts only on request."""
+FAILED = "MemberFailed"
+"""The type of the events in a group's stream of failures."""
 
 
-_TYPES = frozenset((CREATED, PAUSED, RESUMED, DELETED, PARKED, REPLAYED, REPLAY_ASKED, REPLAY_BEGUN))
+_TYPES = frozenset(
+    (CREATED, PAUSED, RESUMED, DELETED, PARKED, REPLAYED, REPLAY_ASKED, REPLAY_BEGUN, FAILED)
+)
 
 
 def is_group_event(stream: str, event_type: str) -> bool:
@@ -58,7 +62,7 @@ def group_of_stream(stream: str) -> str:
 
 
 def group_owning(stream: str) -> str:
-    """The group that owns this stream (its own or a parked stream), or "" for any other stream."""
+    """The group that owns this stream (its own, or one below it), or "" for any other stream."""
     return stream[len(GROUPS) :].partition("/")[0] if stream.startswith(GROUPS) else ""
 
 
@@ -77,6 +81,21 @@ def attempts_mark(name: str) -> str:
     return f"{_MARKS}{name}/attempts"
 
 
+def crashes_mark(name: str) -> str:
+    """The name of the mark that counts the crashes during which one event was handled alone."""
+    return f"{_MARKS}{name}/crashes"
+
+
+def table_mark(name: str) -> str:
+    """The name of the mark that is 1 if the last claim kept its position in a table, and otherwise 0."""
+    return f"{_MARKS}{name}/table"
+
+
+def skip_mark(name: str) -> str:
+    """The name of the mark that stores a skip until a member has applied it to its table."""
+    return f"{_MARKS}{name}/skip"
+
+
 def parking_mark(name: str) -> str:
     """The name of the mark that counts a claim's parked and replayed events. It fences members that have
     lost the partition."""
@@ -93,6 +112,11 @@ def deleted_mark(name: str) -> str:
     """The name of the mark that stores the last generation in which the group had no position: it was
     deleted, or claimed by a member that had not yet determined where to start."""
     return f"{_MARKS}{name}/deleted"
+
+
+def failures_stream(name: str) -> str:
+    """The stream that records why the group's members stopped."""
+    return f"{GROUPS}{name}/failures"
 
 
 def parked_stream(name: str, partition: int, partitions: int) -> str:

@@ -11,7 +11,7 @@ import pytest
 
 from allsource.cli import basic as ask
 from allsource.cli.app import run
-from allsource.client import Backoff, Context, Event, NewEvent
+from allsource.client import Backoff, Context, Event, HandlerFailed, NewEvent
 from allsource.testing.node import MemoryNode
 
 Run = Callable[..., str]
@@ -62,7 +62,7 @@ def test_a_group_from_its_first_event_to_its_end(node: MemoryNode, groups: Run) 
                 "ValueError('no such customer')",
             ]
             assert json.loads(groups("parked", "billing", "--json"))[1]["version"] == 4
-            assert groups("list").splitlines()[1].split()[:3] == ["billing", "works", "1"]
+            assert groups("list").splitlines()[1].split()[:3] == ["billing", "running", "1"]
             broken = False
             assert "2 parked events" in groups("replay", "billing")
             assert _until(lambda: handled == [0, 1, 2, 3])
@@ -77,7 +77,7 @@ def test_a_group_from_its_first_event_to_its_end(node: MemoryNode, groups: Run) 
             bill.stop()
             worker.join()
     shown = groups("show", "billing").splitlines()
-    assert shown[0].startswith("group billing: works")
+    assert shown[0].startswith("group billing: stopped")
     assert len(shown) == 2 + 4
     state = json.loads(groups("show", "billing", "--json"))
     assert [one["partition"] for one in state["partitions"]] == [0, 1, 2, 3]
@@ -141,6 +141,35 @@ def test_the_status_shows_the_progress_of_groups(
     assert status().splitlines()[-1] == "consumer groups: currently unavailable"
     assert json.loads(status("--json"))["groups_behind"] is None
     assert run(["groups", "delete", "shipping", "--yes", "--node", node.address]) == 0
+
+
+def test_a_failed_group_is_shown_with_its_error_until_the_event_is_skipped(node, groups):
+    with node.blocking_client() as client:
+        at = client.append("invoice-1", NewEvent.json("T"))
+
+        @client.consumer("ledger", prefix="invoice-", retry=Backoff(1))
+        def book(event, context):
+            raise KeyError("total")
+
+        with pytest.raises(HandlerFailed):
+            book.run()
+    place = str(at.partition), str(at.first_position)
+    row = groups("list").splitlines()[1]
+    assert row.split()[:3] == ["ledger", "stopped", "0"]
+    assert "KeyError('total')" in row
+    assert f"skip ledger {' '.join(place)}" in groups("show", "ledger")
+    [failure] = json.loads(groups("show", "ledger", "--json"))["failures"]
+    assert (failure["stream"], failure["position"]) == ("invoice-1", at.first_position)
+    assert "not paused" in groups("resume", "ledger")
+    assert "partition" in groups("skip", "ledger", "4", "1", status=2)
+    assert "partition" in groups("reset", "ledger", "--partition", "4", "--yes", status=2)
+    assert "no member" in groups("skip", "ledger", *place)
+    assert "nothing was skipped" in groups("skip", "ledger", *place)
+    assert json.loads(groups("list", "--json"))[0]["last_error"] is None
+    groups("delete", "ledger", "--yes")
+    for command in ("show", "pause", "resume", "replay"):
+        assert "no consumer group" in groups(command, "ledger", status=1)
+    assert groups("list", "--json") == "[]\n"
 
 
 def _until(condition: Callable[[], bool]) -> bool:

@@ -84,6 +84,8 @@ class ProcessLoop(asyncio.AbstractEventLoop):
         self._put(self._world.now, handle)
         return handle
 
+    call_soon_threadsafe = call_soon
+
     def call_later(
         self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:

@@ -26,6 +26,7 @@ import allsource.storage.model.events as events_module
 import allsource.storage.subscriptions.subscription as subscription_module
 from allsource.client import Client
 from allsource.client.consuming.consumer import Consumer
+from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.options import Backoff, Context
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import OWN
@@ -261,6 +262,7 @@ class Worker(Process):
             self._handle
         )
         consumer.member = self._name
+        consumer._access = consumer._access._replace(isolation=Isolation())  # one for each process
         self.consumer = consumer
         return consumer.run()
 

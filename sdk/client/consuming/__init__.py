@@ -10,8 +10,9 @@
 consumer          keeps this process in the group, and takes the partitions that the coordinator assigns
 partition_worker  handles one partition, from its `claim` to its release
 attempts          retries the handler; progress tracks what is done, and parking keeps dead letters
-outputs           makes a batch handler's appends idempotent per event
-tables            store the group's position in the user's database
+isolation         runs one handler call alone in the process, to find the event that crashes it
+failures          records why a member stopped
+tables            store the group's position in the user's database; table_parking adds dead letters to it
 group             inspects and changes a group from outside
 options, errors, store, retry
                   settings, errors, the client interface, and retries of cluster calls

@@ -1,21 +1,41 @@
-"""Calls a handler until it succeeds or has used up its attempts."""
+"""Calls a handler until it succeeds or has used up its attempts, and finds an event that crashes it.
+
+A crash ends all calls in progress, so it only makes their events suspects. The next member handles the
+suspects one at a time, each alone in its process (`isolation`), and records the call before it starts. Only
+a crash of such a call counts as an attempt. Suspects without a counted crash go first: healthy events do
+not wait for the culprit, and repeated kills from outside do not keep hitting one event.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Awaitable, Callable
 
 from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.errors import HandlerFailed, PartitionLost
-from allsource.client.consuming.options import Context, Handle, Options
+from allsource.client.consuming.isolation import Isolation
+from allsource.client.consuming.options import Context, Handle, Options, ReplayContext
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause
+from allsource.client.consuming.table_parking import TableParking
 from allsource.storage.model.events import Event
 
+AHEAD = 8
+"""For each unit of `concurrency`, this many events may be queued, also after one that is slow."""
 CAREFUL_EVENTS = 100
-"""After an attempt that crashed its process, this many events are handled one at a time."""
+"""After a crash, the events that may have been running are handled one at a time, and this many more."""
+ALONE_S = 30.0
+"""For this long after the claim, these events also run alone in the process. That bounds the cost of a kill
+from outside. Later ones are only recorded, so that the next member runs the right one alone."""
+LOOK_S = 0.05
+"""How often an event with a counted crash checks whether the other suspects are done."""
 
 _log = logging.getLogger("allsource.consumer")
+
+Record = Callable[[int | None], Awaitable[None]]
+"""Stores that the next event is attempted, and the crashes that count against it if the process ends now
+(None: no change)."""
 
 
 class Attempts:
@@ -27,102 +47,181 @@ class Attempts:
         handle: Handle,
         claim: Claim,
         parking: Parking,
+        table: TableParking | None,
+        isolation: Isolation,
+        record: Record,
         given_up: asyncio.Event,
     ) -> None:
         self._options = options
         self._handle = handle
         self._claim = claim
         self._parking = parking
+        self._table = table
+        self._isolation = isolation
+        self._record = record
         self._given_up = given_up
         self._places = asyncio.Semaphore(options.concurrency)
-        self._ended_before = claim.attempts
-        """How many times the next event may have crashed a member."""
-        self._careful = CAREFUL_EVENTS if claim.attempts else 0
+        in_progress = max(options.batch, options.concurrency * AHEAD)
+        self._careful = in_progress + CAREFUL_EVENTS if claim.suspect else 0
+        self._now = asyncio.get_running_loop().time
+        self._alone_until = self._now() + ALONE_S
         self._has_begun = False
         self.failure: HandlerFailed | None = None
         """The handler failure that ended work on the partition."""
+        if claim.suspect:
+            _log.warning(
+                "group %s: a member ended abruptly at event %d of partition %d or soon after it; the next "
+                "events are handled one at a time",
+                options.group,
+                claim.suspect,
+                claim.partition,
+            )
 
     @property
     def is_careful(self) -> bool:
-        """Whether one of the next events may crash this process, so that each is handled alone."""
+        """Whether one of the next events may crash this process, so that they are handled one at a time."""
         return self._careful > 0
 
-    def to_be_written(self) -> int:
-        """The number of the next attempt if it must be recorded first; otherwise 0."""
-        if self._has_begun and not self.is_careful:
-            return 0
-        self._has_begun = True
-        return self._ended_before + 1
+    def end_care(self) -> None:
+        """Handle further events normally, because no suspect is left."""
+        self._careful = 0
+
+    async def record_first(self) -> None:
+        """Record the first attempt that is not careful, before it starts."""
+        if not (self._has_begun or self.is_careful):
+            self._has_begun = True
+            await self._record(None)
 
     async def handle(self, events: list[Event]) -> bool:
         """Handle or park events. Returns False if they are left to the next member, possibly after a
         `failure`. Raises `PartitionLost` and `RetryAbandoned`."""
-        if self._careful:
+        if self.is_careful and events[0].position >= self._claim.suspect:
             self._careful -= 1
-        ended, self._ended_before = self._ended_before, 0
-        if ended >= self._options.retry.attempts:
-            why = f"{ended} members crashed while they handled it"
-            return await self._give_in(events[0], HandlerFailed(why), ended)
-        free = []
+            if not self._parking.holds_up(events[0]):
+                return await self._handle_suspect(events[0])
+        free: list[Event] = []
         for event in events:
+            if self._table is not None and free and self._parking.holds_up(event):
+                if not await self._handle_free(free):  # the table's position must not pass them
+                    return False
+                free = []
             if self._parking.holds_up(event):
-                await self._parking.park(event, "an earlier event of its stream is parked", 0)
+                await self._park(event, "an earlier event of its stream is parked", 0)
             else:
                 free.append(event)
-        error = await self._attempt(free) if free else None
+        return not free or await self._handle_free(free)
+
+    async def _handle_free(self, events: list[Event], crashes: int | None = None) -> bool:
+        error = await self._attempt(events, crashes=crashes)
         if error is None:
             return True
         if self._given_up.is_set():
             return False
-        if len(free) == 1:
-            return await self._give_in(free[0], error, self._options.retry.attempts)
-        for event in free:  # find the one that fails
+        if len(events) == 1:
+            return await self._give_in(events[0], error, self._options.retry.attempts)
+        for event in events:  # find the one that fails
             if not await self.handle([event]):
                 return False
         return True
 
-    async def replay(self, event: Event) -> bool:
-        """Handle a parked event. Returns False if it failed again. Raises as `handle` does."""
-        return await self._attempt([event], is_replay=True) is None
+    async def _handle_suspect(self, event: Event) -> bool:
+        is_first = event.position == self._claim.suspect
+        crashes = self._claim.crashes if is_first else 0
+        if crashes >= self._options.retry.attempts:
+            self.end_care()
+            if self._options.poison == "stop":  # the next run calls the handler again
+                await self._record(0)
+            why = f"{crashes} members crashed while they handled it and no other event"
+            return await self._give_in(event, HandlerFailed(why), crashes)
+        while crashes and self._isolation.unchecked and self._may_run_alone and not self._given_up.is_set():
+            await pause(LOOK_S, self._given_up)
+        if is_first or self._may_run_alone:
+            return await self._handle_free([event], crashes)
+        await self._record(None)
+        return await self._handle_free([event])
 
-    async def _attempt(self, events: list[Event], *, is_replay: bool = False) -> BaseException | None:
+    @property
+    def _may_run_alone(self) -> bool:
+        return self._now() < self._alone_until
+
+    async def replay(self, event: Event) -> bool:
+        """Handle a parked event, and record that. Returns False if it failed again. Raises as `handle`
+        does."""
+        table = self._table
+        error = await self._attempt([event], is_replay=True)
+        if error is not None and not (table is not None and await table.is_replayed(event)):
+            return False
+        await self._parking.replayed(event.stream, event.position)
+        if table is not None:
+            await table.end_replay()
+        return True
+
+    async def _attempt(
+        self, events: list[Event], *, crashes: int | None = None, is_replay: bool = False
+    ) -> BaseException | None:
         """Call the handler up to the allowed number of times. Returns its last error, or None on success.
-        Raises `RetryAbandoned` instead of calling it once the partition is being released."""
+        With `crashes`, the number counted so far, each call runs alone. Raises `RetryAbandoned` instead of
+        calling the handler once the partition is being released."""
         retry, claim = self._options.retry, self._claim
         position = events[-1].position
+        kind = ReplayContext if is_replay else Context
         attempt = 1
         while True:
-            context = Context(self._options.group, claim.partition, position, claim.generation, attempt)
-            try:
-                async with self._places:
+            context = kind(self._options.group, claim.partition, position, claim.generation, attempt)
+            async with self._places:
+                call = await self._isolation.acquire(self._given_up, is_alone=crashes is not None)
+                try:
                     if self._given_up.is_set():
                         raise RetryAbandoned
                     if is_replay and attempt == 1:
                         await self._parking.replay_begins(events[0])
-                    await self._handle(events, context)
-            except (PartitionLost, RetryAbandoned):
-                raise
-            except (Exception, asyncio.CancelledError) as error:
-                if _is_cancelled():
-                    raise
-                _log.warning(
-                    "group %s: attempt %d at event %d of partition %d failed: %r",
-                    self._options.group,
-                    attempt,
-                    position,
-                    claim.partition,
-                    error,
-                )
-                if attempt >= retry.attempts or self._given_up.is_set():
-                    return error
-            else:
+                    if crashes is not None:
+                        await self._record(crashes + 1)
+                    error = await self._call(events, context)
+                    if crashes is not None:  # before another call can crash the process
+                        await self._record(0 if error is None else crashes)
+                finally:
+                    self._isolation.release(call)
+            if error is None:
                 return None
+            _log.warning(
+                "group %s: attempt %d at event %d of partition %d failed: %r",
+                self._options.group,
+                attempt,
+                position,
+                claim.partition,
+                error,
+            )
+            if attempt >= retry.attempts or self._given_up.is_set():
+                return error
             await pause(retry.wait_s(attempt), self._given_up)
             attempt += 1
 
+    async def _call(self, events: list[Event], context: Context) -> BaseException | None:
+        """Call the handler once, and return its error."""
+        try:
+            await self._handle(events, context)
+        except (PartitionLost, RetryAbandoned):
+            raise
+        except (Exception, asyncio.CancelledError) as error:
+            if _is_cancelled():
+                raise
+            return error
+        return None
+
+    async def _park(self, event: Event, reason: str, attempts: int) -> None:
+        table = self._table
+        if table is not None:
+            await table.open()
+        if not self._parking.is_parked(event):  # an event that is delivered again keeps its error
+            await self._parking.park(event, reason, attempts)
+        if table is not None:
+            await table.move_past(event)
+
     async def _give_in(self, event: Event, error: BaseException, attempts: int) -> bool:
         if self._options.poison == "park":
-            await self._parking.park(event, repr(error), attempts)
+            if self._table is None or not await self._table.is_handled(event):
+                await self._park(event, repr(error), attempts)
             return True
         self.failure = HandlerFailed(
             f"group {self._options.group!r}: the handler failed {attempts} times at event {event.version} "

@@ -3,7 +3,8 @@
 A claim atomically raises the mark's generation. A second mark counts the unfinished attempts after a
 position: a handler that crashes its process cannot raise, and would crash each successor too. So an attempt
 is recorded before the first event is handled. A successor that finds an unfinished attempt handles one
-event at a time and records each attempt. An event that uses up its attempts this way is poison.
+event at a time, alone in its process (`attempts`). A third mark counts the crashes of those calls. It is
+separate because members of release 103af6a count every crash in the second.
 """
 
 from __future__ import annotations
@@ -18,9 +19,12 @@ from allsource.storage.model.entry import Mark
 from allsource.storage.model.groups import (
     attempts_mark,
     claim_mark,
+    crashes_mark,
     deleted_mark,
     mark_of_group,
     parking_mark,
+    skip_mark,
+    table_mark,
 )
 
 _ATTEMPTS_BASE = 1024
@@ -44,8 +48,10 @@ class Claim(NamedTuple):
     generation: int
     position: int
     """Every event up to here is handled."""
-    attempts: int
-    """The unfinished attempts at the events after `position`."""
+    suspect: int
+    """The position of the first event of an unfinished attempt; 0 if there is none."""
+    crashes: int
+    """How many members crashed while they handled only that event."""
     parking: Mark
     """The initial value of the mark that counts what this claim parks."""
 
@@ -71,7 +77,8 @@ async def claim(
         # The random position tells this claim from a rival's, which would otherwise pass for its retry.
         parking = Mark(parking_mark(group), random.getrandbits(48), generation)
         taken = [Mark(mark_of_group(group), position, generation), Mark(claim_mark(group), 0, generation)]
-        await marks.move_marks(partition, [*taken, parking, *others])
+        kind = Mark(table_mark(group), int(table is not None), generation)
+        await marks.move_marks(partition, [*taken, parking, kind, *others])
         return parking
 
     is_new = main.index == 0 or (deleted.index > 0 and deleted.position == main.generation)
@@ -83,11 +90,28 @@ async def claim(
             position = await _place_in(table, group, partition, generation, begin)
         generation += 1
     parking = await take()
+    suspect = attempted_position(tried) if tried.position % _ATTEMPTS_BASE != _ENDED else 0
     if table is not None:  # the table has the real position; the mark only reports it
-        position = await _place_in(table, group, partition, generation, begin)
-    behind, attempts = divmod(tried.position, _ATTEMPTS_BASE)
-    is_open = behind == position + 1 and attempts != _ENDED
-    return Claim(partition, generation, position, attempts if is_open else 0, parking)
+        known = await table.claim(group, partition, generation)
+        skipped = (await marks.read_mark(partition, skip_mark(group))).position
+        if known is not None and known < skipped:
+            await table.begin(group, partition, generation, known := skipped)
+        if skipped:  # a rebuild must not inherit it
+            await marks.move_marks(partition, [Mark(skip_mark(group), 0, generation)])
+        if known is None:
+            suspect = 0
+            await table.begin(group, partition, generation, known := await begin())
+        is_behind, position = known < position, known
+        if is_behind:  # only a new generation can move the mark back
+            generation += 1
+            parking = await take()
+            await table.claim(group, partition, generation)
+    # A table's position is that of its last event, so it can be further before the suspect.
+    if suspect <= position or (table is None and suspect > position + 1):
+        return Claim(partition, generation, position, 0, 0, parking)
+    crashed = await marks.read_mark(partition, crashes_mark(group))
+    crashes = crashed.position % _ATTEMPTS_BASE if crashed.generation == tried.generation else 0
+    return Claim(partition, generation, position, suspect, crashes, parking)
 
 
 async def _place_in(
@@ -101,10 +125,20 @@ async def _place_in(
     return known
 
 
-def attempt_at(claimed: Claim, group: str, position: int, attempts: int) -> Mark:
-    """The mark that records this attempt at the events after `position`."""
-    number = (position + 1) * _ATTEMPTS_BASE + min(attempts, _ENDED - 1)
-    return Mark(attempts_mark(group), number, claimed.generation)
+def attempt_at(claimed: Claim, group: str, position: int) -> Mark:
+    """The mark that records an attempt at the events after `position`."""
+    return Mark(attempts_mark(group), (position + 1) * _ATTEMPTS_BASE + 1, claimed.generation)
+
+
+def attempted_position(attempts: MarkState) -> int:
+    """The position of the first event of the last recorded attempt; 0 if there is none."""
+    return attempts.position // _ATTEMPTS_BASE
+
+
+def crashes_at(claimed: Claim, group: str, update: int, crashes: int) -> Mark:
+    """The mark that tells a successor the number of crashes at the last recorded attempt. `update` counts
+    the claim's updates of this mark, so that the mark moves forward when the number falls."""
+    return Mark(crashes_mark(group), update * _ATTEMPTS_BASE + min(crashes, _ENDED), claimed.generation)
 
 
 def attempt_ended(attempt: Mark) -> Mark:

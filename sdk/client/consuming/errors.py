@@ -10,8 +10,7 @@ class HandlerFailed(AllsourceError):
     the database of a `table` kept failing during a claim, or if the table is ahead of the store.
 
     `details` identify the event, and the handler's error is the cause. The event is handled again at the
-    next run, unless `allsource groups skip` skips it. With a `table`, skip it with a handler that only
-    calls `advance`.
+    next run, unless `allsource groups skip` skips it.
     """
 
     code = "handler_failed"

@@ -1,15 +1,17 @@
 """`ConsumerGroup`: inspects and changes a group while its members run.
 
 A change of a partition's mark uses a higher generation. That fences the member that holds the partition,
-which claims it again and continues from the new position.
+which claims it again and continues from the new position. A group with a table has its position there, so a
+skip is also stored in a mark of its own, which the next claim applies to the table.
 """
 
 from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
+from allsource.client.consuming.failures import GroupFailure, current_failures
 from allsource.client.consuming.parking import links_that_count
 from allsource.client.consuming.retry import persist
 from allsource.client.consuming.store import Access
@@ -31,7 +33,9 @@ from allsource.storage.model.groups import (
     mark_of_group,
     parked_stream,
     parking_mark,
+    skip_mark,
     stream_of_group,
+    table_mark,
 )
 from allsource.storage.model.subscriptions import Track
 from allsource.storage.subscriptions.subscription import Start, check_start, first_of
@@ -65,6 +69,23 @@ class GroupState(NamedTuple):
     name: str
     paused: bool
     partitions: tuple[GroupPartition, ...]
+    failures: tuple[GroupFailure, ...] = ()
+    """The failures that the group has not got past, at most one for each partition, newest first."""
+
+    @property
+    def last_error(self) -> str:
+        """The error of the newest failure; empty if there is none."""
+        return self.failures[0].error if self.failures else ""
+
+    @property
+    def status(self) -> Literal["paused", "stopped", "failing", "running"]:
+        """`stopped`: no member holds a partition. `failing`: members are at work, but one has failed at an
+        event that is still not handled."""
+        if self.paused:
+            return "paused"
+        if not self.members:
+            return "stopped"
+        return "failing" if self.failures else "running"
 
     @property
     def members(self) -> tuple[str, ...]:
@@ -96,14 +117,14 @@ class ConsumerGroup:
     def __init__(self, access: Access, name: str) -> None:
         check_group(name)
         self.name = name
-        self._store, self._feed, self._beat = access
+        self._store, self._feed, self._beat = access.store, access.feed, access.beat
 
     @property
     def _partitions(self) -> range:
         return range(self._feed.partition_count)
 
     async def state(self) -> GroupState:
-        """Return the member and the position of each partition."""
+        """Return the member and the position of each partition, and the group's failures."""
         share = await self._beat(self.name)
         holders = dict(share.holders)
 
@@ -115,7 +136,8 @@ class ConsumerGroup:
             return GroupPartition(partition, holders.get(partition, ""), mark.position, newest)
 
         found = await asyncio.gather(*[one(partition) for partition in self._partitions])
-        return GroupState(self.name, share.paused, tuple(found))
+        failures = await current_failures(self._store, self.name)
+        return GroupState(self.name, share.paused, tuple(found), failures)
 
     async def pause(self) -> None:
         """Make all members finish their events in progress and then wait until `resume`."""
@@ -130,20 +152,37 @@ class ConsumerGroup:
         await persist(lambda: self._store.append(stream_of_group(self.name), event, expected))
 
     async def reset(self, start: Start = "beginning", partition: int | None = None) -> None:
-        """Move the group to `start`, in one partition or in all, to repeat or skip events."""
+        """Move the group to `start`, in one partition or in all, to repeat or skip events. Raises
+        `InvalidRequest` for a group with a table, unless `start` is "end"."""
         check_start(start)
-        chosen = self._partitions if partition is None else [partition]
-        await asyncio.gather(*[self._reset(one, start) for one in chosen])
+        chosen = self._partitions if partition is None else [self._checked(partition)]
+        has_table = await self.has_table()
+        if has_table and start != "end":
+            raise InvalidRequest(
+                f"group {self.name!r} keeps its position in a table, and a reset would apply events to its "
+                "database twice. To rebuild, stop its consumers and delete their effects and the group's "
+                "rows in allsource_marks in one transaction. To move on, skip events or reset to the end"
+            )
+        await asyncio.gather(*[self._reset(one, start, only_forward=has_table) for one in chosen])
         await self._tell()
 
-    async def _reset(self, partition: int, start: Start) -> None:
+    async def _reset(self, partition: int, start: Start, *, only_forward: bool) -> None:
         first = await first_of(self._feed, Track("partition", partition), start)
-        await self._move(partition, first - 1)
+        await self._move(partition, first - 1, only_forward=only_forward)
+
+    async def has_table(self) -> bool:
+        """Whether the group's members keep their position in a table."""
+        name = table_mark(self.name)
+        marks = await asyncio.gather(*[self._store.read_mark(one, name) for one in self._partitions])
+        return any(mark.position for mark in marks)
+
+    def _checked(self, partition: int) -> int:
+        return whole_number("partition", partition, 0, len(self._partitions) - 1)
 
     async def skip(self, partition: int, position: int) -> None:
         """Skip every event up to a position, such as one on which the handler fails. A group that is
         already past it does not move. Raises `InvalidRequest` if the partition has no such position yet."""
-        newest = await self._feed.newest(Track("partition", partition))
+        newest = await self._feed.newest(Track("partition", self._checked(partition)))
         if whole_number("position", position) > newest:
             raise InvalidRequest(
                 f"partition {partition} ends at position {newest}: later positions cannot be skipped"
@@ -165,7 +204,11 @@ class ConsumerGroup:
             if only_forward and found.position >= position:
                 return
             generation = found.generation + ABOVE_CLAIMS  # and reset the count of crashes
-            marks = [Mark(name, position, generation), Mark(attempts_mark(self.name), 0, generation)]
+            marks = [
+                Mark(name, position, generation),
+                Mark(attempts_mark(self.name), 0, generation),
+                Mark(skip_mark(self.name), position if only_forward else 0, generation),
+            ]
             try:
                 await persist(lambda: self._store.move_marks(partition, marks))  # noqa: B023 (awaited here)
             except MarkRefused:
@@ -203,7 +246,7 @@ class ConsumerGroup:
 
     async def delete(self) -> None:
         """Delete the group's positions and parked events. Present and future members start as in a new
-        group."""
+        group, except that positions in a table stay until you delete them there."""
         await asyncio.gather(*[self._forget(partition) for partition in self._partitions])
         await self._say(DELETED)
 
@@ -216,6 +259,8 @@ class ConsumerGroup:
                 Mark(deleted_mark(self.name), generation, 0),
                 Mark(parking_mark(self.name), 0, generation),
                 Mark(attempts_mark(self.name), 0, generation),
+                Mark(skip_mark(self.name), 0, generation),
+                Mark(table_mark(self.name), 0, generation),
             ]
             forgotten = NewEvent.json(DELETED, {})
             try:

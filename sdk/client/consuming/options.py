@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Literal, NamedTuple, Protocol, TypeAlias
+from typing import Literal, NamedTuple, Protocol, TypeAlias, runtime_checkable
 
 from allsource.storage.model.arguments import seconds, shown, whole_number
 from allsource.storage.model.errors import InvalidRequest
@@ -44,6 +44,12 @@ class Context(NamedTuple):
     """Counted from 1."""
 
 
+class ReplayContext(Context):
+    """The context of a parked event that is replayed."""
+
+    __slots__ = ()
+
+
 class Handler(Protocol):
     """A handler of single events."""
 
@@ -65,8 +71,19 @@ class Table(Protocol):
         ...
 
     async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
-        """Store the position after which the group starts, after `claim` has returned None. Raises
-        `PartitionLost` if a higher generation has claimed the partition."""
+        """Store the position after which the group continues: its start after `claim` has returned None, or
+        the position of a skipped or parked event. Raises `PartitionLost` if a higher generation has claimed
+        the partition."""
+        ...
+
+
+@runtime_checkable
+class ParkingTable(Protocol):
+    """What a `Table` needs in addition for `poison="park"`. Its `advance` must also apply a `ReplayContext`
+    to the group's replay row (`table_parking`)."""
+
+    async def position(self, group: str, partition: int) -> int:
+        """The stored position of a claimed partition."""
         ...
 
 
@@ -101,8 +118,10 @@ class Options(NamedTuple):
                 "with a batch or a table a partition's events are handled one at a time: leave "
                 "concurrency at 1 (partitions are still handled concurrently)"
             )
-        if self.table is not None and self.poison == "park":
-            raise InvalidRequest('a table cannot record parked events: with one, poison must be "stop"')
+        if self.table is not None and self.poison == "park" and not isinstance(self.table, ParkingTable):
+            raise InvalidRequest(
+                'this table cannot record replays: use a SqliteTable or a PostgresTable, or poison="stop"'
+            )
         return self
 
 

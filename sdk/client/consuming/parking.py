@@ -121,6 +121,10 @@ class Parking:
         waiting = self.by_stream.get(event.stream)
         return waiting is not None and next(iter(waiting)) <= event.position
 
+    def is_parked(self, event: Event) -> bool:
+        """Whether this event itself is parked."""
+        return event.position in self.by_stream.get(event.stream, ())
+
     async def park(self, event: Event, reason: str, attempts: int) -> None:
         """Park an event."""
         waiting = self.by_stream.setdefault(event.stream, {})

@@ -23,14 +23,17 @@ from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any
 
+from allsource.client.consuming.attempts import AHEAD as AHEAD
 from allsource.client.consuming.attempts import Attempts
-from allsource.client.consuming.claim import Claim, attempt_at, attempt_ended, claim
-from allsource.client.consuming.errors import PartitionLost
-from allsource.client.consuming.options import Handle, Options
+from allsource.client.consuming.claim import Claim, attempt_at, attempt_ended, claim, crashes_at
+from allsource.client.consuming.errors import HandlerFailed, PartitionLost
+from allsource.client.consuming.failures import record_failure
+from allsource.client.consuming.options import Handle, Options, ParkingTable
 from allsource.client.consuming.parking import Parking
 from allsource.client.consuming.progress import Progress
-from allsource.client.consuming.retry import RetryAbandoned, persist
+from allsource.client.consuming.retry import RetryAbandoned, pause, persist
 from allsource.client.consuming.store import Access
+from allsource.client.consuming.table_parking import TableParking
 from allsource.client.consuming.tables import RetryingTable, ahead_of_store
 from allsource.storage.model.entry import Mark
 from allsource.storage.model.errors import HistoryChanged, MarkRefused
@@ -38,14 +41,13 @@ from allsource.storage.model.events import Event
 from allsource.storage.model.groups import REPLAY_ASKED, is_group_event, mark_of_group, parked_stream
 from allsource.storage.model.history import Lineage, current_history
 from allsource.storage.model.partition import partition_of
+from allsource.storage.model.snapshots import is_scoped_snapshot
 from allsource.storage.model.subscriptions import Span, Track, write_cursor
 from allsource.storage.subscriptions.subscription import Subscription, first_of
 
 MARK_EVERY_S = 0.25
 LAST_MARK_S = 2.0
 """The timeout of the final move of the mark."""
-AHEAD = 8
-"""For each unit of `concurrency`, this many events may be queued, also after one that is slow."""
 
 _log = logging.getLogger("allsource.consumer")
 
@@ -76,6 +78,9 @@ class PartitionWorker:
         self._stream_queues: dict[str, deque[Event]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._handle = handle
+        self._isolation = access.isolation
+        self._crash_updates = 0
+        self._table: RetryingTable | None = None
 
     @property
     def behind(self) -> int:
@@ -92,6 +97,16 @@ class PartitionWorker:
 
     async def run(self) -> None:
         """Run until the partition is released or lost. Raises `HandlerFailed` and permanent rejections."""
+        self._isolation.unchecked.add(self)
+        try:
+            await self._run()
+        except HandlerFailed as failure:
+            await record_failure(self._store, self._options.group, self._track.partition, failure)
+            raise
+        finally:
+            self._isolation.unchecked.discard(self)
+
+    async def _run(self) -> None:
         try:
             await self._hold()
         except PartitionLost as lost:
@@ -108,7 +123,17 @@ class PartitionWorker:
         self._claim = await self._claimed()
         self._parking = Parking(self._store, self._links, self._claim.parking, self._given_up)
         links_read = await persist(self._parking.load, self._given_up)
-        self._attempts = Attempts(self._options, self._handle, self._claim, self._parking, self._given_up)
+        self._attempts = Attempts(
+            self._options,
+            self._handle,
+            self._claim,
+            self._parking,
+            await self._table_parking(),
+            self._isolation,
+            self._record_attempt,
+            self._given_up,
+        )
+        self._update_unchecked()
         self._progress = Progress(self._claim.position)
         self._marked = self._claim.position
         try:
@@ -130,12 +155,25 @@ class PartitionWorker:
                 async with asyncio.timeout(LAST_MARK_S):
                     await self._save_final_position()
 
+    async def _table_parking(self) -> TableParking | None:
+        if self._table is None or not isinstance(self._options.table, ParkingTable):
+            return None
+        table = TableParking(self._table, self._options.group, self._claim, self._parking)
+        if self._parking.by_stream:
+            await table.open()
+        return table
+
+    def _update_unchecked(self) -> None:
+        """Let events with a counted crash run, unless this partition has suspects without one."""
+        if self._claim.crashes or not self._attempts.is_careful:
+            self._isolation.unchecked.discard(self)
+
     async def _claimed(self) -> Claim:
         options, partition = self._options, self._track.partition
         self._lineage = await persist(lambda: self._feed.lineage(self._track), self._given_up)
         table = options.table
         if table is not None:
-            table = RetryingTable(table, options.retry, self._given_up, self._lineage)
+            table = self._table = RetryingTable(table, options.retry, self._given_up, self._lineage)
 
         async def begin() -> int:
             return await first_of(self._feed, self._track, options.start) - 1
@@ -168,11 +206,14 @@ class PartitionWorker:
             while (span := await self._next(events)) is not None:
                 self._check_history(events.history_of(track))
                 self._newest = span.newest
-                wanted = [event for event in span.events if not is_group_event(event.stream, event.type)]
+                wanted = [event for event in span.events if not _is_bookkeeping(event)]
                 take = self._side_by_side if self._options.concurrency > 1 else self._one_after_another
                 if not await take(wanted, work):
                     return
                 self._progress.reach(span.next - 1)
+                if span.next > span.newest:
+                    self._attempts.end_care()
+                self._update_unchecked()
 
     def _check_history(self, history: int) -> None:
         """Raise `PartitionLost` unless the partition was claimed in this history."""
@@ -199,11 +240,12 @@ class PartitionWorker:
             at += size
             for event in some:
                 self._progress.begin(event.position)
-            await self._write_attempt()
+            await self._attempts.record_first()
             if self._given_up.is_set() or not await self._attempts.handle(some):
                 return False
             for event in some:
                 self._progress.done(event.position)
+            self._update_unchecked()
         return True
 
     async def _side_by_side(self, events: list[Event], work: asyncio.TaskGroup) -> bool:
@@ -218,7 +260,7 @@ class PartitionWorker:
             if self._given_up.is_set():
                 return False
             self._progress.begin(event.position)
-            await self._write_attempt()
+            await self._attempts.record_first()
             stream_queue = self._stream_queues.get(event.stream)
             if stream_queue is not None:
                 stream_queue.append(event)
@@ -294,15 +336,18 @@ class PartitionWorker:
         if found.generation != self._claim.generation:
             raise PartitionLost(f"the group's position in {self._track} was changed")
 
-    async def _write_attempt(self) -> None:
-        """Record an attempt before the first event, and before each one that may crash this process."""
-        number = self._attempts.to_be_written()
-        if number:
-            position = self._progress.position
-            self._attempt = attempt_at(self._claim, self._options.group, position, number)
-            await self._move_mark(self._attempt, given_up=self._given_up)
+    async def _record_attempt(self, crashes: int | None) -> None:
+        """See `attempts.Record`."""
+        group = self._options.group
+        attempt = attempt_at(self._claim, group, self._progress.position)
+        marks = [] if attempt == self._attempt else [attempt]
+        self._attempt = attempt
+        if crashes is not None:
+            self._crash_updates += 1
+            marks.append(crashes_at(self._claim, group, self._crash_updates, crashes))
+        await self._move_mark(*marks, given_up=self._given_up)
 
-    # -- what was set aside
+    # -- parked events
 
     async def _replay_when_asked(self, links_read: int, work: asyncio.TaskGroup) -> None:
         """Replay parked events whenever the stream of links requests it, including requests from before the
@@ -323,6 +368,10 @@ class PartitionWorker:
         """Replay a stream's parked events in order, until one fails again."""
         with suppress(RetryAbandoned):
             while position := await self._parking.next_of(stream):
+                while self._table is not None and self._progress.position < position:
+                    if self._given_up.is_set():  # a table that is before the event would apply it again
+                        return
+                    await pause(MARK_EVERY_S, self._given_up)
                 page = await persist(
                     lambda: self._store.read_partition(
                         self._track.partition,
@@ -337,7 +386,11 @@ class PartitionWorker:
                     return
                 if not await self._attempts.replay(page.events[0]):
                     return
-                await self._parking.replayed(stream, position)
+
+
+def _is_bookkeeping(event: Event) -> bool:
+    """Whether the library wrote this event for itself, so that no handler expects it."""
+    return is_group_event(event.stream, event.type) or is_scoped_snapshot(event.stream, event.type)
 
 
 def _first_of(group: BaseExceptionGroup[BaseException]) -> BaseException:

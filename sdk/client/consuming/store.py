@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Iterable
 from typing import NamedTuple, Protocol
 
+from allsource.client.consuming.isolation import PROCESS, Isolation
 from allsource.client.pages import PartitionEvents, StreamEvents
 from allsource.cluster.protocol.requests import AppendResult, MarkState, MemberShare
 from allsource.storage.model.events import Event, Events
@@ -74,8 +75,9 @@ class Beat(Protocol):
 
 
 class Access(NamedTuple):
-    """A consumer's access to its cluster."""
+    """A consumer's access to its cluster, and to the lock that it shares with the other consumers."""
 
     store: Store
     feed: Feed
     beat: Beat
+    isolation: Isolation = PROCESS

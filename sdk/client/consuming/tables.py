@@ -28,7 +28,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 from allsource.client.consuming.errors import HandlerFailed, PartitionLost
-from allsource.client.consuming.options import Backoff, Context, Table
+from allsource.client.consuming.options import Backoff, Context, ParkingTable, ReplayContext, Table
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest
 from allsource.storage.model.history import Lineage, common_end, lineage_of
@@ -50,6 +50,15 @@ CREATE TABLE IF NOT EXISTS {TABLE} (
 )"""
 _UNKNOWN = -1
 """The position of a claimed partition whose start is not known yet."""
+
+
+def replay_row(group: str) -> str:
+    """The `name` of the rows that record a group's replays. No group has a slash in its name."""
+    return f"{group}/replay"
+
+
+def _row_of(context: Context) -> str:
+    return replay_row(context.group) if isinstance(context, ReplayContext) else context.group
 
 
 @runtime_checkable
@@ -79,14 +88,24 @@ class RetryingTable:
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
         """See `Table`. Raises `HandlerFailed` if the position is among events that were lost."""
         table = self._table
-        position = await self._with_retries(
-            lambda: table.claim(group, partition, generation), group, partition
-        )
+        position = await self.fence(group, partition, generation)
         if isinstance(table, LineageTable):
             await self._with_retries(
                 lambda: self._check_history(table, group, partition, generation, position), group, partition
             )
         return position
+
+    async def fence(self, name: str, partition: int, generation: int) -> int | None:
+        """Claim a row without checking its history."""
+        return await self._with_retries(
+            lambda: self._table.claim(name, partition, generation), name, partition
+        )
+
+    async def position(self, name: str, partition: int) -> int:
+        """See `ParkingTable`."""
+        table = self._table
+        assert isinstance(table, ParkingTable)
+        return await self._with_retries(lambda: table.position(name, partition), name, partition)
 
     async def _check_history(
         self, table: LineageTable, group: str, partition: int, generation: int, position: int | None
@@ -113,7 +132,7 @@ class RetryingTable:
             except AllsourceError:
                 raise
             except Exception as error:  # whatever the database's library raises
-                why = f"group {group!r}: the table failed at the claim of partition {partition}: {error!r}"
+                why = f"group {group!r}: the table failed in partition {partition}: {error!r}"
                 if self._given_up.is_set():
                     raise RetryAbandoned from error
                 if attempt >= self._retry.attempts:
@@ -159,11 +178,15 @@ class SqliteTable:
 
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
         """See `Table`."""
-        with self._connection as connection:
-            row = connection.execute(
-                _CLAIM.format("?", "?", "?", "?"), (group, partition, _UNKNOWN, generation)
-            )
-            return _position_of(row.fetchone(), group, partition)
+        with self._connection as connection:  # no upsert or RETURNING, which older SQLite versions lack
+            connection.execute(_SQLITE_ADD, (group, partition, _UNKNOWN, generation - 1))
+            if connection.execute(_SQLITE_FENCE, (generation, group, partition, generation)).rowcount != 1:
+                raise _claimed_since(group, partition)
+            return _position_of([self._row(group, partition)["position"]], group, partition)
+
+    async def position(self, group: str, partition: int) -> int:
+        """See `ParkingTable`."""
+        return int(self._row(group, partition).get("position") or 0)
 
     async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
         """See `Table`."""
@@ -200,7 +223,7 @@ class SqliteTable:
             raise _outside(context)
         done = connection.execute(
             _ADVANCE.format("?", "?", "?", "?", "?"),
-            (context.position, context.group, context.partition, context.generation, context.position),
+            (context.position, _row_of(context), context.partition, context.generation, context.position),
         )
         self._advances.check(context, is_done=done.rowcount == 1)
 
@@ -223,6 +246,10 @@ class PostgresTable:
             _CLAIM.format("$1", "$2", "$3", "$4"), group, partition, _UNKNOWN, generation
         )
         return _position_of(row, group, partition)
+
+    async def position(self, group: str, partition: int) -> int:
+        """See `ParkingTable`."""
+        return int((await self._row(group, partition)).get("position") or 0)
 
     async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
         """See `Table`."""
@@ -258,7 +285,7 @@ class PostgresTable:
         done = await connection.execute(
             _ADVANCE.format("$1", "$2", "$3", "$4", "$5"),
             context.position,
-            context.group,
+            _row_of(context),
             context.partition,
             context.generation,
             context.position,
@@ -270,6 +297,8 @@ _CLAIM = f"""
 INSERT INTO {TABLE} AS known (name, partition, position, generation) VALUES ({{}}, {{}}, {{}}, {{}})
 ON CONFLICT (name, partition) DO UPDATE SET generation = excluded.generation
 WHERE known.generation < excluded.generation RETURNING position"""
+_SQLITE_ADD = f"INSERT OR IGNORE INTO {TABLE} (name, partition, position, generation) VALUES (?, ?, ?, ?)"
+_SQLITE_FENCE = f"UPDATE {TABLE} SET generation = ? WHERE name = ? AND partition = ? AND generation < ?"
 _BEGIN = f"""
 UPDATE {TABLE} SET position = {{}} WHERE name = {{}} AND partition = {{}} AND generation = {{}}"""
 _ROW = f"SELECT * FROM {TABLE} WHERE name = {{}} AND partition = {{}}"
