@@ -7,15 +7,14 @@ import json
 import os
 import signal
 import subprocess
-from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import Any
 
-import aiohttp
 import asyncpg
 import pytest
 
+from allsource.cli.control.cluster import ClusterProcess
 from allsource.cli.drill.rounds import KILL, run_round
 from allsource.client import Client, NewEvent
 from allsource.node.replica.exit import EXIT_UNAVAILABLE
@@ -184,17 +183,38 @@ async def test_a_drill_never_touches_the_schemas_of_the_cluster_itself(clusters:
     assert "unset ALLSOURCE__STORAGE__DSN" in done.stderr
 
 
-async def test_nodes_exit_for_a_restart_when_the_server_restarts(
-    clusters: Clusters, server: PostgresServer
+async def _until_ready_is(cluster: ClusterProcess, status: int) -> list[Any]:
+    """Wait until every node's readiness probe has this status, and return the bodies."""
+    async with asyncio.timeout(PATIENCE_S):
+        while True:
+            answers = [await ask(cluster, node_id, "/health/ready") for node_id in cluster.ids]
+            if all(found == status for found, _ in answers):
+                return [body for _, body in answers]
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.parametrize("size", [1, 3])
+async def test_nodes_are_not_ready_while_the_server_is_down_and_then_continue(
+    clusters: Clusters, server: PostgresServer, size: int
 ) -> None:
-    cluster = await clusters.start(1, storage={"backend": "postgres", "dsn": server.dsn})
+    cluster = await clusters.start(size, storage={"backend": "postgres", "dsn": server.dsn})
     assert (await ask(cluster, "n1", "/v1/streams/a/events", append_body("before")))[0] == 201
-    server.restart(gently=True)
-    with suppress(aiohttp.ClientError):  # the node exits before it responds
-        await ask(cluster, "n1", "/v1/streams/a/events", append_body("lost"))
-    await cluster.ended("n1")
-    assert cluster.nodes["n1"].exit_status == EXIT_UNAVAILABLE
-    assert "PostgreSQL server" in cluster.log("n1")
-    await cluster.start_all()
+    server.stop(gently=False)
+    await _until_ready_is(cluster, 503)
+    status, refusal = await ask(cluster, "n1", "/v1/streams/a/events", append_body("refused"))
+    assert (status, refusal["definite"]) == (503, True)
+    server.start()
+    await _until_ready_is(cluster, 200)
+    async with Client(cluster.addresses, secret=cluster.settings.client_secret) as client:
+        await client.append("a", NewEvent.json("Greeted", {"text": "after"}))
     status, page = await ask(cluster, "n1", "/v1/streams/a/events")
-    assert (status, page["events"][0]["data"]) == (200, {"text": "before"})
+    assert [event["data"]["text"] for event in page["events"]] == ["before", "after"]
+    assert await cluster.stop() == []
+
+
+async def test_a_node_that_starts_on_a_read_only_server_may_be_restarted(clusters: Clusters) -> None:
+    with PostgresServer(default_transaction_read_only="on") as server:
+        config = clusters.config(1, storage={"backend": "postgres", "dsn": server.dsn})
+        done = await asyncio.to_thread(allsource, "node", config, "--id", "n1")
+    assert done.returncode == EXIT_UNAVAILABLE
+    assert "read-only" in done.stderr

@@ -18,6 +18,7 @@ from importlib import import_module
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from allsource.config.connection_string import is_connection_string
 from allsource.config.schema import Limits
 from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.embedded.stream_repository import EventStreamRepository
@@ -88,12 +89,15 @@ def open_repository(address: str) -> EventStreamRepository:
 
     * ``memory://``
     * ``rocksdb:///absolute/path``; add ``?durability=os`` to skip the fsync
-    * ``postgresql://user:password@host/database``; add ``?schema=NAME`` for another schema
+    * ``postgresql://user:password@host/database``; add ``?schema=NAME`` for another schema. libpq's
+      ``host=HOST dbname=DATABASE`` and SQLAlchemy's ``postgresql+DRIVER://`` work too
     * ``allsource://host:port,host:port?secret=...`` for a cluster; ``ALLSOURCE_SECRET`` can hold the secret
 
     Raises `InvalidRequest` for any other URL.
     """
-    scheme = text("address", address).partition(":")[0].lower() if ":" in address else ""
+    if is_connection_string(text("address", address)):
+        return _postgres(address)
+    scheme = address.partition(":")[0].lower() if ":" in address else ""
     opener = ADDRESSES.get(scheme)
     if opener is None:
         known = ", ".join(f"{scheme}:" for scheme in sorted(ADDRESSES))
@@ -130,7 +134,7 @@ def _rocksdb(address: str) -> EventStreamRepository:
 
 
 def _postgres(address: str) -> EventStreamRepository:
-    return PostgresEventStreamRepository(urlsplit(address).geturl())
+    return PostgresEventStreamRepository(address)
 
 
 ADDRESSES: dict[str, Callable[[str], EventStreamRepository]] = {

@@ -38,7 +38,12 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 MAY_IMPORT = {
     "allsource": ("allsource",),
     "allsource.config": ("allsource.config",),
-    "allsource.storage": ("allsource.storage", "allsource.config.schema", "allsource.config.compat"),
+    "allsource.storage": (
+        "allsource.storage",
+        "allsource.config.schema",
+        "allsource.config.compat",
+        "allsource.config.connection_string",
+    ),
     "allsource.cluster": (
         "allsource.cluster",
         "allsource.storage",
@@ -83,6 +88,7 @@ PURE = (
     "allsource.cluster.protocol",
     "allsource.config.backends",
     "allsource.config.compat",
+    "allsource.config.connection_string",
     "allsource.config.schema",
     "allsource.cli.certs.issue",
     "allsource.cli.certs.inspection",

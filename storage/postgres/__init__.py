@@ -1,7 +1,9 @@
 """postgres: stores events in PostgreSQL, so that they can be queried with SQL.
 
 Shared modules
-    driver         imports asyncpg lazily, parses URLs and translates errors
+    target         what a connection string means: servers, schema and libpq's parameters
+    driver         opens connections, also through a pooler
+    failures       imports asyncpg lazily, and translates errors
     migrations/    the schema, as versioned SQL files
     migrate        creates or upgrades a schema, and rejects a foreign one
     format1        migrates a schema of log format 1
@@ -21,7 +23,8 @@ Modules of a node's storage
     partition_log  the in-memory state of each log
     log_tables     the SQL statements for the log
     log_indexes    the SQL statements for its indexes
-    session        connections, the schema lock and syncs
+    session        reads, syncs and background tasks
+    writer         the writing connection: the schema lock, and reconnecting
     bridge         a private event loop for asyncpg
     projection     copies committed entries to the query tables
     erasing        deletes the rows of dropped partitions

@@ -1,94 +1,48 @@
-"""Loads the driver, parses connection URLs, and translates the server's errors.
+"""Opens connections: finds a server that accepts writes, detects a pooler, and applies our settings.
 
-asyncpg is an optional dependency (`pip install 'allsource[postgres]'`), so this package imports it only
-through `driver()`.
-
-A server error or a lost connection before COMMIT is a definite failure, because the transaction rolls back.
-The outcome is unknown only if the connection breaks while COMMIT is in flight. `explain` cannot detect that
-case; the code that sends COMMIT does (`pool`).
+The settings are applied with SET. As startup parameters, a pooler would refuse them, or drop them silently,
+and without `search_path` all stores would share one schema. A pooler in transaction mode lends each
+transaction another session, so SET would not last either, and would affect other programs. The repository
+therefore repeats the settings in each transaction behind any pooler (`begin_statement`). A node needs a
+session for its lock, and refuses that mode (`connect`).
 """
 
 from __future__ import annotations
 
-import importlib
-from dataclasses import dataclass
-from types import ModuleType
-from typing import Any
-from urllib.parse import parse_qsl, urlencode, urlsplit, urlunsplit
+import asyncio
+import socket
+import ssl
+from collections.abc import Awaitable, Mapping
+from pathlib import Path
+from typing import Any, TypeVar
+from urllib.parse import urlencode
 
-from allsource.storage.model.errors import AllsourceError, DiskFull, Overloaded, StorageFault, Unavailable
+from allsource.storage.model.errors import AllsourceError, StorageFault, Unavailable
+from allsource.storage.postgres.failures import all_errors as all_errors
+from allsource.storage.postgres.failures import connection_errors as connection_errors
+from allsource.storage.postgres.failures import driver as driver
+from allsource.storage.postgres.failures import explain as explain
+from allsource.storage.postgres.target import SCHEMA as SCHEMA
+from allsource.storage.postgres.target import Server
+from allsource.storage.postgres.target import Target as Target
+from allsource.storage.postgres.target import node_target as node_target
+from allsource.storage.postgres.target import parse_target as parse_target
+from allsource.storage.postgres.target import with_schema as with_schema
 
-SCHEMA = "allsource"
-SCHEMA_BYTES_MAX = 63
+T = TypeVar("T")
+
 NO_CHECKPOINTS = "use pg_dump, or copy the server's data directory as PostgreSQL's manual says"
-CONNECT_TIMEOUT_S = 10.0
-MISSING_DRIVER = "the PostgreSQL driver is not installed; run: pip install 'allsource[postgres]'"
+SILENCE_S = 30
+"""After this time the server ends a session whose client is silent, and releases its locks."""
+WATCH_EVERY_S = 10.0
 
-
-def driver() -> ModuleType:
-    """Import asyncpg. Raises `StorageFault` with the installation command if it is missing."""
-    try:
-        return importlib.import_module("asyncpg")
-    except ImportError:
-        raise StorageFault(MISSING_DRIVER) from None
-
-
-@dataclass(frozen=True, slots=True)
-class Target:
-    """A schema in a database."""
-
-    dsn: str
-    """The connection string in libpq's format. It can contain a password, so never print it."""
-    schema: str
-
-    @property
-    def shown(self) -> str:
-        """A description for messages, without the password."""
-        parts = urlsplit(self.dsn)
-        host = parts.hostname or dict(parse_qsl(parts.query)).get("host") or "the local server"
-        return f"schema {self.schema!r} of {parts.path.strip('/') or 'the default database'} at {host}"
-
-
-def parse_target(url: str, schema: str = SCHEMA) -> Target:
-    """Parse `postgresql://user:password@host/database?schema=NAME`. `schema` is the default.
-
-    Raises `StorageFault`, whose message omits the password.
-    """
-    try:
-        parts = urlsplit(url)
-        query = parse_qsl(parts.query, keep_blank_values=True)
-    except ValueError as error:
-        raise StorageFault(f"the PostgreSQL URL cannot be read: {error}") from None
-    if parts.scheme not in ("postgresql", "postgres"):
-        raise StorageFault("a PostgreSQL URL looks like postgresql://user:password@host/database")
-    if parts.fragment:
-        raise StorageFault("the PostgreSQL URL has a #; in a name or a password it is written %23")
-    for name, value in query:
-        if name == "schema":
-            schema = value
-    _check_schema(schema)
-    rest = urlencode([(name, value) for name, value in query if name != "schema"])
-    return Target(urlunsplit(parts._replace(query=rest)), schema)
-
-
-def with_schema(url: str, schema: str) -> str:
-    """The same URL with another schema."""
-    parts = urlsplit(parse_target(url).dsn)
-    return urlunsplit(parts._replace(query=urlencode([*parse_qsl(parts.query), ("schema", schema)])))
-
-
-def node_target(url: str, node_id: str) -> Target:
-    """The schema of a node's log. All nodes share the configured URL, and each has its own schema."""
-    shared = parse_target(url)
-    _check_schema(schema := f"{shared.schema}_{node_id}")
-    return Target(shared.dsn, schema)
-
-
-def _check_schema(schema: str) -> None:
-    if not schema or "\0" in schema or len(schema.encode()) > SCHEMA_BYTES_MAX or schema.startswith("pg_"):
-        raise StorageFault(
-            f"{schema!r} cannot be a schema: 1 to {SCHEMA_BYTES_MAX} bytes, not beginning with pg_"
-        )
+_SOCKET_OPTIONS = {
+    "keepalives_idle": "TCP_KEEPIDLE",
+    "keepalives_interval": "TCP_KEEPINTVL",
+    "keepalives_count": "TCP_KEEPCNT",
+    "tcp_user_timeout": "TCP_USER_TIMEOUT",
+}
+IS_WRITABLE = "current_setting('transaction_read_only') = 'off'"
 
 
 def quoted(name: str) -> str:
@@ -97,99 +51,188 @@ def quoted(name: str) -> str:
 
 
 def session_settings(target: Target, **more: str) -> dict[str, str]:
-    """The settings of every session.
+    """The settings of every session. They override those of the server, the role and `options`.
 
     The isolation level is fixed: under a stricter default, an append would read a snapshot from before it
     got its lock. All statements are key lookups, so they use generic plans (planning an append takes as
-    long as running it), and never a scan that was chosen while a table was empty. A join planned after
-    ANALYZE found only a few streams may still scan them all, until autovacuum analyzes the table again.
+    long as running it), and never a scan or a sort that was chosen while a table was small (`lookups`). A
+    migration may take hours, so the callers that want a timeout set their own.
     """
     return {
         "search_path": quoted(target.schema),
-        "application_name": "allsource",
         "default_transaction_isolation": "read committed",
         "jit": "off",
         "plan_cache_mode": "force_generic_plan",
         "enable_seqscan": "off",
+        "enable_bitmapscan": "off",
+        "enable_sort": "off",
         "enable_hashjoin": "off",
         "enable_mergejoin": "off",
         "timezone": "UTC",
+        "statement_timeout": "0",
+        "lock_timeout": "0",
+        "idle_in_transaction_session_timeout": f"{SILENCE_S}s",
+        "tcp_keepalives_idle": "10",
+        "tcp_keepalives_interval": "5",
+        "tcp_keepalives_count": "4",
         **more,
     }
 
 
-async def connect(target: Target, **settings: str) -> Any:
-    """A connection with our session settings; raises `Unavailable` or `StorageFault`."""
-    asyncpg = driver()
-    try:
-        return await asyncpg.connect(
-            target.dsn, timeout=CONNECT_TIMEOUT_S, server_settings=session_settings(target, **settings)
-        )
-    except ValueError as error:  # a malformed port, an unknown option
-        raise StorageFault(f"the connection string of {target.shown} cannot be used: {error}") from None
-    except connection_errors() as error:
-        raise explain(error, target) from error
-
-
-def connection_errors() -> tuple[type[BaseException], ...]:
-    """What asyncpg raises for trouble with the server, the connection or the statement."""
-    asyncpg = driver()
-    return (asyncpg.PostgresError, asyncpg.InterfaceError, OSError, TimeoutError)
-
-
-def all_errors() -> tuple[type[BaseException], ...]:
-    """`connection_errors()` and `AllsourceError`."""
-    return (*connection_errors(), AllsourceError)
-
-
-def is_lost(error: BaseException) -> bool:
-    """Whether the connection broke, or the server went away: what it was doing may or may not be done."""
-    asyncpg = driver()
-    lost = (
-        asyncpg.PostgresConnectionError,
-        asyncpg.OperatorInterventionError,  # 57: shut down, crashed, starting up ...
-        asyncpg.InterfaceError,
-        OSError,
-        TimeoutError,
+def set_statement(settings: Mapping[str, str], *, local: bool = False) -> str:
+    """SQL that applies the settings to the session, or with `local` to the transaction. It skips those that
+    the server does not have, so that an old server is refused for its version."""
+    rows = ", ".join(f"('{name}', {_literal(value)})" for name, value in settings.items())
+    return (
+        f"SELECT set_config(name, value, {local}) FROM (VALUES {rows}) AS wanted (name, value)"
+        " WHERE current_setting(name, true) IS NOT NULL"
     )
-    # A cancelled statement leaves the connection intact, and an unencodable value was never sent.
-    return isinstance(error, lost) and not isinstance(error, (asyncpg.QueryCanceledError, ValueError))
 
 
-def is_transient(error: BaseException) -> bool:
-    """Whether an immediate retry may succeed: true for deadlocks and serialization failures."""
-    asyncpg = driver()
-    return isinstance(error, (asyncpg.SerializationError, asyncpg.DeadlockDetectedError))
+def begin_statement(settings: Mapping[str, str]) -> str:
+    """SQL that begins a transaction with the settings, whichever session a pooler lends to it."""
+    return f"BEGIN ISOLATION LEVEL READ COMMITTED; {set_statement(settings, local=True)}"
 
 
-def is_full(error: BaseException) -> bool:
-    """Whether the server's disk is full (SQLSTATE 53100)."""
-    full: type[BaseException] = driver().DiskFullError
-    return isinstance(error, full)
+def _literal(text: str) -> str:
+    return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
 
-def explain(error: BaseException, target: Target) -> AllsourceError:
-    """Translate the error of an operation that definitely had no effect."""
-    asyncpg = driver()
-    where, reason = target.shown, str(error) or type(error).__name__
-    if is_full(error):
-        return DiskFull(f"the disk of the PostgreSQL server is full ({reason}); reads still work")
-    if isinstance(error, asyncpg.QueryCanceledError):
-        return Overloaded(f"{where}: a statement took too long and was rolled back ({reason})")
-    if isinstance(error, asyncpg.LockNotAvailableError):
-        return Overloaded(f"{where}: other sessions have held its locks for too long ({reason}); try again")
-    if isinstance(error, asyncpg.TooManyConnectionsError):
-        return Overloaded(
-            f"{where}: the server accepts no more connections ({reason}); raise max_connections"
-        )
-    if is_transient(error):
-        return Overloaded(f"{where}: the transaction was rolled back repeatedly ({reason}); try again")
-    if isinstance(error, (asyncpg.InvalidAuthorizationSpecificationError, asyncpg.InvalidCatalogNameError)):
-        return StorageFault(f"{where}: {reason}; correct the connection string")
-    if isinstance(error, asyncpg.InsufficientPrivilegeError):
-        return StorageFault(f"{where}: {reason}; grant this user CREATE on the database, or on its schema")
-    if is_lost(error):
-        return Unavailable(
-            f"{where}: the server cannot be reached, or went away ({reason}); nothing happened"
-        )
-    return StorageFault(f"{where}: {reason}")
+async def connect(target: Target, **settings: str) -> Any:
+    """A connection with a session of its own that accepts writes. Raises `Unavailable` or
+    `StorageFault`."""
+    connection, is_pooled = await dial(target, session_settings(target, **settings))
+    if is_pooled:
+        try:
+            async with asyncio.timeout(target.number("connect_timeout")):
+                await _require_own_session(connection, target)
+                await connection.execute(set_statement(session_settings(target, **settings)))
+        except BaseException as error:
+            connection.terminate()
+            if isinstance(error, connection_errors()):
+                raise explain(error, target) from error
+            raise
+    return connection
+
+
+async def dial(
+    target: Target, settings: Mapping[str, str], *, writable: bool = True, **options: Any
+) -> tuple[Any, bool]:
+    """Connect to the first usable server. Returns the connection, and whether it leads through a pooler,
+    in which case the settings are not applied. `options` are for `asyncpg.connect`."""
+    failures: list[AllsourceError] = []
+    for server in list(target.servers):
+        try:
+            async with asyncio.timeout(target.number("connect_timeout")):
+                found = await _dial_server(target, server, settings, writable, options)
+        except Unavailable as error:
+            failures.append(error)
+        except ValueError as error:  # an invalid sslmode, a certificate that does not verify
+            failures.append(
+                StorageFault(f"the connection string of {target.shown} cannot be used: {error}")
+            )
+        except connection_errors() as error:
+            failures.append(explain(error, target))
+        else:
+            target.servers.sort(key=lambda other: other != server)
+            return found
+    # The failure is permanent only if it is so for every server.
+    kind = next((one for one in failures if isinstance(one, Unavailable)), failures[0])
+    raise type(kind)("; ".join(dict.fromkeys(one.message for one in failures)))
+
+
+async def _dial_server(
+    target: Target, server: Server, settings: Mapping[str, str], writable: bool, options: Mapping[str, Any]
+) -> tuple[Any, bool]:
+    connection = await _open(target, server, options)
+    try:
+        if writable and not await holds(connection, IS_WRITABLE):
+            raise Unavailable(f"{target.shown}: the server is a standby or read-only; nothing happened")
+        # A pooler announces a process id of its own.
+        is_pooled = not await holds(connection, f"pg_backend_pid() = {connection.get_server_pid()}")
+        if settings and not is_pooled:
+            await connection.execute(set_statement(settings))
+    except BaseException:
+        connection.terminate()
+        raise
+    return connection, is_pooled
+
+
+async def _open(target: Target, server: Server, options: Mapping[str, Any]) -> Any:
+    parameters = target.for_driver(server)
+    if parameters.get("sslrootcert") == "system":
+        system = ssl.get_default_verify_paths()
+        parameters |= {"sslmode": "verify-full", "sslrootcert": system.cafile or system.openssl_cafile}
+    if parameters.get("sslmode", "").startswith("verify"):
+        _require_files(parameters)
+    connection = await driver().connect(f"postgresql://?{urlencode(parameters)}", timeout=None, **options)
+    try:
+        _keep_alive(connection._transport.get_extra_info("socket"), target)
+    except BaseException:
+        connection.terminate()
+        raise
+    return connection
+
+
+def _require_files(parameters: Mapping[str, str]) -> None:
+    """The driver's error for a missing file names neither the file nor the parameter."""
+    for name in ("sslrootcert", "sslcert", "sslkey", "sslcrl"):
+        if name in parameters and not Path(parameters[name]).is_file():
+            raise ValueError(f"{name} names {parameters[name]}, which is not a file")
+
+
+def _keep_alive(sock: socket.socket, target: Target) -> None:
+    if sock.family == socket.AF_UNIX or not target.number("keepalives"):
+        return
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    for name, option in _SOCKET_OPTIONS.items():
+        if hasattr(socket, option):  # some exist only on Linux
+            try:
+                sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), target.number(name))
+            except OSError as error:
+                raise ValueError(f"the operating system refuses this value of {name}") from error
+
+
+async def holds(connection: Any, condition: str) -> bool:
+    """Evaluate an SQL condition without a prepared statement, which would stay in a pooler's session."""
+    return bool(await connection.execute(f"SELECT WHERE {condition}") == "SELECT 1")
+
+
+async def _require_own_session(connection: Any, target: Target) -> None:
+    """Refuse a pooler in transaction or statement mode. Such a pooler either lends our idle session to a
+    second client, or gives our next statement another session."""
+    unnamed = await connection.prepare("SELECT pg_backend_pid()", name="")
+    ours = f"pg_backend_pid() = {await unnamed.fetchval()}"
+    other = await _open(target, target.servers[0], {})
+    try:
+        for _ in range(4):
+            if await holds(other, ours) or not all([await holds(connection, ours) for _ in range(2)]):
+                raise StorageFault(
+                    f"{target.shown}: a connection pooler shares sessions between clients, so a node cannot"
+                    " lock its schema; connect directly, or set pool_mode = session"
+                )
+    finally:
+        other.terminate()
+
+
+async def watched(target: Target, connection: Any, work: Awaitable[T]) -> T:
+    """Await work that has no time limit, such as a migration, while the server responds. Aborts the work's
+    connection once a new one gets no response."""
+
+    async def watch() -> None:
+        while True:
+            await asyncio.sleep(WATCH_EVERY_S)
+            try:
+                async with asyncio.timeout(target.number("connect_timeout")):
+                    (await _open(target, target.servers[0], {})).terminate()
+            except TimeoutError:
+                connection.terminate()
+                return
+            except connection_errors():
+                continue  # a refusal is a response
+
+    watching = asyncio.create_task(watch())
+    try:
+        return await work
+    finally:
+        watching.cancel()

@@ -37,6 +37,13 @@ _log = logging.getLogger("allsource.migration")
 
 _LOCK = "SELECT pg_advisory_xact_lock(hashtextextended('allsource migrations ' || $1, 0))"
 _NODE_LOCK = "SELECT pg_try_advisory_lock(hashtextextended('allsource node ' || $1, 0))"
+LOCK_HOLDER = """
+    FROM pg_locks JOIN pg_stat_activity USING (pid)
+    WHERE locktype = 'advisory' AND granted AND objsubid = 1 AND datname = current_database()
+      AND (classid::bigint << 32 | objid::bigint) = hashtextextended('allsource node ' || $1, 0)
+"""
+_HOLDER_IS_ACTIVE = f"SELECT clock_timestamp() - state_change < interval '5 s' {LOCK_HOLDER}"
+"""A running node uses its connection every second (`writer`)."""
 _TABLE = """
     CREATE TABLE IF NOT EXISTS allsource_migrations (
         version integer PRIMARY KEY, name text NOT NULL, applied_at timestamptz NOT NULL DEFAULT now())
@@ -124,6 +131,13 @@ async def take_schema(connection: Any, target: Target, timeout_s: float) -> None
     deadline = loop.time() + timeout_s
     while not await connection.fetchval(_NODE_LOCK, target.schema):
         if loop.time() > deadline:
+            if not await connection.fetchval(_HOLDER_IS_ACTIVE, target.schema):
+                raise DirectoryInUse(
+                    f"{target.shown} is in use by another process, which is silent. If it is gone,"
+                    " the server soon releases its lock; start this node again",
+                    schema=target.schema,
+                    temporary=True,
+                )
             raise DirectoryInUse(
                 f"{target.shown} is in use by another process; stop it, or give this node another"
                 " id or schema (?schema=NAME)",

@@ -1,27 +1,38 @@
-"""A repository's bounded connection pool, with transactions that report an unknown outcome as such."""
+"""A repository's bounded connection pool, with transactions that report an unknown outcome as such.
+
+Behind a connection pooler, no session can be relied on. Every call is then a transaction that brings its
+own settings, and no statement is prepared by name.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
 from typing import Any, TypeVar
 
 from allsource.storage.model.errors import OutcomeUnknown, Overloaded, StorageFault
 from allsource.storage.postgres.driver import (
-    CONNECT_TIMEOUT_S,
-    Target,
-    connection_errors,
-    driver,
-    explain,
-    is_lost,
+    begin_statement,
+    dial,
     session_settings,
+    set_statement,
+    watched,
 )
+from allsource.storage.postgres.failures import connection_errors, driver, explain, is_lost, is_read_only
+from allsource.storage.postgres.target import Target
 
 T = TypeVar("T")
 
 IDLE_S = 300.0
 """The maximum idle time of a connection. It occupies a server slot, and a firewall may drop it."""
+RESPONSE_S = 5.0
+"""How long an unresponsive server is waited for, beyond the statement timeout or when closing."""
+
+_waiting: ContextVar[asyncio.Timeout] = ContextVar("waiting")
+"""The limit on the current task's wait for a free connection."""
 
 
 class Pool:
@@ -40,7 +51,20 @@ class Pool:
         self._size = size
         self._acquire_timeout_s = acquire_timeout_s
         self._statement_timeout_s = statement_timeout_s
-        self._durability = durability
+        milliseconds = str(int(statement_timeout_s * 1000))
+        self._settings = session_settings(
+            target,
+            statement_timeout=milliseconds,
+            lock_timeout=milliseconds,
+            synchronous_commit="on" if durability == "fsync" else "off",
+        )
+        self._is_pooled = False
+        """Whether any connection has led through a pooler."""
+        self._begin = "BEGIN"
+        self._opened_in = 0
+        """The id of the process that owns the connections."""
+        self._idle: asyncio.Event | None = None
+        """While closing: set when the last caller leaves."""
         self._pool: Any = None
         self._callers = 0
         """The number of callers that hold or wait for a connection."""
@@ -49,36 +73,70 @@ class Pool:
         cost a task, two timers and three loop iterations."""
         self._timer: asyncio.TimerHandle | None = None
 
-    async def open(self) -> None:
-        """Create the pool. Connections are opened on demand."""
-        milliseconds = str(int(self._statement_timeout_s * 1000))
-        settings = {
-            "statement_timeout": milliseconds,
-            "lock_timeout": milliseconds,
-            "synchronous_commit": "on" if self._durability == "fsync" else "off",
-        }
+    async def open(self, prepare: Callable[[Any], Awaitable[object]]) -> None:
+        """Run `prepare` in a transaction without a time limit, and create the pool. Its connections are
+        opened on demand."""
+        settings = session_settings(self._target)
+        connection, _ = await dial(self._target, {}, statement_cache_size=0)
+
+        async def run() -> None:
+            async with connection.transaction(isolation="read_committed"):
+                await connection.execute(set_statement(settings, local=True))
+                await prepare(connection)
+
+        try:
+            await watched(self._target, connection, run())
+        except connection_errors() as error:
+            raise explain(error, self._target) from error
+        finally:
+            connection.terminate()
+        self._opened_in = os.getpid()
         self._pool = await driver().create_pool(
-            self._target.dsn,
             min_size=0,
             max_size=self._size,
-            timeout=CONNECT_TIMEOUT_S,
-            # The server enforces the statement timeout. This one covers an unresponsive server.
-            command_timeout=self._statement_timeout_s + 5,
+            connect=self._connect,
             max_inactive_connection_lifetime=IDLE_S,
             reset=_leave_as_it_is,
-            server_settings=session_settings(self._target, **settings),
         )
 
+    async def _connect(self, *_: Any, **__: Any) -> Any:
+        if (waiting := _waiting.get(None)) is not None and not waiting.expired():
+            waiting.reschedule(None)  # the caller has its place, and `connect_timeout` applies from here
+        while True:
+            expected = self._is_pooled
+            connection, is_pooled = await dial(
+                self._target,
+                self._settings,
+                writable=self._target.wants_primary,
+                # The server enforces the statement timeout. This one covers an unresponsive server.
+                command_timeout=self._statement_timeout_s + RESPONSE_S,
+                **({"statement_cache_size": 0} if expected else {}),
+            )
+            if expected or not is_pooled:
+                return connection
+            connection.terminate()
+            self._is_pooled, self._begin = True, begin_statement(self._settings)
+
     async def close(self) -> None:
-        """Wait for operations in flight, then close every connection."""
+        """Wait for operations in flight, then close every connection. A forked child leaves its parent's
+        connections alone."""
         pool, self._pool = self._pool, None
+        if pool is None or self._opened_in != os.getpid():
+            return
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if pool is not None:
-            if (kept := self._take_kept()) is not None:
-                await pool.release(kept)
-            await pool.close()
+        try:
+            if self._callers:
+                self._idle = asyncio.Event()
+                await self._idle.wait()
+            with suppress(*connection_errors()):
+                async with asyncio.timeout(RESPONSE_S):
+                    if (kept := self._take_kept()) is not None:
+                        await pool.release(kept)
+                    await pool.close()
+        finally:
+            pool.terminate()
 
     def terminate(self) -> None:
         """Abort every connection immediately."""
@@ -98,10 +156,22 @@ class Pool:
             if self._callers == 1 and self._pool is pool:
                 self._kept, connection = connection, None
                 self._timer = self._timer or asyncio.get_running_loop().call_later(IDLE_S, self._drop_kept)
+        except BaseException as error:
+            is_stale = is_lost(error) or is_read_only(error) or isinstance(error, OutcomeUnknown)
+            if connection is not None and (is_stale or not isinstance(error, Exception)):
+                _drop(connection)  # it may wait for a response that never comes
+            if is_stale:  # so are the others, probably, and new ones may reach another server
+                await pool.expire_connections()
+            raise
         finally:
-            self._callers -= 1
-            if connection is not None:
-                await pool.release(connection)
+            try:
+                if connection is not None:
+                    with suppress(*connection_errors()):  # it must not hide the caller's outcome
+                        await pool.release(connection, timeout=RESPONSE_S)
+            finally:
+                self._callers -= 1
+                if self._idle is not None and not self._callers:
+                    self._idle.set()
 
     def _take_kept(self) -> Any:
         """The connection that was kept; None if there is none, or it broke."""
@@ -121,8 +191,12 @@ class Pool:
     async def _acquire(self, pool: Any) -> Any:
         try:
             # Before Python 3.12, acquire's own timeout creates a task, which costs a tenth of a small read.
-            async with asyncio.timeout(self._acquire_timeout_s):
-                return await pool.acquire()
+            async with asyncio.timeout(self._acquire_timeout_s) as waiting:
+                token = _waiting.set(waiting)
+                try:
+                    return await pool.acquire()
+                finally:
+                    _waiting.reset(token)
         except TimeoutError as error:
             raise Overloaded(
                 f"{self._target.shown}: no connection became free within {self._acquire_timeout_s:g} s;"
@@ -136,28 +210,47 @@ class Pool:
         for left in (1, 0):
             try:
                 async with self.connection() as connection:
-                    rows: list[Any] = await connection.fetch(query, *arguments)
+                    rows: list[Any]
+                    if not self._is_pooled:
+                        rows = await connection.fetch(query, *arguments)
+                        return rows
+                    async with self._begun(connection):
+                        rows = await connection.fetch(query, *arguments)
+                    await connection.execute("COMMIT")
                     return rows
             except connection_errors() as error:
-                if left == 0 or not is_lost(error):
+                if left == 0 or not _was_closed(error):
                     raise explain(error, self._target) from error
         raise AssertionError("the last attempt returns or raises")
 
     async def transaction(self, work: Callable[[Any], Awaitable[T]]) -> T:
         """Run `work` in one transaction. Every error except `OutcomeUnknown` means that it had no
-        effect."""
-        async with self.connection() as connection:
+        effect. If the first connection turns out to be closed, it tries another."""
+        for left in (1, 0):
+            has_begun = False
             try:
-                await connection.execute("BEGIN")
-                done = await work(connection)
-            except Exception:
+                async with self.connection() as connection:
+                    async with self._begun(connection):
+                        has_begun = True
+                        done = await work(connection)
+                    await self._commit(connection)
+                    return done
+            except connection_errors() as error:
+                if left == 0 or has_begun or not _was_closed(error):
+                    raise
+        raise AssertionError("the last attempt returns or raises")
+
+    @asynccontextmanager
+    async def _begun(self, connection: Any) -> AsyncIterator[None]:
+        """Begin a transaction, and roll it back if the block fails. `connection` drops a connection that is
+        lost, or whose caller is cancelled."""
+        try:
+            await connection.execute(self._begin)
+            yield
+        except Exception as error:
+            if not is_lost(error):
                 await _roll_back(connection)
-                raise
-            except BaseException:  # cancelled: do not wait for a rollback
-                _drop(connection)
-                raise
-            await self._commit(connection)
-            return done
+            raise
 
     async def _commit(self, connection: Any) -> None:
         try:
@@ -166,7 +259,7 @@ class Pool:
             if is_lost(error):
                 _drop(connection)  # it may still be in the transaction, and the pool does not check
                 raise OutcomeUnknown(
-                    f"the connection to {self._target.shown} was lost during a commit ({error}); retry"
+                    f"the connection to {self._target.shown} was lost during a commit ({error!r}); retry"
                     " with the same event ids"
                 ) from error
             await _roll_back(connection)
@@ -174,6 +267,11 @@ class Pool:
         except BaseException:
             _drop(connection)
             raise
+
+
+def _was_closed(error: BaseException) -> bool:
+    """Whether another connection may succeed. After a timeout, the caller has waited long enough."""
+    return is_lost(error) and not isinstance(error, TimeoutError)
 
 
 async def _leave_as_it_is(connection: Any) -> None:

@@ -11,10 +11,12 @@ The outcome of an append after a failure::
     deadlock or serialization failure                  tried TRIES times, then Overloaded: no effect
     no free connection within `acquire_timeout_s`      Overloaded: no effect
     a statement or lock exceeds `statement_timeout_s`  Overloaded: rolled back
+    the server is a standby, or read-only              Unavailable: no effect
     the server's disk is full                          DiskFull: rolled back; reads still work
     the task is cancelled                              the same as a lost connection
 
-A read whose connection is lost is retried once on another connection.
+A server that is silent for 5 s longer than `statement_timeout_s` counts as a lost connection. A read, or an
+append that has not begun, is retried once on another connection if its own was closed.
 """
 
 from __future__ import annotations
@@ -38,19 +40,13 @@ from allsource.storage.model.log import MarkAt
 from allsource.storage.model.partition import PARTITION_COUNT, EntityId
 from allsource.storage.model.times import as_datetime, as_microseconds
 from allsource.storage.postgres.appending import Appending, LostRace
-from allsource.storage.postgres.driver import (
-    NO_CHECKPOINTS,
-    SCHEMA,
-    connect,
-    connection_errors,
-    explain,
-    is_transient,
-    parse_target,
-)
+from allsource.storage.postgres.driver import NO_CHECKPOINTS
+from allsource.storage.postgres.failures import connection_errors, explain, is_transient
 from allsource.storage.postgres.lookups import last_until, prefix_end
 from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
 from allsource.storage.postgres.pool import Pool
 from allsource.storage.postgres.tables import EVENT_COLUMNS, events_of
+from allsource.storage.postgres.target import SCHEMA, parse_target
 
 TRIES = 5
 RETRY_AFTER_S = 0.01
@@ -103,14 +99,8 @@ class PostgresEventStreamRepository(EventStreamRepository):
 
     async def __aenter__(self) -> Self:
         """Make or update the schema, then connect."""
-        connection = await connect(self.target)
-        try:
-            await prepare(connection, self.target, SchemaOwner(REPOSITORY, PARTITION_COUNT))
-        except connection_errors() as error:
-            raise explain(error, self.target) from error
-        finally:
-            await connection.close()
-        await self._pool.open()
+        owner = SchemaOwner(REPOSITORY, PARTITION_COUNT)
+        await self._pool.open(lambda connection: prepare(connection, self.target, owner))
         return self
 
     async def __aexit__(

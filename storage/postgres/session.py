@@ -1,9 +1,11 @@
-"""A node's session with its schema: the lock, one writing connection and one reading connection.
+"""A node's session with its schema: one writing connection and one reading connection.
 
-Only one process can write. The writing connection holds an advisory lock for its lifetime and is never
-reopened. A process that loses it can no longer write, and a new process waits for the last transaction of a
-killed one. A pooler that shares sessions would break this, so connect directly. The reading connection
-holds no lock, and a query reconnects once if it breaks.
+Only one process can write: the writing connection holds the schema's lock (`writer`). Every other
+connection is checked against the writer's state when it opens, and closed when the writer's connection is
+lost, so none of them uses a server that lacks this process's writes.
+
+A sync waits for a lost server, because it runs in its own thread. A read blocks the node's event loop, so
+it waits only for the first seconds of an outage.
 
 The session also starts three background tasks, each with its own connection: `projection`, `erasing`, and
 the initial load of the `key_filter`.
@@ -14,26 +16,28 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, TypeVar
+from weakref import WeakSet
 
+from allsource.storage.concurrency.background import keep_running
+from allsource.storage.model.errors import AllsourceError, Unavailable
 from allsource.storage.model.identity import Identity
-from allsource.storage.postgres import log_tables
 from allsource.storage.postgres.bridge import Bridge
-from allsource.storage.postgres.driver import (
-    Target,
+from allsource.storage.postgres.driver import connect, watched
+from allsource.storage.postgres.erasing import STRIDE, Erasing, named, partition_of, read_log_ids
+from allsource.storage.postgres.failures import (
     all_errors,
-    connect,
     connection_errors,
     explain,
     is_full,
-    is_lost,
     is_transient,
 )
-from allsource.storage.postgres.erasing import STRIDE, Erasing, named, partition_of, read_log_ids
 from allsource.storage.postgres.key_filter import BloomFilter, KeyFilter, tag_key
 from allsource.storage.postgres.migrate import LOCK_TIMEOUT_S as LOCK_TIMEOUT_S
-from allsource.storage.postgres.migrate import SchemaOwner, prepare, take_schema
+from allsource.storage.postgres.migrate import SchemaOwner
 from allsource.storage.postgres.overlay import Layer
 from allsource.storage.postgres.projection import Projection
+from allsource.storage.postgres.target import Target
+from allsource.storage.postgres.writer import CHECK_TIMEOUT_S, RETRY_AFTER_S, Writer
 
 T = TypeVar("T")
 
@@ -42,11 +46,16 @@ FULL_TIMEOUT_S = 60.0
 FULL_RETRY_S = 0.25
 TRIES = 5
 """How often a sync is tried if the server rolls it back, for example after a deadlock."""
-READ_TIMEOUT_S = 30.0
+OUTAGE_TIMEOUT_S = 120.0
+"""How long a sync waits for a server that is lost, read-only or blocked."""
+STOP_TIMEOUT_S = 5.0
+"""The same, once the node is stopping."""
+READ_GRACE_S = 3.0
+"""How long reads wait after a connection is lost."""
+READ_TIMEOUT_S = 15.0
 CATCH_UP_S = 2.0
 """How long `close` waits for the query tables to catch up."""
 
-_NEXT_INCARNATION = "UPDATE store SET incarnation = incarnation + 1 RETURNING incarnation"
 _SEEN_COUNT = """
     SELECT count(*)
          + count(*) FILTER (WHERE first_version = 1) + count(*) FILTER (WHERE first_tag_number = 1)
@@ -71,37 +80,57 @@ class Session:
         self.full: str | None = None
         """Set while the running sync is blocked because the server's disk is full."""
         self.flushes = self.reads = 0
-        self._fsync = fsync
-        self._writer: Any = None
+        self.writer = Writer(target, fsync=fsync, lost=self._close_others)
+        self._others: WeakSet[Any] = WeakSet()
+        self._patience_s = OUTAGE_TIMEOUT_S
+        self._flush_limit: asyncio.Timeout | None = None
         self._reader: Any = None
         self._tasks: list[asyncio.Task[None]] = []
         self._bridge = Bridge()
         try:
-            self._call(self._open(wanted, "on" if fsync else "off", lock_timeout_s))
+            self._call(self._open(wanted, lock_timeout_s))
         except BaseException:
             self.close()
             raise
 
-    async def _open(self, wanted: SchemaOwner, commit: str, lock_timeout_s: float) -> None:
-        self._writer = await connect(self.target, synchronous_commit=commit)
-        identity = await prepare(self._writer, self.target, wanted, lock_timeout_s=lock_timeout_s)
-        await take_schema(self._writer, self.target, lock_timeout_s)
-        incarnation = await self._writer.fetchval(_NEXT_INCARNATION)
-        self.identity = identity._replace(incarnation=incarnation)
-        commits = await self._writer.fetch("SELECT partition_id, commit_index FROM hard_states")
-        self._log_ids = await read_log_ids(self._writer, wanted.partitions + 1)
-        self.projection = Projection(self._connect_background, self._log_ids)
-        self.projection.advance(dict(commits))
-        self._erasing = Erasing(self._connect_background)
-        await self._erasing.find(self._writer, self._log_ids)
-        self._tasks = [
-            asyncio.create_task(work)
-            for work in (self.projection.run(), self._erasing.run(), self._read_seen())
-        ]
+    async def _open(self, wanted: SchemaOwner, lock_timeout_s: float) -> None:
+        await self.writer.open(wanted, lock_timeout_s)
+        self.identity = self.writer.identity
+        connection = self.writer.connection
+        await watched(self.target, connection, self._load(connection, wanted.partitions))
+        background = {
+            "the check of the PostgreSQL connection": self.writer.keep,
+            "the copy to the query tables": self.projection.run,
+            "the deletion of dropped logs": self._erasing.run,
+        }
+        self._tasks = [asyncio.create_task(keep_running(work, name)) for name, work in background.items()]
+        self._tasks.append(asyncio.create_task(self._read_seen()))
 
-    async def _connect_background(self) -> Any:
-        """Open a connection without synchronous commit, for work that can be repeated after a crash."""
-        return await connect(self.target, synchronous_commit="off")
+    async def _load(self, connection: Any, partitions: int) -> None:
+        commits = await connection.fetch("SELECT partition_id, commit_index FROM hard_states")
+        self._log_ids = await read_log_ids(connection, partitions + 1)
+        self.projection = Projection(self._connect, self._log_ids)
+        self.projection.advance(dict(commits))
+        self._erasing = Erasing(self._connect)
+        await self._erasing.find(connection, self._log_ids)
+
+    async def _connect(self) -> Any:
+        """Open a connection for reads, or for work that can be repeated after a crash."""
+        self.writer.check(READ_GRACE_S)
+        connection = await connect(self.target, synchronous_commit="off", idle_session_timeout="0")
+        try:
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
+                await self.writer.verify(connection)
+        except BaseException:
+            connection.terminate()
+            raise
+        self._others.add(connection)
+        return connection
+
+    def _close_others(self) -> None:
+        for connection in list(self._others):
+            connection.terminate()
+        self._others.clear()
 
     async def _read_seen(self) -> None:
         """Load the keys of the existing log into the filter.
@@ -110,7 +139,7 @@ class Session:
         ignored, because the next read or write reports any problem with the server.
         """
         try:
-            await self._read_all_seen(await connect(self.target))
+            await self._read_all_seen(await self._connect())
         except all_errors():
             return
 
@@ -144,17 +173,29 @@ class Session:
         return self.ask(question, self._log_ids[partition], *arguments, **named)
 
     async def _answer(self, question: Callable[[Any], Coroutine[Any, Any, T]]) -> T:
-        for left in (1, 0):
-            if self._reader is None or self._reader.is_closed():
-                self._reader = await connect(self.target)
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + READ_GRACE_S
+        while True:
+            self.writer.check(READ_GRACE_S)
             try:
                 async with asyncio.timeout(READ_TIMEOUT_S):
+                    if self._reader is None or self._reader.is_closed():
+                        self._reader = await self._connect()
                     return await question(self._reader)
-            except connection_errors() as error:
-                if left == 0 or not is_lost(error):
+            except all_errors() as error:
+                if not self._may_pass(error):
                     raise
-                self._reader.terminate()
-        raise AssertionError("the last attempt returns or raises")
+                if self._reader is not None:
+                    self._reader.terminate()
+                if isinstance(error, TimeoutError):
+                    self.writer.give_up(error)  # so that the next reads fail at once
+                if loop.time() > deadline:
+                    raise
+            await asyncio.sleep(RETRY_AFTER_S / 4)
+
+    def _may_pass(self, error: BaseException) -> bool:
+        known = error if isinstance(error, AllsourceError) else explain(error, self.target)
+        return isinstance(known, Unavailable)
 
     def _call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         try:
@@ -167,7 +208,8 @@ class Session:
     def flush(self, layer: Layer) -> None:
         """Store a layer durably, in one transaction.
 
-        Confirmed rollbacks are retried. If this raises, the outcome is unknown and the caller must stop.
+        It is repeated after a confirmed rollback. If this raises, the outcome is unknown and the caller
+        must stop.
         """
         self._call(self._flush(layer))
 
@@ -176,8 +218,9 @@ class Session:
         tries, deadline = 0, loop.time() + FULL_TIMEOUT_S
         begun = {p: self._log_ids[p] + STRIDE for p, share in layer.partitions.items() if share.drops}
         layer.meta.update(named(begun))
+        number = self.writer.synced + 1
         try:
-            while not await self._write(layer, {**self._log_ids, **begun}):
+            while not await self._write(number, layer, {**self._log_ids, **begun}):
                 tries += self.full is None
                 if tries == TRIES or loop.time() > deadline:
                     raise explain(TimeoutError("rolled back repeatedly"), self.target)
@@ -192,28 +235,41 @@ class Session:
             {p: share.hard.commit for p, share in layer.partitions.items() if share.hard is not None}
         )
 
-    async def _write(self, layer: Layer, log_ids: Mapping[int, int]) -> bool:
-        """Returns False if the write was definitely rolled back and can be retried."""
+    async def _write(self, number: int, layer: Layer, log_ids: Mapping[int, int]) -> bool:
+        """Write, waiting for the server during an outage. Returns False if the server rolled the write back
+        for a full disk or a deadlock."""
+        why = "the server does not respond"
         try:
-            if layer.meta and not self._fsync:
-                await self._write_durably(layer, log_ids)
-            else:
-                await log_tables.write(self._writer, self.identity.incarnation, layer, log_ids)
-        except connection_errors() as error:
-            if not (is_full(error) or is_transient(error)):
-                raise
-            self.full = f"the disk of the PostgreSQL server is full ({error})" if is_full(error) else None
-            return False
-        return True
-
-    async def _write_durably(self, layer: Layer, log_ids: Mapping[int, int]) -> None:
-        """Write with synchronous commit. Metadata is always durable, because it identifies a node to
-        peers."""
-        async with self._writer.transaction():
-            await self._writer.execute("SET LOCAL synchronous_commit = on")
-            await log_tables.write(self._writer, self.identity.incarnation, layer, log_ids)
+            async with asyncio.timeout(self._patience_s) as self._flush_limit:
+                while True:
+                    try:
+                        await self.writer.write(number, layer, log_ids)
+                    except all_errors() as error:
+                        if is_full(error) or is_transient(error):
+                            full = f"the disk of the PostgreSQL server is full ({error})"
+                            self.full = full if is_full(error) else None
+                            return False
+                        if not self._may_pass(error):
+                            raise
+                        why = str(error) or why
+                    else:
+                        return True
+                    await asyncio.sleep(RETRY_AFTER_S)
+        except TimeoutError:
+            raise Unavailable(f"gave up waiting for the server: {why}") from None
+        finally:
+            self._flush_limit = None
 
     # -- closing
+
+    def stop_waiting(self) -> None:
+        """Make the running sync, and later ones, give up on the server after `STOP_TIMEOUT_S`."""
+        self._bridge.call(self._stop_waiting())
+
+    async def _stop_waiting(self) -> None:
+        self._patience_s = STOP_TIMEOUT_S
+        if self._flush_limit is not None and not self._flush_limit.expired():
+            self._flush_limit.reschedule(asyncio.get_running_loop().time() + STOP_TIMEOUT_S)
 
     def catch_up(self) -> None:
         """Wait briefly for the query tables to show everything that is committed."""
@@ -228,10 +284,13 @@ class Session:
 
     def close(self) -> None:
         """Drop the connections, and with them the lock."""
-        self._bridge.call(self._disconnect())
-        self._bridge.close()
+        try:
+            self._bridge.call(self._disconnect())
+        finally:
+            self._bridge.close()
 
     async def _disconnect(self) -> None:
-        for connection in (self._writer, self._reader):
-            if connection is not None and not connection.is_closed():
-                connection.terminate()
+        for task in self._tasks:
+            task.cancel()
+        self.writer.disconnect()
+        self._close_others()

@@ -6,10 +6,11 @@ It gives the guarantees of `storage.interface` although the server is a round tr
 * A read uses the caches, then the layers, and only then the database.
 * A sync writes the whole layer with one statement (`write_log`), so it is atomic and ordered. With
   durability "os", the server responds before it has synced.
-* A failed sync is fatal, because its outcome is unknown: this object rejects further writes and the process
-  must exit. The next start reads the outcome from the log. Confirmed rollbacks are the exception.
-  Serialization failures are retried. While the server's disk is full, the sync keeps retrying, which stops
-  the node's heartbeats (RULES.md rule 25), and `pressure` rejects new appends.
+* A sync whose connection is lost waits for the server, finds out whether it was committed, and is repeated
+  if not (`writer`). So is one that the server rolled back, or that meets a full disk. Meanwhile the node
+  sends no heartbeats (RULES.md rule 25), and `pressure` rejects new appends.
+* A sync that gives up is fatal, because its outcome is unknown: this object rejects further writes and the
+  process must exit. The next start reads the outcome from the log.
 
 `session` manages the connections, and ensures that only one process uses the schema.
 """
@@ -30,6 +31,7 @@ from allsource.storage.model.errors import (
     DiskFull,
     Overloaded,
     StorageFault,
+    Unavailable,
 )
 from allsource.storage.model.index_rows import Index, Row
 from allsource.storage.model.log import (
@@ -102,6 +104,8 @@ class PostgresStorage:
         """Entries that were written here or verified."""
         self._read: Recent[tuple[int, int], Entry] = Recent(CACHED_READ_BYTES, lambda e: len(e.record))
         """Entries whose chunks are verified only when they are read."""
+        self._meta: dict[str, bytes | None] = {}
+        """The metadata that was read or written, so that peers can connect during an outage."""
         self.partition_count = partition_count
         self.identity = session.identity
         self._fault: StorageFault | None = None
@@ -199,6 +203,7 @@ class PostgresStorage:
                 self._logs[partition] = PartitionLog(Loaded(HardState(), None, 0, LogMarks()), None)
                 self._layers[0].partitions[partition] = PartitionLayer.dropped()
             self._layers[0].meta.update(meta or {})
+            self._meta.update(meta or {})
         self.sync()
 
     def sync(self) -> None:
@@ -231,9 +236,20 @@ class PostgresStorage:
     def checkpoint(self, target: Path) -> None:
         raise CheckpointsUnsupported(f"PostgreSQL storage does not support checkpoints: {NO_CHECKPOINTS}")
 
+    @property
+    def outage(self) -> str | None:
+        """See `storage.interface.Remote`."""
+        return self._session.writer.outage
+
+    def stop_waiting(self) -> None:
+        """See `storage.interface.Remote`."""
+        self._session.stop_waiting()
+
     def pressure(self) -> Refusal | None:
         if self._session.full is not None:
             return Refusal(DiskFull, self._session.full)
+        if (outage := self.outage) is not None:
+            return Refusal(Unavailable, outage)
         unsynced = sum(layer.size for layer in self._layers)
         if unsynced > UNSYNCED_BYTES_MAX:
             return Refusal(
@@ -462,10 +478,9 @@ class PostgresStorage:
 
     def get_meta(self, key: str) -> bytes | None:
         self._check_open()
-        for layer in self._layers:
-            if key in layer.meta:
-                return layer.meta[key]
-        return self._session.ask(log_tables.meta, key)
+        if key not in self._meta:
+            self._meta.setdefault(key, self._session.ask(log_tables.meta, key))
+        return self._meta[key]
 
     def check(self, partition: int, first: int, bytes_max: int) -> Checked:
         last = min(self._log(partition).last_index, self._overlay(partition).bound - 1)
@@ -505,6 +520,7 @@ class PostgresStorage:
         self._check_writable()
         with self._lock:
             self._layers[0].meta.update(values)
+            self._meta.update(values)
         self.sync()
 
     def properties(self) -> Mapping[str, int]:

@@ -25,6 +25,7 @@ import asyncio
 import json
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 
 from allsource.client.consuming.errors import HandlerFailed, PartitionLost
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
     import sqlite3
 
 TABLE = "allsource_marks"
+STATEMENT_TIMEOUT_S = 30.0
+"""How long a `PostgresTable` waits for one of its own statements."""
 
 _log = logging.getLogger("allsource.consumer")
 _T = TypeVar("_T")
@@ -237,13 +240,13 @@ class PostgresTable:
 
     async def open(self) -> PostgresTable:
         """Create the table if it does not exist."""
-        await self._pool.execute(_CREATE)
+        await self._run("execute", _CREATE)
         return self
 
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
         """See `Table`."""
-        row = await self._pool.fetchrow(
-            _CLAIM.format("$1", "$2", "$3", "$4"), group, partition, _UNKNOWN, generation
+        row = await self._run(
+            "fetchrow", _CLAIM.format("$1", "$2", "$3", "$4"), group, partition, _UNKNOWN, generation
         )
         return _position_of(row, group, partition)
 
@@ -253,8 +256,8 @@ class PostgresTable:
 
     async def begin(self, group: str, partition: int, generation: int, position: int) -> None:
         """See `Table`."""
-        done = await self._pool.execute(
-            _BEGIN.format("$1", "$2", "$3", "$4"), position, group, partition, generation
+        done = await self._run(
+            "execute", _BEGIN.format("$1", "$2", "$3", "$4"), position, group, partition, generation
         )
         if done != "UPDATE 1":
             raise _claimed_since(group, partition)
@@ -267,16 +270,30 @@ class PostgresTable:
     async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
         """See `LineageTable`."""
         if "lineage" not in await self._row(group, partition):
-            await self._pool.execute(f"ALTER TABLE {TABLE} ADD COLUMN IF NOT EXISTS {_LINEAGE_COLUMN}")
-        await self._pool.execute(
-            _SET_LINEAGE.format("$1", "$2", "$3", "$4"), lineage, group, partition, generation
+            await self._run("execute", f"ALTER TABLE {TABLE} ADD COLUMN IF NOT EXISTS {_LINEAGE_COLUMN}")
+        await self._run(
+            "execute", _SET_LINEAGE.format("$1", "$2", "$3", "$4"), lineage, group, partition, generation
         )
 
     async def _row(self, group: str, partition: int) -> dict[str, Any]:
         # As one JSON value: a prepared `SELECT *` would break when the column is added.
         query = f"SELECT to_json(known)::text FROM ({_ROW.format('$1', '$2')}) AS known"
-        found: dict[str, Any] = json.loads(await self._pool.fetchval(query, group, partition) or "{}")
+        found: dict[str, Any] = json.loads(await self._run("fetchval", query, group, partition) or "{}")
         return found
+
+    async def _run(self, method: str, query: str, *arguments: Any) -> Any:
+        """Call a method of one of the pool's connections. Raises `TimeoutError` if the server is silent."""
+        pool = self._pool
+        async with (
+            asyncio.timeout(STATEMENT_TIMEOUT_S),
+            pool.acquire() if hasattr(pool, "acquire") else nullcontext(pool) as connection,
+        ):
+            try:
+                return await getattr(connection, method)(query, *arguments)
+            except asyncio.CancelledError:
+                if connection is not pool:
+                    connection.terminate()  # or else the pool would wait for the server's response
+                raise
 
     async def advance(self, connection: Any, context: Context) -> None:
         """As `SqliteTable.advance`, within the transaction that `connection` is in."""

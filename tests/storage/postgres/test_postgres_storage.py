@@ -269,12 +269,15 @@ def test_a_schema_that_is_in_use_is_rejected(postgres_url: str) -> None:
     open_postgres(postgres_url).close()
 
 
-def test_a_process_that_lost_its_connection_cannot_write_any_more(postgres_url: str) -> None:
+def test_a_process_whose_lock_was_taken_over_cannot_write_any_more(
+    postgres_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("allsource.storage.postgres.writer.CHECK_EVERY_S", 3600)
     storage, log = open_postgres(postgres_url), LogModel(0)
-    pid = storage._session._writer.get_server_pid()
+    storage.write([log.write(log.noop())])
+    pid = storage._session.writer.connection.get_server_pid()
     sql(postgres_url, f"SELECT pg_terminate_backend({pid})")
     successor = open_postgres(postgres_url)
-    storage.write([log.write(log.noop())])
     with pytest.raises(StorageFault, match="the process must exit"):
         storage.sync()
     successor.sync()
@@ -286,8 +289,8 @@ def test_a_process_that_lost_its_connection_cannot_write_any_more(postgres_url: 
 def test_a_process_that_was_replaced_is_fenced_off(postgres_url: str) -> None:
     """Even if a connection pooler merges the two sessions, so that they share the lock."""
     storage, log = open_postgres(postgres_url), LogModel(0)
-    sql(postgres_url, "UPDATE store SET incarnation = incarnation + 1")
     storage.write([log.write(log.noop())])
+    sql(postgres_url, "UPDATE store SET incarnation = incarnation + 1")
     with pytest.raises(StorageFault, match="taken this schema over"):
         storage.sync()
     drop(storage)
@@ -304,18 +307,24 @@ def test_a_schema_with_another_owner_is_rejected(postgres_url: str, other: dict[
 # -- a server that misbehaves
 
 
-def test_losing_the_server_fails_the_storage_and_a_restart_finds_what_was_synced(
-    own_url: str, postgres_server: PostgresServer
+def test_a_long_outage_fails_the_storage_and_a_restart_finds_what_was_synced(
+    own_url: str, postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage, log = open_postgres(own_url), LogModel(0)
     storage.write([log.write(log.events(("a", 2)))])
     storage.sync()
     synced = log.copy()
     storage.write([log.write(log.events(("a", 1)))])
-    postgres_server.restart()
-    for _ in range(2):
+    monkeypatch.setattr(storage._session, "_patience_s", 0.1)
+    monkeypatch.setattr("allsource.storage.postgres.session.READ_GRACE_S", 60)
+    postgres_server.stop(gently=False)
+    try:
         with pytest.raises(StorageFault, match="the process must exit"):
             storage.sync()
+    finally:
+        postgres_server.start()
+    with pytest.raises(StorageFault, match="the process must exit"):
+        storage.sync()
     with pytest.raises(StorageFault, match="the process must exit"):
         storage.write([log.write(log.noop())])
     assert storage.head(0, "a") is not None
@@ -326,15 +335,16 @@ def test_losing_the_server_fails_the_storage_and_a_restart_finds_what_was_synced
     again.close()
 
 
-async def test_a_lost_sync_response_is_fatal_and_the_log_shows_the_outcome(own_url: str) -> None:
+async def test_a_sync_whose_response_is_lost_is_stored_once(own_url: str) -> None:
     async with LossyProxy(own_url) as proxy:
         storage = await asyncio.to_thread(open_postgres, proxy.url)
         log = LogModel(0)
         write = log.write(log.events(("a", 1), data=b"the one that is lost"))
         await asyncio.to_thread(storage.write, [write])
         proxy.swallow_answer_to(b"the one that is lost")
-        with pytest.raises(StorageFault, match="unknown"):
-            await asyncio.to_thread(storage.sync)
+        connection = storage._session.writer.connection
+        await asyncio.to_thread(storage.sync)
+        assert storage._session.writer.connection is not connection
         await asyncio.to_thread(storage.close)
     again = open_postgres(own_url)
     check_equal(again, [log])
