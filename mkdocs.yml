@@ -49,6 +49,7 @@ nav:
       - Security: operating/security.md
       - Users: operating/users.md
       - TLS: operating/tls.md
+      - Reverse proxy: operating/proxy.md
       - Audit log: operating/audit.md
   - Reference:
       - Python API: reference/python.md

@@ -18,6 +18,8 @@ Requests::
 
     app                  the routes, probes and middleware
     guards               Host and Origin checks, request signatures, the founding id
+    proxies              the client's host, scheme and path prefix, as a trusted proxy reports them
+    negotiation          `Accept` and `Accept-Encoding`
     callers              authentication
     admission            authorization and per-user limits
     auditing             audit records of administrative requests

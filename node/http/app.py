@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 
 import msgspec
 from aiohttp import web
@@ -22,15 +23,18 @@ from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.error_log import ClientErrorLog, default_error_log
 from allsource.node.http.errors import RETRY_AFTER_S, error_response, http_error, internal_error
 from allsource.node.http.guards import Hosts, check_founding, check_source
+from allsource.node.http.negotiation import check_acceptable
 from allsource.node.http.openapi import asyncapi
 from allsource.node.http.openapi.asyncapi import PATH as ASYNCAPI
 from allsource.node.http.openapi.document import PATH as OPENAPI
 from allsource.node.http.openapi.document import document
+from allsource.node.http.proxies import Proxies
 from allsource.node.http.queries import Query
-from allsource.node.http.responses import JSON_TYPE, Answer, answer, respond
+from allsource.node.http.responses import JSON_TYPE, PAGE_TYPES, VALUE_TYPES, Answer, answer, respond
 from allsource.node.http.streams import Streams
 from allsource.node.http.subscriptions.feed import Service
 from allsource.node.http.subscriptions.subscribe import Subscriptions
+from allsource.node.http.subscriptions.transports import EVENT_STREAM
 from allsource.node.observe.audit import Audit, default_audit
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import PARTITION_COUNT
@@ -40,6 +44,13 @@ METRICS_EFFORT = 32 << 10
 
 _PATTERN = re.compile(r":[^}]*}")
 """aiohttp's pattern in a path parameter, which is removed from the list of routes."""
+
+_MEDIA_TYPES = {
+    "/metrics": ("text/plain",),
+    "/v1/subscribe": (EVENT_STREAM,),
+    OPENAPI: (JSON_TYPE,),
+    ASYNCAPI: (JSON_TYPE,),
+}
 
 
 def make_app(
@@ -58,6 +69,7 @@ def make_app(
     audit: Audit | None = None,
     admission: Admission | None = None,
     founding_id: Callable[[], str] = str,
+    proxies: Proxies | None = None,
 ) -> web.Application:
     """Build the application.
 
@@ -70,8 +82,10 @@ def make_app(
     - `callers` authenticates requests; without it, no credential is required.
     - `admission` applies per-user limits and fair queueing.
     - `founding_id` returns the cluster's founding id, or an empty string while this node has none.
+    - `proxies` are the reverse proxies whose forwarding headers count.
     """
-    every_answer = _every_answer(answered, default_error_log(), hosts or Hosts(), callers, founding_id)
+    hosts, proxies = hosts or Hosts(), proxies or Proxies()
+    every_answer = _every_answer(answered, default_error_log(), hosts, proxies, callers, founding_id)
     audit = audit or default_audit()
     app = web.Application(middlewares=[every_answer], client_max_size=0)
     subscriptions = Subscriptions(service, partitions, callers, admission)
@@ -83,7 +97,7 @@ def make_app(
         routes += cluster_routes(secrets, controller, audit)
     routes += _own_routes(metrics_render, readiness)
     told = [f"{route.method} {_PATTERN.sub('}', route.path)}" for route in routes]
-    routes += _described(told, limits, partitions, requires_auth=callers is not None)
+    routes += _described(told, limits, partitions, proxies, requires_auth=callers is not None)
     app.add_routes(routes)
     return app
 
@@ -116,26 +130,36 @@ def _own_routes(
 
 
 def _described(
-    others: Sequence[str], limits: Limits, partitions: int, *, requires_auth: bool
+    others: Sequence[str], limits: Limits, partitions: int, proxies: Proxies, *, requires_auth: bool
 ) -> list[web.RouteDef]:
     """The routes that describe the API: the index, OpenAPI and AsyncAPI. `others` are all other routes."""
     routes = [*others, "GET /v1", f"GET {OPENAPI}", f"GET {ASYNCAPI}"]
-    description = msgspec.json.encode(document(routes, limits, partitions, requires_auth=requires_auth))
-    of_subscriptions = msgspec.json.encode(asyncapi.document(partitions))
+    description = document(routes, limits, partitions, requires_auth=requires_auth)
+
+    @lru_cache(maxsize=4)
+    def openapi_under(prefix: str) -> bytes:
+        return msgspec.json.encode(description | {"servers": [{"url": prefix}]} if prefix else description)
+
+    @lru_cache(maxsize=4)
+    def asyncapi_under(prefix: str) -> bytes:
+        return msgspec.json.encode(asyncapi.document(partitions, prefix))
 
     async def index(request: web.Request) -> web.Response:
         Query(request)
-        listed = [route for route in routes if " /v1/" in route]
-        pages = {"openapi": OPENAPI, "asyncapi": ASYNCAPI}
-        return respond(request, {"api": "allsource", "version": 1, **pages, "routes": listed})
+        prefix = proxies.forwarded(request).prefix
+        listed = [route.replace(" ", f" {prefix}") for route in routes if " /v1/" in route]
+        pages = {"openapi": prefix + OPENAPI, "asyncapi": prefix + ASYNCAPI}
+        relative = OPENAPI.removeprefix(request.path if request.path.endswith("/") else "/")
+        link = {"Link": f'<{relative}>; rel="service-desc"'}  # RFC 8631
+        return respond(request, {"api": "allsource", "version": 1, **pages, "routes": listed}, headers=link)
 
     async def openapi(request: web.Request) -> web.Response:
         Query(request)
-        return answer(description, JSON_TYPE)
+        return answer(openapi_under(proxies.forwarded(request).prefix), JSON_TYPE)
 
     async def subscriptions(request: web.Request) -> web.Response:
         Query(request)
-        return answer(of_subscriptions, JSON_TYPE)
+        return answer(asyncapi_under(proxies.forwarded(request).prefix), JSON_TYPE)
 
     return [
         web.get("/v1", index),
@@ -145,10 +169,18 @@ def _described(
     ]
 
 
+def _media_types(request: web.Request) -> tuple[str, ...]:
+    """The media types that the request's route can return, the default first."""
+    path = request.rel_url.raw_path
+    is_page = request.method != "POST" and path.endswith("/events") and path.count("/") == 4
+    return PAGE_TYPES if is_page else _MEDIA_TYPES.get(path, VALUE_TYPES)
+
+
 def _every_answer(
     answered: Callable[[int], None],
     error_log: ClientErrorLog,
     hosts: Hosts,
+    proxies: Proxies,
     callers: Callers | None,
     founding_id: Callable[[], str],
 ) -> Middleware:
@@ -156,11 +188,12 @@ def _every_answer(
 
     async def answer_to(request: web.Request, handler: Handler) -> web.StreamResponse:
         try:
-            check_source(request.headers, hosts)
+            check_source(request.headers, hosts, proxies.forwarded(request))
             if callers is not None:
                 await callers.admit(request)
             if FOUNDING_HEADER in request.headers:
                 check_founding(request.headers[FOUNDING_HEADER], founding_id())
+            check_acceptable(request, _media_types(request))
             return await handler(request)
         except AllsourceError as error:
             return error_response(request, error)

@@ -6,6 +6,7 @@ body of any other type, and a body too large for an append.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import NamedTuple, TypeVar
 
@@ -13,6 +14,7 @@ import msgspec
 from aiohttp import web
 
 from allsource.config.schema import Limits
+from allsource.node.http import rawjson
 from allsource.node.http.connection_context import connection_context_of
 from allsource.storage.model.errors import InvalidRequest, Overloaded, TooLarge
 
@@ -25,6 +27,11 @@ COMPACT_RETRIES = web.AppKey("compact_retries", bool)
 """True in an application that also compares a retry in the form in which 8472666 stored it."""
 
 _T = TypeVar("_T")
+_LEGACY_CHARSET = re.compile(
+    r';\s*charset\s*=\s*"?(iso-8859-1?[0-9]|latin-?1|(?:windows-|cp)125[0-8]|koi8-[ru]|shift_jis|euc-(?:jp|kr)'
+    r'|gbk|gb2312|gb18030|big5)"?\s*(?:;|$)',
+    re.IGNORECASE,
+)
 
 
 class UnsupportedBody(InvalidRequest):
@@ -38,14 +45,41 @@ class Body(NamedTuple):
 
     data: bytes
     is_msgpack: bool
+    content_type: str = ""
+
+    def text(self) -> bytes:
+        """The data, converted from a declared character set if it is JSON. Raises `InvalidRequest`."""
+        return self.data if self.is_msgpack else in_declared_charset(self.data, self.content_type)
 
     def decoded(self, kind: type[_T]) -> _T:
         """The body of an administrative request as a value of this type; raises `InvalidRequest`."""
-        decode = msgspec.msgpack.decode if self.is_msgpack else msgspec.json.decode
         try:
-            return decode(self.data, type=kind)
+            if self.is_msgpack:
+                return msgspec.msgpack.decode(self.data, type=kind)
+            return msgspec.json.decode(rawjson.in_utf8(self.text()), type=kind)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise InvalidRequest(f"the body is not valid for this route: {str(error)[:200]}") from error
+
+
+def in_declared_charset(text: bytes, content_type: str) -> bytes:
+    """Convert JSON text to UTF-8 from the legacy character set that its content type names.
+
+    Valid UTF-8 stays as it is, because some HTTP libraries label every body ISO-8859-1. `rawjson`
+    recognizes UTF-16 and UTF-32 without a label.
+    """
+    declared = _LEGACY_CHARSET.search(content_type)
+    if declared is None or b"\0" in text[:4]:
+        return text
+    try:
+        text.decode()
+    except UnicodeDecodeError:
+        try:
+            return text.decode(declared[1]).encode()
+        except (UnicodeDecodeError, LookupError):
+            raise InvalidRequest(
+                f"the body is neither UTF-8 nor {declared[1]}, which Content-Type names; send UTF-8"
+            ) from None
+    return text
 
 
 def body_bytes_max(limits: Limits) -> int:
@@ -57,7 +91,7 @@ async def read_body(request: web.Request, most: int) -> Body:
     """Read a body of at most `most` bytes. Raises `UnsupportedBody`, `TooLarge`, `Overloaded`, or
     `InvalidRequest` if the body is incomplete."""
     is_msgpack = _is_msgpack(request)
-    return Body(await read_bytes(request, most), is_msgpack)
+    return Body(await read_bytes(request, most), is_msgpack, request.headers.get("Content-Type", ""))
 
 
 _READ_AHEAD = web.RequestKey("body", bytes)

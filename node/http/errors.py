@@ -18,6 +18,7 @@ from aiohttp import web
 from allsource.node.http.bodies import UnsupportedBody
 from allsource.node.http.callers import Unauthorized
 from allsource.node.http.guards import CrossSite, HostRefused, NotSigned, WrongCluster
+from allsource.node.http.negotiation import NotAcceptable
 from allsource.node.http.responses import respond
 from allsource.storage.files.checkpoint import CheckpointExists, TooManyCheckpoints
 from allsource.storage.model.errors import (
@@ -46,6 +47,7 @@ STATUS_OF = {
     HostRefused: 403,
     CrossSite: 403,
     NotSigned: 403,
+    NotAcceptable: 406,
     WrongCluster: 412,
     TooManyCheckpoints: 409,
     HistoryChanged: 409,
@@ -123,7 +125,8 @@ def http_error(request: web.BaseRequest, error: web.HTTPException) -> web.Respon
         code = "no_such_route"
         path = request.path[:200]
         message = (
-            f"there is nothing at {path}; GET /v1 lists the routes, and stream ids must be URL-encoded"
+            f"there is nothing at {path}; GET /v1 lists the routes. Names must be URL-encoded. For the "
+            "names . and .., write - in the path and the name in the query: /v1/streams/-/events?id=.."
         )
     else:
         code, message = "http_error", error.reason  # never its text, which may echo a header

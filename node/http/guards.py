@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 
 from allsource.config.admin_key import SIGNATURE_HEADER, fault_of
 from allsource.node.http.bodies import is_from_browser
+from allsource.node.http.proxies import Forwarded
 from allsource.storage.model.errors import Rejected
 
 _NAME_MAX = 253
@@ -81,22 +82,37 @@ class Hosts:
         return True
 
 
-def check_source(headers: Mapping[str, str], hosts: Hosts) -> None:
+def check_source(headers: Mapping[str, str], hosts: Hosts, forwarded: Forwarded) -> None:
     """Raise `HostRefused` or `CrossSite` if a foreign page may have caused the request. A request with none
-    of these headers passes."""
-    host = headers.get("Host")
-    if host and _name_of(host) not in hosts and (not hosts.only_for_browsers or _may_be_browser(headers)):
-        shown = host[:100]
-        raise HostRefused(
-            f"this node does not accept the host name {shown!r}; to allow it, add it to "
-            "http.allowed_hosts in the config file"
-        )
+    of these headers passes.
+
+    The hosts that a trusted proxy reports replace `Host`. All must be known, because a proxy may keep a
+    value that its client sent.
+    """
+    named = forwarded.hosts or (headers.get("Host", ""),)
+    for host in named:
+        if (
+            host
+            and _name_of(host) not in hosts
+            and (not hosts.only_for_browsers or _may_be_browser(headers))
+        ):
+            raise HostRefused(
+                f"this node does not accept the host name {host[:100]!r}; to allow it, add it to "
+                f"http.allowed_hosts in the config file{_proxy_hint(headers, forwarded)}"
+            )
     site = headers.get("Sec-Fetch-Site", "none").lower()
     origin = headers.get("Origin")
-    if site not in _OWN_SITES or (origin is not None and not _same(origin, host or "")):
+    if site not in _OWN_SITES or (origin is not None and not _same(origin, named[0], forwarded.scheme)):
         raise CrossSite(
             "a web page of another origin may not use this API; other clients should send no Origin header"
+            + _proxy_hint(headers, forwarded)
         )
+
+
+def _proxy_hint(headers: Mapping[str, str], forwarded: Forwarded) -> str:
+    if forwarded.hosts or not ("X-Forwarded-Host" in headers or "host=" in headers.get("Forwarded", "")):
+        return ""
+    return ". The forwarded host was ignored, because the sender's address is not in http.trusted_proxies"
 
 
 def check_founding(meant: str, ours: str) -> None:
@@ -134,12 +150,15 @@ def _name_of(host: str) -> str:
     return host.partition(":")[0]
 
 
-def _same(origin: str, host: str) -> bool:
-    """Whether the origin matches the `Host`. The scheme is ignored, because a proxy may change it."""
+def _same(origin: str, host: str, scheme: str) -> bool:
+    """Whether the origin matches the `Host`. A proxy may change the scheme, so only an `https` that a
+    trusted proxy reports is compared. (It reports `http` if another proxy in front of it ends TLS.)"""
     try:
         parts = urlsplit(origin)
         port = parts.port
     except ValueError:
+        return False
+    if scheme == "https" and parts.scheme != scheme:
         return False
     asked = _name_of(host).lower()
     asked_port = host.rpartition(":")[2] if not host.endswith("]") and ":" in host else ""

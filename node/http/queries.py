@@ -48,7 +48,12 @@ def mark_in(request: web.Request) -> str:
 
 
 def _segment(request: web.Request, number: int, what: str) -> str:
+    """The name in a segment of the path, or in the parameter `id` if that segment is `-`."""
     segment = request.rel_url.raw_parts[number]
+    if "id" in request.query:
+        if segment != "-":
+            raise InvalidRequest(f"query parameter 'id' needs - in the path, in place of the {what}")
+        return request.query["id"]
     try:
         return unquote_to_bytes(segment).decode()
     except UnicodeDecodeError as error:

@@ -35,6 +35,7 @@ from allsource.node.http.bodies import MSGPACK, MSGPACK_VALUES
 from allsource.node.http.cloudevents.attributes import BATCH as CLOUD_EVENTS
 from allsource.node.http.cloudevents.outgoing import batch
 from allsource.node.http.connection_context import connection_context_of
+from allsource.node.http.negotiation import preferred_type
 from allsource.node.http.rawjson import is_json
 from allsource.node.http.shapes import (
     Appended,
@@ -50,6 +51,10 @@ from allsource.storage.model.partition import tag_of
 from allsource.storage.model.times import rfc3339
 
 JSON_TYPE = "application/json"
+VALUE_TYPES = (JSON_TYPE, MSGPACK)
+"""The media types of a response, the default first."""
+PAGE_TYPES = (*VALUE_TYPES, CLOUD_EVENTS)
+"""Those of a page of events."""
 _MSGPACK_OF_VALUES = f"{MSGPACK};values"
 """A page format with JSON data as msgpack values. Its media type is that of msgpack."""
 _quote = json.encoder.encode_basestring
@@ -78,7 +83,7 @@ def respond(
     headers: Mapping[str, str] | None = None,
 ) -> web.Response:
     """A response in the format that the caller accepts."""
-    if wants_msgpack(request):
+    if preferred_type(request, VALUE_TYPES) == MSGPACK:
         return answer(_pack(value, default=str), MSGPACK, status, headers)
     text = json.dumps(value, separators=(",", ":"), ensure_ascii=False, default=str)
     # End with a newline, so that a shell prompt does not follow curl's output on the same line.
@@ -89,18 +94,19 @@ def answer(
     body: bytes, form: str, status: int = 200, headers: Mapping[str, str] | None = None
 ) -> web.Response:
     """A response with an already rendered body. `form` is its media type."""
+    headers = {"Vary": "Accept", **(headers or {})}
     return Answer(body=body, status=status, headers=headers, content_type=form.partition(";")[0])
 
 
 def form_of(request: web.Request) -> str:
     """The media type of pages of events: JSON unless msgpack or CloudEvents are asked for."""
-    if wants_msgpack(request):
-        return _MSGPACK_OF_VALUES if request.app.get(MSGPACK_VALUES) else MSGPACK
-    return CLOUD_EVENTS if CLOUD_EVENTS in request.headers.get("Accept", "") else JSON_TYPE
+    form = preferred_type(request, PAGE_TYPES)
+    return _MSGPACK_OF_VALUES if form == MSGPACK and request.app.get(MSGPACK_VALUES) else form
 
 
 def link_header(request: web.BaseRequest, form: str, next_from: int) -> dict[str, str]:
-    """The `Link` header to the next page (RFC 8288), for which a CloudEvents batch has no field."""
+    """The `Link` header to the next page (RFC 8288), for which a CloudEvents batch has no field. It is
+    relative, so that it also works behind a proxy."""
     if form != CLOUD_EVENTS or not next_from:
         return {}
     query = request.rel_url.update_query({"from": str(next_from)}).raw_query_string
@@ -119,11 +125,6 @@ def _page(form: str, facts: Mapping[str, Any], events: list[Event]) -> bytes:
             return _page(MSGPACK, facts, events)
     head = json.dumps(facts, separators=(",", ":"), ensure_ascii=False).encode()
     return b'%b,"events":[%b]}\n' % (head[:-1], b",".join(map(event_json, events)))
-
-
-def wants_msgpack(request: web.BaseRequest) -> bool:
-    """Whether the caller asked for msgpack. The default is JSON."""
-    return MSGPACK in request.headers.get("Accept", "")
 
 
 def appended_to_stream(result: AppendResult) -> AppendedToStream:

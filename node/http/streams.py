@@ -47,6 +47,7 @@ from allsource.node.http.bodies import (
 )
 from allsource.node.http.callers import Unauthorized, caller_of
 from allsource.node.http.cloudevents.incoming import EFFORT, append_in, mode_of
+from allsource.node.http.cloudevents.redelivery import as_first_delivered, stored_pages
 from allsource.node.http.connection_context import connection_context_of
 from allsource.node.http.queries import Query, mark_in, partition_in, stream_of, tag_in
 from allsource.storage.model.errors import AllsourceError, EventIdConflict, InvalidRequest, Overloaded
@@ -118,7 +119,7 @@ class Streams:
 
     async def append(self, request: web.Request) -> web.Response:
         """Append to one stream: 201, or 200 if these events were already committed."""
-        query = Query(request, "expected_version")
+        query = Query(request, "id", "expected_version")
         stream = stream_of(request)
         asked = await self._read_append(request, stream, query.expected())
         result = await self._append(request, asked, query)
@@ -134,7 +135,11 @@ class Streams:
     async def _append(self, request: web.Request, asked: AppendRequest, query: Query) -> AppendResult:
         try:
             return await self._ask(request, asked, query, AppendResult)
-        except EventIdConflict:
+        except EventIdConflict as conflict:
+            if mode_of(request.headers) and (
+                first := await self._first_delivery(request, asked, query, conflict)
+            ):
+                return await self._ask(request, first, query, AppendResult)
             if not request.app.get(COMPACT_RETRIES):
                 raise
         # The ids are known, so this attempt stores nothing: it is a duplicate, or a conflict again.
@@ -142,6 +147,32 @@ class Streams:
             EFFORT * asked.data_bytes(), partial(as_format_1_stored, asked)
         )
         return await self._ask(request, compact, query, AppendResult)
+
+    async def _first_delivery(
+        self, request: web.Request, asked: AppendRequest, query: Query, conflict: EventIdConflict
+    ) -> AppendRequest | None:
+        """The stored append, if these CloudEvents differ from it only in their trace.
+
+        The node reads for itself, because a producer may lack the grant to read. The caller gets no event.
+        """
+        context = connection_context_of(request)
+
+        async def read(page: ReadPartition) -> PartitionPage:
+            answer: asyncio.Future[Result | AllsourceError] = asyncio.get_running_loop().create_future()
+            timeout_ms = query.timeout_ms(self._limits)
+            self._service.submit(page, timeout_ms=timeout_ms, forwarded=False, reply=answer.set_result)
+            outcome = await asyncio.shield(answer)
+            if isinstance(outcome, AllsourceError):
+                raise outcome
+            assert isinstance(outcome, PartitionPage)
+            if not context.hold_page(size_of(outcome)):
+                raise Overloaded("this node has reached its memory limit for HTTP; try again later")
+            return outcome
+
+        where = conflict.details
+        pages = await stored_pages(asked, where["partition"], where["first_position"], read)
+        effort = EFFORT * asked.data_bytes() + sum(map(_effort, pages))
+        return await context.work(effort, partial(as_first_delivered, asked, pages))
 
     async def _read_append(
         self, request: web.Request, stream: str | None, expected: str | int | None = None
@@ -156,14 +187,14 @@ class Streams:
             read = partial(append_in, mode, headers, data, events_max, stream, expected)
             effort = EFFORT * len(data)
         elif expected is None:
-            data, is_msgpack = await read_body(request, most)
-            bodies = msgpack_bodies if is_msgpack else json_bodies
+            body = await read_body(request, most)
+            bodies = msgpack_bodies if body.is_msgpack else json_bodies
             reader = bodies.one_stream if stream is not None else bodies.several_streams
-            read, effort = partial(reader, data, events_max), len(data)
-            if is_msgpack and request.app.get(MSGPACK_VALUES):
+            read, effort = lambda: reader(body.text(), events_max), len(body.data)
+            if body.is_msgpack and request.app.get(MSGPACK_VALUES):
                 unpack = msgpack_bodies.one_stream if stream is not None else msgpack_bodies.several_streams
                 # A float takes 9 bytes in msgpack and as few as 4 in JSON, which the limit applies to.
-                read = partial(unpack, data, events_max, 3 * limits.event_bytes_max)
+                read = partial(unpack, body.data, events_max, 3 * limits.event_bytes_max)
         else:
             why = "'expected_version' in the URL is for CloudEvents only; put it in the body instead"
             raise InvalidRequest(why)
@@ -174,7 +205,7 @@ class Streams:
     async def read_stream(self, request: web.Request) -> web.Response:
         """A page of a stream's events, forward or backward."""
         query = Query(
-            request, "from", "limit", "direction", "as_of", "consistency", "token", repeated=_TYPES
+            request, "id", "from", "limit", "direction", "as_of", "consistency", "token", repeated=_TYPES
         )
         stream = stream_of(request)
         asked = ReadStream(
@@ -193,7 +224,7 @@ class Streams:
 
     async def stream(self, request: web.Request) -> web.Response:
         """A stream's metadata without its events."""
-        query = Query(request, "consistency", "token")
+        query = Query(request, "id", "consistency", "token")
         stream = stream_of(request)
         asked = ReadStream(
             stream,
@@ -257,7 +288,7 @@ class Streams:
 
     async def read_tag(self, request: web.Request) -> web.Response:
         """A page of the events of all streams with a tag, by their numbers under it."""
-        query = Query(request, "from", "limit", "direction", "consistency", "token", repeated=_TYPES)
+        query = Query(request, "id", "from", "limit", "direction", "consistency", "token", repeated=_TYPES)
         tag = tag_in(request)
         asked = ReadTag(
             tag,
@@ -274,7 +305,7 @@ class Streams:
 
     async def mark(self, request: web.Request) -> web.Response:
         """Where a mark of a partition is."""
-        query = Query(request, "consistency", "token")
+        query = Query(request, "id", "consistency", "token")
         partition = partition_in(request, self._partitions)
         asked = ReadMark(
             partition,

@@ -30,6 +30,9 @@ CONTROL_STREAM = "$cluster"
 AUDIT_STREAM = "$audit"
 """The stream of administrative actions and failed authentications."""
 _CONTROL_STREAMS = (CONTROL_STREAM, AUDIT_STREAM)
+DOT_SEGMENTS = (".", "..")
+"""The names that HTTP clients remove from a URL's path, even if they are percent-encoded (RFC 3986 §5.2.4).
+A node does not create such streams, because a request for one would reach another route."""
 
 
 class EntityId(str):
@@ -73,6 +76,14 @@ def check_own_stream(stream: str, expected: int = ANY) -> None:
             f"stream {stream!r}: names that begin with {OWN} are reserved; choose another name. To"
             ' append to such a stream of log format 1, expect its version or "exists"'
         )
+
+
+def dot_segment_refused(stream: str) -> InvalidRequest:
+    """The error for an append that would create a stream with a name in `DOT_SEGMENTS`."""
+    return InvalidRequest(
+        f"stream {stream!r} was not created, because a URL's path cannot carry this name; choose another "
+        "name, or set `limits.reserved_streams: allow` on the nodes"
+    )
 
 
 def check_name(value: object, what: str) -> None:

@@ -28,6 +28,8 @@ ATTRIBUTES_BYTES_MAX = 64 << 10
 
 SPECVERSION = "1.0"
 REQUIRED = ("specversion", "id", "source", "type")
+TRACE = ("traceparent", "tracestate")
+"""The attributes of the distributed tracing extension. They may change with each delivery."""
 NO_DATA = "data"
 """A key that no attribute can have. In metadata, with null, it marks an event without data."""
 
@@ -36,7 +38,7 @@ _IDS = UUID("d2a1ba6e-7a0f-5c0e-8e0e-6f2c2b1f4d3a")
 
 _NAME = re.compile(r"[a-z0-9]+")
 _TIME = re.compile(
-    r"((?!0000)[0-9]{4}-[0-9]{2}-[0-9]{2})[Tt]([0-9]{2}:[0-9]{2}):([0-9]{2})(\.[0-9]+)?([Zz]|[+-][0-9]{2}:[0-9]{2})"
+    r"((?!0000)[0-9]{4}-[0-9]{2}-[0-9]{2})[Tt]([0-9]{2}:[0-9]{2}):([0-9]{2})(\.[0-9]+)?([Zz]|[+-][0-9]{2}:[0-5][0-9])"
 )
 _FORBIDDEN = r"\u0000-\u001f\u007f-\u009f\ufdd0-\ufdef\ufffe\uffff"
 """Control characters and Unicode noncharacters."""

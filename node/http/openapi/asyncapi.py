@@ -20,8 +20,8 @@ _REF = "#/components/schemas/{name}"
 _CURSOR = {"type": "string", "description": "Pass it as `after=` to any node to resume after this message."}
 
 
-def document(partitions: int) -> dict[str, Any]:
-    """The document for a cluster with this number of partitions."""
+def document(partitions: int, prefix: str = "") -> dict[str, Any]:
+    """The document for a cluster with this number of partitions, behind a proxy's path `prefix`."""
     (event, error), schemas = msgspec.json.schema_components((StoredEvent, Error), ref_template=_REF)
     said = {
         "event": _message("event", "An event that was committed.", event),
@@ -48,13 +48,14 @@ def document(partitions: int) -> dict[str, Any]:
         "info": {
             "title": "allsource",
             "version": version("allsource"),
-            "description": "Events as they are committed. The rest of the API is in /v1/openapi.json.",
+            "description": "Events as they are committed. The rest of the API is in "
+            f"{prefix}/v1/openapi.json.",
             "license": {"name": "Apache-2.0"},
         },
         "defaultContentType": "application/json",
         "channels": {
             "subscription": {
-                "address": "/v1/subscribe",
+                "address": f"{prefix}/v1/subscribe",
                 "description": (
                     "Over a WebSocket, each message is a JSON object. Without `Upgrade: websocket`, the "
                     "same messages arrive as Server-Sent Events: `event` is the kind, `id` the cursor "

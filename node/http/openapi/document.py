@@ -64,7 +64,7 @@ def document(
             "description": _about(limits, partitions),
             "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
         },
-        "servers": [{"url": "/"}],
+        "servers": [{"url": ".."}],  # relative to `PATH`, so that it includes a proxy's prefix
         "paths": dict(paths),
         "components": {
             "schemas": _in_force(schemas.components, limits, partitions)

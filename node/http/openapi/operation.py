@@ -8,6 +8,7 @@ from typing import Any, Literal, NamedTuple
 from allsource.node.http.bodies import UnsupportedBody
 from allsource.node.http.callers import Unauthorized
 from allsource.node.http.guards import CrossSite, HostRefused, WrongCluster
+from allsource.node.http.negotiation import NotAcceptable
 from allsource.node.http.schemas import Schema
 from allsource.storage.model.errors import (
     AccessDenied,
@@ -32,6 +33,7 @@ ALWAYS: Errors = (
     Unauthorized,
     AccessDenied,
     WrongCluster,
+    NotAcceptable,
     Overloaded,
 )
 """The errors that any request can get, besides `internal`."""

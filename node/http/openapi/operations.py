@@ -20,6 +20,7 @@ from allsource.node.http.openapi.parameters import (
     CONSISTENCY,
     DIRECTION,
     EXPECTED_VERSION,
+    ID,
     LIMIT,
     LISTED,
     MARK,
@@ -98,7 +99,7 @@ STREAMS = {
             200: Answer(_AGAIN, shapes.AppendedToStream),
         },
         (*APPENDS, *WITH_BODY, WrongExpectedVersion, EventIdConflict, OutcomeUnknown),
-        (OWN_STREAM, EXPECTED_VERSION, *TIMEOUTS),
+        (OWN_STREAM, ID._replace(schema=OWN_STREAM.schema), EXPECTED_VERSION, *TIMEOUTS),
         json_bodies.AppendToStream,
         {
             "expected_version": "no_stream",
@@ -180,6 +181,7 @@ STREAMS = {
         (*NEEDS_LEADER, NotFound, HistoryChanged),
         (
             STREAM,
+            ID,
             first("version", "the first event (the newest, if reading backward)"),
             LIMIT,
             DIRECTION,
@@ -208,7 +210,7 @@ STREAMS = {
             )
         },
         (*NEEDS_LEADER, NotFound, HistoryChanged),
-        (STREAM, *CONSISTENCY, *TIMEOUTS),
+        (STREAM, ID, *CONSISTENCY, *TIMEOUTS),
     ),
     "GET /v1/streams": Operation(
         "listStreams",
@@ -290,6 +292,7 @@ STREAMS = {
         (*NEEDS_LEADER, HistoryChanged),
         (
             TAG_NAME,
+            ID._replace(schema=TAG_NAME.schema),
             first("number", "the first event (the newest, if reading backward)"),
             LIMIT,
             DIRECTION,
@@ -327,7 +330,7 @@ STREAMS = {
             )
         },
         (*NEEDS_LEADER, HistoryChanged),
-        (PARTITION, MARK, *CONSISTENCY, *TIMEOUTS),
+        (PARTITION, MARK, ID, *CONSISTENCY, *TIMEOUTS),
     ),
     "GET /v1/cluster": Operation(
         "describeCluster",

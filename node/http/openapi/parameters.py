@@ -27,6 +27,12 @@ TAG_NAME = Parameter("tag", "path", "The `{tag}` in the streams' ids, without br
 PARTITION = Parameter("partition", "path", "The partition's number.", {"type": "integer", "minimum": 0}, 8)
 MARK = Parameter("name", "path", "The mark's name, percent-encoded.", NAME, "payments")
 CHECKPOINT_NAME = Parameter("name", "path", "The checkpoint's name.", CHECKPOINT, "monday")
+ID = Parameter(
+    "id",
+    "query",
+    "The name, if the path has `-` in its place. A path cannot carry the names `.` and `..`.",
+    NAME,
+)
 
 EXPECTED_VERSION = Parameter(
     "expected_version",

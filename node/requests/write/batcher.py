@@ -49,6 +49,7 @@ from allsource.storage.model.errors import (
     QueueFull,
     Unavailable,
 )
+from allsource.storage.model.partition import DOT_SEGMENTS, dot_segment_refused
 
 RUN_US = 10_000
 """Approximate time limit of one run. An append costs from 20 us to, with thousands of events, 10 ms, and
@@ -298,6 +299,10 @@ class Batcher:
             self._responder.refuse(context, outage)
             return
         if type(decision) is NewAppend:
+            for part in decision.append.parts:
+                if part.first_version == 1 and part.stream in DOT_SEGMENTS and not self._allows_reserved:
+                    self._responder.refuse(context, dot_segment_refused(part.stream))
+                    return
             self._join(backlog, decision, context)
         elif isinstance(decision, DuplicateIds):
             if self._is_proposed(backlog, decision.place.index):

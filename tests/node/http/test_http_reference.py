@@ -164,6 +164,9 @@ def tries() -> Iterator[tuple[str, str, str, bool]]:
                 times = ("2026-01-31T12:00:00Z", "2026-01-31T12:00:00", "2026-01-31")
                 yield from ((route, name, value, True) for value in times)
                 yield from ((route, name, value, False) for value in ("", "01/02/2026", "now"))
+            elif allowed == "a name":
+                yield from ((route, name, value, True) for value in ("..", "a/b"))
+                yield from ((route, name, value, False) for value in ("", "x" * 129))
             elif allowed == "a prefix":
                 yield from ((route, name, value, True) for value in ("", "order ", "x" * 128))
                 yield from ((route, name, value, False) for value in ("x" * 129, "\x00"))
@@ -176,7 +179,8 @@ async def test_what_the_page_allows_is_allowed_and_nothing_else(http: TestClient
     for route, name, value, allowed in tries():
         if not route.startswith("GET"):
             continue  # they check the body first; the same code parses their parameters
-        answer = await http.get(url_of(route), params={name: value})
+        url = url_of(re.sub("{(stream|tag|name)}", "-", route) if name == "id" else route)
+        answer = await http.get(url, params={name: value})
         refused = answer.status == 400
         assert refused is not allowed, (route, name, value, await answer.text())
 

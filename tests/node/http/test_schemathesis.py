@@ -42,6 +42,7 @@ UNTOLD = re.compile(
     "|expected_tag requires that all streams of the append have the same {tag}"
     "|has at most (128|255) bytes"
     "|'expected_version' in the URL is for CloudEvents"
+    "|'id' needs - in the path|a URL's path cannot carry"
     "|one commit index for each of the"
     r"|not -?\d+\.0|Expected `int`, got `float` - at `\$\.cut"  # for JSON Schema, 1.0 is an integer
 )
