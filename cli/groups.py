@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from datetime import datetime
 from typing import Any, TypeVar
 
 import click
@@ -13,11 +12,11 @@ import click
 from allsource.cli.loop import run_loop
 from allsource.cli.output import echo_json, echo_table, require_terminal, say, to_type
 from allsource.cli.targets import Target, target_options
+from allsource.cli.transfer.selection import start_of
 from allsource.client import Client, ConsumerGroup, GroupState, NotFound, ParkedEvent
 from allsource.storage.model.groups import check_group, group_exists, group_of_stream, stream_of_group
 from allsource.storage.model.partition import GROUPS
 from allsource.storage.model.printable import printable
-from allsource.storage.subscriptions.subscription import Start
 
 _T = TypeVar("_T")
 _JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
@@ -178,7 +177,7 @@ def resume(target: Target, name: str) -> int:
 @_YES
 def reset(target: Target, name: str, to: str, partition: int | None, yes: bool) -> int:
     """Move a group's position to repeat or skip events."""
-    start = _start_of(to)
+    start = start_of(to, "--to")
     if not yes:
         require_terminal("pass --yes to proceed")
         question = f"Reset group {printable(name)} to {to}? Its handlers will repeat or skip events"
@@ -186,20 +185,6 @@ def reset(target: Target, name: str, to: str, partition: int | None, yes: bool) 
     _ask(target, name, lambda group: group.reset(start, partition))
     say(f"group {name} was reset to {to}{'' if partition is None else f' in partition {partition}'}")
     return 0
-
-
-def _start_of(text: str) -> Start:
-    if text in ("start", "end"):
-        return "beginning" if text == "start" else "end"
-    try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        moment = None
-    if moment is None or moment.tzinfo is None:
-        raise click.UsageError(
-            f"--to must be start, end, or a time such as 2026-01-31T12:00:00Z, not {text!r}"
-        )
-    return moment
 
 
 @groups.command()

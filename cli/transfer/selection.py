@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import datetime
 from functools import wraps
 from typing import Any
 
@@ -12,7 +11,7 @@ import click
 from allsource.client import Client, Subscription
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.subscriptions import Cursor, Selection, Track, read_cursor_and_lineages
-from allsource.storage.model.times import as_microseconds
+from allsource.storage.model.times import TIME_FORMS, read_time
 from allsource.storage.subscriptions.subscription import Start
 
 
@@ -72,17 +71,13 @@ def type_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return with_types
 
 
-def start_of(text: str | None) -> Start:
-    """Parse `--from`: `start`, `end`, or a time with a zone. Raises `InvalidRequest`."""
-    if text in (None, "start"):
+def start_of(text: str | None, option: str = "--from") -> Start:
+    """Parse `start`, `end` or a time. Raises `InvalidRequest`."""
+    if text is None or text.lower() == "start":
         return "beginning"
-    if text == "end":
+    if text.lower() == "end":
         return "end"
     try:
-        moment = datetime.fromisoformat(text)
-        as_microseconds(moment)
-    except (ValueError, InvalidRequest):
-        raise InvalidRequest(
-            f"--from must be start, end, or a time with a zone such as 2026-01-31T12:00:00Z, not {text!r}"
-        ) from None
-    return moment
+        return read_time(text)
+    except ValueError:
+        raise InvalidRequest(f"{option} must be start, end, or {TIME_FORMS}, not {text!r}") from None

@@ -12,6 +12,7 @@ import pytest
 from allsource.cli import basic as ask
 from allsource.cli.app import run
 from allsource.client import Backoff, Context, Event, HandlerFailed, NewEvent
+from allsource.storage.model.times import TIME_FORMS
 from allsource.testing.node import MemoryNode
 
 Run = Callable[..., str]
@@ -180,7 +181,7 @@ def _until(condition: Callable[[], bool]) -> bool:
 
 def test_missing_groups_and_invalid_arguments(groups: Run) -> None:
     assert "no consumer group 'bilking'" in groups("show", "bilking", status=1)
-    assert "2026-01-31T12:00:00Z" in groups("reset", "billing", "--to", "monday", status=2)
+    assert TIME_FORMS in groups("reset", "billing", "--to", "monday", status=2)
     assert "no slash" in groups("pause", "a/b", status=2)
 
 

@@ -97,11 +97,12 @@ async def test_tail_shows_the_last_events_or_all_from_a_start(
         await shown(target, capsys, last, stream="s9")
 
 
-def test_the_start_is_a_keyword_or_a_time_with_a_zone() -> None:
+def test_the_start_is_a_keyword_or_a_time() -> None:
     assert [start_of(None), start_of("start"), start_of("end")] == ["beginning", "beginning", "end"]
     assert start_of("2026-01-31T12:00:00Z") == datetime(2026, 1, 31, 12, tzinfo=UTC)
-    for text in ("yesterday", "2026-01-31T12:00:00", ""):
-        with pytest.raises(InvalidRequest, match="--from must be start, end, or a time with a zone"):
+    assert start_of("2026-01-31") == datetime(2026, 1, 31, tzinfo=UTC)
+    for text in ("yesterday", "01/02/2026", ""):
+        with pytest.raises(InvalidRequest, match="--from must be start, end, or a time"):
             start_of(text)
 
 
