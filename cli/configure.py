@@ -114,7 +114,8 @@ def _missing(settings: Settings) -> dict[Path, str]:
 
 def _warnings(settings: Settings, file: Path) -> list[str]:
     """Warnings about settings that are valid but unusual, or that will not work on this machine."""
-    found = [*exposures(file), *dict.fromkeys(compat.notice(waiver.form) for waiver in settings.waived)]
+    found = [*settings.warnings, *exposures(file)]
+    found += dict.fromkeys(compat.notice(waiver.form) for waiver in settings.waived)
     if is_open := exposure_of(settings):
         found.append(f"INSECURE: {is_open}")
     if absent := _missing(settings):  # not an error: the files may exist on the nodes' machines
@@ -134,5 +135,8 @@ def client_secret(file: Path) -> int:
 
     Give this secret to applications. Unlike the cluster secret, it cannot authenticate a node.
     """
-    echo(load_settings(file, as_client=True).client_secret)
+    settings = load_settings(file, as_client=True)
+    echo(settings.client_secret)
+    for sentence in settings.warnings:
+        note(f"allsource: warning: {sentence}")
     return 0

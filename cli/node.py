@@ -46,7 +46,6 @@ def node(file: Path, node_id: str, join: tuple[str, ...], obsolete: str) -> int:
     os.umask(0o077)
     from allsource.node.daemon import run_node  # large, so imported only when a node runs
 
-    # `launch` starts many nodes from one file and prints the warnings once itself.
-    return run_node(
-        settings, node_id, warnings=() if is_child else exposures(file), join=join, obsolete=obsolete
-    )
+    # `launch` starts many nodes from one file and prints the exposures once itself.
+    warnings = [*settings.warnings, *(() if is_child else exposures(file))]
+    return run_node(settings, node_id, warnings=warnings, join=join, obsolete=obsolete)

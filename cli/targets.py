@@ -10,6 +10,7 @@ environment), or with a certificate. Without these, the secrets in the config fi
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import wraps
@@ -23,12 +24,15 @@ from allsource.cli.web import PLAIN, Web, web_of
 from allsource.client import Client, tls_context
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
+from allsource.config.text_file import NotText, read_text_file, trimmed
 from allsource.config.values import written_address
 
 DEFAULT_CONFIG = Path("config/three-nodes.yaml")
 SECRET_VARIABLE = "ALLSOURCE_SECRET"
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+_WITH_UNIT = re.compile(r"([0-9]*\.?[0-9]+) ?(ms|s|secs?|seconds?|m|mins?|minutes?|h|hours?)")
+_SECONDS = {"s": 1, "m": 60, "h": 3600}
 
 config_option = click.option(
     "--config", type=_FILE, default=DEFAULT_CONFIG, show_default=True, help="The config file."
@@ -36,9 +40,19 @@ config_option = click.option(
 
 
 class Duration(click.FloatRange):
-    """A duration option. Unlike click's range, it rejects `nan`."""
+    """A duration option: seconds, or a number with a unit, such as `500ms` or `2m`. Unlike click's range,
+    it rejects `nan`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        if found := _WITH_UNIT.fullmatch(str(value).strip()):
+            amount, unit = float(found[1]), found[2]
+            value = amount / 1000 if unit == "ms" else amount * _SECONDS[unit[0]]
+        try:
+            float(value)
+        except ValueError:
+            self.fail(
+                f"{value!r} is not a number of seconds, or a duration like 500ms, 1.5s or 2m.", param, ctx
+            )
         number: float = super().convert(value, param, ctx)
         if isnan(number):
             self.fail(f"{value} is not a number.", param, ctx)
@@ -179,11 +193,11 @@ def given_secret(file: Path | None = None) -> str:
     Raises `UsageError` for a file without one, because falling back would authenticate as someone else.
     """
     if file is None:
-        return os.environ.get(SECRET_VARIABLE, "").strip()
+        return trimmed(os.environ.get(SECRET_VARIABLE, ""))
     try:
-        secret = file.read_text(encoding="utf-8").strip()
-    except UnicodeDecodeError:
-        raise click.UsageError(f"{file} holds no token or secret: it is not UTF-8 text") from None
+        secret = trimmed(read_text_file(file))
+    except NotText as error:
+        raise click.UsageError(f"{file} holds no token or secret: it {error.strerror}") from None
     if not secret:
         raise click.UsageError(f"{file} holds no token or secret: it is empty")
     return secret

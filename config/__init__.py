@@ -5,7 +5,9 @@
 * `values`: the kinds of value (sizes, durations, ...) and their syntax.
 * `connection_string`: the syntax of PostgreSQL connection strings.
 * `rules`: constraints between settings.
-* `document`: a YAML parser that keeps line numbers.
+* `text_file`: reads a small text file in any common encoding, up to a size limit.
+* `placeholders`, `padded_secrets`: recognize an unexpanded `${NAME}`, and white space around a secret.
+* `document`: a YAML parser that keeps line numbers. `yaml_loader`: its handling of tabs.
 * `fields`: the schema as a list.
 * `load`: builds `Settings` from the file, the environment and overrides, or raises `ConfigFault`.
 * `describe`: prints the effective settings as YAML.

@@ -2,16 +2,20 @@
 
 PyYAML's loaders discard line numbers, silently keep the last of two equal keys, and turn `no` into False
 and `010` into 8. This module reads the composed nodes instead and lets the schema interpret each string, so
-a node may be named `no`.
+a node may be named `no`. Anchors and merge keys (`<<`) work.
 """
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
 
 import yaml
+
+from allsource.config.text_file import BYTES_MAX, NotText, lookalike_in, read_text_file
+from allsource.config.yaml_loader import Loader
 
 _TAGS = "tag:yaml.org,2002:"
 _PLAIN_TAGS = frozenset(
@@ -19,6 +23,14 @@ _PLAIN_TAGS = frozenset(
     for name in ("map", "seq", "str", "null", "bool", "int", "float", "timestamp", "value", "merge")
 )
 """The tags that YAML assigns implicitly. Any other tag is an instruction to the loader, and is rejected."""
+_MERGED_MAX = 100_000
+"""Keys that merge keys may copy in one file."""
+_SHOWN_MAX = 200
+"""Characters of a value in an error message."""
+_COMMENT = re.compile(r"(?:^|[ \t])#.*")
+
+FAULTS_MAX = 100
+"""A reader may stop looking for errors when it has found this many."""
 
 
 class Fault(NamedTuple):
@@ -47,8 +59,9 @@ class ConfigFault(Exception):
     def __str__(self) -> str:
         if len(self.faults) == 1:
             return f"{self.path}: {self.faults[0]}"
-        lines = (f"\n  {fault}" for fault in self.faults)
-        return f"{self.path}: {len(self.faults)} errors{''.join(lines)}"
+        lines = (f"\n  {fault}" for fault in self.faults[:FAULTS_MAX])
+        count = len(self.faults) if len(self.faults) < FAULTS_MAX else f"the first {FAULTS_MAX}"
+        return f"{self.path}: {count} errors{''.join(lines)}"
 
 
 @dataclass(frozen=True)
@@ -57,9 +70,12 @@ class Text:
 
     line: int
     text: str | None
+    is_quoted: bool = False
 
     def __str__(self) -> str:
-        return "nothing" if self.text is None else repr(self.text)
+        if self.text is None:
+            return "nothing"
+        return repr(self.text[:_SHOWN_MAX]) + ("..." if len(self.text) > _SHOWN_MAX else "")
 
 
 @dataclass(frozen=True)
@@ -91,21 +107,29 @@ Item = Text | Items | Keys
 def read_document(path: Path, faults: list[Fault]) -> Keys | None:
     """Read the file's top-level mapping. On failure, add to `faults` and return None."""
     text = read_text(path, faults)
-    top = read_item(text, faults) if text is not None else None
+    return None if text is None else read_mapping(text, faults)
+
+
+def read_mapping(text: str, faults: list[Fault]) -> Keys | None:
+    """Parse YAML text that holds a mapping. On failure, add to `faults` and return None."""
+    top = read_item(text, faults)
     if top is None or isinstance(top, Keys):
         return top
     faults.append(Fault(top.line, "", f"found {top}; allowed: a mapping of keys to values"))
     return None
 
 
-def read_text(path: Path, faults: list[Fault]) -> str | None:
-    """Read the file. On failure, add to `faults` and return None."""
+def read_text(path: Path, faults: list[Fault], most: int = BYTES_MAX) -> str | None:
+    """Read the file, of at most `most` bytes. On failure, add to `faults` and return None."""
     try:
-        return path.read_text(encoding="utf-8")
+        text = read_text_file(path, most)
+        if text or not path.is_fifo():
+            return text
+        faults.append(Fault(0, "", "is an empty pipe; a command that reads it twice needs a regular file"))
+    except NotText as error:
+        faults.append(Fault(0, "", str(error.strerror)))
     except OSError as error:
         faults.append(Fault(0, "", f"cannot be read: {error.strerror or error}"))
-    except UnicodeDecodeError as error:
-        faults.append(Fault(0, "", f"is not UTF-8 text (byte {error.start})"))
     return None
 
 
@@ -115,13 +139,44 @@ def read_item(text: str, faults: list[Fault], name: str = "") -> Item | None:
     `name` is the key of the root in error messages.
     """
     try:
-        node = yaml.compose(text, Loader=yaml.SafeLoader)
+        documents = (one for one in yaml.compose_all(text, Loader=Loader) if one.value != "")
+        node, second = next(documents, None), next(documents, None)
+        if second is not None:
+            problem = "expected a single document, but `---` begins another"
+            line = text.count("\n", 0, text.rfind("\n---", 0, second.start_mark.index) + 1) + 1
+            faults.append(Fault(line, "", f"not valid YAML: {problem}"))
+            return None
         return Text(1, None) if node is None else _Conversion(faults).item(node, name)
     except RecursionError:
         faults.append(Fault(0, "", "is nested too deeply"))
     except (yaml.YAMLError, ValueError, OverflowError) as error:  # such as the escape "\UFFFFFFFF"
-        faults.append(_syntax_fault(error))
+        fault = _syntax_fault(error)
+        if "${" in "".join(text.split("\n")[fault.line - 1 : fault.line]):
+            hint = "; ${NAME} is not expanded: write {env: NAME} as the whole value"
+            fault = fault._replace(message=fault.message + hint)
+        faults.append(fault)
     return None
+
+
+def lookalikes(text: str) -> list[Fault]:
+    """The first lines with a character that only looks like ASCII. Add them to the errors of a file: such
+    a character is invisible in an editor, and YAML often fails at another line."""
+    lines = enumerate(text.split("\n"), 1)
+    found = [(number, what) for number, line in lines if (what := lookalike_in(_COMMENT.sub("", line)))]
+    return [Fault(number, "", f"has {what}") for number, what in found[:10]]
+
+
+def expanded_size(item: Item, known: dict[int, int] | None = None) -> int:
+    """About how many bytes the item would take if each alias were a copy."""
+    known = {} if known is None else known
+    if isinstance(item, Text):
+        return 16 + len(item.text or "")
+    if id(item) not in known:
+        size = 16 + (sum(map(len, item.values)) if isinstance(item, Keys) else 0)
+        for part in item.values.values() if isinstance(item, Keys) else item.items:
+            size += expanded_size(part, known)
+        known[id(item)] = min(size, 1 << 62)
+    return known[id(item)]
 
 
 def _syntax_fault(error: Exception) -> Fault:
@@ -144,6 +199,7 @@ class _Conversion:
     def __init__(self, faults: list[Fault]) -> None:
         self._faults = faults
         self._done: dict[int, Item | None] = {}
+        self._merged = 0
 
     def item(self, node: yaml.Node, key: str) -> Item:
         line = node.start_mark.line + 1
@@ -166,10 +222,11 @@ class _Conversion:
         if isinstance(node, yaml.SequenceNode):
             return Items(line, [self.item(item, f"{key}[{i}]") for i, item in enumerate(node.value)])
         is_null = node.tag == _TAGS + "null"
-        return Text(line, None if is_null else node.value)
+        return Text(line, None if is_null else node.value, bool(getattr(node, "style", None)))
 
     def _keys(self, node: yaml.MappingNode, line: int, prefix: str) -> Keys:
         found = Keys(line)
+        merged: list[Item] = []
         for key_node, value_node in node.value:
             line = key_node.start_mark.line + 1
             if not isinstance(key_node, yaml.ScalarNode):
@@ -178,6 +235,11 @@ class _Conversion:
                 )
                 continue
             name = key_node.value
+            if key_node.tag == _TAGS + "merge":
+                source = self.item(value_node, prefix)
+                merged += source.items if isinstance(source, Items) else [source]
+                self._count_merged(len(merged))
+                continue
             key = f"{prefix}.{name}" if prefix else name
             if name in found.values:
                 message = f"given twice; it is on line {found.lines[name]} already"
@@ -185,4 +247,21 @@ class _Conversion:
                 continue
             found.values[name] = self.item(value_node, key)
             found.lines[name] = line
+        for source in merged:
+            self._merge(source, found, prefix)
         return found
+
+    def _merge(self, source: Item, into: Keys, key: str) -> None:
+        """Copy the keys that `into` lacks."""
+        if not isinstance(source, Keys):
+            self._faults.append(Fault(into.line, key, "`<<` needs a mapping, or a list of mappings"))
+            return
+        self._count_merged(len(source.values))
+        for name, value in source.values.items():
+            into.values.setdefault(name, value)
+            into.lines.setdefault(name, source.lines[name])
+
+    def _count_merged(self, count: int) -> None:
+        self._merged += count
+        if self._merged > _MERGED_MAX:
+            raise ValueError(f"merge keys (`<<`) copy more than {_MERGED_MAX} values")

@@ -23,7 +23,7 @@ _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 def is_open_to_others(path: Path) -> bool:
     """Whether the mode gives access to anyone but the owner. False if the mode cannot be read."""
     try:
-        return os.name == "posix" and bool(path.stat().st_mode & _OTHERS)
+        return os.name == "posix" and path.is_file() and bool(path.stat().st_mode & _OTHERS)
     except OSError:
         return False
 
@@ -46,7 +46,7 @@ def exposure(path: Path, what: str) -> str:
 
 def _secrets_by_file(file: Path) -> dict[Path, list[str]]:
     faults: list[Fault] = []  # the loader reports these
-    top = read_document(file, faults)
+    top = read_document(file, faults) if file.is_file() else None  # the loader has emptied a pipe
     found: dict[Path, list[str]] = {}
     for key, path in _secrets_of(top, file) if top is not None else ():
         found.setdefault(path, []).append(key)
@@ -80,12 +80,20 @@ def _secrets_in(keys: Keys, cls: type, prefix: str, file: Path) -> Iterator[tupl
         if not isinstance(setting.kind, Secret):
             continue
         match keys.values.get(key):
-            case Text(_, str() as text) if setting.kind.is_confidential(text):
-                yield prefix + key, file
+            case Text(_, str() as text) | Keys(values={"literal": Text(_, str() as text)}):
+                if _is_confidential(setting.kind, text):
+                    yield prefix + key, file
             case Keys(values={"file": Text(_, str() as name)}):
                 yield prefix + key, _path(name, file)
             case _:
                 pass
+
+
+def _is_confidential(kind: Secret, text: str) -> bool:
+    try:
+        return kind.is_confidential(text)
+    except ValueError:  # a placeholder that the environment overrides
+        return False
 
 
 def _path(name: str, file: Path) -> Path:

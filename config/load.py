@@ -2,7 +2,8 @@
 
 Later sources win: first the file; then environment variables, named `ALLSOURCE__` plus the key in capitals
 with two underscores between its parts (`ALLSOURCE__LIMITS__EVENT_BYTES_MAX=2MiB`); then `overrides` by
-dotted key (`limits.event_bytes_max`). Per-node settings come only from the file.
+dotted key (`limits.event_bytes_max`). Per-node settings come only from the file. In the file, any value
+may be `{env: NAME}`; `placeholders` explains why `${NAME}` is an error.
 
 A relative path starts at the directory of the config file, not at the working directory. Otherwise a node
 started from elsewhere would silently start empty. Symbolic links are not followed, so a file that is
@@ -15,25 +16,50 @@ a rule between settings only if all of them are valid.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from allsource.config.client_secret import derived_client_secret
-from allsource.config.document import ConfigFault, Fault, Item, Items, Keys, Text, read_document
+from allsource.config.document import (
+    FAULTS_MAX,
+    ConfigFault,
+    Fault,
+    Item,
+    Items,
+    Keys,
+    Text,
+    lookalikes,
+    read_mapping,
+    read_text,
+)
 from allsource.config.fields import NODES, SECTIONS, SettingField, all_settings, fields_of, keys_of
+from allsource.config.padded_secrets import Padding, without_padding
+from allsource.config.placeholders import exists_literally, resembles_variable, variable_in
 from allsource.config.rules import contradictions, with_frame_headroom
 from allsource.config.schema import (
+    NODES_MAX,
     DeprecatedUse,
     NodeSettings,
     Settings,
     default_cluster_id,
     default_replication_factor,
 )
+from allsource.config.text_file import (
+    NotText,
+    decoded,
+    has_typographic_quotes,
+    padding_of,
+    read_bounded,
+    trimmed,
+    with_newlines,
+)
 from allsource.config.upgraded import data_dir_of, is_upgraded
-from allsource.config.values import File, Secret
+from allsource.config.values import Directory, Dsn, File, HostNames, Secret
 
 __all__ = ["ENVIRONMENT_PREFIX", "ConfigFault", "Fault", "load_settings", "load_unfinished"]
 
@@ -41,6 +67,9 @@ ENVIRONMENT_PREFIX = "ALLSOURCE__"
 
 _COMPUTED = frozenset(("client_secret", "cluster_id", "replication_factor", "data_dir"))
 """Keys without a fixed default that a file may leave out."""
+_EXTENSION = "x-"
+"""The prefix of top-level keys that only hold anchors, as in Compose files."""
+_DESCRIPTOR = re.compile(r"/dev/stdin|/dev/fd/\d+|/proc/\w+/fd/\d+")
 
 
 def load_settings(
@@ -56,11 +85,12 @@ def load_settings(
     `as_client` grants that exemption without looking for the cluster's data, because the caller starts no
     node.
     """
-    reader = _Reader(Path(os.path.abspath(path)).parent, env, overrides or {}, as_client=as_client)
-    top = read_document(Path(path), reader.faults)
+    reader = _Reader(_folder_of(path), env, overrides or {}, as_client=as_client)
+    text = read_text(Path(path), reader.faults)
+    top = read_mapping(text, reader.faults) if text is not None else None
     settings = reader.settings(top) if top is not None else None
     if settings is None or reader.faults:
-        raise ConfigFault(path, reader.faults)
+        raise ConfigFault(path, reader.faults + lookalikes(text or ""))
     return settings
 
 
@@ -70,6 +100,14 @@ def load_unfinished(path: Path) -> Settings:
     For the commands that create certificates and users.
     """
     return load_settings(path, overrides={"insecure": "true"})
+
+
+def _folder_of(path: Path) -> Path:
+    """Where relative paths start. Standard input and a shell's `<(...)` are in no directory."""
+    absolute = Path(os.path.abspath(path))
+    if _DESCRIPTOR.fullmatch(str(absolute)) and not (absolute.parent / "data").exists():
+        return Path.cwd()
+    return absolute.parent
 
 
 class _Override(NamedTuple):
@@ -91,6 +129,8 @@ class _Reader:
         self._env = env
         self._as_client = as_client
         self._waived: list[DeprecatedUse] = []
+        self._warnings: list[str] = []
+        self._paddings: dict[str, Padding] = {}
         self._faulty: set[str] = set()
         self._lines: dict[str, int] = {}
         self._outside = dict(self._outside_values(env, overrides))
@@ -114,7 +154,8 @@ class _Reader:
         self._check_rules(settings)
         if any(waiver.form == "frame_bytes_max" for waiver in self._waived):
             settings = replace(settings, limits=with_frame_headroom(settings.limits))
-        return replace(settings, waived=tuple(self._waived))
+        settings = replace(settings, waived=tuple(self._waived), warnings=tuple(self._warnings))
+        return without_padding(settings, self._paddings)
 
     # -- the parts of a file
 
@@ -135,6 +176,9 @@ class _Reader:
         if not isinstance(found, Items):
             what = "missing" if found is None else f"found {found}"
             self._fault(line, NODES, f"{what}; allowed: a list of nodes, each with {_listed(NodeSettings)}")
+            return ()
+        if len(found.items) > FAULTS_MAX:
+            self._fault(line, NODES, f"found {len(found.items)} nodes; allowed: 1 to {NODES_MAX}")
             return ()
         return tuple(
             self._node(item, f"{NODES}[{i}]", cluster_name, cluster_id)
@@ -160,7 +204,9 @@ class _Reader:
     def _settings_of(self, cls: type, keys: Keys, prefix: str) -> dict[str, Any]:
         """The scalar settings of a mapping by field name. Reports unknown keys."""
         for name, line in keys.lines.items():
-            if name not in keys_of(cls):
+            if len(self.faults) >= FAULTS_MAX:
+                break
+            if name not in keys_of(cls) and not (cls is Settings and name.startswith(_EXTENSION)):
                 self._fault(line, _join(prefix, name), _unknown(name, cls))
         return {
             setting.field: self._setting(setting, keys, _join(prefix, setting.key))
@@ -175,7 +221,8 @@ class _Reader:
             value = self._value(setting, keys.values[setting.key], line, key)
         if key in self._outside:
             text, origin = self._outside[key]
-            value = self._parsed(setting, text, 0, key, f"{origin}: ")
+            self._paddings.pop(key, None)
+            value = self._given(setting, text, 0, key, origin)
         elif value is None and setting.key not in keys.values and setting.key not in _COMPUTED:
             self._fault(line, key, f"missing; allowed: {setting.kind.allowed}")
         return _placeholder(setting) if value is None else value
@@ -183,13 +230,45 @@ class _Reader:
     # -- values
 
     def _value(self, setting: SettingField, item: Item, line: int, key: str) -> Any:
-        if isinstance(setting.kind, Secret) and isinstance(item, Keys):
-            text = self._secret_from(item, key)
-            return None if text is None else self._parsed(setting, text, line, key, "")
-        if not isinstance(item, Text) or item.text is None:
-            self._fault(line, key, f"found {item}; allowed: {setting.kind.allowed}")
-            return None
-        return self._parsed(setting, item.text, line, key, "")
+        """The value of an item of the file. On failure, report an error and return None."""
+        kind = setting.kind
+        match list(item.values.items()) if isinstance(item, Keys) else item:
+            case Text(_, str() as text):
+                return self._given(setting, text, line, key, "")
+            case [("literal", Text(_, str() as text))]:
+                return self._parsed(setting, text, line, key, "")
+            case [("env", Text(at, str() as name))]:
+                if name in self._env:
+                    return self._given(
+                        setting, self._env[name], line, key, f"the environment variable {name}"
+                    )
+                hint = "; write its name without $" if "$" in name else ""
+                self._fault(at, key, f"the environment variable {name} is not set{hint}")
+            case [("file", Text(at, str() as name))] if isinstance(kind, Secret):
+                return self._secret_in(setting, name, at, key)
+            case Items(_, names) if isinstance(kind, HostNames) and len(names) <= FAULTS_MAX:
+                texts = [one.text or "?" if isinstance(one, Text) else "?" for one in names]
+                return self._given(setting, ",".join(text[:300] for text in texts), line, key, "")
+            case list() if isinstance(kind, Secret):
+                self._fault(item.line, key, "found a mapping; allowed: {env: NAME} or {file: PATH}")
+            case _:
+                self._fault(line, key, f"found {item}; allowed: {kind.allowed}")
+        return None
+
+    def _given(self, setting: SettingField, text: str, line: int, key: str, origin: str) -> Any:
+        """Like `_parsed`, for text that may not mean what it says. `origin` is empty for the file."""
+        if isinstance(setting.kind, Secret):
+            return self._secret(setting, text, trimmed(text), line, key, origin)
+        if not isinstance(setting.kind, Directory | File):
+            text = trimmed(text)
+        elif (mistake := _mistake_in_path(text)) and key not in (() if origin else self._outside):
+            found = f"{Text(line, text)} {mistake}; to keep this path, write {{literal: {text!r}}}"
+            if exists_literally(text, (self._folder, Path())):
+                self._warnings.append(f"{key}: used as written, because it exists: {found}")
+            elif not (self._as_client and isinstance(setting.kind, Directory)):
+                self._fault(line, key, f"{origin}: {found}" if origin else found)
+                return None
+        return self._parsed(setting, text, line, key, origin)
 
     def _parsed(self, setting: SettingField, text: str, line: int, key: str, origin: str) -> Any:
         """Parse the text. On failure, report an error and return None."""
@@ -197,28 +276,57 @@ class _Reader:
             value = setting.kind.parse(text)
             return str(self._folder / value) if isinstance(setting.kind, File) else value
         except ValueError:
-            # Never echo a secret: the message may end up in a log.
-            found = f"{len(text)} characters" if isinstance(setting.kind, Secret) else repr(text)
-            self._fault(line, key, f"{origin}found {found}; allowed: {setting.kind.allowed}")
+            if isinstance(setting.kind, Secret):  # never echo a secret: the message may end up in a log
+                message = f"found {len(text)} characters; allowed: {setting.kind.allowed}"
+            elif name := variable_in(text):
+                message = f"found {Text(line, text)}; variables are not expanded: write {{env: {name}}}"
+            else:
+                message = f"found {Text(line, text)}; allowed: {setting.kind.allowed}"
+            self._fault(line, key, f"{origin}: {message}" if origin else message)
             return None
 
-    def _secret_from(self, keys: Keys, key: str) -> str | None:
-        """Resolve `{env: NAME}` or `{file: PATH}`. On failure, report an error and return None."""
-        match list(keys.values.items()):
-            case [("env", Text(line, str() as name))]:
-                if name in self._env:
-                    return self._env[name]
-                self._fault(line, key, f"the environment variable {name} is not set")
-            case [("file", Text(line, str() as name))]:
-                try:
-                    path = self._folder / Path(name).expanduser()
-                    return path.read_text(encoding="utf-8").rstrip("\r\n")
-                except (OSError, ValueError, RuntimeError) as error:
-                    reason = getattr(error, "strerror", None) or error
-                    self._fault(line, key, f"the file {name} cannot be read: {reason}")
-            case _:
-                self._fault(keys.line, key, "found a mapping; allowed: {env: NAME} or {file: PATH}")
-        return None
+    # -- secrets
+
+    def _secret(
+        self, setting: SettingField, text: str, meant: str, line: int, key: str, origin: str
+    ) -> Any:
+        """`text` is the secret as the released versions read it, and `meant` is without its padding."""
+        if not origin and key in self._outside:
+            if variable_in(meant, is_secret=True):
+                return None  # a placeholder for the value that overrides it
+        elif not origin and (mistake := _mistake_in_secret(meant)):
+            keep = "put exactly that text in a file and write {file: PATH}"
+            self._fault(line, key, f"{mistake}. If a cluster already runs with this text as it is, {keep}")
+            return None
+        elif resembles_variable(meant) or has_typographic_quotes(meant):
+            self._warnings.append(
+                f"{key}: {origin or 'the value'} seems to hold a variable or quotes, which are used as"
+                " written; if that is a mistake, rotate the secret"
+            )
+        if isinstance(setting.kind, Dsn):
+            text = meant
+        elif text != meant:
+            cause = padding_of(text) or "is UTF-16"
+            self._paddings[key] = Padding(meant, f"{origin or 'the value'} {cause}")
+        return self._parsed(setting, text, line, key, origin)
+
+    def _secret_in(self, setting: SettingField, name: str, line: int, key: str) -> Any:
+        """Resolve `{file: PATH}`. On failure, report an error and return None."""
+        try:
+            path = self._folder / Path(name).expanduser()
+            content = read_bounded(path)
+            text = meant = trimmed(decoded(content, path))
+        except NotText as error:
+            self._fault(line, key, f"the file {name} {error.strerror}")
+            return None
+        except (OSError, ValueError, RuntimeError) as error:
+            reason = getattr(error, "strerror", None) or error
+            hint = f"; its path {mistake}" if (mistake := _mistake_in_path(name)) else ""
+            self._fault(line, key, f"the file {name} cannot be read: {reason}{hint}")
+            return None
+        with suppress(UnicodeDecodeError):  # the released versions read only UTF-8
+            text = with_newlines(content.decode()).rstrip("\n")
+        return self._secret(setting, text, meant, line, key, f"the file {name}")
 
     # -- the environment and overrides
 
@@ -271,6 +379,24 @@ class _Reader:
         self._faulty.add(key)
 
 
+def _mistake_in_path(text: str) -> str:
+    """Why the path is probably not the one that was meant, and the fix; empty if it is plausible."""
+    if name := variable_in(text):
+        fix = "~ for the home directory" if name == "HOME" else f"{{env: {name}}} as the whole value"
+        return f"has a variable, which is not expanded; write {fix}"
+    if has_typographic_quotes(text):
+        return "is in typographic quotes; type plain ones"
+    return f"{padding}; remove it" if (padding := padding_of(text)) else ""
+
+
+def _mistake_in_secret(text: str) -> str:
+    """Like `_mistake_in_path`. Of the secret it shows only the name in a `${NAME}`."""
+    if name := variable_in(text, is_secret=True):
+        name = name if f"${{{name}" in text else "NAME"  # `$WORD` may be the password itself
+        return f"has a variable, which is not expanded; write {{env: {name}}} as the whole value"
+    return "is in typographic quotes; type plain ones" if has_typographic_quotes(text) else ""
+
+
 def _placeholder(setting: SettingField) -> Any:
     """The placeholder for an invalid value; None for a value that is computed later."""
     if setting.default is not None:
@@ -293,7 +419,7 @@ def _unknown(name: str, cls: type) -> str:
         return f"unknown key here; did you mean {homes[0]}?"
     if cls is not NodeSettings and name in fields_of(NodeSettings):
         return f"unknown key here; did you mean {NODES}[...].{name}?"
-    hint = _did_you_mean(name, keys_of(cls))
+    hint = _did_you_mean(name.lower(), keys_of(cls))
     return f"unknown key{hint}" if hint else f"unknown key; allowed: {_listed(cls)}"
 
 

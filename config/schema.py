@@ -331,6 +331,8 @@ class Settings:
     """The dotted keys for which the loader used a default. Not a key of the file."""
     waived: tuple[DeprecatedUse, ...] = field(default=(), compare=False)
     """What the loader accepted for a cluster upgraded from release 8472666. Not a key of the file."""
+    warnings: tuple[str, ...] = field(default=(), compare=False, repr=False)
+    """Values that the loader accepted although they look like mistakes. Not a key of the file."""
 
     @property
     def deprecated_client_keys(self) -> tuple[str, ...]:

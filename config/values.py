@@ -29,16 +29,29 @@ _SIZES = {
     "KB": 1000,
     "kB": 1000,
     "KiB": KIB,
+    "Ki": KIB,
     "MB": 1000**2,
     "MiB": MIB,
+    "Mi": MIB,
     "GB": 1000**3,
     "GiB": GIB,
+    "Gi": GIB,
     "TB": 1000**4,
     "TiB": TIB,
+    "Ti": TIB,
 }
-_DURATIONS = {"ms": 1, "s": 1000, "m": 60_000}
+_DURATIONS = {
+    "ms": 1,
+    **dict.fromkeys(("s", "sec", "second", "seconds"), 1000),
+    **dict.fromkeys(("m", "min", "minute", "minutes"), 60_000),
+}
+_BOOLEANS = {
+    **dict.fromkeys(("true", "yes", "on", "1"), True),
+    **dict.fromkeys(("false", "no", "off", "0"), False),
+}
+_SYNONYMS = {"warn": "warning", "postgresql": "postgres"}
 
-_AMOUNT = re.compile(r"(0|[1-9][0-9_]*)(\.[0-9]+)? ?([A-Za-z]*)", re.ASCII)
+_AMOUNT = re.compile(r"(0|[1-9][0-9_]*)(\.[0-9]+)?[ \xa0\u202f]?([A-Za-z]*)", re.ASCII)
 _INTEGER = re.compile(r"0|[1-9][0-9_]*", re.ASCII)
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}", re.ASCII)
 _LABEL = r"[A-Za-z0-9_](?:[A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
@@ -126,7 +139,7 @@ class Count:
 
 @dataclass(frozen=True)
 class Choice:
-    """One of a few words."""
+    """One of a few words, in any case."""
 
     words: tuple[str, ...]
 
@@ -135,9 +148,10 @@ class Choice:
         return f"{', '.join(self.words[:-1])} or {self.words[-1]}"
 
     def parse(self, text: str) -> str:
-        if text not in self.words:
+        word = _SYNONYMS.get(text.lower(), text.lower())
+        if word not in self.words:
             raise ValueError(text)
-        return text
+        return word
 
     def show(self, value: str) -> str:
         return value
@@ -145,14 +159,14 @@ class Choice:
 
 @dataclass(frozen=True)
 class Boolean:
-    """A boolean."""
+    """A boolean, in any case."""
 
     allowed = "true or false"
 
     def parse(self, text: str) -> bool:
-        if text not in ("true", "false"):
+        if text.lower() not in _BOOLEANS:
             raise ValueError(text)
-        return text == "true"
+        return _BOOLEANS[text.lower()]
 
     def show(self, value: bool) -> str:
         return "true" if value else "false"

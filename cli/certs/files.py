@@ -19,6 +19,8 @@ from cryptography.hazmat.primitives.serialization import (
 from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.certs.issue import Authority
 from allsource.cli.output import shown
+from allsource.cluster.sockets.pem import read_pem
+from allsource.config.text_file import NotText
 from allsource.storage.files.durable import DIRECTORY_MODE, FILE_MODE
 
 PUBLIC_MODE = 0o644
@@ -36,9 +38,11 @@ class BadFile(click.ClickException):
 def read_certificates(path: Path) -> list[x509.Certificate]:
     """The certificates in a file, at least one. Raises `OSError`, `BadFile`."""
     try:
-        found = x509.load_pem_x509_certificates(path.read_bytes())
+        found = x509.load_pem_x509_certificates(read_pem(path))
         for certificate in found:
             _ = certificate.extensions  # parsed lazily; detect a malformed one now
+    except NotText as error:
+        raise BadFile(path, f"contains no readable PEM certificate: it {error.strerror}") from error
     except ValueError as error:
         raise BadFile(path, "contains no readable PEM certificate") from error
     return found
@@ -47,7 +51,9 @@ def read_certificates(path: Path) -> list[x509.Certificate]:
 def read_key(path: Path) -> PrivateKeyTypes:
     """The private key in a file. Raises `OSError`, `BadFile`."""
     try:
-        return load_pem_private_key(path.read_bytes(), password=None)
+        return load_pem_private_key(read_pem(path), password=None)
+    except NotText as error:
+        raise BadFile(path, f"contains no readable PEM private key: it {error.strerror}") from error
     except TypeError as error:
         raise BadFile(path, "is encrypted, and a node cannot prompt for the password") from error
     except ValueError as error:

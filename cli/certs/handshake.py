@@ -6,6 +6,7 @@ import ssl
 from pathlib import Path
 from typing import NamedTuple
 
+from allsource.cluster.sockets.pem import for_openssl
 from allsource.cluster.transport.tls_probe import greet
 
 
@@ -32,6 +33,7 @@ def _context(protocol: int, peer: Peer) -> ssl.SSLContext:
     context.verify_mode = ssl.CERT_REQUIRED
     # Accept an intermediate CA as a trust anchor, as the nodes and Python 3.13 do.
     context.verify_flags |= ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
-    context.load_cert_chain(peer.cert, peer.key)
-    context.load_verify_locations(peer.trusted)
+    with for_openssl(peer.cert) as cert, for_openssl(peer.key) as key, for_openssl(peer.trusted) as trusted:
+        context.load_cert_chain(cert, key)
+        context.load_verify_locations(trusted)
     return context

@@ -28,6 +28,7 @@ from allsource.cli.certs.issue import Authority, create_authority
 from allsource.cli.certs.making import AUTHORITY_DAYS, Done, new_key, period, signer_of, trust
 from allsource.cli.certs.places import Side, TlsPaths
 from allsource.cli.output import to_type
+from allsource.cluster.sockets.pem import read_pem
 
 
 def start_rotation(places: TlsPaths, side: Side, now: datetime) -> tuple[list[Done], bool]:
@@ -40,7 +41,7 @@ def start_rotation(places: TlsPaths, side: Side, now: datetime) -> tuple[list[Do
     certificate = certificates_pem([authority.certificate])
     done = []
     for path in places.trusted(side):  # before it has signed anything
-        known = path.read_bytes().rstrip() + b"\n" if path.exists() else b""
+        known = read_pem(path).rstrip() + b"\n" if path.exists() else b""
         done.append(trust(side, path, known + certificate))
     write_authority(places.authority(side), authority)
     return [Done(f"signs for {side}", places.authority(side), lasts.end), *done], predecessor is not None

@@ -11,15 +11,17 @@ import shutil
 import tempfile
 from pathlib import Path
 from types import TracebackType
-
-import yaml
+from typing import Any
 
 from allsource.cli.control.cluster import ClusterFault, write_config
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note
 from allsource.cli.postgres_check import require_driver
 from allsource.config.backends import BACKENDS
+from allsource.config.document import ConfigFault, Fault, Item, Items, Keys, read_document
+from allsource.config.fields import keys_of
 from allsource.config.load import load_settings
+from allsource.config.schema import Settings
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.postgres.driver import Target, connect, node_target, quoted, with_schema
 
@@ -77,12 +79,18 @@ def copy_config(source: Path, directory: Path, backend: str | None = None) -> Pa
     settings = load_settings(source)
     if not backend:
         require_driver(settings)
-    keys = yaml.safe_load(source.read_text())
+    faults: list[Fault] = []
+    top = read_document(source, faults)
+    if top is None:
+        raise ConfigFault(source, faults)
+    keys = {key: _plain(item) for key, item in top.values.items() if key in keys_of(Settings)}
     del keys["nodes"]
     for section in ("tls", "auth"):
         keys.pop(section, None)  # no other clients, and the certificates name other hosts
-    keys["secret"] = settings.secret  # a secret file's path may be relative to `source`
-    keys["client_secret"] = settings.client_secret
+    for key in ("previous_secret", "previous_client_secret"):
+        keys.pop(key, None)
+    keys["secret"] = {"literal": settings.secret}  # a secret file's path may be relative to `source`
+    keys["client_secret"] = {"literal": settings.client_secret}
     storage = keys.get("storage") or {}
     if backend:
         if _BACKEND_VARIABLE in os.environ:
@@ -92,12 +100,19 @@ def copy_config(source: Path, directory: Path, backend: str | None = None) -> Pa
         if _DSN_VARIABLE in os.environ:  # it would override the file and select the real schemas
             raise ClusterFault(f"unset {_DSN_VARIABLE} and name the dsn in {source}")
         schema = f"drill_{os.urandom(4).hex()}"
-        storage = {**storage, "dsn": with_schema(settings.storage.dsn, schema)}
+        storage = {**storage, "dsn": {"literal": with_schema(settings.storage.dsn, schema)}}
     elif backend:
         storage.pop("dsn", None)
     if storage:
         keys["storage"] = storage
     return write_config(directory, [node.id for node in settings.nodes], **keys)
+
+
+def _plain(item: Item) -> Any:
+    """The item as dictionaries, lists and strings."""
+    if isinstance(item, Keys):
+        return {key: _plain(value) for key, value in item.values.items()}
+    return [_plain(one) for one in item.items] if isinstance(item, Items) else item.text
 
 
 def _drop(schemas: list[Target]) -> None:

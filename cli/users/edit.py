@@ -7,12 +7,14 @@ PyYAML supplies the positions. Each user must start with a dash. A list in brack
 from __future__ import annotations
 
 import math
+import re
 import textwrap
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 import yaml
 
+from allsource.config.yaml_loader import Loader
 from allsource.node.admission.grants import ROLES, Grant
 from allsource.node.admission.users import User
 
@@ -27,7 +29,9 @@ class UsersDocument(NamedTuple):
         """Add a user at the end."""
         lines = self.text if self.text.endswith("\n") or not self.text else f"{self.text}\n"
         entry = textwrap.indent(_in_yaml([_entry_of(user)]), " " * _margin(self.text))
-        return UsersDocument(f"{lines}{entry}\n", (*self.users, user))
+        end = _CLOSING.search(lines) if self.users else None
+        at = end.start() if end else len(lines)
+        return UsersDocument(f"{lines[:at]}{entry}\n{lines[at:]}", (*self.users, user))
 
     def without(self, user: User) -> UsersDocument:
         """Remove a user. Comments above it stay."""
@@ -51,7 +55,9 @@ class UsersDocument(NamedTuple):
         )
 
 
-_ENDS = (yaml.BlockEndToken, yaml.DocumentEndToken, yaml.StreamEndToken)
+_CLOSING = re.compile(r"^(?:\.\.\.|---)\s*\Z", re.MULTILINE)
+"""A document marker after the last user."""
+_ENDS = (yaml.BlockEndToken, yaml.DocumentStartToken, yaml.DocumentEndToken, yaml.StreamEndToken)
 """Tokens that PyYAML places after any trailing comments."""
 
 
@@ -66,7 +72,7 @@ def _spans(text: str) -> list[_Span]:
     """The ranges of all users."""
     found: list[_Span] = []
     margin = _margin(text)
-    for token in yaml.scan(text, Loader=yaml.SafeLoader):
+    for token in yaml.scan(text, Loader=Loader):
         if isinstance(token, yaml.BlockEntryToken) and token.start_mark.column == margin:
             found.append(_Span(token.start_mark.index, token.end_mark.index))
         elif found and not isinstance(token, _ENDS):
@@ -76,14 +82,14 @@ def _spans(text: str) -> list[_Span]:
 
 def _margin(text: str) -> int:
     """The column of the users' dashes."""
-    for token in yaml.scan(text, Loader=yaml.SafeLoader):
+    for token in yaml.scan(text, Loader=Loader):
         if isinstance(token, yaml.BlockEntryToken):
             return int(token.start_mark.column)
     return 0
 
 
 def _entry_at(text: str, number: int) -> yaml.MappingNode:
-    top = yaml.compose(text, Loader=yaml.SafeLoader)
+    top = next(one for one in yaml.compose_all(text, Loader=Loader) if one.value != "")
     assert isinstance(top, yaml.SequenceNode), "it was read as a list before"
     entry: yaml.MappingNode = top.value[number]
     return entry

@@ -22,7 +22,7 @@ from allsource.cli.users.edit import UsersDocument
 from allsource.config.document import ConfigFault, Fault, read_text
 from allsource.config.load import load_unfinished
 from allsource.config.values import file_of
-from allsource.node.admission.file import users_in
+from allsource.node.admission.file import ENCODED_MAX, users_in
 from allsource.node.admission.users import User
 from allsource.storage.files.durable import FILE_MODE
 
@@ -48,7 +48,7 @@ class UsersFiles(NamedTuple):
     def read(self) -> UsersDocument:
         """Read the files. Raises `ConfigFault` if they are invalid, and `ClickException` if they differ."""
         faults: list[Fault] = []
-        texts = {path: read_text(path, faults) or "" for path in self.there}
+        texts = {path: read_text(path, faults, ENCODED_MAX) or "" for path in self.there}
         if len(set(texts.values())) > 1:
             raise click.ClickException(
                 f"{' and '.join(map(shown, texts))} differ; copy the correct one over the others"

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
+from allsource.cluster.sockets.pem import for_openssl
+
 _ADVICE = {
     "WRONG_VERSION_NUMBER": "the other side does not speak TLS",
     "RECORD_LAYER_FAILURE": "the other side does not speak TLS",
@@ -31,4 +33,5 @@ def why_no_tls(error: OSError) -> str:
 def trusting(authorities: Path) -> ssl.SSLContext:
     """A client context that trusts the CAs in this PEM file and verifies the host name. Raises
     `OSError`."""
-    return ssl.create_default_context(cafile=str(authorities))
+    with for_openssl(authorities) as path:
+        return ssl.create_default_context(cafile=str(path))

@@ -18,12 +18,15 @@ import os
 import ssl
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from allsource.cluster.protocol.certificate_names import CertificateSubject, ProvenIdentities, shown_in
+from allsource.cluster.sockets.pem import for_openssl
 from allsource.cluster.sockets.tls import trusting, why_no_tls
 from allsource.cluster.transport.tls_probe import greet
+from allsource.config.text_file import NotText
 from allsource.storage.model.errors import AllsourceError
 
 _MORE = "; run `allsource certs check FILE` for details"
@@ -67,18 +70,19 @@ class Contexts(NamedTuple):
 def read_contexts(files: CertificateFiles) -> Contexts:
     """Read the files. Raises `BadCertificates` with advice."""
     try:
-        for path in files:
-            if path is not None:
-                path.read_bytes()  # OpenSSL does not say which file it could not read
-        peers, clients = _authorities(files.peer_ca), _authorities(files.ca)
-        return Contexts(
-            _accepting(files, files.peer_ca, files.ca),
-            _accepting(files, files.ca),
-            _context(ssl.PROTOCOL_TLS_CLIENT, files, files.peer_ca),
-            trusting(files.peer_ca),
-            peers,
-            clients,
-        )
+        with ExitStack() as stack:
+            plain = {path: stack.enter_context(for_openssl(path)) for path in dict.fromkeys(files) if path}
+            ca = plain[files.ca] if files.ca else None
+            files = CertificateFiles(plain[files.cert], plain[files.key], plain[files.peer_ca], ca)
+            peers, clients = _authorities(files.peer_ca), _authorities(files.ca)
+            return Contexts(
+                _accepting(files, files.peer_ca, files.ca),
+                _accepting(files, files.ca),
+                _context(ssl.PROTOCOL_TLS_CLIENT, files, files.peer_ca),
+                trusting(files.peer_ca),
+                peers,
+                clients,
+            )
     except (OSError, ValueError) as error:
         raise BadCertificates(f"{_trouble(error)}{_MORE}") from error
 
@@ -224,6 +228,8 @@ def _authorities(path: Path | None) -> frozenset[bytes]:
 def _trouble(error: OSError | ValueError) -> str:
     if isinstance(error, ssl.SSLError):
         return f"the certificates cannot be used: {(error.reason or str(error)).lower().replace('_', ' ')}"
+    if isinstance(error, NotText):
+        return f"the certificates cannot be used: {error.filename} {error.strerror}"
     if isinstance(error, OSError):
         return f"{error.filename or 'a certificate'} cannot be read: {error.strerror or error}"
     return str(error)

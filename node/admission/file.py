@@ -23,8 +23,21 @@ from pathlib import Path
 
 from allsource.cluster.protocol.access_token import read_access_token, without_tokens
 from allsource.cluster.protocol.user_proof import TOKENS_MAX
-from allsource.config.document import ConfigFault, Fault, Item, Items, Keys, Text, read_item, read_text
-from allsource.config.values import Name
+from allsource.config.document import (
+    FAULTS_MAX,
+    ConfigFault,
+    Fault,
+    Item,
+    Items,
+    Keys,
+    Text,
+    expanded_size,
+    lookalikes,
+    read_item,
+    read_text,
+)
+from allsource.config.text_file import has_typographic_quotes, padding_of
+from allsource.config.values import Boolean, Name
 from allsource.node.admission.grants import NAMES_OF, ROLES, Grant, Role
 from allsource.node.admission.limits import KINDS, Limits
 from allsource.node.admission.users import User, Users
@@ -33,17 +46,19 @@ from allsource.storage.model.partition import OWN, check_beginning
 
 BYTES_MAX = 1 << 20
 """Enough for a few thousand users, which take about a second to parse, off the event loop."""
+ENCODED_MAX = 4 * BYTES_MAX
+"""The size of a file of that many characters in the widest encoding."""
+_EXPANDED_MAX = 16 * BYTES_MAX
 
 _DIGEST = re.compile("sha256:([0-9a-f]{64})")
 _USER_KEYS = ("name", "tokens", "certificate", "grants", "limits")
 _GRANT_KEYS = ("roles", "streams", "tags", "groups")
-_BOOLEANS = {"true": True, "false": False}
 
 
 def read_users(path: Path) -> Users:
     """Read the users file. Raises `ConfigFault` with every error found."""
     faults: list[Fault] = []
-    text = read_text(path, faults)
+    text = read_text(path, faults, ENCODED_MAX)
     users = users_in(text, faults) if text is not None else Users()
     if faults:
         raise ConfigFault(path, faults)
@@ -55,6 +70,8 @@ def users_in(text: str, faults: list[Fault]) -> Users:
     be logged."""
     found: list[Fault] = []
     users = _users_in(text, found)
+    if found:
+        found += lookalikes(text)
     faults += [Fault(line, without_tokens(key), without_tokens(message)) for line, key, message in found]
     return users
 
@@ -66,6 +83,11 @@ def _users_in(text: str, faults: list[Fault]) -> Users:
     reader = _Reader(faults)
     top = read_item(text, faults, "users")
     if isinstance(top, Text) and top.text is None:
+        return Users()
+    if top is not None and expanded_size(top) > _EXPANDED_MAX:
+        faults.append(
+            Fault(0, "", f"is too large with its aliases expanded; allowed: {_EXPANDED_MAX} bytes")
+        )
         return Users()
     return Users([reader.user(item, f"users[{i}]") for i, item in enumerate(reader.items(top, "users"))])
 
@@ -98,7 +120,7 @@ class _Reader:
     def items(self, item: Item | None, key: str) -> list[Item]:
         """The elements of a list; none if there is no list."""
         if isinstance(item, Items):
-            return item.items
+            return item.items if len(self._faults) < FAULTS_MAX else []
         if item is not None:
             self._fault(item, key, "a list")
         return []
@@ -109,7 +131,7 @@ class _Reader:
             self._fault(item, key, f"a mapping of {', '.join(allowed)}")
             return None
         for name, line in item.lines.items():
-            if name not in allowed:
+            if name not in allowed and len(self._faults) < FAULTS_MAX:
                 close = get_close_matches(name, allowed, n=1)
                 hint = f"did you mean {close[0]}?" if close else f"allowed: {', '.join(allowed)}"
                 self._faults.append(Fault(line, f"{key}.{name}", f"unknown key; {hint}"))
@@ -149,9 +171,11 @@ class _Reader:
                 self._faults.append(Fault(one.line, key, message))
 
     def _boolean(self, item: Item, key: str) -> bool:
-        if _text(item) not in _BOOLEANS:
-            self._fault(item, key, "true or false")
-        return _BOOLEANS.get(_text(item), False)
+        try:
+            return Boolean().parse(_text(item))
+        except ValueError:
+            self._fault(item, key, Boolean().allowed)
+            return False
 
     def _grant(self, item: Item, key: str) -> Grant:
         keys = self._keys(item, key, _GRANT_KEYS)
@@ -174,7 +198,7 @@ class _Reader:
         listed = keys.values.get("roles", Text(keys.line, None))
         found: set[Role] = set()
         for i, one in enumerate(self.items(listed, key)):
-            role = next((role for role in ROLES if role == _text(one)), None)
+            role = next((role for role in ROLES if role == _text(one).lower()), None)
             if role is None:
                 self._fault(one, f"{key}[{i}]", ", ".join(ROLES))
             else:
@@ -185,7 +209,9 @@ class _Reader:
         found = []
         for i, one in enumerate(self.items(listed, key)):
             text = _text(one)
-            if _is_pattern(text):
+            if _is_mistyped(one):
+                self._fault(one, f"{key}[{i}]", 'a name; if these characters belong to it, put it in "..."')
+            elif _is_pattern(text):
                 found.append(text)
             else:
                 self._fault(
@@ -208,12 +234,20 @@ class _Reader:
         return Limits(**found)
 
     def _fault(self, item: Item, key: str, allowed: str) -> None:
-        self._faults.append(Fault(item.line, key, f"found {item}; allowed: {allowed}"))
+        if len(self._faults) < FAULTS_MAX:
+            self._faults.append(Fault(item.line, key, f"found {item}; allowed: {allowed}"))
 
 
 def _text(item: Item) -> str:
     """The item's text; empty for a list, a mapping or null."""
     return item.text or "" if isinstance(item, Text) else ""
+
+
+def _is_mistyped(item: Item) -> bool:
+    """Whether typographic quotes or invisible characters would become part of a name."""
+    if not isinstance(item, Text) or item.is_quoted:
+        return False
+    return has_typographic_quotes(_text(item)) or bool(padding_of(_text(item)))
 
 
 def _is_pattern(text: str) -> bool:

@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from urllib.parse import unquote
 
 from allsource.client.addresses import read_address
+from allsource.config.placeholders import variable_in
+from allsource.config.text_file import trimmed
 from allsource.storage.model.arguments import shown
 from allsource.storage.model.errors import InvalidRequest
 
@@ -42,7 +44,7 @@ class ClusterAddress:
 def read_cluster_address(text: str, environment: Mapping[str, str]) -> ClusterAddress:
     """Parse an address. Hosts and values are percent-decoded, and `+` stays a plus. Raises
     `InvalidRequest`."""
-    scheme, separator, rest = text.partition("://")
+    scheme, separator, rest = trimmed(text).partition("://")
     if scheme.lower() != SCHEME or not separator:
         raise InvalidRequest(f"invalid cluster address: {_FORM}")
     if "#" in rest:
@@ -57,7 +59,7 @@ def read_cluster_address(text: str, environment: Mapping[str, str]) -> ClusterAd
         )
     if options.get("key") and not options.get("cert"):
         raise InvalidRequest("the address has a key and no cert=FILE, the certificate that it belongs to")
-    secret = options.get("secret") or environment.get(SECRET_VARIABLE, "")
+    secret = options.get("secret") or trimmed(environment.get(SECRET_VARIABLE, ""))
     if not secret and not options.get("cert"):  # a certificate can authenticate a user
         raise InvalidRequest(
             f"the address has no secret: {_FORM}, or set the environment variable {SECRET_VARIABLE}. It is "
@@ -87,7 +89,7 @@ def _hosts(text: str) -> Iterator[str]:
     if not text:
         raise InvalidRequest(f"the address names no node: {_FORM}")
     for host in text.split(","):
-        decoded = _decoded(host)
+        decoded = _decoded(trimmed(host))
         read_address(decoded)
         yield decoded
 
@@ -104,6 +106,11 @@ def _options(query: str) -> Iterator[tuple[str, str]]:
             )
         if name in seen:
             raise InvalidRequest(f"the address has the option {name} twice")
+        if variable_in(value, is_secret=True):
+            raise InvalidRequest(
+                f"the option {name} of the address has a variable that was not expanded; expand it first, "
+                f"or leave the secret to {SECRET_VARIABLE}. To keep the text as it is, write $ as %24"
+            )
         seen.add(name)
         yield name, _decoded(value)
 

@@ -96,7 +96,7 @@ def test_durations(text: str, milliseconds: int) -> None:
         (Count(0, 100), "1:30"),
         (Count(0, 100), "five"),
         (Count(0, 1 << 62), "9" * 5000),
-        (Choice(("fsync", "os")), "Fsync"),
+        (Choice(("fsync", "os")), "fsynch"),
         (Choice(("fsync", "os")), ""),
         (Name(), ""),
         (Name(), "-n1"),

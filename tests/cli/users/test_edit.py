@@ -120,7 +120,7 @@ def test_adding_and_removing_a_user_restores_the_text() -> None:
     assert without("new")(more) == document(BLOCK)
 
 
-@pytest.mark.parametrize("text", ["[{name: a}]\n", "- name: a\n...\n"])
+@pytest.mark.parametrize("text", ["[{name: a}]\n", "- name: a\n...\n# the end\n"])
 def test_unsupported_formatting_is_detected(text: str) -> None:
     more = document(text).with_user(User("b"))
     faults: list[Fault] = []

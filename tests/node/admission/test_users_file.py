@@ -80,7 +80,7 @@ FAULTS = {
     "- name: a\n- name: b\n- name: a": ["line 3: users[2].name: is the same as users[0].name"],
     "- {name: a, grant: []}": ["line 1: users[0].grant: unknown key; did you mean grants?"],
     "- {name: a, x: 1}": ["users[0].x: unknown key; allowed: name, tokens"],
-    "- {name: a, certificate: yes}": ["users[0].certificate: found 'yes'; allowed: true or false"],
+    "- {name: a, certificate: maybe}": ["users[0].certificate: found 'maybe'; allowed: true or false"],
     f"- {{name: a, tokens: 'sha256:{ONE}'}}": ["users[0].tokens: found 'sha256:"],
     f"- {{name: a, tokens: ['sha256:{ONE.upper()}']}}": [
         "users[0].tokens[0]: found something else; allowed: "
