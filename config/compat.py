@@ -104,7 +104,7 @@ MODULES: dict[str, str] = {
     "node.cli.put": "cli.atomic_file",
     "node.cli.standard": "cli.stdio",
     "node.cli.transfer.choice": "cli.transfer.selection",
-    "node.cli.transfer.inflow": "cli.transfer.line_reader",
+    "node.cli.transfer.inflow": "cli.transfer.source",
     "node.cli.transfer.pace": "cli.transfer.progress",
     "node.cli.users.given": "cli.users.grant_options",
     "node.formation.acquaintances": "node.bootstrap.incarnations",

@@ -4,7 +4,7 @@
 - `selection` selects events and finds their current end; `newest` reads the latest ones.
 - `lines` encodes an event as a lossless line (pure).
 - `sections` reads and writes export files, plain or zstd.
-- `line_reader` reads a file or a pipe as text, with bounded read-ahead.
+- `source` reads a file or a pipe as text, with bounded read-ahead.
 - `events` turns imported objects into events with ids, and `completeness` detects missing lines (pure).
 - `storing` appends imported events in order, once, at their original versions.
 - `progress` reports progress on standard error.

@@ -33,9 +33,9 @@ from allsource.cli.records import Record, Splitter, text_bytes_max
 from allsource.cli.targets import Target, target_options
 from allsource.cli.transfer.completeness import Completeness, LinesMissing
 from allsource.cli.transfer.events import EventReader
-from allsource.cli.transfer.line_reader import ReadAhead, text_of
 from allsource.cli.transfer.lines import Header, Stored, header_in, other_bytes, section_end_in
 from allsource.cli.transfer.progress import ProgressLine
+from allsource.cli.transfer.source import ReadAhead, text_of
 from allsource.cli.transfer.storing import Storing
 from allsource.client import Client, InvalidRequest, Mark, MarkRefused
 from allsource.client.limits import limits_of

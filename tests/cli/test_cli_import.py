@@ -16,7 +16,7 @@ from allsource.cli.append_input import data_of, events_of_lines
 from allsource.cli.event_fields import fields_of
 from allsource.cli.records import Splitter
 from allsource.cli.transfer.events import EventReader
-from allsource.cli.transfer.line_reader import text_of
+from allsource.cli.transfer.source import text_of
 from allsource.client import InvalidRequest, NewEvent, Unavailable
 from allsource.node.http import json_bodies
 from allsource.testing.node import MemoryNode
