@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 import click
+from click.core import ParameterSource
 
 from allsource.cli.append_input import (
     data_of,
@@ -33,7 +34,8 @@ from allsource.config.backends import BACKENDS
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, new_event_id
 
 GROUPS_S = 2.0
-"""How long `status` waits for consumer groups. Short, because people run it on unhealthy clusters."""
+"""How long `status` waits for consumer groups without `--timeout`. Short, because people run it on
+unhealthy clusters."""
 PIPE_COLUMNS = 100
 """The width of the owner map when the output is not a terminal."""
 _TYPE = "Event"
@@ -48,7 +50,8 @@ def status(target: Target, as_json: bool) -> int:
 
     The output is the view of the one node that responds.
     """
-    view, groups = run_loop(_status(target))
+    is_default = click.get_current_context().get_parameter_source("timeout") is ParameterSource.DEFAULT
+    view, groups = run_loop(_status(target, GROUPS_S if is_default else target.timeout_s))
     if as_json:
         behind = None if groups is None else {group.name: group.lag for group in groups}
         echo_json({**view, "groups_behind": behind})
@@ -62,6 +65,8 @@ def status(target: Target, as_json: bool) -> int:
         say(f"{status.durability}: {status.durability_means}")
     if status.open_to_others:
         say(f"INSECURE: {status.open_to_others}")
+    for warning in status.clock_warnings:
+        say(f"CLOCK: {warning}")
     echo_table("", NODE_COLUMNS, node_rows(status))
     if ownerless := status.ownerless():
         say(
@@ -85,12 +90,12 @@ def _in_server(storage: str) -> bool:
     return traits is not None and traits.in_server
 
 
-async def _status(target: Target) -> tuple[dict[str, Any], list[GroupState] | None]:
+async def _status(target: Target, groups_s: float) -> tuple[dict[str, Any], list[GroupState] | None]:
     """The cluster status and the groups that this user may see. The groups are None if unavailable."""
     async with target.connect() as client:
         view = await client.cluster()
         try:
-            async with asyncio.timeout(GROUPS_S):
+            async with asyncio.timeout(groups_s):
                 return view, await states_of_groups(client)
         except AccessDenied:
             return view, []
