@@ -29,6 +29,7 @@ from allsource.client.blocking import BlockingClient
 from allsource.client.client import Client
 from allsource.client.consuming.consumer import Consumer
 from allsource.client.consuming.errors import HandlerFailed, PartitionLost
+from allsource.client.consuming.failures import GroupFailure
 from allsource.client.consuming.group import ConsumerGroup, GroupPartition, GroupState, ParkedEvent
 from allsource.client.consuming.options import Backoff, Context
 from allsource.client.consuming.tables import PostgresTable, SqliteTable
@@ -87,6 +88,7 @@ __all__ = [
     "DiskFull",
     "Event",
     "EventIdConflict",
+    "GroupFailure",
     "GroupPartition",
     "GroupState",
     "HandlerFailed",

@@ -149,6 +149,10 @@ class BlockingGroup:
         """See `ConsumerGroup.reset`."""
         self._wait(self._group.reset(start, partition))
 
+    def has_table(self) -> bool:
+        """See `ConsumerGroup.has_table`."""
+        return self._wait(self._group.has_table())
+
     def skip(self, partition: int, position: int) -> None:
         """See `ConsumerGroup.skip`."""
         self._wait(self._group.skip(partition, position))

@@ -16,7 +16,7 @@ from allsource.client.consuming.claim import Claim
 from allsource.client.consuming.errors import HandlerFailed, PartitionLost
 from allsource.client.consuming.isolation import Isolation
 from allsource.client.consuming.options import Context, Handle, Options, ReplayContext
-from allsource.client.consuming.parking import Parking
+from allsource.client.consuming.parking import CRASHED, Parking
 from allsource.client.consuming.retry import RetryAbandoned, pause
 from allsource.client.consuming.table_parking import TableParking
 from allsource.storage.model.events import Event
@@ -127,14 +127,14 @@ class Attempts:
     async def _handle_suspect(self, event: Event) -> bool:
         is_first = event.position == self._claim.suspect
         crashes = self._claim.crashes if is_first else 0
+        while crashes and self._isolation.unchecked and self._may_run_alone and not self._given_up.is_set():
+            await pause(LOOK_S, self._given_up)
         if crashes >= self._options.retry.attempts:
             self.end_care()
             if self._options.poison == "stop":  # the next run calls the handler again
                 await self._record(0)
-            why = f"{crashes} members crashed while they handled it and no other event"
+            why = f"{crashes} {CRASHED} and no other event"
             return await self._give_in(event, HandlerFailed(why), crashes)
-        while crashes and self._isolation.unchecked and self._may_run_alone and not self._given_up.is_set():
-            await pause(LOOK_S, self._given_up)
         if is_first or self._may_run_alone:
             return await self._handle_free([event], crashes)
         await self._record(None)
@@ -160,16 +160,18 @@ class Attempts:
         self, events: list[Event], *, crashes: int | None = None, is_replay: bool = False
     ) -> BaseException | None:
         """Call the handler up to the allowed number of times. Returns its last error, or None on success.
-        With `crashes`, the number counted so far, each call runs alone. Raises `RetryAbandoned` instead of
-        calling the handler once the partition is being released."""
+        With `crashes`, the number counted so far, each call runs alone, as does the replay of an event
+        that crashed members. Raises `RetryAbandoned` instead of calling the handler once
+        the partition is being released."""
         retry, claim = self._options.retry, self._claim
         position = events[-1].position
         kind = ReplayContext if is_replay else Context
+        is_alone = crashes is not None or (is_replay and position in self._parking.crashed)
         attempt = 1
         while True:
             context = kind(self._options.group, claim.partition, position, claim.generation, attempt)
             async with self._places:
-                call = await self._isolation.acquire(self._given_up, is_alone=crashes is not None)
+                call = await self._isolation.acquire(self._given_up, is_alone=is_alone)
                 try:
                     if self._given_up.is_set():
                         raise RetryAbandoned

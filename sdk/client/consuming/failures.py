@@ -28,26 +28,27 @@ _log = logging.getLogger("allsource.consumer")
 
 
 class GroupFailure(NamedTuple):
-    """A `HandlerFailed` that stopped a member."""
+    """An error that stopped a member."""
 
     partition: int
     position: int
-    """The position of the event; 0 if the group's table failed."""
+    """The position of the event; 0 if no event was the cause."""
     stream: str
-    """The stream of the event; empty if the group's table failed."""
+    """The stream of the event; empty if no event was the cause."""
     error: str
     time: datetime
 
 
-async def record_failure(store: Store, group: str, partition: int, failure: HandlerFailed) -> None:
+async def record_failure(store: Store, group: str, partition: int, failure: AllsourceError) -> None:
     """Store a failure. If the cluster does not accept it, that is only logged."""
+    event = failure.details if isinstance(failure, HandlerFailed) else {}
     try:
         async with asyncio.timeout(RECORDING_S):
             mark = await store.read_mark(partition, mark_of_group(group))
             record = {
                 "partition": partition,
-                "position": failure.details.get("position", 0),
-                "stream": failure.details.get("stream", ""),
+                "position": event.get("position", 0),
+                "stream": event.get("stream", ""),
                 "error": failure.message.removeprefix(f"group {group!r}: ")[:ERROR_CHARACTERS_MAX],
                 "generation": mark.generation,
             }

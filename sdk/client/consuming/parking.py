@@ -28,6 +28,9 @@ from allsource.storage.model.expected import Expectation
 from allsource.storage.model.groups import DELETED, PARKED, REPLAY_ASKED, REPLAY_BEGUN, REPLAYED
 
 ERROR_CHARACTERS_MAX = 1000
+CRASHED = "members crashed while they handled it"
+"""Part of the error of an event that was parked for crashes. A link cannot have a key for that, because
+release 103af6a rejects unknown keys."""
 STALE_LINKS_MAX = 1000
 """With more stale links than this, the live links are rewritten."""
 REWRITE_LINKS_MAX = 1000
@@ -68,6 +71,8 @@ class Parking:
         """Positions of events that wait for a replay, by their stream, in order."""
         self.replay_requested: list[str] = []
         """Streams whose replay was requested before the claim and is not finished."""
+        self.crashed: set[int] = set()
+        """Positions of events that were parked because they crashed members."""
 
     async def load(self) -> int:
         """Read the stored links, and return the last version of `links` that was read."""
@@ -80,6 +85,8 @@ class Parking:
             stream = said.get("stream", "")
             if link.type == PARKED:
                 parked.setdefault(stream, set()).add(said["position"])
+                if CRASHED in said.get("error", ""):
+                    self.crashed.add(said["position"])
             elif link.type == DELETED:
                 parked.clear()
                 asked.clear()
@@ -130,6 +137,8 @@ class Parking:
         waiting = self.by_stream.setdefault(event.stream, {})
         is_earlier = event.position not in waiting and event.position < next(reversed(waiting), 0)
         waiting[event.position] = None
+        if CRASHED in reason:
+            self.crashed.add(event.position)
         if is_earlier:  # than the events parked before a reset
             self.by_stream[event.stream] = dict.fromkeys(sorted(waiting))
         await self._write(

@@ -36,7 +36,7 @@ from allsource.client.consuming.store import Access
 from allsource.client.consuming.table_parking import TableParking
 from allsource.client.consuming.tables import RetryingTable, ahead_of_store
 from allsource.storage.model.entry import Mark
-from allsource.storage.model.errors import HistoryChanged, MarkRefused
+from allsource.storage.model.errors import HistoryChanged, MarkRefused, Rejected, Unavailable
 from allsource.storage.model.events import Event
 from allsource.storage.model.groups import REPLAY_ASKED, is_group_event, mark_of_group, parked_stream
 from allsource.storage.model.history import Lineage, current_history
@@ -100,7 +100,9 @@ class PartitionWorker:
         self._isolation.unchecked.add(self)
         try:
             await self._run()
-        except HandlerFailed as failure:
+        except Unavailable:  # the client is closed
+            raise
+        except (HandlerFailed, Rejected) as failure:
             await record_failure(self._store, self._options.group, self._track.partition, failure)
             raise
         finally:

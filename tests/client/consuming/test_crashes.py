@@ -35,29 +35,31 @@ class Process:
 
     def __init__(self):
         self.crashes = 0
-        self._tasks = []
+        self._alive = []
 
     async def crash(self):
         self.crashes += 1
-        for task in self._tasks:
-            task.cancel()
+        self._cancel()
         await asyncio.Event().wait()
+
+    def _cancel(self):
+        while self._alive:
+            self._alive.pop().cancel()
 
     async def run(self, consumers, is_done):
         async with asyncio.timeout(60):
             while True:
-                self._tasks = [asyncio.create_task(one.run()) for one in consumers]
+                tasks = [asyncio.create_task(one.run()) for one in consumers]
+                self._alive = list(tasks)
                 try:
-                    while not any(task.done() for task in self._tasks):
+                    while not any(task.done() for task in tasks):
                         if await is_done():
                             return
-                        await asyncio.wait(self._tasks, timeout=0.02)
+                        await asyncio.wait(tasks, timeout=0.02)
                 finally:
-                    for task in self._tasks:
-                        if not task.cancelling():
-                            task.cancel()
-                    await asyncio.wait(self._tasks)
-                for task in self._tasks:
+                    self._cancel()
+                    await asyncio.wait(tasks)
+                for task in tasks:
                     with suppress(asyncio.CancelledError):
                         task.result()
 
@@ -120,6 +122,30 @@ async def test_another_group_in_the_same_process_is_not_blamed(client):
 
     await process.run([guilty, other], is_done)
     assert await client.group("other").parked() == []
+
+
+async def test_a_replay_that_crashes_interrupts_no_other_replay(client):
+    process, handled, group = Process(), set(), client.group("g")
+    await fill(client, "job-bad", *sorted(HEALTHY))
+    handle, is_broken = handler(process, handled), True
+
+    @client.consumer("g", retry=Backoff(1), poison="park")
+    async def member(event, context):
+        if is_broken and event.stream != "job-bad":
+            raise ValueError("not today")
+        await handle(event, context)
+
+    async def all_are_parked():
+        return len(await group.parked()) == len(HEALTHY) + 1
+
+    async def all_are_handled():
+        return handled == HEALTHY
+
+    await process.run([member], all_are_parked)
+    is_broken = False
+    await group.replay()
+    await process.run([member], all_are_handled)
+    assert "job-bad" in [one.stream for one in await group.parked()]
 
 
 async def test_a_kill_from_outside_parks_nothing(client):
