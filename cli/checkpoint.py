@@ -13,6 +13,7 @@ from allsource.cli.cut import CutSearch, find_cut
 from allsource.cli.loop import run_loop
 from allsource.cli.output import echo_json, echo_table, note
 from allsource.cli.targets import Target, target_options
+from allsource.cluster.sockets.http import why_no_response
 
 COPY_TIMEOUT_S = 600.0
 """A node first flushes its memory, which takes a while on a slow disk."""
@@ -145,13 +146,10 @@ async def _ask_one(http: aiohttp.ClientSession, node: str, url: str, request: _R
         async with request.ask(http, url) as response:
             return _Response(node, response.ok, await response.json())
     except aiohttp.ClientConnectorError as error:
-        message = (
-            f"cannot be reached at {url}: {error.os_error.strerror or error}; nothing was changed on this"
-            " node"
-        )
+        message = f"cannot be reached at {url}: {why_no_response(error)}; nothing was changed on this node"
         return _Response(node, False, {"error": "unreachable", "message": message})
     except (aiohttp.ClientError, TimeoutError, OSError) as error:
-        reason = str(error) or type(error).__name__
+        reason = why_no_response(error)
         means = (
             "nothing was changed on this node"
             if request.name is None

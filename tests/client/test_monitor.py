@@ -189,6 +189,16 @@ async def test_a_node_that_responds_again_is_used_again(harness: Harness) -> Non
     assert harness.nodes["n1"] in harness.routes.replicas[0]
 
 
+async def test_a_node_behind_a_slow_network_may_be_silent_for_longer(harness: Harness) -> None:
+    slow = harness.nodes["n1"]
+    slow.round_trip_s, slow.silence = 4.0, DEAD_S + 4.0
+    harness.watch.tick(100.0)
+    assert slow.closed_because is None
+    slow.silence = DEAD_S + 8.1
+    harness.watch.tick(100.2)
+    assert isinstance(slow.closed_because, TimeoutError)
+
+
 async def test_a_node_that_stays_silent_is_disconnected(harness: Harness) -> None:
     harness.nodes["n1"].silence = DEAD_S - 0.1
     harness.watch.tick(100.0)

@@ -78,6 +78,26 @@ async def test_nodes_with_certificates_connect(authorities: CertificateAuthoriti
         await until(lambda: told.told("connected"))
 
 
+async def test_a_slow_tls_handshake_succeeds_after_dead_addresses(
+    authorities, names, impostors, monkeypatch
+):
+    monkeypatch.setattr("allsource.cluster.sockets.dialling.HANDSHAKE_OVERDUE_S", 0.03)
+    n1, n2 = certificates(authorities.files("n1")), certificates(authorities.files("n2"))
+    running, told = await serve(Recorder(), certificates=n2), Recorder()
+    await impostors.silent("127.0.0.2", running.port)
+    await impostors.garbage("127.0.0.3", running.port)
+    await impostors.slow("127.0.0.4", running.port, running.port, 0.15)
+    names.addresses["n2.test"] = ["127.0.0.2", "127.0.0.3", "127.0.0.4"]
+    links = PeerLinks({"n2": ("n2.test", running.port)}, dialler(), told, lambda: 0.5, certificates=n1)
+    links.start()
+    try:
+        await until(lambda: told.news)
+        assert told.news[0][0] == "connected"
+    finally:
+        await links.close()
+        await running.close()
+
+
 def rejection_reason(told: Recorder) -> str | None:
     return next((news[2] for news in told.news if news[0] == "refused"), None)
 
