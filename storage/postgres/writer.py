@@ -130,7 +130,7 @@ class Writer:
         async with self._turn:
             if self._fault is not None:
                 raise self._fault
-            self._busy_since = monotonic()
+            self._busy_since = self._busy_since or monotonic()
             try:
                 if self.connection is None or self.connection.is_closed():
                     await self._reconnect()
@@ -141,10 +141,11 @@ class Writer:
                 if not is_intact or self.connection.is_in_transaction():
                     self.disconnect()
                 if isinstance(error, TimeoutError):
-                    self.give_up(error)
+                    self.give_up(error)  # the stall lasts until a statement succeeds, not just a reconnect
+                else:
+                    self._busy_since = 0.0
                 raise
-            finally:
-                self._busy_since = 0.0
+            self._busy_since = 0.0
 
     async def _reconnect(self) -> None:
         self.disconnect()
