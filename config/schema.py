@@ -35,6 +35,7 @@ from allsource.config.values import (
     Host,
     HostNames,
     Name,
+    Networks,
     Secret,
     Size,
     Uuid,
@@ -133,7 +134,8 @@ class Limits:
 
     reserved_streams: Annotated[str, Choice(("refuse", "allow"))] = "refuse"
     """Whether holders of the client secret can create streams whose names begin with `$`, other than
-    `$cluster` and `$audit`. A node upgraded from release 8472666 defaults to `allow`."""
+    `$cluster` and `$audit`, and whether the streams `.` and `..` can be created. A node upgraded from
+    release 8472666 defaults to `allow`."""
 
 
 @dataclass(frozen=True)
@@ -153,6 +155,9 @@ class HttpSettings:
 
     compact_retries: bool = False
     """Whether a retry also matches the compact JSON that release 8472666 stored. Not a key of the file."""
+
+    trusted_proxies: Annotated[tuple[str, ...], Networks()] = ()
+    """The addresses of reverse proxies whose `Forwarded` and `X-Forwarded-...` headers count."""
 
 
 @dataclass(frozen=True)

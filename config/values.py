@@ -234,6 +234,23 @@ class HostNames:
 
 
 @dataclass(frozen=True)
+class Networks:
+    """A list of IP addresses and networks in CIDR notation. `*` matches any address."""
+
+    allowed = "comma-separated IP addresses or networks like `10.0.0.0/8`, or `*`"
+
+    def parse(self, text: str) -> tuple[str, ...]:
+        networks = tuple(one.strip() for one in text.split(",")) if text.strip() else ()
+        for one in networks:
+            if one != "*":
+                ipaddress.ip_network(one)
+        return networks
+
+    def show(self, value: tuple[str, ...]) -> str:
+        return ", ".join(value)
+
+
+@dataclass(frozen=True)
 class Directory:
     """A directory path. `~` is expanded; the loader resolves a relative path."""
 

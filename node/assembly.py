@@ -53,6 +53,7 @@ from allsource.node.http.callers import Callers
 from allsource.node.http.error_log import ClientErrorLog
 from allsource.node.http.guards import Hosts
 from allsource.node.http.listener import ListenerLimits
+from allsource.node.http.proxies import Proxies
 from allsource.node.http.server import HttpServer
 from allsource.node.native.handler import NativeHandler, end_revoked, refusal_of
 from allsource.node.observe.audit import Audit
@@ -431,6 +432,7 @@ def _http_app(
         controller=lambda: participation.member.controller if participation.member is not None else None,
         partitions=settings.partitions,
         hosts=hosts,
+        proxies=Proxies(settings.http.trusted_proxies),
         callers=None
         if users is None
         else Callers(users, client_secrets, secrets, audit, admission.accounts),

@@ -19,6 +19,7 @@ COMPUTED = {
     "cluster_id": "from the name",
     "replication_factor": "3, or the number of nodes if fewer",
     "http.allowed_hosts": "none",
+    "http.trusted_proxies": "none",
     "storage.dsn": "none",
     "nodes[].data_dir": "`data/CLUSTER_NAME/ID`",
     "nodes[].zone": "none",
