@@ -29,6 +29,7 @@ ALLOWED = frozenset(
     {
         *("Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "MIT", "MIT-0", "PSF-2.0", "Unlicense"),
         "MPL-2.0",  # its copyleft applies only to changes of its own files
+        "ZPL-2.1",  # like BSD-3-Clause, and changed files must say so
     }
 )
 """SPDX identifiers of licences that require only a notice."""
