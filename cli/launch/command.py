@@ -25,6 +25,7 @@ from allsource.config.file_permissions import exposures
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
+from allsource.storage.concurrency.background import keep_running
 
 RESTART_HELP = (
     "Restart a node that exits, with a backoff of 0.5 to 10 s. Gives up on a node that exits with an"
@@ -58,7 +59,10 @@ async def _launch(settings: Settings, config: Path, *, restart: bool, as_json: b
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             loop.add_signal_handler(number, supervisor.stop)
-        watching = asyncio.create_task(watch(children, display, web_of(settings), config))
+        web = web_of(settings)
+        watching = asyncio.create_task(
+            keep_running(lambda: watch(children, display, web, config), "watching the nodes")
+        )
         try:
             status = await supervisor.run()
         finally:

@@ -22,6 +22,7 @@ from allsource.cli.launch.supervisor import Child
 from allsource.cli.launch.watch import Unlaunched
 from allsource.cli.web import web_of
 from allsource.config.schema import Settings
+from allsource.storage.concurrency.background import keep_running
 from allsource.storage.model.printable import printable
 
 _REFRESH_PER_S = 4
@@ -46,7 +47,7 @@ class TableDisplay:
     def __enter__(self) -> TableDisplay:
         self._live.start()
         self._polling = [
-            asyncio.create_task(self._sampler.poll_disks()),
+            asyncio.create_task(keep_running(self._sampler.poll_disks, "measuring the disks")),
             asyncio.create_task(self._unlaunched.watch()),
         ]
         if places := where(self._settings):

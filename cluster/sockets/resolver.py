@@ -7,16 +7,18 @@ and all callers in the process share the lookup of a name that is in progress.
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import ipaddress
 import os
 import socket
-import threading
 import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain, zip_longest
+
+from allsource.storage.concurrency.threads import start_thread, unpatched
 
 FRESH_S = 0.1
 """How long a name that was resolved before waits for the new result. After that, the last one is used."""
@@ -115,7 +117,7 @@ class _Lookups:
 
     def reset(self) -> None:
         """Forget all lookups. A forked child does this, because it has none of their threads."""
-        self._lock = threading.Lock()
+        self._lock = unpatched(_thread, "allocate_lock")()
         self._unanswered: dict[str, _Lookup] = {}
         self._threads: Counter[str] = Counter()
 
@@ -144,13 +146,13 @@ class _Lookups:
 
 
 def _start_thread(work: Callable[[], None]) -> None:
-    threading.Thread(target=work, name="allsource-lookup", daemon=True).start()
+    start_thread(work, "allsource-lookup")
 
 
 def _look_up(host: str) -> list[str] | str:
     """Ask the system's resolver. Returns the addresses, or why there are none."""
     try:
-        found = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+        found = unpatched(socket, "getaddrinfo")(host, 0, type=socket.SOCK_STREAM)
     except Exception as error:  # an invalid name is a UnicodeError
         return getattr(error, "strerror", None) or str(error) or type(error).__name__
     by_family: dict[int, dict[str, None]] = {}

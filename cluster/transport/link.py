@@ -173,11 +173,12 @@ class LinkConnection(Connection[DiallerEvent]):
         """Fail the overdue requests with `OutcomeUnknown`."""
         now = self._loop.time()
         overdue = [id_ for id_, waiting in self._pending.items() if waiting.deadline < now]
+        # First, so that a reply that raises does not end the sweeps.
+        self._sweep_timer = self._loop.call_later(SWEEP_S, self._sweep) if self._pending else None
         for request_id in overdue:
             waiting = self._pending.pop(request_id, None)
             if waiting is not None:
                 waiting.reply(OutcomeUnknown(f"node {self._link.peer} did not answer in time"))
-        self._sweep_timer = self._loop.call_later(SWEEP_S, self._sweep) if self._pending else None
 
 
 class Link:

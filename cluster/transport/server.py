@@ -212,12 +212,14 @@ class Server:
     def _look_for_stalled(self) -> None:
         self._stall_timer = None
         loop = asyncio.get_running_loop()
-        for holder in self.memory.holders():
-            assert isinstance(holder, ServerConnection)
-            holder.look_if_stalled(loop.time())
-        self.memory.recount()
-        if self.memory.total:
-            self._stall_timer = loop.call_later(LOOK_S, self._look_for_stalled)
+        try:
+            for holder in self.memory.holders():
+                assert isinstance(holder, ServerConnection)
+                holder.look_if_stalled(loop.time())
+            self.memory.recount()
+        finally:  # a failed check must still schedule the next
+            if self.memory.total:
+                self._stall_timer = loop.call_later(LOOK_S, self._look_for_stalled)
 
     def opened(self, connection: ServerConnection) -> None:
         """A socket was accepted, and has not authenticated yet."""

@@ -17,6 +17,7 @@ from allsource.config.document import ConfigFault
 from allsource.node.admission.file import read_users
 from allsource.node.admission.users import User, Users, changes
 from allsource.node.observe.audit import Audit
+from allsource.storage.concurrency.background import keep_running
 
 LOOK_S = 1.0
 """How often the node checks the file for changes."""
@@ -64,7 +65,8 @@ class UsersWatcher:
 
     def start(self) -> None:
         """Start polling the file."""
-        self._task = asyncio.get_running_loop().create_task(self._poll_forever(), name="users")
+        polling = keep_running(self._poll_forever, "watching the users file")
+        self._task = asyncio.get_running_loop().create_task(polling, name="users")
 
     async def stop(self) -> None:
         """Stop polling."""

@@ -20,6 +20,7 @@ from allsource.node.audit.record import Record, fitting
 from allsource.node.observe.audit import KINDS
 from allsource.node.observe.log_backoff import LogBackoff
 from allsource.node.requests.internal import SubmitOwn, asked
+from allsource.storage.concurrency.background import keep_running
 from allsource.storage.model.chunks import pack_events
 from allsource.storage.model.errors import AllsourceError, NoOwner, OutcomeUnknown, Unavailable
 from allsource.storage.model.expected import ANY
@@ -82,7 +83,8 @@ class AuditTrail:
 
     def start(self) -> None:
         """Start storing queued records."""
-        self._task = asyncio.get_running_loop().create_task(self._store_forever(), name="audit")
+        storing = keep_running(self._store_forever, "storing the audit log")
+        self._task = asyncio.get_running_loop().create_task(storing, name="audit")
 
     async def flush(self, timeout_s: float) -> None:
         """Wait until every queued record is stored, or until the timeout."""
@@ -107,11 +109,16 @@ class AuditTrail:
     async def _store_forever(self) -> None:
         while True:
             record = await self._waiting.get()
-            if await self._is_stored(record):
-                self._unreported -= 1 + record.missing
-            else:
+            try:
+                if await self._is_stored(record):
+                    self._unreported -= 1 + record.missing
+                else:
+                    self._leave_out(1 + record.missing)
+            except Exception:
                 self._leave_out(1 + record.missing)
-            self._waiting.task_done()
+                raise
+            finally:
+                self._waiting.task_done()
 
     async def _is_stored(self, record: Record) -> bool:
         """Store a record, retrying without limit. Returns False if it is rejected permanently."""

@@ -25,6 +25,7 @@ from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.cluster.sockets.http import connector, first_result, why_no_response
 from allsource.cluster.transport.certificates import NodeCertificates
 from allsource.config.admin_key import signed_headers
+from allsource.storage.concurrency.background import keep_running
 from allsource.storage.model.errors import Corrupt
 
 JOIN_PATH = "/v1/cluster/join"
@@ -70,7 +71,8 @@ class Joining:
         """Keep asking until the cluster adds this node. Further calls have no effect."""
         if self._task is None:
             self._log.info("the cluster already exists; asking to join it", ask=list(self._addresses))
-            self._task = asyncio.get_running_loop().create_task(self._ask_all(), name="join the cluster")
+            asking = keep_running(self._ask_all, "asking to join the cluster")
+            self._task = asyncio.get_running_loop().create_task(asking, name="join the cluster")
 
     async def _ask_all(self) -> None:
         timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)

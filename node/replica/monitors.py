@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Protocol
 
 from structlog.typing import FilteringBoundLogger
@@ -135,9 +136,10 @@ class Rounds:
     def start(self) -> None:
         """Run the checks now, and then every `every_s`."""
         try:
-            for look in self._looks:
-                look()
-        finally:  # a failed check must still schedule the next
+            with ExitStack() as looks:  # a failed check must not skip the others
+                for look in reversed(self._looks):
+                    looks.callback(look)
+        finally:  # or the next round
             self._timer = self._loop.call_later(self._every_s, self.start)
 
     def stop(self) -> None:

@@ -105,12 +105,13 @@ class Scrub:
         return {"scrub_bytes": self.bytes, "scrub_last_pass_timestamp_seconds": self.passed_s}
 
     def _turn(self) -> None:
+        pause_s = 60 * AGAIN_S
         try:
             pause_s = self._repair() or self._verify_more()
         except AllsourceError as error:  # a storage failure also reaches the driver
             self._log.warning("the scrub failed; retrying in a minute", reason=error.message)
-            pause_s = 60 * AGAIN_S
-        self._timer = self._call_later(pause_s, self._turn)
+        finally:  # the loop logs any other error
+            self._timer = self._call_later(pause_s, self._turn)
 
     def _repair(self) -> float:
         """Do one step of repair. Returns the pause in seconds, or 0 if nothing needs repair."""

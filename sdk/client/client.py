@@ -15,6 +15,7 @@ their deadline. `errors` describes the possible outcomes.
 from __future__ import annotations
 
 import asyncio
+import os
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
@@ -124,6 +125,8 @@ class Client:
         self._tls = arguments.tls_of(tls)
         self._dispatcher: Dispatcher | None = None
         self._dialler: Dialler | None = None
+        self._process = 0
+        """The id of the process that opened this client."""
 
     @classmethod
     def connect(
@@ -177,7 +180,7 @@ class Client:
 
         dispatcher = Dispatcher(self._inflight, learned, lambda: shut_out(dialler), unreachable)
         dialler = Dialler(self._config, dispatcher, changed, self._tls, self._timeout_s)
-        self._dispatcher, self._dialler = dispatcher, dialler
+        self._dispatcher, self._dialler, self._process = dispatcher, dialler, os.getpid()
         try:
             await connect_to_one(self._seeds, dialler, dispatcher.connected, wakeup, self._timeout_s)
             if not self._cluster.is_given:
@@ -188,7 +191,9 @@ class Client:
 
     async def close(self) -> None:
         """Close every connection. Calls in flight are rejected, or raise `OutcomeUnknown` if they were
-        sent."""
+        sent. In a forked child it does nothing, because the connections are the parent's."""
+        if self._process != os.getpid():
+            return
         if self._dispatcher is not None:
             self._dispatcher.close()
         if self._dialler is not None:

@@ -335,12 +335,14 @@ class Dispatcher:
     def _sweep(self) -> None:
         now = self._loop.time()
         self._timer = None
-        self.inflight.expire(now)
-        self._end_late_calls(now)
-        self._retry_due_calls(now)
-        self._monitor.tick(now)
-        if (self.inflight.calls or self.inflight.watching) and not self._closed and self._timer is None:
-            self._timer = self._loop.call_later(SWEEP_S, self._sweep)
+        try:
+            self.inflight.expire(now)
+            self._end_late_calls(now)
+            self._retry_due_calls(now)
+            self._monitor.tick(now)
+        finally:  # after a failed sweep, calls must still end at their deadlines
+            if (self.inflight.calls or self.inflight.watching) and not self._closed and self._timer is None:
+                self._timer = self._loop.call_later(SWEEP_S, self._sweep)
 
     def _end_late_calls(self, now: float) -> None:
         looks_at_all = now - self._watched_at >= WATCHED_S

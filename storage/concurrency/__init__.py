@@ -3,6 +3,7 @@
 Modules
     threads      OS threads and wake-ups that also work under gevent and after the main thread has returned
     loop_thread  `LoopThread`: the event loop behind every blocking API
+    exiting      pauses the threads just before the interpreter finalizes
     background   restarts a background task after an unexpected exception
 
 Constraints

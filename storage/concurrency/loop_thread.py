@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import socket
 import sys
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator
 from contextlib import suppress
@@ -28,6 +29,7 @@ from math import inf
 from typing import Any, Generic, TypeVar
 
 from allsource.storage.concurrency import threads
+from allsource.storage.concurrency.exiting import paused_at_exit, rest
 from allsource.storage.model.errors import AllsourceError, InvalidRequest, OutcomeUnknown, Unavailable
 
 CHECK_S = 1.0
@@ -45,10 +47,16 @@ class _Loop(asyncio.SelectorEventLoop):
     def run_in_executor(self, executor: Any, func: Callable[..., _T], *args: Any) -> asyncio.Future[_T]:  # type: ignore[override]
         if executor is not None:
             return super().run_in_executor(executor, func, *args)
-        return threads.in_own_thread(partial(func, *args))
+
+        def call() -> _T:
+            with paused_at_exit(lambda: lambda: False):  # the exit waits until the call returns
+                return func(*args)
+
+        return threads.in_own_thread(call)
 
     async def getaddrinfo(self, host: Any, port: Any, **options: int) -> Any:
-        return await threads.getaddrinfo(host, port, **options)
+        look_up = partial(threads.unpatched(socket, "getaddrinfo"), host, port, **options)
+        return await threads.in_own_thread(look_up)  # the exit does not wait for it
 
 
 class _Call(Generic[_T]):
@@ -301,6 +309,11 @@ class LoopThread:
         for call in self._calls.copy():
             self._finished(call)
 
+    def _pause(self) -> Callable[[], object]:
+        resting: list[bool] = []
+        self._post(rest, resting)
+        return resting.__len__
+
     # -- in the thread
 
     def _run(self, started: threads.Wakeup) -> None:
@@ -313,7 +326,8 @@ class LoopThread:
             started.set()
         try:
             if not self._ended:
-                _run_until_stopped(loop)
+                with paused_at_exit(self._pause):
+                    _run_until_stopped(loop)
             self._ended = self._ended or "has stopped, because its event loop was stopped: open another one"
         except BaseException as error:
             self._ended = f"has stopped after an unexpected {error!r}: open another one"

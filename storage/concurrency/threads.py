@@ -6,12 +6,15 @@ So `start_thread` always starts an OS thread, and `Wakeup` lets a greenlet wait 
 patches are looked up at each use, because an application may apply them after it has imported this module.
 
 An executor refuses work once the main thread has returned, although other threads and `atexit` handlers
-still run. `in_thread` and `look_up` then start a thread of their own.
+still run. `in_thread` then starts a thread of its own.
 """
 
 from __future__ import annotations
 
+import _thread
 import asyncio
+import os
+import queue
 import sys
 import threading
 from collections.abc import Callable
@@ -19,7 +22,11 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 from importlib import import_module
+from types import ModuleType
 from typing import Any, Protocol, TypeVar
+
+with suppress(RuntimeError):  # the RocksDB backend needs it; it cannot load after the main thread ends
+    import_module("concurrent.futures.thread")
 
 _T = TypeVar("_T")
 
@@ -39,11 +46,10 @@ def _gevent() -> Any:
     return None
 
 
-def _unpatched(module: str, name: str) -> Any:
+def unpatched(module: ModuleType, name: str) -> Any:
+    """An attribute of a standard module, as it was before gevent's patches."""
     gevent = _gevent()
-    if gevent is None:
-        return getattr(sys.modules[module], name)
-    return gevent.monkey.get_original(module, name)
+    return getattr(module, name) if gevent is None else gevent.monkey.get_original(module.__name__, name)
 
 
 class Wakeup:
@@ -56,7 +62,7 @@ class Wakeup:
         gevent = _gevent()
         # A signal handler or a finalizer may run in gevent's hub, which cannot wait cooperatively.
         if gevent is None or gevent.getcurrent() is gevent.get_hub():
-            lock = _unpatched("_thread", "allocate_lock")()
+            lock = unpatched(_thread, "allocate_lock")()
             lock.acquire()
             self.set, self.wait = lock.release, partial(lock.acquire, True)
         else:
@@ -73,33 +79,55 @@ class Thread(Protocol):
     def join(self, timeout: float | None = None) -> None: ...
 
 
-class _UnpatchedThread:
-    """An OS thread in a process that gevent has patched."""
+class _PooledThread:
+    """An OS thread in a process that gevent has patched. It is reused, and never exits: gevent gives each
+    thread a hub with file descriptors, and the cleanup of a thread can crash an exiting interpreter."""
+
+    def __init__(self) -> None:
+        self.jobs: queue.SimpleQueue[_Job] = unpatched(queue, "SimpleQueue")()
+        unpatched(_thread, "start_new_thread")(self._run, ())
+
+    def _run(self) -> None:
+        while True:
+            job = self.jobs.get()
+            try:
+                job.target()
+                _idle.append(self)
+            finally:
+                job.running.release()
+            del job
+
+
+_idle: list[_PooledThread] = []
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_idle.clear)
+
+
+class _Job:
+    """A function that runs in a `_PooledThread`."""
 
     def __init__(self, target: Callable[[], None]) -> None:
-        self._running = _unpatched("_thread", "allocate_lock")()
-        self._running.acquire()
-        _unpatched("_thread", "start_new_thread")(self._run, (target,))
-
-    def _run(self, target: Callable[[], None]) -> None:
+        self.target = target
+        self.running = unpatched(_thread, "allocate_lock")()
+        self.running.acquire()
         try:
-            target()
-        finally:
-            self._running.release()
-            _gevent().get_hub().destroy(destroy_loop=True)  # each thread's hub holds file descriptors
+            thread = _idle.pop()
+        except IndexError:
+            thread = _PooledThread()
+        thread.jobs.put(self)
 
     def is_alive(self) -> bool:
-        return bool(self._running.locked())
+        return bool(self.running.locked())
 
     def join(self, timeout: float | None = None) -> None:
         """Blocks the caller's other greenlets too, so use it only for a thread that is about to end."""
-        if self._running.acquire(True, -1 if timeout is None else timeout):
-            self._running.release()
+        if self.running.acquire(True, -1 if timeout is None else timeout):
+            self.running.release()
 
 
 def current_owner() -> object:
     """The object that the calling thread works for; None in the application's threads."""
-    return _owners.get(_unpatched("_thread", "get_ident")()) if _owners else None
+    return _owners.get(unpatched(_thread, "get_ident")()) if _owners else None
 
 
 def start_thread(target: Callable[[], None], name: str, owner: object = None) -> Thread:
@@ -112,7 +140,7 @@ def start_thread(target: Callable[[], None], name: str, owner: object = None) ->
         raise RuntimeError("no thread can start while the interpreter shuts down")
 
     def run() -> None:
-        thread_id = _unpatched("_thread", "get_ident")()
+        thread_id = unpatched(_thread, "get_ident")()
         _owners[thread_id] = owner
         try:
             target()
@@ -120,7 +148,7 @@ def start_thread(target: Callable[[], None], name: str, owner: object = None) ->
             _owners.pop(thread_id, None)
 
     if _gevent() is not None:
-        return _UnpatchedThread(run)
+        return _Job(run)
     thread = threading.Thread(target=run, name=name, daemon=True)
     thread.start()
     return thread
@@ -173,16 +201,3 @@ async def in_thread(function: Callable[..., _T], *arguments: Any) -> _T:
             raise
         future = in_own_thread(call)
     return await future
-
-
-def getaddrinfo(host: Any, port: Any, **options: int) -> asyncio.Future[Any]:
-    """Look up a name in a thread of its own, so that a slow lookup delays neither others nor the exit."""
-    return in_own_thread(partial(_unpatched("socket", "getaddrinfo"), host, port, **options))
-
-
-async def look_up(host: str, port: int, **options: int) -> Any:
-    """Like `loop.getaddrinfo`, but also works after the main thread has returned."""
-    try:
-        return await asyncio.get_running_loop().getaddrinfo(host, port, **options)
-    except RuntimeError:
-        return await getaddrinfo(host, port, **options)

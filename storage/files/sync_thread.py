@@ -19,7 +19,9 @@ from __future__ import annotations
 import os
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
+from functools import partial
 
+from allsource.storage.concurrency.exiting import paused_at_exit, rest
 from allsource.storage.concurrency.threads import Thread, current_owner, start_thread
 
 QUIET_ITERATIONS = 3
@@ -131,15 +133,22 @@ class SyncThread:
         else:
             self._order_next()
 
+    def _pause(self) -> Callable[[], object]:
+        """Let no further sync begin, because the process exits."""
+        resting: list[bool] = []
+        self._sync = partial(rest, resting)
+        return lambda: resting or not self._began_us
+
     # -- in the thread
 
     def _run(self) -> None:
         try:
-            while os.read(self._orders.reader, 1) == _SYNC:
-                self._sync_once()
-                os.write(self._answers.writer, _DONE)
-            if self._wanted > self._synced:
-                self._sync_once()
+            with paused_at_exit(self._pause):
+                while os.read(self._orders.reader, 1) == _SYNC:
+                    self._sync_once()
+                    os.write(self._answers.writer, _DONE)
+                if self._wanted > self._synced:
+                    self._sync_once()
         except BaseException as error:  # after any error, the data may not be on disk
             self._began_us = self._began_us or 1
             self._failed(error)

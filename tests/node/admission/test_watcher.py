@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -142,3 +143,17 @@ async def test_a_file_that_is_being_written_is_reloaded_later(
 def test_a_node_does_not_start_without_its_users(tmp_path: Path) -> None:
     with pytest.raises(ConfigFault, match="cannot be read"):
         UsersWatcher(tmp_path / "users.yaml", Audit(structlog.get_logger()))
+
+
+async def test_the_watcher_survives_an_unexpected_error(watcher, file, monkeypatch):
+    monkeypatch.setattr("allsource.storage.concurrency.background.RESTART_S", 0)
+    reported = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
+    watcher.on_change.append(lambda before, after: 1 / 0)
+    watcher.reload_now()
+    await until(lambda: reported)
+    watcher.on_change.clear()
+    write_users(file, {"name": "billing"})
+    watcher.reload_now()
+    await until(lambda: names(watcher) == ["billing"])
+    assert isinstance(reported[0]["exception"], ZeroDivisionError)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -208,3 +209,21 @@ async def test_without_a_majority_records_wait_and_are_then_stored_once() -> Non
         await trail.flush(60)
         assert await read(cluster, "n2") == ["before", "alone"]
         await trail.stop()
+
+
+async def test_an_unexpected_error_loses_only_its_own_record(monkeypatch):
+    monkeypatch.setattr("allsource.storage.concurrency.background.RESTART_S", 0)
+    store, reported = Store(), []
+
+    def fail_once(*_, **__):
+        del store.submit
+        raise KeyError
+
+    store.submit = fail_once
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
+    for what in "ab":
+        store.trail.take(DONE, {"what": what})
+    async with running(store) as trail:
+        await trail.flush(60)
+    assert [one["what"] for one in store.stored] == ["b"]
+    assert [type(context["exception"]) for context in reported] == [KeyError]

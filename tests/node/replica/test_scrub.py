@@ -329,3 +329,13 @@ def test_a_pass_reads_each_index_row_once_in_short_time_slices(tmp_path: Path) -
             before, most = bench.scrub.bytes, max(most, bench.scrub.bytes - before)
     assert bench.scrub.bytes == sum(len(key) + len(value) for key, value in rows)
     assert INDEX_TURN_BYTES <= most < INDEX_TURN_BYTES + 100
+
+
+def test_the_scrub_continues_after_an_unexpected_error(monkeypatch):
+    bench = Bench(filled()[0])
+    bench.pause_s = 0
+    with monkeypatch.context() as patched:
+        patched.setattr(Scrub, "_verify_more", lambda _: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            bench.turn()
+    assert bench.pause_s > 0
