@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from allsource.storage.model.entry import Entry, decode_entry
@@ -29,7 +29,7 @@ from allsource.storage.postgres.tables import Recording
 EVENTS_MAX = 1000
 """The approximate number of events per transaction."""
 BYTES_MAX = 4 << 20
-"""The approximate size of a transaction's events, uncompressed."""
+"""The approximate size of the events of a transaction and of a statement, uncompressed."""
 RETRY_AFTER_S = 0.5
 _REMOVE = (
     "DELETE FROM events WHERE partition_id = ANY ($1::integer[])",
@@ -48,6 +48,10 @@ _SET_PAYLOAD, _SET_METADATA = (
 )
 _VALUE_ERRORS = ("22", "23", "53200", "54", "XX000")
 """The SQLSTATEs that a value can cause: invalid data, a constraint, no memory, a limit, an allocation."""
+_REJECTED = (
+    "events.%s is NULL at position %d of partition %d, because the server rejects the value (SQLSTATE %s);"
+    " check the indexes and constraints that you added"
+)
 
 _log = logging.getLogger("allsource.storage")
 
@@ -113,39 +117,30 @@ class Projection:
     async def _copy_some(self) -> bool:
         """One transaction; False if there is nothing left to copy."""
         await self._remove_dropped()
-        recording = Recording()
-        done: dict[int, int] = {}
-        for partition, commit in list(self._commits.items()):
-            start = self._done.get(partition, 0)
-            if start < commit:
-                done[partition] = await self._add(recording, partition, start + 1, commit)
-                if _is_full(recording):
-                    break
-        if not done:
+        entries = await self._next_entries()
+        if not entries:
             return False
-        if await _rejection(self._write(recording)):
-            await self._write(recording, recording.take_jsonb())
-        self._done.update(done)
+        if await _rejection(self._write(entries, jsonb_apart=False)):
+            await self._write(entries, jsonb_apart=True)
+        self._done.update({entry.partition: entry.index for entry in entries})
         return True
 
-    async def _write(self, recording: Recording, values: Sequence[tuple[int, int, bool]] = ()) -> None:
-        """Write a recording, and then each of the JSONB `values` that the server accepts."""
+    async def _write(self, entries: Sequence[Entry], *, jsonb_apart: bool) -> None:
+        """Copy entries in one transaction. `jsonb_apart` stores each JSONB value in a statement of its own,
+        and omits those that the server rejects."""
         async with self._connection.transaction():
-            moved = await self._connection.fetchval(recording.statement, *recording.arguments())
-            if moved != recording.moved_count:
-                raise Corrupt(
-                    "event_streams or marks were changed by hand: one is not where it was copied last"
-                )
-            for partition, position, is_data in values:
-                if error := await _rejection(self._set_jsonb(partition, position, is_data)):
-                    _log.warning(
-                        "events.%s is NULL at position %d of partition %d, because the server rejects the"
-                        " value (SQLSTATE %s); check the indexes and constraints that you added",
-                        "payload" if is_data else "metadata",
-                        position,
-                        partition,
-                        error,
+            for recording in _recordings(entries):
+                values = recording.take_jsonb() if jsonb_apart else []
+                moved = await self._connection.fetchval(recording.statement, *recording.arguments())
+                if moved != recording.moved_count:
+                    raise Corrupt(
+                        "event_streams or marks were changed by hand: one is not where it was copied last"
                     )
+                for partition, position, is_data in values:
+                    if state := await _rejection(self._set_jsonb(partition, position, is_data)):
+                        _log.warning(
+                            _REJECTED, "payload" if is_data else "metadata", position, partition, state
+                        )
 
     async def _set_jsonb(self, partition: int, position: int, is_data: bool) -> None:
         async with self._connection.transaction():  # a savepoint
@@ -159,16 +154,29 @@ class Projection:
                     await self._connection.execute(statement, dropped)
             self._done.update(dict.fromkeys(dropped, 0))
 
-    async def _add(self, recording: Recording, partition: int, first: int, last: int) -> int:
-        """Add a range of a log, and return its last index."""
-        rows = await log_tables.entries(self._connection, self._log_ids[partition], first, last, BYTES_MAX)
-        if not rows:
-            raise Corrupt(f"partition {partition} has no entry {first}, which is committed")
-        for index, record in rows:  # noqa: B007  # the last one is the answer
-            _record(recording, decode_entry(record, whole=False))
-            if _is_full(recording):
-                break
-        return index
+    async def _next_entries(self) -> list[Entry]:
+        """The entries for the next transaction, in the order of each log."""
+        entries: list[Entry] = []
+        events = size = 0
+        for partition, commit in list(self._commits.items()):
+            first = self._done.get(partition, 0) + 1
+            if first > commit:
+                continue
+            rows = await log_tables.entries(
+                self._connection, self._log_ids[partition], first, commit, BYTES_MAX
+            )
+            if not rows:
+                raise Corrupt(f"partition {partition} has no entry {first}, which is committed")
+            for index, record in rows:
+                entry = decode_entry(record, whole=False)
+                if (entry.partition, entry.index) != (partition, index):
+                    raise Corrupt(f"partition {partition} has another entry in place of entry {index}")
+                entries.append(entry)
+                events += entry.count
+                size += sum([chunk.raw_size for part in entry.parts for chunk in part.chunks])
+                if events >= EVENTS_MAX or size >= BYTES_MAX:
+                    return entries
+        return entries
 
     async def _disconnect(self) -> None:
         connection, self._connection = self._connection, None
@@ -188,17 +196,20 @@ async def _rejection(write: Awaitable[None]) -> str | None:
     return None
 
 
-def _is_full(recording: Recording) -> bool:
-    return len(recording) >= EVENTS_MAX or recording.size >= BYTES_MAX
-
-
-def _record(recording: Recording, entry: Entry) -> None:
-    """Add an entry's appends, and record the entry as copied."""
-    partition, timestamp_us, position = entry.partition, entry.timestamp_us, entry.first_position
-    placed = iter(entry.placed())
-    for append in entry.appends:
-        parts = append.parts
-        content = [(part, entry.chunks(place)) for part, place in zip(parts, placed, strict=False)]
-        recording.add(partition, content, append.marks, position, timestamp_us)
-        position += sum([part.count for part in parts])
-    recording.end(partition, position - 1, timestamp_us, entry.index)
+def _recordings(entries: Sequence[Entry]) -> Iterator[Recording]:
+    """The statements that copy these entries. One entry can need several: compressed, it can hold more than
+    the 1 GB that a statement can carry."""
+    recording = Recording()
+    for entry in entries:
+        partition, timestamp_us, position = entry.partition, entry.timestamp_us, entry.first_position
+        placed = iter(entry.placed())
+        for append in entry.appends:
+            if recording.size >= BYTES_MAX:
+                yield recording
+                recording = Recording()
+            parts = append.parts
+            content = [(part, entry.chunks(place)) for part, place in zip(parts, placed, strict=False)]
+            recording.add(partition, content, append.marks, position, timestamp_us)
+            position += sum([part.count for part in parts])
+        recording.end(partition, position - 1, timestamp_us, entry.index)
+    yield recording

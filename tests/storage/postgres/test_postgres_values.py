@@ -78,23 +78,25 @@ def check_tables(url: str) -> None:
     assert sql(url, "SELECT health_status FROM stream_health") == "HEALTHY"
 
 
-def commit(storage: PostgresStorage, appends: list[list[NewEvent]]) -> None:
-    """Commit one entry for each append to `STREAM`."""
+def commit(storage: PostgresStorage, appends: list[list[NewEvent]], per_entry: int = 1) -> None:
+    """Commit appends to `STREAM`."""
     entries, version = [], 1
-    for index, events in enumerate(appends, 1):
-        append = new_append((STREAM, version, 0, pack_events(events)))
+    for index, first in enumerate(range(0, len(appends), per_entry), 1):
+        position, made = version, []
+        for events in appends[first : first + per_entry]:
+            made.append(new_append((STREAM, version, 0, pack_events(events))))
+            version += len(events)
         entries.append(
             make_entry(
                 partition=0,
                 index=index,
                 term=1,
                 kind=EVENTS,
-                first_position=version,
+                first_position=position,
                 timestamp_us=7,
-                appends=[append],
+                appends=made,
             )
         )
-        version += len(events)
     storage.write([PartitionWrite(0, HardState(1, "", len(entries)), None, entries)])
     storage.sync()
 
@@ -131,15 +133,24 @@ def test_only_the_values_that_a_users_index_rejects_are_null(postgres_url: str, 
     )
 
 
-def test_a_transaction_is_bounded_by_the_uncompressed_size(
-    postgres_url: str, storage: PostgresStorage, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("per_entry", [1, 12])
+def test_a_statement_is_bounded_by_the_uncompressed_size(
+    postgres_url: str, storage: PostgresStorage, per_entry: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A thousand such events would exceed the 1 GB of a statement, although their log is tiny."""
     sizes, arguments = [], Recording.arguments
     monkeypatch.setattr(Recording, "arguments", lambda self: sizes.append(len(self)) or arguments(self))
-    commit(storage, [[NewEvent("T", bytes(projection.BYTES_MAX // 4), b"", BINARY)] for _ in range(12)])
+    commit(
+        storage,
+        [[NewEvent("T", bytes(projection.BYTES_MAX // 4), b"", BINARY)] for _ in range(12)],
+        per_entry,
+    )
     wait_for(postgres_url, "SELECT count(*) FROM events", 12)
     assert sizes == [4, 4, 4]
+    assert sql(postgres_url, "SELECT (log_index, last_position) FROM partitions ORDER BY partition_id") == (
+        12 // per_entry,
+        12,
+    )
 
 
 def test_what_the_servers_parser_has_no_memory_for_is_not_given_to_it() -> None:
