@@ -1,0 +1,216 @@
+"""No lookup reads more pages as the tables grow, whatever the statistics were when it was planned."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from itertools import count
+from typing import Any
+
+import pytest
+
+from allsource.storage.model.answers import StreamAppend
+from allsource.storage.model.entry import Mark
+from allsource.storage.model.errors import NotFound, WrongExpectedVersion
+from allsource.storage.model.events import NewEvent
+from allsource.storage.model.index_rows import IDS, MARKS, SLICES, TAG_SLICES
+from allsource.storage.model.partition import partition_of_tag
+from allsource.storage.model.times import as_datetime
+from allsource.storage.postgres import log_indexes, log_tables
+from allsource.storage.postgres.driver import connect, parse_target
+from allsource.storage.postgres.migrate import REPOSITORY, SchemaOwner, prepare
+from allsource.storage.postgres.overlay import Layer
+from allsource.storage.postgres.repository import PostgresEventStreamRepository
+
+Operations = dict[str, Callable[[], Awaitable[Any]]]
+
+ROWS = 12_000
+PAGES_MAX = 140
+"""Enough for an append of two events. An index of `ROWS` names has more than 200 pages."""
+PARTITION = partition_of_tag("t")
+END = 1 << 62
+PAGES = """
+    SELECT sum(pg_stat_get_xact_blocks_fetched(oid))::bigint FROM pg_class
+    WHERE relnamespace = (SELECT oid FROM pg_namespace WHERE nspname = current_schema())
+"""
+# Long names make the indexes large. Every second event belongs to one long stream.
+NAME = "'m{t}' || repeat('-', 100) || lpad(n::text, 6, '0')"
+LONG = "long{t}"
+GROW_EVENTS = f"""
+    INSERT INTO event_streams (stream_id, partition_id, current_version, watermark)
+    SELECT {NAME}, {PARTITION}, 1, 1 FROM generate_series(1, {ROWS}) n
+    UNION ALL SELECT '{LONG}', {PARTITION}, {ROWS}, {ROWS};
+    INSERT INTO events (id, stream_id, version, partition_id, position, tag, tag_number, event_type,
+                        timestamp, encoding, data, metadata_bytes, append_position, part_count)
+    SELECT gen_random_uuid(), CASE k WHEN 0 THEN {NAME} ELSE '{LONG}' END, CASE k WHEN 0 THEN 1 ELSE n END,
+           {PARTITION}, 1000 + 2 * n + k, 't', 1000 + 2 * n + k, 'Common', to_timestamp(n), 0, '1', '',
+           1000 + 2 * n + k, 1
+    FROM generate_series(1, {ROWS}) n, generate_series(0, 1) k;
+    INSERT INTO marks SELECT {PARTITION}, {NAME}, 1, 1, 1 FROM generate_series(1, {ROWS}) n;
+    UPDATE partitions SET last_position = 100000, last_timestamp_us = {ROWS}000000
+    WHERE partition_id = {PARTITION}
+"""
+
+
+def log_rows(first: int, last: int) -> str:
+    """Entries of log 0 that each start a stream, continue `LONG` and move a mark."""
+    numbers = f"generate_series({first}, {last}) n"
+    return f"""
+        INSERT INTO log SELECT 0, n, 1, 1, 2 * n - 1, 2, n, n = 1, repeat('r', 100)::bytea FROM {numbers};
+        INSERT INTO log_parts
+        SELECT 0, CASE k WHEN 0 THEN {NAME} ELSE '{LONG}' END, CASE k WHEN 0 THEN 1 ELSE n END, 1, n, k, k,
+               n, uuid_send(gen_random_uuid()), 't', 2 * n - 1 + k
+        FROM {numbers}, generate_series(0, 1) k;
+        INSERT INTO log_marks SELECT 0, {NAME}, n, 0, 1, 1 FROM {numbers}
+    """
+
+
+def name(number: int) -> str:
+    return f"m{{t}}{'-' * 100}{number:06}"
+
+
+class OneConnection:
+    """A pool whose work all runs in the test's transaction, which the server's counters cover."""
+
+    def __init__(self, connection: Any) -> None:
+        self.fetch = connection.fetch
+        self._connection = connection
+
+    async def transaction(self, work: Callable[[Any], Awaitable[Any]]) -> Any:
+        return await work(self._connection)
+
+
+@pytest.fixture
+async def connection(postgres_url: str) -> AsyncIterator[Any]:
+    target = parse_target(postgres_url)
+    connection = await connect(target)
+    await prepare(connection, target, SchemaOwner(REPOSITORY, 32))
+    yield connection
+    await connection.close()
+
+
+async def too_expensive(connection: Any, operations: Operations) -> dict[str, int]:
+    found = {}
+    for what, operation in operations.items():
+        before = await connection.fetchval(PAGES)
+        with suppress(NotFound, WrongExpectedVersion):
+            await operation()
+        if (pages := await connection.fetchval(PAGES) - before) > PAGES_MAX:
+            found[what] = pages
+    return found
+
+
+async def check(connection: Any, operations: Operations, grow: str, tables: str, *, analyze: bool) -> None:
+    if analyze:
+        await connection.execute(f"VACUUM ANALYZE {tables}")
+    await connection.execute("BEGIN")
+    await too_expensive(connection, operations)
+    before = await connection.fetchval(PAGES)
+    await connection.execute(grow)
+    assert await connection.fetchval(PAGES) - before > ROWS, "the server does not count pages"
+    found = {"planned while small": await too_expensive(connection, operations)}
+    await connection.execute("DISCARD PLANS")
+    found["planned with old statistics"] = await too_expensive(connection, operations)
+    await connection.execute(f"ANALYZE {tables}")
+    found["planned with new statistics"] = await too_expensive(connection, operations)
+    assert found == {when: {} for when in found}
+
+
+@pytest.mark.parametrize("analyzed_at", [None, 0, 1, 5])
+async def test_a_repository(connection: Any, postgres_url: str, analyzed_at: int | None) -> None:
+    events = PostgresEventStreamRepository(postgres_url, clock_us=lambda: 1)
+    events._pool = OneConnection(connection)  # type: ignore[assignment]
+    numbers, retried = count(1), NewEvent.json("Rare")
+    middle = as_datetime(ROWS // 2 * 1_000_000)
+
+    def append(*streams: str, **options: Any) -> Awaitable[Any]:
+        return events.append(*[StreamAppend(s, [NewEvent.json("Rare")], "any") for s in streams], **options)
+
+    def read(**options: Any) -> Callable[[], Awaitable[Any]]:
+        return lambda: events.read_partition(PARTITION, limit=3, **options)
+
+    for number in range(analyzed_at or 0):
+        await append(f"z{{t}}{number}")
+    operations: Operations = {
+        "info": lambda: events.get_stream_info("z{t}0"),
+        "info of none": lambda: events.get_stream_info("zz"),
+        "stream": lambda: events.read_stream(LONG, from_version=ROWS // 2, limit=3),
+        "stream backward": lambda: events.read_stream(LONG, backward=True, limit=3),
+        "stream as of": lambda: events.read_stream(LONG, backward=True, as_of=middle, limit=3),
+        "partition": read(from_position=ROWS),
+        "partition backward": read(backward=True),
+        "rare types": read(types=["Rare", "Absent"], from_position=500),
+        "rare types backward": read(types=["Absent"], backward=True),
+        "common type": read(types=["Common", "Rare"], from_position=ROWS),
+        "many types": read(types=["Common", *map(str, range(20))], from_position=ROWS),
+        "since": read(since=middle),
+        "until": read(until=middle, from_position=ROWS + 1002),
+        "until backward": read(until=middle, backward=True),
+        "tag": lambda: events.read_tag("t", from_number=ROWS, limit=3),
+        "tag backward": lambda: events.read_tag("t", backward=True, limit=3, types=["Common"]),
+        "mark": lambda: events.get_mark(PARTITION, "z"),
+        "prefix before all": lambda: events.list_streams(prefix="a"),
+        "prefix after all": lambda: events.list_streams(prefix="z"),
+        "page of streams": lambda: events.list_streams(prefix="m", after=name(ROWS // 2), limit=3),
+        "streams of a partition": lambda: events.get_streams_by_partition(PARTITION, limit=3),
+        "streams of another partition": lambda: events.get_streams_by_partition(PARTITION ^ 1, limit=3),
+        "append with a tag": lambda: append("z{t}0"),
+        "append to two": lambda: append("z{t}0", f"z{{t}}new{next(numbers)}"),
+        "append with marks": lambda: append("z{t}0", marks=[Mark("z", next(numbers), 1)]),
+        "retry": lambda: events.append_to_stream("z{t}0", [retried]),
+        "conflict": lambda: events.append_to_stream("zz", [NewEvent.json("Rare")], 77),
+        "typical append": lambda: events.append_to_stream(
+            f"z{next(numbers)}", [retried._replace(id=None)], 0
+        ),
+        "gapless": lambda: events.verify_gapless(name(7)),
+    }
+    tables = "events, event_streams, marks, partitions"
+    await check(connection, operations, GROW_EVENTS, tables, analyze=analyzed_at is not None)
+
+
+@pytest.mark.parametrize("analyzed_at", [None, 0, 1, 5])
+async def test_a_log(connection: Any, analyzed_at: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_indexes, "_ROWS_MAX", 3)
+    await connection.execute(log_rows(1, analyzed_at or 0))
+    truncation = Layer()
+    truncation.of(0).truncate(ROWS + 1)
+
+    def ask(question: Callable[..., Awaitable[Any]], *arguments: Any, **named: Any) -> Any:
+        return lambda: question(connection, 0, *arguments, **named)
+
+    operations: Operations = {
+        "load": ask(log_tables.load),
+        "entries": ask(log_tables.entries, ROWS // 2, ROWS // 2 + 3, 1000),
+        "entries at": ask(log_tables.entries_at, [1, ROWS // 2, ROWS]),
+        "position": ask(log_tables.index_of_position, ROWS, END),
+        "id": ask(log_indexes.place_of_append, b"\x80" * 16, END),
+        "head": ask(log_indexes.head, LONG, END),
+        "head of a short stream": ask(log_indexes.head, name(ROWS // 2), END),
+        "head of none": ask(log_indexes.head, "zz", END),
+        "slices": ask(log_indexes.slices, LONG, ROWS // 2, END, forward=True, most=3),
+        "slices backward": ask(log_indexes.slices, LONG, ROWS // 2, END, forward=False, most=3),
+        "tag slices": ask(log_indexes.tag_slices, "t", ROWS, END, forward=True, most=3),
+        "tag slices backward": ask(log_indexes.tag_slices, "t", ROWS, END, forward=False, most=3),
+        "tag head": ask(log_indexes.tag_head, "t", END),
+        "tag head of none": ask(log_indexes.tag_head, "u", END),
+        "mark": ask(log_indexes.mark, name(1), END),
+        "mark of none": ask(log_indexes.mark, "a", END),
+        "prefix": ask(log_indexes.streams, "long", "", END, 1000),
+        "prefix of none": ask(log_indexes.streams, "a", "", END, 1000),
+        "page of streams": ask(log_indexes.streams, "m", name(ROWS // 2), END, 3),
+        **{f"rows {i}": ask(log_indexes.rows, i, END, None) for i in (SLICES, IDS, TAG_SLICES, MARKS)},
+        "truncation": lambda: log_tables.write(connection, 0, truncation, {0: 0}),
+    }
+    grow = log_rows((analyzed_at or 0) + 1, ROWS)
+    await check(connection, operations, grow, "log, log_parts, log_marks", analyze=analyzed_at is not None)
+
+
+async def test_a_prefix_ends_where_its_names_end(postgres_url: str) -> None:
+    last = "\U0010ffff"
+    names = ["a", "a%", "a_", "ab", "a\ud7ff", "a\ue000", f"a{last}", "a" + last * 31, "b", last * 32]
+    async with PostgresEventStreamRepository(postgres_url) as events:
+        for stream in names:
+            await events.append_to_stream(stream, [NewEvent.json("T")])
+        for prefix in ("", last, *names):
+            found = [info.stream for info in await events.list_streams(prefix=prefix)]
+            assert found == [stream for stream in names if stream.startswith(prefix)]
