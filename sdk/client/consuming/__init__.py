@@ -13,6 +13,7 @@ attempts          retries the handler; progress tracks what is done, and parking
 isolation         runs one handler call alone in the process, to find the event that crashes it
 failures          records why a member stopped
 tables            store the group's position in the user's database; table_parking adds dead letters to it
+table_schema      creates that table, also while other workers do
 group             inspects and changes a group from outside
 options, errors, store, retry
                   settings, errors, the client interface, and retries of cluster calls

@@ -31,6 +31,11 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, runtime_checkable
 from allsource.client.consuming.errors import HandlerFailed, PartitionLost
 from allsource.client.consuming.options import Backoff, Context, ParkingTable, ReplayContext, Table
 from allsource.client.consuming.retry import RetryAbandoned, pause
+from allsource.client.consuming.table_schema import (
+    add_column_in_postgres,
+    add_column_in_sqlite,
+    create_in_postgres,
+)
 from allsource.storage.model.errors import AllsourceError, HistoryChanged, InvalidRequest
 from allsource.storage.model.history import Lineage, common_end, lineage_of
 
@@ -209,7 +214,7 @@ class SqliteTable:
         """See `LineageTable`."""
         with self._connection as connection:
             if "lineage" not in self._row(group, partition):
-                connection.execute(f"ALTER TABLE {TABLE} ADD COLUMN {_LINEAGE_COLUMN}")
+                add_column_in_sqlite(connection, TABLE, _LINEAGE_COLUMN)
             connection.execute(_SET_LINEAGE.format(*"????"), (lineage, group, partition, generation))
 
     def _row(self, group: str, partition: int) -> dict[str, Any]:
@@ -239,8 +244,9 @@ class PostgresTable:
         self._advances = _Advances()
 
     async def open(self) -> PostgresTable:
-        """Create the table if it does not exist."""
-        await self._run("execute", _CREATE)
+        """Create the table if it does not exist. Raises `StorageFault`, with the SQL to run, if the role
+        may not create it."""
+        await create_in_postgres(self._run, TABLE, _CREATE)
         return self
 
     async def claim(self, group: str, partition: int, generation: int) -> int | None:
@@ -270,7 +276,7 @@ class PostgresTable:
     async def set_lineage(self, group: str, partition: int, generation: int, lineage: str) -> None:
         """See `LineageTable`."""
         if "lineage" not in await self._row(group, partition):
-            await self._run("execute", f"ALTER TABLE {TABLE} ADD COLUMN IF NOT EXISTS {_LINEAGE_COLUMN}")
+            await add_column_in_postgres(self._run, TABLE, _LINEAGE_COLUMN)
         await self._run(
             "execute", _SET_LINEAGE.format("$1", "$2", "$3", "$4"), lineage, group, partition, generation
         )
