@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
 from typing import Any, TypeVar
 from weakref import WeakSet
 
@@ -85,6 +86,9 @@ class Session:
         self._patience_s = OUTAGE_TIMEOUT_S
         self._flush_limit: asyncio.Timeout | None = None
         self._reader: Any = None
+        self._unreadable: str | None = None
+        """Why the reading connection cannot be opened. `_reopen_reader` runs while this is set."""
+        self._reopening: asyncio.Task[None] | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._bridge = Bridge()
         try:
@@ -159,6 +163,11 @@ class Session:
             connection.terminate()
         self.seen.complete(found)
 
+    @property
+    def outage(self) -> str | None:
+        """Why the server cannot be used at present, or None."""
+        return self.writer.outage or self._unreadable
+
     # -- reading
 
     def ask(self, question: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **named: Any) -> T:
@@ -177,6 +186,8 @@ class Session:
         deadline = loop.time() + READ_GRACE_S
         while True:
             self.writer.check(READ_GRACE_S)
+            if self._unreadable is not None:
+                raise Unavailable(self._unreadable)
             try:
                 async with asyncio.timeout(READ_TIMEOUT_S):
                     if self._reader is None or self._reader.is_closed():
@@ -190,8 +201,21 @@ class Session:
                 if isinstance(error, TimeoutError):
                     self.writer.give_up(error)  # so that the next reads fail at once
                 if loop.time() > deadline:
+                    if isinstance(error, Unavailable):  # for example, no connection is free
+                        self._unreadable = error.message
+                        self._reopening = asyncio.create_task(self._reopen_reader())
                     raise
             await asyncio.sleep(RETRY_AFTER_S / 4)
+
+    async def _reopen_reader(self) -> None:
+        try:
+            while True:
+                await asyncio.sleep(RETRY_AFTER_S)
+                with suppress(*all_errors()):
+                    self._reader = await self._connect()
+                    return
+        finally:
+            self._unreadable = None
 
     def _may_pass(self, error: BaseException) -> bool:
         known = error if isinstance(error, AllsourceError) else explain(error, self.target)

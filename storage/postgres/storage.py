@@ -239,7 +239,7 @@ class PostgresStorage:
     @property
     def outage(self) -> str | None:
         """See `storage.interface.Remote`."""
-        return self._session.writer.outage
+        return self._session.outage
 
     def stop_waiting(self) -> None:
         """See `storage.interface.Remote`."""

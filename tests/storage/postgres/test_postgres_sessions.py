@@ -125,6 +125,21 @@ def test_a_sync_waits_for_a_cause_that_passes(database: tuple, own_url: str, beg
         check_equal(storage, [log])
 
 
+def test_a_node_that_gets_no_connection_for_reads_reports_an_outage(
+    database: tuple, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("allsource.storage.postgres.session.READ_GRACE_S", 0.05)
+    url, alter = database
+    with closing(open_postgres(url)) as storage:
+        alter("ALLOW_CONNECTIONS false")
+        with pytest.raises(Unavailable):
+            storage.streams(0)
+        assert storage.outage is not None
+        alter("ALLOW_CONNECTIONS true")
+        until(lambda: storage.outage is None)
+        assert storage.streams(0) == []
+
+
 def test_a_node_replaces_its_own_session_after_the_network_was_silent(
     postgres_server: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
