@@ -25,6 +25,7 @@ async def main() -> None:
     bank = f"account-{uuid.uuid4()}"
     async with Client(NODES, secret=SECRET) as client, asyncpg.create_pool(os.environ["DATABASE"]) as pool:
         await pool.execute(
+            "SELECT pg_advisory_xact_lock(hashtext('accounts'));"  # workers that start together would race
             "CREATE TABLE IF NOT EXISTS accounts (id text PRIMARY KEY, balance bigint NOT NULL)"
         )
         table = await PostgresTable(pool).open()
