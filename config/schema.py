@@ -238,7 +238,7 @@ class StorageSettings:
     dsn: Annotated[str, Dsn(8, 2048)] = field(default="", repr=False)
     """postgres: the connection string, `postgresql://user:password@host/database`. Node `n1` stores its log
     in the schema `allsource_n1`, or in `NAME_n1` with `?schema=NAME`; use that for a second cluster in the
-    same database. Connect directly, not through a pooler. Never printed. Replicas in one server fail
+    same database. A pooler must be in session mode. Never printed. Replicas in one server fail
     together (see `config.durability`)."""
 
     @property
