@@ -39,6 +39,8 @@ def check_acceptable(request: web.BaseRequest, offers: tuple[str, ...]) -> None:
 
 
 def _header(request: web.BaseRequest, name: str) -> str:
+    if name not in request.headers:  # for a malformed request, aiohttp supplies an empty `dict`
+        return ""
     text = ",".join(request.headers.getall(name, ()))
     return text if len(text) <= _HEADER_MAX else text[:_HEADER_MAX].rpartition(",")[0]
 
