@@ -19,7 +19,9 @@ from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
 from allsource.config.connection_string import is_connection_string
+from allsource.config.placeholders import exists_literally, variable_in
 from allsource.config.schema import Limits
+from allsource.config.text_file import padding_of
 from allsource.storage.embedded.log_repository import LogRepository
 from allsource.storage.embedded.stream_repository import EventStreamRepository
 from allsource.storage.files.format import STANDALONE
@@ -95,7 +97,8 @@ def open_repository(address: str) -> EventStreamRepository:
 
     Raises `InvalidRequest` for any other URL.
     """
-    if is_connection_string(text("address", address)):
+    address = text("address", address).lstrip("\ufeff \t").rstrip("\r\n")
+    if is_connection_string(address):
         return _postgres(address)
     scheme = address.partition(":")[0].lower() if ":" in address else ""
     opener = ADDRESSES.get(scheme)
@@ -130,7 +133,14 @@ def _rocksdb(address: str) -> EventStreamRepository:
             "invalid address: use rocksdb:///absolute/path (three slashes), optionally with"
             " ?durability=fsync or os; in the path, write #, ? and % as %23, %3F and %25"
         )
-    return RocksDBEventStreamRepository(unquote(parts.path), durability=durability)
+    path = unquote(parts.path)
+    is_mistyped = ("$" in parts.path and variable_in(path)) or padding_of(parts.path)
+    if is_mistyped and not exists_literally(path, [Path()]):
+        raise InvalidRequest(
+            f"the path {path!r} has an unexpanded variable, or white space at its end; correct it, or keep"
+            " it by writing $ as %24 and a space as %20"
+        )
+    return RocksDBEventStreamRepository(path, durability=durability)
 
 
 def _postgres(address: str) -> EventStreamRepository:

@@ -60,7 +60,7 @@ def file_name(module: str) -> str:
 
 def is_wanted() -> bool:
     """False if `PURE_VARIABLE` selects pure Python."""
-    return os.environ.get(PURE_VARIABLE, "") in ("", "0")
+    return os.environ.get(PURE_VARIABLE, "").strip().lower() in ("", "0", "false", "no", "off")
 
 
 def usable() -> Path | None:

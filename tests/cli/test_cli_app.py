@@ -233,7 +233,7 @@ def test_the_secret_comes_from_a_file_or_the_environment(
     assert find_target(None, ("h:1",), None, 1.0).cluster_id == ""
 
 
-@pytest.mark.parametrize(("content", "why"), [(b"\n", "it is empty"), (b"\xff\xfe", "it is not UTF-8")])
+@pytest.mark.parametrize(("content", "why"), [(b"\n", "it is empty"), (b"\xff\xfd", "it is not UTF-8")])
 def test_a_file_without_a_secret_is_rejected(tmp_path: Path, content: bytes, why: str) -> None:
     """Falling back to the secret in the config file could grant more rights."""
     file = tmp_path / "token"

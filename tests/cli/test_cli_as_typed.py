@@ -20,6 +20,7 @@ from allsource.config.load import ConfigFault, load_settings
 from allsource.node.admission.file import read_users, users_in
 from allsource.node.admission.users import User
 from allsource.repository.address import read_cluster_address
+from allsource.storage.repository import RocksDBEventStreamRepository, open_repository
 
 CONFIG = """\
 cluster_name: demo
@@ -57,6 +58,14 @@ def test_a_repository_address():
     with pytest.raises(InvalidRequest, match="%24"):
         read_cluster_address("allsource://a:1?secret=${KEY}", {})
     assert read_cluster_address("allsource://a:1?secret=%24{KEY}", {}).secret == "${KEY}"
+
+
+@pytest.mark.parametrize("name", ["$STORE", "events "])
+def test_a_mistyped_rocksdb_path_is_rejected_unless_it_exists(tmp_path, name):
+    with pytest.raises(InvalidRequest, match="%24"):
+        open_repository(f"rocksdb://{tmp_path}/{name}")
+    (tmp_path / name).mkdir()
+    assert isinstance(open_repository(f"rocksdb://{tmp_path}/{name}"), RocksDBEventStreamRepository)
 
 
 def test_a_scratch_cluster_copies_any_config_file(tmp_path):

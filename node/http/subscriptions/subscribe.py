@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from datetime import datetime
 from functools import partial
 
 from aiohttp import web
@@ -28,6 +27,7 @@ from allsource.storage.model.errors import AllsourceError, InvalidRequest, Overl
 from allsource.storage.model.events import Event
 from allsource.storage.model.partition import PARTITION_COUNT
 from allsource.storage.model.subscriptions import Selection, Span, Track, selection_of
+from allsource.storage.model.times import TIME_FORMS, read_time
 from allsource.storage.subscriptions.subscription import Start, Subscription
 
 PAGE_EVENTS = 100
@@ -244,11 +244,8 @@ def _start_in(query: Query) -> Start:
     if text == "end":
         return "end"
     try:
-        moment = datetime.fromisoformat(text)
+        return read_time(text)
     except ValueError:
-        moment = None
-    if moment is None or moment.tzinfo is None:
         raise InvalidRequest(
-            f"query parameter 'from' must be start, end or a time like 2026-01-31T12:00:00Z, not {text!r}"
-        )
-    return moment
+            f"query parameter 'from' must be start, end or {TIME_FORMS}, not {text!r}"
+        ) from None

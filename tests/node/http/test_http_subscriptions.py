@@ -160,7 +160,7 @@ async def test_the_start_position(http: aiohttp.ClientSession) -> None:
         {"partition": "8"},
         {"partition": "-1"},
         {"from": "yesterday"},
-        {"from": "2020-01-01"},
+        {"from": "01/02/2020"},
         {"after": "nowhere"},
         {"type": ""},
         {"what": "else"},
