@@ -171,7 +171,11 @@ def resume(target: Target, name: str) -> int:
 @target_options
 @click.argument("name")
 @click.option(
-    "--to", default="start", show_default=True, metavar="start|end|TIME", help="The new position."
+    "--to",
+    default="start",
+    show_default=True,
+    metavar="start|end|TIME",
+    help="The new position. A date, or a time without a zone, is in UTC.",
 )
 @click.option("--partition", type=click.IntRange(0), help="Only this partition; all by default.")
 @_YES

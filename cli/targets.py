@@ -127,7 +127,7 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         default=5.0,
         show_default=True,
         metavar="S",
-        help="Request timeout in seconds.",
+        help="Request timeout in seconds, or with a unit: 500ms, 2m.",
     )
     @wraps(command)
     def with_target(

@@ -54,7 +54,12 @@ SECTION_S = 5.0
 @click.option("--prefix", help="Only events of streams whose names start with this prefix.")
 @click.option("--tag", help="Only events of the streams with this {tag}.")
 @type_options
-@click.option("--from", "from_", metavar="TIME", help="Only events from this time on.")
+@click.option(
+    "--from",
+    "from_",
+    metavar="TIME",
+    help="Only events from this date or time on; in UTC if it has no zone.",
+)
 def export(
     target: Target,
     file: Path,

@@ -47,7 +47,12 @@ Examples:
 @click.option(
     "-n", "last", type=click.IntRange(0, LAST_MAX), help=f"Start with the last N events. [default: {LAST}]"
 )
-@click.option("--from", "from_", metavar="start|end|TIME", help="Start at this point instead.")
+@click.option(
+    "--from",
+    "from_",
+    metavar="start|end|TIME",
+    help="Start at this point instead. A date, or a time without a zone, is in UTC.",
+)
 @click.option("--after", metavar="CURSOR", help="Resume where an earlier `tail` stopped.")
 @click.option("-f", "--follow", is_flag=True, help="Keep printing new events until Ctrl-C.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
