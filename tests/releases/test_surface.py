@@ -1,13 +1,16 @@
 """Today's code offers every item that a release offered (`surface.py` records them)."""
 
+import pkgutil
 import re
 import subprocess
 import sys
+import warnings
+from collections import Counter
 
 import pytest
 
 from tests.releases import surface
-from tests.releases.builds import FORMAT_1, RELEASES
+from tests.releases.builds import FORMAT_1, FORMAT_2, RELEASES
 
 # The releases contradict each other here, and the later one wins. docs/reference/compatibility.md
 # lists these.
@@ -64,6 +67,19 @@ def test_everything_that_a_release_offered_is_still_offered(commit, today):
     lost = missing(items, today)
     assert [item for item in lost if not any(re.fullmatch(one, item) for one in conflicts)] == []
     assert [one for one in conflicts if not any(re.fullmatch(one, item) for item in lost)] == []
+
+
+def test_the_named_tuples_of_the_last_release_keep_their_length():
+    """Programs unpack them, so even a field with a default would break them."""
+    fields = Counter(re.findall(r"^positional ([\w.]+)\(", "\n".join(recorded(FORMAT_2)), re.MULTILINE))
+    lengths = {}
+    for name in fields:
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            found = pkgutil.resolve_name(name)
+        if hasattr(found, "_fields"):
+            lengths[name] = len(found._fields)
+    assert "allsource.client.GroupState" in lengths
+    assert lengths == {name: fields[name] for name in lengths}
 
 
 def test_the_comparison_notices_a_lost_item_and_a_new_required_argument():

@@ -63,12 +63,15 @@ class GroupPartition(NamedTuple):
         return max(0, self.newest - self.position)
 
 
-class GroupState(NamedTuple):
-    """The current state of a consumer group."""
-
+class _GroupFields(NamedTuple):
     name: str
     paused: bool
     partitions: tuple[GroupPartition, ...]
+
+
+class GroupState(_GroupFields):
+    """The current state of a consumer group. As a tuple, it has the three fields of release 103af6a."""
+
     failures: tuple[GroupFailure, ...] = ()
     """The failures that the group has not got past, at most one for each partition, newest first."""
 
@@ -137,7 +140,9 @@ class ConsumerGroup:
 
         found = await asyncio.gather(*[one(partition) for partition in self._partitions])
         failures = await current_failures(self._store, self.name)
-        return GroupState(self.name, share.paused, tuple(found), failures)
+        state = GroupState(self.name, share.paused, tuple(found))
+        state.failures = failures
+        return state
 
     async def pause(self) -> None:
         """Make all members finish their events in progress and then wait until `resume`."""
