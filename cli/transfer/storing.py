@@ -171,6 +171,7 @@ class Storing:
 
     async def _not_there(self, events: Sequence[Stored]) -> list[Stored]:
         """The events that their streams do not have yet. Raises `StreamMismatch`."""
+        events = events[await self._stored_in_order(events) :]
         streams: dict[str, list[Stored]] = {}
         for one in events:
             streams.setdefault(one.stream, []).append(one)
@@ -185,6 +186,34 @@ class Storing:
             else:
                 left.append(one)
         return left
+
+    async def _stored_in_order(self, events: Sequence[Stored]) -> int:
+        """How many of the first events the partition has in this order, as an earlier run leaves them.
+        Reading the partition is far faster than reading many streams that share its log entries."""
+        first = events[0]
+        found, _ = await self._read(first.stream, max(self._before(first), 0) + 1, 1)
+        if not found or found[0].id != first.event.id:
+            return 0
+        partition, position, there, before = found[0].partition, found[0].position, 0, -1
+        with suppress(AccessDenied):  # the user may read only some streams
+            while before < there < len(events):
+                page = await self._retrying(
+                    self._client.read_partition,
+                    partition,
+                    from_position=position,
+                    limit=len(events),
+                    timeout_s=CALL_S,
+                )
+                position, before = page.next_from, there
+                for event in page.events:
+                    if there < len(events) and self._is_stored_as(events[there], event):
+                        self._remember(event.stream, event.version)
+                        there += 1
+        return there
+
+    def _is_stored_as(self, one: Stored, event: Event) -> bool:
+        is_in_place = not self._whole or self._behind or one.version == event.version
+        return is_in_place and (one.stream, one.event.id) == (event.stream, event.id)
 
     async def _find_existing(self, events: Sequence[Stored]) -> _Existing:
         """Find which of these events their stream already has. Raises `StreamMismatch`."""
@@ -217,9 +246,10 @@ class Storing:
         the same file may follow them. If one is missing, none follow, and it belongs at the stream's
         end."""
         stream, there = events[0].stream, 0
-        seen = self._places.get(stream, 0)
+        seen, limit = self._places.get(stream, 0), len(events)
         while True:
-            found, _ = await self._read(stream, seen + 1, APPEND_EVENTS_MAX)
+            found, _ = await self._read(stream, seen + 1, limit)
+            limit = min(2 * limit, APPEND_EVENTS_MAX)
             for event in found:
                 seen = event.version
                 if event.id == events[there].event.id:

@@ -117,6 +117,18 @@ async def test_a_partial_stream_is_stored_once_too(client: Client) -> None:
     assert await ids(client, "s") == [own.id, *ids_of(given)]
 
 
+@pytest.mark.parametrize("whole", [True, False])
+async def test_a_repeated_import_does_not_read_each_stream(
+    client: Client, monkeypatch: pytest.MonkeyPatch, whole: bool
+) -> None:
+    given = mixed(*[events(f"{{t}}{number}", 3) for number in range(40)])
+    await store(client, given, whole=whole, cut=50)
+    reads, read_stream = [], Client.read_stream
+    monkeypatch.setattr(Client, "read_stream", lambda *a, **k: reads.append(a) or read_stream(*a, **k))
+    assert await store(client, given, whole=whole, cut=60) == (0, 120)
+    assert len(reads) <= 2
+
+
 async def test_ids_that_are_in_another_stream_are_rejected(client: Client) -> None:
     given = events("{t}a", 3)
     await store(client, given)
