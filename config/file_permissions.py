@@ -23,7 +23,7 @@ _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 def is_open_to_others(path: Path) -> bool:
     """Whether the mode gives access to anyone but the owner. False if the mode cannot be read."""
     try:
-        return os.name == "posix" and path.is_file() and bool(path.stat().st_mode & _OTHERS)
+        return os.name == "posix" and not path.is_fifo() and bool(path.stat().st_mode & _OTHERS)
     except OSError:
         return False
 
