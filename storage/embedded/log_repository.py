@@ -386,7 +386,7 @@ class LogRepository(EventStreamRepository):
     @property
     def _storage(self) -> Storage:
         if self._opened is None:
-            raise StorageFault("this repository is not open; use it in `async with`")
+            raise StorageFault("this repository is not open, or was closed; use it in `async with`")
         if self._process != os.getpid() and not isinstance(self._opened, MemoryStorage):
             raise StorageFault(
                 "this repository was opened before the process forked, and works only in the parent"
