@@ -247,6 +247,7 @@ class Storing:
         end."""
         stream, there = events[0].stream, 0
         seen, limit = self._places.get(stream, 0), len(events)
+        numbers = {one.event.id: number for number, one in enumerate(events)}
         while True:
             found, _ = await self._read(stream, seen + 1, limit)
             limit = min(2 * limit, APPEND_EVENTS_MAX)
@@ -256,6 +257,12 @@ class Storing:
                     there += 1
                     if there == len(events):
                         return _Existing(there, seen)
+                elif numbers.get(event.id, 0) > there:
+                    mismatch = StreamMismatch(
+                        f"stream {stream!r} has the event of {events[numbers[event.id]].place}, but not"
+                        " this earlier one; to append the missing events, import only their lines"
+                    )
+                    raise _at_line(events[there], mismatch)
             if not found:
                 return _Existing(there, seen)
 

@@ -129,6 +129,14 @@ async def test_a_repeated_import_does_not_read_each_stream(
     assert len(reads) <= 2
 
 
+async def test_an_event_that_belongs_before_stored_ones_does_not_repeat_them(client: Client) -> None:
+    given = events("s", 4)
+    await store(client, given[::2], whole=False)
+    with pytest.raises(StreamMismatch):
+        await store(client, given, behind=True)
+    assert await ids(client, "s") == ids_of(given[::2])
+
+
 async def test_ids_that_are_in_another_stream_are_rejected(client: Client) -> None:
     given = events("{t}a", 3)
     await store(client, given)
