@@ -54,7 +54,7 @@ nav:
   - Reference:
       - Python API: reference/python.md
       - HTTP API: reference/http.md
-      - reference/json.md
+      - JSON: reference/json.md
       - Command line: reference/cli.md
       - Configuration: reference/configuration.md
       - Errors: reference/errors.md
