@@ -7,7 +7,7 @@ import io
 import json
 import socket
 import sys
-from uuid import UUID, uuid4
+from uuid import UUID
 
 import pytest
 
@@ -164,7 +164,7 @@ def test_derived_ids_never_change():
     assert ids == ["30f8363a-c6ad-8dce-b529-83930d3185be", "4b8b6854-9f16-8b62-9310-83981cbcc754"]
 
 
-ID = str(uuid4())
+ID = "0193f1c2-7a00-7000-8000-000000000001"
 
 
 @pytest.mark.parametrize(
