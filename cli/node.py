@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from pathlib import Path
 
 import click
@@ -10,12 +11,20 @@ import click
 from allsource.cli.control.processes import die_with_parent
 from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.config.file_permissions import exposures
+from allsource.config.listening import nodes_named
 from allsource.config.load import load_settings
+from allsource.config.schema import Settings
 
 
 @click.command()
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--id", "node_id", required=True, help="The id of the node in FILE to run.")
+@click.option(
+    "--id",
+    "node_id",
+    envvar="ALLSOURCE_NODE_ID",
+    help="The id of the node in FILE to run. Default: $ALLSOURCE_NODE_ID, or the node whose id or host"
+    " matches this machine's host name.",
+)
 @click.option(
     "--join",
     metavar="HOST:PORT",
@@ -30,7 +39,7 @@ from allsource.config.load import load_settings
     help="Serve even though a node of this obsolete cluster has claimed this node's name. The error"
     " message gives the id. Needed only once.",
 )
-def node(file: Path, node_id: str, join: tuple[str, ...], obsolete: str) -> int:
+def node(file: Path, node_id: str | None, join: tuple[str, ...], obsolete: str) -> int:
     """Run one node of FILE in the foreground.
 
     SIGTERM or Ctrl-C shuts the node down gracefully. A node that is not yet a member asks to join the
@@ -38,6 +47,8 @@ def node(file: Path, node_id: str, join: tuple[str, ...], obsolete: str) -> int:
     """
     is_child = die_with_parent()
     settings = load_settings(file)
+    if node_id is None:
+        node_id = _id_of_this_machine(settings, file)
     known = [one.id for one in settings.nodes]
     if node_id not in known:
         raise click.UsageError(f"{file} has no node {node_id!r}; it has {', '.join(known)}")
@@ -49,3 +60,15 @@ def node(file: Path, node_id: str, join: tuple[str, ...], obsolete: str) -> int:
     # `launch` starts many nodes from one file and prints the exposures once itself.
     warnings = [*settings.warnings, *(() if is_child else exposures(file))]
     return run_node(settings, node_id, warnings=warnings, join=join, obsolete=obsolete)
+
+
+def _id_of_this_machine(settings: Settings, file: Path) -> str:
+    host_name = socket.gethostname()
+    matches = nodes_named(settings, host_name)
+    if len(matches) == 1:
+        return matches[0].id
+    listed = ", ".join(f"{one.id} ({one.host})" for one in matches or settings.nodes)
+    raise click.UsageError(
+        f"this machine's host name {host_name!r} matches {'several' if matches else 'none'} of the nodes in"
+        f" {file}: {listed}. Choose one with --id or $ALLSOURCE_NODE_ID"
+    )

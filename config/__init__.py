@@ -4,6 +4,7 @@
 * `backends`: the capabilities of each storage backend.
 * `values`: the kinds of value (sizes, durations, ...) and their syntax.
 * `connection_string`: the syntax of PostgreSQL connection strings.
+* `listening`: where a node listens, and which node belongs to a machine.
 * `rules`: constraints between settings.
 * `text_file`: reads a small text file in any common encoding, up to a size limit.
 * `placeholders`, `padded_secrets`: recognize an unexpanded `${NAME}`, and white space around a secret.

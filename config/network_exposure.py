@@ -2,11 +2,12 @@
 
 The text appears in the log, in `status` and `launch`, and in the error that asks for `insecure: true`. Only
 the local machine can reach a loopback address; on any other address, connections should be encrypted and
-authenticated.
+authenticated. What counts is the address that a node listens on, not the one that it advertises.
 """
 
 from __future__ import annotations
 
+from allsource.config.listening import http_listen_address, listen_address
 from allsource.config.schema import NodeSettings, Settings
 from allsource.config.values import is_loopback
 
@@ -16,9 +17,14 @@ _NOT_AUTHENTICATED = (
 )
 
 
-def reachable_nodes(settings: Settings) -> list[NodeSettings]:
-    """The nodes that other machines can connect to."""
-    return [node for node in settings.nodes if not is_loopback(node.host)]
+def reachable_nodes(settings: Settings) -> list[tuple[NodeSettings, str]]:
+    """The nodes that other machines can connect to, each with a host on which it listens for them."""
+    return [
+        (node, host)
+        for node in settings.nodes
+        for host, _ in (listen_address(settings, node), http_listen_address(settings, node))
+        if not is_loopback(host)
+    ]
 
 
 def exposure_of(settings: Settings) -> str:
@@ -26,6 +32,7 @@ def exposure_of(settings: Settings) -> str:
     if not reachable_nodes(settings):
         return ""
     told = [] if settings.tls.is_on else [_NOT_ENCRYPTED]
-    if not settings.auth.users_file:
+    is_http_local = all(is_loopback(http_listen_address(settings, node)[0]) for node in settings.nodes)
+    if not settings.auth.users_file and not is_http_local:
         told.append(_NOT_AUTHENTICATED)
     return "; ".join(told)

@@ -12,11 +12,10 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from allsource.config.fields import fields_of
+from allsource.config.listening import http_listen_address, listen_address
 from allsource.config.network_exposure import exposure_of, reachable_nodes
 from allsource.config.schema import NODES_MAX, Limits, NodeSettings, Settings, TlsSettings
-from allsource.config.values import EXAMPLE_SECRET, Secret, written_duration, written_size
-
-_WILDCARDS = frozenset(("0.0.0.0", "::"))
+from allsource.config.values import EXAMPLE_SECRET, Secret, is_unspecified, written_duration, written_size
 
 EVENT_OVERHEAD_BYTES = 256
 """The most that one event adds to a frame besides its data: the stream name (up to 128 bytes), numbers and
@@ -45,7 +44,7 @@ def contradictions(settings: Settings) -> Iterator[Contradiction]:
     yield from _tls(settings.tls)
     yield from _check_exposure(settings)
     yield from _replication(settings)
-    yield from _nodes(settings.nodes)
+    yield from _nodes(settings)
 
 
 def _two_keys(settings: Settings) -> Iterator[Contradiction]:
@@ -139,10 +138,11 @@ def _secrets(settings: Settings) -> Iterator[Contradiction]:
             EXAMPLE_SECRET
         )
         if is_example and reachable:
+            node, host = reachable[0]
             yield Contradiction(
-                (key, "nodes"),
-                f"found a publicly known example secret ({EXAMPLE_SECRET}...), while {reachable[0].id} "
-                f"can be reached from other machines ({reachable[0].host}); allowed: a secret of your "
+                (key, "nodes", *_listen_keys(settings, node)),
+                f"found a publicly known example secret ({EXAMPLE_SECRET}...), while {node.id} "
+                f"can be reached from other machines ({host}); allowed: a secret of your "
                 f"own. Create one with `allsource config secret > FILE; chmod 600 FILE`, and set `{key}: "
                 f"{{file: FILE}}`",
                 "example_secret" if key == "secret" else "",
@@ -164,11 +164,19 @@ def _tls(tls: TlsSettings) -> Iterator[Contradiction]:
 def _check_exposure(settings: Settings) -> Iterator[Contradiction]:
     """Exposing a cluster to the network requires an explicit `insecure: true`."""
     if (told := exposure_of(settings)) and not settings.insecure:
-        node = reachable_nodes(settings)[0]
+        node, host = reachable_nodes(settings)[0]
         place = settings.nodes.index(node)
         yield Contradiction(
-            ("insecure", f"nodes[{place}].host", "tls.cert", "tls.key", "tls.peer_ca", "auth.users_file"),
-            f"missing, while {node.id} can be reached from other machines ({node.host}) and {told}; "
+            (
+                "insecure",
+                f"nodes[{place}].host",
+                "tls.cert",
+                "tls.key",
+                "tls.peer_ca",
+                "auth.users_file",
+                *_listen_keys(settings, node),
+            ),
+            f"missing, while {node.id} can be reached from other machines ({host}) and {told}; "
             "allowed: the sections `tls` (see `allsource certs init FILE`) and `auth` (see `allsource "
             "users add`), or `insecure: true` on a network that nobody else uses",
             "insecure",
@@ -190,15 +198,17 @@ def _replication(settings: Settings) -> Iterator[Contradiction]:
         )
 
 
-def _nodes(nodes: tuple[NodeSettings, ...]) -> Iterator[Contradiction]:
+def _nodes(settings: Settings) -> Iterator[Contradiction]:
+    nodes = settings.nodes
     if not 1 <= len(nodes) <= NODES_MAX:
         yield Contradiction(("nodes",), f"found {len(nodes)} nodes; allowed: 1 to {NODES_MAX}")
         return
     for i, node in enumerate(nodes):
-        if node.host in _WILDCARDS and len(nodes) > 1:
+        if is_unspecified(node.host) and len(nodes) > 1:
             yield Contradiction(
                 (f"nodes[{i}].host",),
-                f"found {node.host!r}; allowed: an address that the other nodes can connect to",
+                f"found {node.host!r}; allowed: an address that the other nodes can connect to. "
+                "To listen on every address, set `listen`",
             )
     yield from _twice([((f"nodes[{i}].id",), node.id) for i, node in enumerate(nodes)])
     yield from _twice(
@@ -208,7 +218,28 @@ def _nodes(nodes: tuple[NodeSettings, ...]) -> Iterator[Contradiction]:
             for name, port in (("port", node.port), ("http_port", node.http_port))
         ]
     )
-    yield from _shared_directories(nodes)
+    yield from _shared_listeners(settings)
+    yield from _shared_directories(settings)
+
+
+def _listen_keys(settings: Settings, node: NodeSettings) -> tuple[str, ...]:
+    """The keys that decide where a node listens, besides its advertised address."""
+    place = settings.nodes.index(node)
+    return f"nodes[{place}].http_listen", f"nodes[{place}].listen", "http_listen", "listen"
+
+
+def _shared_listeners(settings: Settings) -> Iterator[Contradiction]:
+    """A node's two listeners need two addresses. Different nodes may listen on the same address, because
+    each can have a network of its own."""
+    for i, node in enumerate(settings.nodes):
+        host, port = listen_address(settings, node)
+        http_host, http_port = http_listen_address(settings, node)
+        overlap = _machine(host) == _machine(http_host) or is_unspecified(host) or is_unspecified(http_host)
+        if overlap and port == http_port and node.port != node.http_port:
+            yield Contradiction(
+                (*_listen_keys(settings, node), f"nodes[{i}].port", f"nodes[{i}].http_port"),
+                f"{node.id} would listen on port {port} for both peers and HTTP; allowed: two ports",
+            )
 
 
 def _twice(values: list[tuple[tuple[str, ...], str]]) -> Iterator[Contradiction]:
@@ -221,10 +252,11 @@ def _twice(values: list[tuple[tuple[str, ...], str]]) -> Iterator[Contradiction]
         first.setdefault(value, keys)
 
 
-def _shared_directories(nodes: tuple[NodeSettings, ...]) -> Iterator[Contradiction]:
+def _shared_directories(settings: Settings) -> Iterator[Contradiction]:
     """A contradiction for each data directory that overlaps an earlier node's on the same machine."""
+    nodes = settings.nodes
     for j, node in enumerate(nodes):
-        i = next((i for i in range(j) if _share_a_directory(nodes[i], node)), None)
+        i = next((i for i in range(j) if _share_a_directory(settings, nodes[i], node)), None)
         if i is not None:
             yield Contradiction(
                 tuple(f"nodes[{k}].{name}" for name in ("data_dir", "host") for k in (j, i)),
@@ -233,9 +265,11 @@ def _shared_directories(nodes: tuple[NodeSettings, ...]) -> Iterator[Contradicti
             )
 
 
-def _share_a_directory(one: NodeSettings, other: NodeSettings) -> bool:
+def _share_a_directory(settings: Settings, one: NodeSettings, other: NodeSettings) -> bool:
     if one.id == other.id:  # already reported as a duplicate id
         return False
+    if one.data_dir == other.data_dir and (settings.listen or (one.listen and other.listen)):
+        return False  # containers or machines behind one address; otherwise the directory's lock refuses
     return _machine(one.host) == _machine(other.host) and _overlap(
         os.path.normpath(one.data_dir), os.path.normpath(other.data_dir)
     )

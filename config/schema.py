@@ -34,6 +34,8 @@ from allsource.config.values import (
     File,
     Host,
     HostNames,
+    ListenAddress,
+    ListenHost,
     Name,
     Networks,
     Secret,
@@ -58,8 +60,8 @@ class NodeSettings:
     address changes. Do not reuse it for another machine's data."""
 
     host: Annotated[str, Host()]
-    """The address that the node listens on and that peers and clients connect to. Nobody can connect to a
-    wildcard (0.0.0.0), so only a single-node cluster may use one."""
+    """The advertised address, which peers and clients connect to. The node also listens on it, unless
+    `listen` is set. Nobody can connect to a wildcard (0.0.0.0), so only a single node may use one."""
 
     port: Annotated[int, Count(1, 65535)]
     """TCP port of the peer protocol, for the other nodes and for native clients."""
@@ -74,6 +76,13 @@ class NodeSettings:
     zone: Annotated[str, Name()] = ""
     """The failure domain: a rack, a room, or a machine with several nodes. A partition's replicas are in
     different zones if there are enough zones. By default each node is its own zone."""
+
+    listen: Annotated[str, ListenAddress()] = ""
+    """Where the node binds `port`, if that differs from the advertised address: in a container, behind NAT,
+    or while `host` does not resolve. `:PORT` means the top-level `listen`, or else every address."""
+
+    http_listen: Annotated[str, ListenAddress()] = ""
+    """Like `listen`, for `http_port`. Default: the top-level `http_listen`, or the host of `listen`."""
 
 
 @dataclass(frozen=True)
@@ -300,6 +309,13 @@ class Settings:
     insecure: Annotated[bool, Boolean()] = False
     """Whether nodes may listen on addresses that other machines can reach although `tls` or `auth` is
     missing. The log, `allsource status` and `launch` then report what is exposed."""
+
+    listen: Annotated[str, ListenHost()] = ""
+    """The host that nodes listen on unless their own `listen` names one. `0.0.0.0` is every IPv4 address,
+    and `::` every IPv6 and IPv4 address. By default a node listens on its `host`. May differ by machine."""
+
+    http_listen: Annotated[str, ListenHost()] = ""
+    """Like `listen`, for the HTTP API only."""
 
     partitions: Annotated[int, Count(1, 1024)] = 32
     """The number of logs that streams are hashed into. More partitions spread more evenly over many nodes,

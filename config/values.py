@@ -59,6 +59,7 @@ _HOST_PATTERN = re.compile(r"\*|(\*\.)?[A-Za-z0-9._-]{1,253}", re.ASCII)
 _HOST = re.compile(rf"(?=.{{1,253}}\Z){_LABEL}(?:\.{_LABEL})*\.?", re.ASCII)
 """RFC 1123, and the underscores that private networks use."""
 _ALL_DIGITS = re.compile(r"[0-9.]+", re.ASCII)
+_LISTEN_ADDRESS = re.compile(r"(?:\[(?P<ipv6>[^]]*:[^]]*)\]|(?P<host>[^:]*))(?::(?P<port>.*))?")
 
 EXAMPLE_SECRET = "change-me"
 """The prefix of the example secrets, which are public."""
@@ -218,6 +219,48 @@ class Host:
 
 
 @dataclass(frozen=True)
+class ListenHost:
+    """A host to listen on. An IPv6 address may be in brackets."""
+
+    allowed = 'a host name or an IP address without a port, such as 0.0.0.0 or "::"'
+
+    def parse(self, text: str) -> str:
+        host, port = split_listen_address(text)
+        if port or not host:
+            raise ValueError(text)
+        return host
+
+    def show(self, value: str) -> str:
+        return value
+
+
+@dataclass(frozen=True)
+class ListenAddress:
+    """A host to listen on, a port, or both. `split_listen_address` separates them."""
+
+    allowed = 'HOST, HOST:PORT or ":PORT", such as 0.0.0.0:7101 or "[::]:7101"'
+
+    def parse(self, text: str) -> str:
+        if not any(split_listen_address(text)):
+            raise ValueError(text)
+        return text
+
+    def show(self, value: str) -> str:
+        return value
+
+
+def split_listen_address(text: str) -> tuple[str, int]:
+    """The host and the port of a `ListenAddress`; empty or 0 if omitted. Raises `ValueError`."""
+    if is_ip_address(text):
+        return text, 0
+    match = _LISTEN_ADDRESS.fullmatch(text)
+    if match is None:
+        raise ValueError(text)
+    host, port = match["ipv6"] or match["host"], match["port"]
+    return host and Host().parse(host), 0 if port is None else Count(1, 65535).parse(port)
+
+
+@dataclass(frozen=True)
 class HostNames:
     """A list of host names. `*.name` matches every subdomain of a name, and `*` matches any name."""
 
@@ -345,6 +388,20 @@ def dsn_host(dsn: str) -> str:
     """The first host that a `Dsn` names; empty for the local server's socket."""
     given = parameters_of(dsn) if dsn else {}
     return (given.get("hostaddr") or given.get("host", "")).partition(",")[0].lower()
+
+
+def is_ip_address(host: str) -> bool:
+    """Whether the host needs no lookup."""
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def is_unspecified(host: str) -> bool:
+    """Whether the host is a wildcard address: `0.0.0.0` or `::`, in any spelling."""
+    return is_ip_address(host) and ipaddress.ip_address(host).is_unspecified
 
 
 def is_loopback(host: str) -> bool:

@@ -34,6 +34,7 @@ from allsource.cluster.protocol.user_proof import KnownUsers, NoUsers
 from allsource.cluster.transport.certificates import CertificateFiles, NodeCertificates
 from allsource.cluster.transport.peers import PeerLinks
 from allsource.cluster.transport.server import OUTGOING_BYTES_MAX, Server, worked_us
+from allsource.config.listening import http_listen_address, listen_address
 from allsource.config.schema import Limits, Settings
 from allsource.config.values import file_of, written_address
 from allsource.node.admission.accounts import Accounts
@@ -275,6 +276,7 @@ def build_node(
     )
     caps = caps_for(resource.getrlimit(resource.RLIMIT_NOFILE)[0], max(PEERS_EXPECTED, len(settings.nodes)))
     me = settings.node(node_id)
+    native_at, http_at = listen_address(settings, me), http_listen_address(settings, me)
     server = Server(
         NativeHandler(participation, users.named, accounts, instruments.refused)
         if users is not None
@@ -282,8 +284,7 @@ def build_node(
         _acceptor(
             settings, identity, bootstrap, address_book, incarnation_check, origins, users or NoUsers()
         ),
-        me.host,
-        me.port,
+        *native_at,
         on_peer=dialled_by,
         outgoing_bytes_max=_outgoing_bytes_max(settings.limits),
         held_bytes_max=settings.limits.held_bytes_max,
@@ -314,8 +315,7 @@ def build_node(
             audit,
             Admission(shares, accounts, clocks.steady, instruments.refused),
         ),
-        me.host,
-        me.http_port,
+        *http_at,
         limits=ListenerLimits(caps.http, settings.limits.held_bytes_max),
         certificates=certificates,
     )
@@ -416,7 +416,12 @@ def _http_app(
     )
     # The host names under which a browser may reach this node.
     hosts = Hosts(
-        [*(node.host for node in settings.nodes), socket.gethostname(), *settings.http.allowed_hosts],
+        [
+            *(node.host for node in settings.nodes),
+            socket.gethostname(),
+            http_listen_address(settings, settings.node(node_id))[0],
+            *settings.http.allowed_hosts,
+        ],
         only_for_browsers=settings.http.programs_use_any_host,
     )
     secrets = (settings.secret, settings.previous_secret)

@@ -23,6 +23,10 @@ COMPUTED = {
     "storage.dsn": "none",
     "nodes[].data_dir": "`data/CLUSTER_NAME/ID`",
     "nodes[].zone": "none",
+    "listen": "each node's `host`",
+    "http_listen": "the host of `listen`",
+    "nodes[].listen": "the top-level `listen`, and `port`",
+    "nodes[].http_listen": "the top-level `http_listen`, and `http_port`",
 }
 """Computed defaults, which test_load.py checks."""
 

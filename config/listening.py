@@ -1,0 +1,46 @@
+"""Where a node listens, and which node of a file belongs to this machine.
+
+`host`, `port` and `http_port` are advertised: peers and clients connect to them, and the cluster map holds
+them. The `listen` settings concern only the node's own sockets, and no other node learns them.
+"""
+
+from __future__ import annotations
+
+from allsource.config.schema import NodeSettings, Settings
+from allsource.config.values import is_ip_address, split_listen_address
+
+ALL_ADDRESSES = "::"
+"""Every IPv6 and IPv4 address of the machine."""
+
+
+def listen_address(settings: Settings, node: NodeSettings) -> tuple[str, int]:
+    """The host and port that the node binds for peers and native clients."""
+    host, port = split_listen_address(node.listen)
+    return host or settings.listen or (ALL_ADDRESSES if port else node.host), port or node.port
+
+
+def http_listen_address(settings: Settings, node: NodeSettings) -> tuple[str, int]:
+    """The host and port that the node binds for HTTP."""
+    host, port = split_listen_address(node.http_listen)
+    is_only_setting = port and not (node.listen or settings.listen)
+    default = ALL_ADDRESSES if is_only_setting else listen_address(settings, node)[0]
+    return host or settings.http_listen or default, port or node.http_port
+
+
+def nodes_named(settings: Settings, host_name: str) -> list[NodeSettings]:
+    """The nodes whose id or host is a machine's host name. If there are none, the nodes for which one of
+    the two names only adds a domain to the other: `db1` and `db1.example.com`."""
+    wanted = _canonical(host_name)
+
+    def names(node: NodeSettings) -> list[str]:
+        return [_canonical(name) for name in (node.id, node.host) if not is_ip_address(name)]
+
+    return [node for node in settings.nodes if wanted in names(node)] or [
+        node
+        for node in settings.nodes
+        if any(name.startswith(f"{wanted}.") or wanted.startswith(f"{name}.") for name in names(node))
+    ]
+
+
+def _canonical(name: str) -> str:
+    return name.lower().removesuffix(".")
