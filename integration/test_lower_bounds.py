@@ -38,7 +38,10 @@ SMOKE_TESTS = (
 def lower_bounds() -> dict[str, Version]:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = [
-        one for name, every in project["optional-dependencies"].items() if name != "dev" for one in every
+        one
+        for name, every in project["optional-dependencies"].items()
+        if name not in ("dev", "compile")  # tools, which no node or client imports
+        for one in every
     ]
     return {
         canonicalize_name(requirement.name): Version(bound.version)
