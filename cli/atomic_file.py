@@ -43,7 +43,7 @@ def _fill(descriptor: int, name: str, file: NewFile) -> None:
     with open(descriptor, "wb") as opened:
         opened.write(file.content)
         opened.flush()
-        if file.path.exists():  # may belong to the user that runs the node
+        if hasattr(os, "chown") and file.path.exists():  # may belong to the user that runs the node
             owner = file.path.stat()
             os.chown(name, owner.st_uid, owner.st_gid)
         os.chmod(name, file.mode)

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import signal
-import sys
 from collections.abc import Coroutine
+from contextlib import suppress
 from typing import Any, TypeVar
+
+from allsource.storage.concurrency.event_loop import new_event_loop
 
 _Result = TypeVar("_Result")
 
@@ -14,13 +16,8 @@ _Result = TypeVar("_Result")
 def run_loop(main: Coroutine[Any, Any, _Result]) -> _Result:
     """Run `main` to completion. Ctrl-C, SIGTERM and SIGHUP cancel it, so that it cleans up, and then raise
     `KeyboardInterrupt`."""
-    factory = None
-    if sys.platform != "win32":
-        import uvloop
-
-        factory = uvloop.new_event_loop
     received: list[signal.Signals] = []
-    with asyncio.Runner(loop_factory=factory) as runner:
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
             return runner.run(_until_signal(main, received))
         except asyncio.CancelledError:
@@ -37,11 +34,11 @@ async def _until_signal(main: Coroutine[Any, Any, _Result], received: list[signa
         received.append(number)
         task.cancel()
 
-    if sys.platform == "win32":
-        return await main
-    loop, numbers = asyncio.get_running_loop(), (signal.SIGTERM, signal.SIGHUP)
-    for number in numbers:
-        loop.add_signal_handler(number, stop, number)
+    loop, numbers = asyncio.get_running_loop(), []
+    with suppress(NotImplementedError):  # Windows, where the runner still handles Ctrl-C
+        for number in (getattr(signal, name) for name in ("SIGTERM", "SIGHUP") if hasattr(signal, name)):
+            loop.add_signal_handler(number, stop, number)
+            numbers.append(number)
     try:
         return await main
     finally:

@@ -1,23 +1,28 @@
-"""Checks before nodes start on PostgreSQL: the optional driver must be installed, and each node's schema
-name must be valid."""
+"""Checks before nodes start: this machine must be able to run them, their backend's driver must be
+installed, and on PostgreSQL each node's schema name must be valid."""
 
 from __future__ import annotations
 
 import click
 
+from allsource.config.backends import BACKENDS
 from allsource.config.schema import Settings
 from allsource.storage.model.errors import StorageFault
+from allsource.storage.platform import require_posix, require_rocksdb
 from allsource.storage.postgres.driver import driver, node_target
 
 
-def require_driver(settings: Settings) -> None:
-    """Raise `ClickException` if the driver is missing or a schema name is invalid."""
-    if not settings.storage.traits.in_server:
-        return
-    if (wrong := schema_fault(settings)) is not None:
+def require_driver(settings: Settings, backend: str | None = None) -> None:
+    """Raise `ClickException` if nodes cannot run here. `backend` overrides the one in the settings."""
+    traits = BACKENDS[backend] if backend else settings.storage.traits
+    if traits.in_server and (wrong := schema_fault(settings)) is not None:
         raise click.ClickException(wrong)
     try:
-        driver()
+        if traits.in_data_dir:
+            require_rocksdb()
+        require_posix("a node")
+        if traits.in_server:
+            driver()
     except StorageFault as error:
         raise click.ClickException(error.message) from None
 

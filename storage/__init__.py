@@ -7,6 +7,7 @@ Modules
     rocksdb/        the RocksDB backend
     postgres/       the PostgreSQL backend and repository
     open            opens a backend by name
+    platform        checks that this machine can run RocksDB and nodes
     files/          data directories, checkpoints, fsync and full disks
     migration/      converts data of log format 1, for every backend
     embedded/       the event store as a library, without a cluster

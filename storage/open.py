@@ -15,6 +15,7 @@ from allsource.storage.interface import Storage
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.errors import StorageFault
 from allsource.storage.model.partition import PARTITION_COUNT
+from allsource.storage.platform import require_rocksdb
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,9 +81,10 @@ _rocksdb_began_in = 0
 
 
 def check_rocksdb_can_run() -> None:
-    """Raise `StorageFault` if this process was forked from one that ran RocksDB. Its background threads do
-    not survive a fork, so any call that waits for them, such as closing, would hang."""
+    """Raise `StorageFault` if RocksDB is missing, or this process was forked from one that ran it. Its
+    background threads do not survive a fork, so any call that waits for them would hang."""
     global _rocksdb_began_in
+    require_rocksdb()
     if _rocksdb_began_in not in (0, os.getpid()):
         raise StorageFault(
             "this process was forked from one that had a RocksDB store open, so it cannot use"
@@ -99,12 +101,12 @@ def _open_memory(wanted: StorageOptions) -> Storage:
 
 
 def _open_rocksdb(wanted: StorageOptions) -> Storage:
-    from allsource.storage.rocksdb.options import RocksOptions
-    from allsource.storage.rocksdb.storage import claim_and_open
-
     if wanted.data_dir is None:
         raise StorageFault("the rocksdb backend needs a data_dir; set one for this node")
     check_rocksdb_can_run()
+    from allsource.storage.rocksdb.options import RocksOptions
+    from allsource.storage.rocksdb.storage import claim_and_open
+
     default = RocksOptions()
     return claim_and_open(
         wanted.data_dir,

@@ -72,9 +72,9 @@ class RocksDBEventStreamRepository(LogRepository):
         super().__init__(lambda: self._open(wanted.disk_free_bytes_min), limits=wanted)
 
     def _open(self, disk_free_bytes_min: int) -> Storage:
+        check_rocksdb_can_run()
         from allsource.storage.rocksdb.adoption import prepare_repository
 
-        check_rocksdb_can_run()
         return open_storage(
             backend="rocksdb",
             data_dir=self._path,

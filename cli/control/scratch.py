@@ -77,8 +77,7 @@ def copy_config(source: Path, directory: Path, backend: str | None = None) -> Pa
     """Copy the config file `source`, with free loopback ports and the data in `directory` or in new
     PostgreSQL schemas. Raises `ClusterFault` if an environment variable would override that."""
     settings = load_settings(source)
-    if not backend:
-        require_driver(settings)
+    require_driver(settings, backend)
     faults: list[Fault] = []
     top = read_document(source, faults)
     if top is None:

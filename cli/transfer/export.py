@@ -40,6 +40,7 @@ from allsource.client import Client, Event, Subscription
 from allsource.storage.model.errors import HistoryChanged, InvalidRequest
 from allsource.storage.model.groups import is_group_event
 from allsource.storage.model.subscriptions import Selection, selection_of
+from allsource.storage.platform import IS_POSIX
 from allsource.storage.subscriptions.subscription import Start
 
 SECTION_BYTES = 8 << 20
@@ -113,7 +114,7 @@ def export(
 
 def _claim(file: Path, opened: BinaryIO) -> None:
     """Lock the file against a concurrent export."""
-    if sys.platform == "win32":
+    if not IS_POSIX:
         return
     import fcntl
 

@@ -21,6 +21,7 @@ from allsource.cli.transfer.progress import reporting_outages
 from allsource.cli.transfer.selection import EndPositions, start_of, subscribed, type_options
 from allsource.client import Client, Event
 from allsource.storage.model.subscriptions import Selection, selection_of
+from allsource.storage.platform import IS_POSIX
 from allsource.storage.subscriptions.subscription import Start
 
 LAST = 10
@@ -183,7 +184,9 @@ async def _while_read() -> AsyncIterator[None]:
 
 
 def _pipe_of_output() -> int:
-    """The file descriptor of standard output if it is a pipe, else -1."""
+    """The file descriptor of standard output if it is a pipe that the loop can watch, else -1."""
+    if not IS_POSIX:
+        return -1
     try:
         output = sys.stdout.fileno()
         return output if stat.S_ISFIFO(os.fstat(output).st_mode) else -1

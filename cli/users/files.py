@@ -6,7 +6,6 @@ command changes all of them so that they can be copied to the nodes' machines.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import stat
 from collections.abc import Callable, Iterator
@@ -25,6 +24,10 @@ from allsource.config.values import file_of
 from allsource.node.admission.file import ENCODED_MAX, users_in
 from allsource.node.admission.users import User
 from allsource.storage.files.durable import FILE_MODE
+from allsource.storage.platform import IS_POSIX
+
+if IS_POSIX:
+    import fcntl
 
 _HEAD = "# Users and grants of the cluster {name}. Nodes reload this file automatically.\n"
 
@@ -106,7 +109,10 @@ def _mode_of(path: Path) -> int:
 
 @contextmanager
 def _locked(folder: Path) -> Iterator[None]:
-    """Lock the directory against other commands that change users."""
+    """Lock the directory against other commands that change users. Windows has no such lock."""
+    if not IS_POSIX:
+        yield
+        return
     opened = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         with suppress(OSError):  # a file system without locks for folders, such as NFS

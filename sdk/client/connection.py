@@ -19,9 +19,13 @@ from allsource.cluster.protocol.session import ClientSession, DiallerEvent, Resu
 from allsource.cluster.sockets.connection import Connection
 from allsource.storage.model.errors import AllsourceError, InvalidRequest
 
-if sys.platform == "linux":
+try:
     import fcntl
     import termios
+except ImportError:
+    _REPORTS_UNACKNOWLEDGED = False
+else:
+    _REPORTS_UNACKNOWLEDGED = sys.platform == "linux"
 
 
 class AlreadyConnected(Exception):
@@ -221,7 +225,7 @@ class NodeConnection(Connection[DiallerEvent]):
 
     def _unacknowledged(self) -> int:
         """Sent bytes that the peer's kernel has not acknowledged; 0 if the system does not report them."""
-        if sys.platform != "linux" or self._transport is None:
+        if not _REPORTS_UNACKNOWLEDGED or self._transport is None:
             return 0
         connected = self._transport.get_extra_info("socket")
         try:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 from uuid import uuid4
 
 import structlog
@@ -22,11 +22,14 @@ from structlog.typing import FilteringBoundLogger
 from allsource.cli.control.ports import LOOPBACK, free_ports
 from allsource.client import BlockingClient, Client
 from allsource.config.schema import AuthSettings, NodeSettings, Settings, StorageSettings
-from allsource.node.daemon import Node, start_node
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.model.arguments import seconds
 from allsource.storage.model.errors import AllsourceError
+from allsource.storage.platform import require_posix
 from allsource.testing.faults import Faults
+
+if TYPE_CHECKING:
+    from allsource.node.daemon import Node
 
 _ID = "test"
 _DELAY_S_MAX = 60.0
@@ -54,6 +57,7 @@ class MemoryNode:
         """The number of open `away` blocks."""
 
     def __enter__(self) -> Self:
+        require_posix("a node")
         self._thread.start()
         try:
             self._thread.wait(self._start())
@@ -122,6 +126,8 @@ class MemoryNode:
         self._thread.wait(acted())
 
     async def _start(self) -> None:
+        from allsource.node.daemon import start_node  # cannot be imported on Windows
+
         for attempt in range(1, _ATTEMPTS + 1):
             settings = self._settings()
             try:

@@ -3,10 +3,11 @@
 Modules
     threads      OS threads and wake-ups that also work under gevent and after the main thread has returned
     loop_thread  `LoopThread`: the event loop behind every blocking API
+    event_loop   uvloop where it is installed, for nodes and commands
     exiting      pauses the threads just before the interpreter finalizes
     background   restarts a background task after an unexpected exception
 
 Constraints
     The client imports this package, so it uses only the standard library and `model.errors`. It uses gevent
-    only if the application has applied gevent's monkey patches.
+    only if the application has applied gevent's monkey patches, and uvloop only on request.
 """

@@ -21,7 +21,6 @@ db/ is missing, the database is never re-created, because the node would lose it
 
 from __future__ import annotations
 
-import fcntl
 import os
 from pathlib import Path
 from uuid import uuid4
@@ -35,6 +34,10 @@ from allsource.storage.files.durable import (
 )
 from allsource.storage.files.format import FORMAT, FORMAT_NEW, Format, now_rfc3339, read_format
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory
+from allsource.storage.platform import IS_POSIX
+
+if IS_POSIX:  # elsewhere, `storage.platform` refuses before a directory is claimed
+    import fcntl
 
 _LOCK, _SYNCED, _DATABASE, _DAMAGED = "LOCK", "SYNCED", "db", "DAMAGED"
 CHECKPOINTS = "checkpoints"
@@ -122,7 +125,8 @@ def _forget_claims() -> None:
         os.close(_claimed.pop())
 
 
-os.register_at_fork(after_in_child=_forget_claims)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_claims)
 
 
 def claim_directory(

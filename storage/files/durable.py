@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,6 +10,10 @@ from pathlib import Path
 
 from allsource.storage.files.disk_full import disk_full, means_full
 from allsource.storage.model.errors import StorageFault
+from allsource.storage.platform import IS_POSIX
+
+if IS_POSIX:
+    import fcntl
 
 DIRECTORY_MODE, FILE_MODE = 0o700, 0o600
 """Private to the user regardless of the umask, because events may be confidential. The backend's files
@@ -22,7 +25,7 @@ _UNSUPPORTED = frozenset((errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.E
 def fsync(descriptor: int) -> None:
     """Make a file durable. On macOS, `os.fsync` leaves the data in the drive's cache, so this uses
     `F_FULLFSYNC` unless the file system lacks it. An I/O error is never retried (RULES.md rule 16)."""
-    command: int | None = getattr(fcntl, "F_FULLFSYNC", None)
+    command: int | None = getattr(fcntl, "F_FULLFSYNC", None) if IS_POSIX else None
     if command is not None:
         try:
             fcntl.fcntl(descriptor, command)
@@ -60,6 +63,8 @@ def _private(path: str, flags: int) -> int:
 
 def fsync_directory(path: Path) -> None:
     """Make the names in a directory durable (creating or renaming a file does not do so by itself)."""
+    if not IS_POSIX:  # Windows cannot open a directory
+        return
     directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fsync(directory)

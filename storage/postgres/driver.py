@@ -182,7 +182,7 @@ def _require_files(parameters: Mapping[str, str]) -> None:
 
 
 def _keep_alive(sock: socket.socket, target: Target) -> None:
-    if sock.family == socket.AF_UNIX or not target.number("keepalives"):
+    if sock.family == getattr(socket, "AF_UNIX", None) or not target.number("keepalives"):
         return
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, option in _SOCKET_OPTIONS.items():
