@@ -124,7 +124,10 @@ class NodeCertificates:
 
     def shown_by(self, transport: asyncio.BaseTransport) -> ProvenIdentities:
         """The identities in the other side's certificate; none if it presented no certificate."""
-        return _shown(transport.get_extra_info("ssl_object"), self._contexts, self._me.cluster_name)
+        connection = transport.get_extra_info("ssl_object")
+        if connection is None:
+            return ProvenIdentities()
+        return _shown(connection, self._contexts, self._me.cluster_name)
 
     def _read(self) -> Contexts:
         """Read the files, and check that peers would accept this node's certificate."""

@@ -8,6 +8,9 @@ A TLS handshake costs half a millisecond before the client has authenticated. A 
 therefore first a `PendingHandshake`, which can be evicted like any unauthenticated connection. Its
 handshake starts when its first bytes arrive, and only a few start per loop iteration. A client that does
 not use TLS gets an error in its own plaintext protocol.
+
+While a cluster moves to TLS, a listener may accept plaintext too. The first byte decides, and until it
+arrives and has its turn, both kinds of connection are a `PendingHandshake` under the same limits.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """`localhost` resolves to an IPv6 address even on a machine without IPv6."""
 
 _TLS_HANDSHAKE = b"\x16"
-"""The first byte of every TLS connection (RFC 8446 §5.1)."""
+"""The first byte of every TLS connection (RFC 8446 §5.1), and of no HTTP request or native HELLO."""
 
 
 class PendingHandshake:
@@ -106,6 +109,8 @@ class Encryption(NamedTuple):
     """Returns the context for each new connection."""
     plain_answer: bytes
     """The response to a client that does not use TLS."""
+    is_optional: bool = False
+    """Whether such a client is served instead."""
 
 
 class Listener:
@@ -251,7 +256,7 @@ class Listener:
             first = accepted.recv(1, socket.MSG_PEEK)
             if not first or pending.is_out:
                 raise ConnectionResetError("the connection ended before it sent any data")
-            if first != _TLS_HANDSHAKE:
+            if first != _TLS_HANDSHAKE and not self._encryption.is_optional:
                 _send_final(accepted, self._encryption.plain_answer)
                 raise ConnectionAbortedError("it does not speak TLS")
             pending.turn = self._handshakes.turn(1)
@@ -260,7 +265,11 @@ class Listener:
             accepted.close()
             self._acceptor.release_slot()
             raise
-        await self._connect(accepted, make, self._encryption.context())
+        if first == _TLS_HANDSHAKE:
+            await self._connect(accepted, make, self._encryption.context())
+        else:
+            self._acceptor.tls_ended(pending, "")
+            await self._connect(accepted, self._make)
 
     def _hold_off(self) -> None:
         if self._pause is None:

@@ -117,6 +117,7 @@ class Server:
         on_wrong_secret: Callable[[str], None] = lambda _origin: None,
         shares: FairShares | None = None,
         refusal_of: Callable[[ServerConnection], ProtocolError | None] = lambda _client: None,
+        on_plain: Callable[[Hello, str], Callable[[], None]] | None = None,
     ) -> None:
         """A `port` of 0 lets the system choose. Without `certificates`, TLS is off.
 
@@ -129,6 +130,8 @@ class Server:
         * `on_wrong_secret`: a connection from this source presented a wrong secret.
         * `shares`: the users' windows of requests in flight, shared with the other listeners.
         * `refusal_of`: returns the reason to reject an authenticated client, or None.
+        * `on_plain`: makes TLS optional. It is called when a connection without TLS has authenticated, with
+          its source, and returns a function to call when that connection ends.
         """
         self.handler = handler
         self.acceptor = acceptor
@@ -146,6 +149,8 @@ class Server:
         self._on_violation = on_violation
         self._on_wrong_secret = on_wrong_secret
         self._refusal_of = refusal_of
+        self._on_plain = on_plain
+        self._plain: dict[ServerConnection, Callable[[], None]] = {}
         self._connections_max = connections_max
         self._clients: set[ServerConnection] = set()
         self._accept_policy = AcceptPolicy(unauthenticated_max, on_error)
@@ -164,7 +169,9 @@ class Server:
 
         certificates, encryption = self.certificates, None
         if certificates is not None:
-            encryption = Encryption(lambda: certificates.now.peer_port, _PLAIN_ANSWER)
+            encryption = Encryption(
+                lambda: certificates.now.peer_port, _PLAIN_ANSWER, self._on_plain is not None
+            )
         listener = Listener(self._accept_policy, accept, backlog=BACKLOG, encryption=encryption)
         try:
             await listener.start(self.host, self.port)
@@ -232,6 +239,8 @@ class Server:
     def admitted(self, connection: ServerConnection, hello: Hello) -> None:
         """A handshake has succeeded. A peer's new connection replaces its old one."""
         self._accept_policy.known(connection)
+        if self._on_plain is not None and not connection.is_encrypted:
+            self._plain[connection] = self._on_plain(hello, connection.origin)
         if hello.role != PEER:
             full = len(self._clients) >= self._connections_max
             refusal = self._too_many() if full else self._refusal_of(connection)
@@ -280,6 +289,8 @@ class Server:
         self._clients.discard(connection)
         self._accept_policy.known(connection)
         self.memory.forget(connection)
+        if connection in self._plain:
+            self._plain.pop(connection)()
         if not self._connections:
             if self._stall_timer is not None:
                 self._stall_timer.cancel()

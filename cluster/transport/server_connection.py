@@ -143,6 +143,8 @@ class ServerConnection(Connection[ServerEvent]):
     """The source of the connection (`origin_of`), once it is connected."""
     user = ""
     """The user that a client authenticated as; empty if it used the client secret."""
+    is_encrypted = False
+    """Whether the connection uses TLS."""
 
     @property
     def hello(self) -> Hello | None:
@@ -209,7 +211,8 @@ class ServerConnection(Connection[ServerEvent]):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.origin = origin_of(transport.get_extra_info("peername"))
-        if self._server.certificates is not None:
+        self.is_encrypted = transport.get_extra_info("ssl_object") is not None
+        if self._server.certificates is not None and self.is_encrypted:
             self._session.show(self._server.certificates.shown_by(transport))
         super().connection_made(transport)
         self._server.opened(self)

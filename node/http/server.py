@@ -39,14 +39,17 @@ class HttpServer:
         limits: ListenerLimits | None = None,
         error_log: ClientErrorLog | None = None,
         certificates: NodeCertificates | None = None,
+        accepts_plain: bool = False,
     ) -> None:
-        """`port` 0 lets the system choose. Without `certificates` nothing is encrypted."""
+        """`port` 0 lets the system choose. Without `certificates` nothing is encrypted. With them,
+        `accepts_plain` makes TLS optional."""
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=SHUTDOWN_TIMEOUT_S)
         self._host = host
         self._port = port
         self._limits = limits or ListenerLimits()
         self._error_log = error_log or default_error_log()
         self._certificates = certificates
+        self._accepts_plain = accepts_plain
         self._http_listener: HttpListener | None = None
         self._listener: Listener | None = None
 
@@ -75,7 +78,7 @@ class HttpServer:
         http_listener = self._http_listener = HttpListener(self._limits, self._error_log, loop)
         certificates, encryption = self._certificates, None
         if certificates is not None:
-            encryption = Encryption(lambda: certificates.now.http, _PLAIN_ANSWER)
+            encryption = Encryption(lambda: certificates.now.http, _PLAIN_ANSWER, self._accepts_plain)
         self._listener = Listener(
             http_listener,
             lambda: HttpConnection(server, http_listener, loop, certificates),
