@@ -5,11 +5,12 @@ what users get. Nothing that a node needs in order to serve belongs here.
 
 Commands:
 - `basic` (status, append, read), `streams`, `groups`, `transfer` (tail, export, import)
-- `node`, `launch`, `members` (cluster), `configure` (config), `certs`, `users`
+- `init`, `node`, `launch`, `members` (cluster), `configure` (config), `certs`, `users`
 - `checkpoint`, `restore`, `verify`, `recover` (unsafe-recover), `drill`, `bench`
 
 Shared code:
 - `app` dispatches and reports errors; `loop` and `stdio` set up the process; `__main__` starts it
+- `config_file` finds the config file
 - `targets`, `web` and `trust` connect to a cluster; `control` runs nodes as local processes
 - `output`, `show` and `numbers` format output; `atomic_file` writes files
 - `append_input` reads the input of `append`; `records` splits JSON input, and `event_fields` parses it

@@ -25,6 +25,7 @@ TRACEBACK_VARIABLE = "ALLSOURCE_TRACEBACK"
 """Set it to see the traceback of an unexpected error (exit status 70)."""
 
 _COMMANDS = {
+    "init": ("init.command", "init"),
     "launch": ("launch.command", "launch"),
     "node": ("node", "node"),
     "status": ("basic", "status"),
@@ -65,7 +66,11 @@ class _LazyGroup(click.Group):
 @click.group(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="allsource", message="allsource %(version)s")
 def cli() -> None:
-    """Run and operate allsource, a partitioned event store replicated with Raft."""
+    """Run and operate allsource, a partitioned event store replicated with Raft.
+
+    To try it, run `allsource launch` in an empty directory. Without FILE or --config, commands use the
+    config file in $ALLSOURCE_CONFIG, then ./allsource.yaml, then config/three-nodes.yaml.
+    """
 
 
 def run(arguments: Sequence[str] | None = None) -> int:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from allsource.cli.config_file import config_argument
 from allsource.cli.output import echo, echo_json, note
 from allsource.cli.postgres_check import require_driver, schema_fault
 from allsource.cluster.transport.certificates import BadCertificates, CertificateFiles, read_contexts
@@ -31,7 +32,7 @@ def config() -> None:
 
 
 @config.command()
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@config_argument
 @click.option("--json", "as_json", is_flag=True, help="Print errors and warnings as JSON.")
 def check(file: Path, as_json: bool) -> int:
     """Validate a config file.
@@ -129,7 +130,7 @@ def _warnings(settings: Settings, file: Path) -> list[str]:
 
 
 @config.command()
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@config_argument
 def client_secret(file: Path) -> int:
     """Print the client secret of FILE's cluster.
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from allsource.cli.config_file import config_argument
 from allsource.cli.control.processes import die_with_parent
 from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.config.file_permissions import exposures
@@ -17,7 +18,7 @@ from allsource.config.schema import Settings
 
 
 @click.command()
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@config_argument
 @click.option(
     "--id",
     "node_id",

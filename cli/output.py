@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
+import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -54,6 +55,17 @@ def shown(path: Path) -> str:
 def to_type(*words: object) -> str:
     """An `allsource` command line, quoted so that it can be pasted into a shell."""
     return shlex.join(["allsource", *map(str, words)])
+
+
+def our_command(directory: Path | None = None) -> str:
+    """The command that runs `allsource` in `directory`, by default the current one: its name if it is on
+    the PATH, otherwise its path."""
+    ours = Path(sys.executable).with_name("allsource")
+    found = shutil.which("allsource")
+    if not ours.exists() or (found is not None and ours.samefile(found)):
+        return "allsource"
+    here = directory or Path.cwd()
+    return shlex.quote(str(ours.relative_to(here) if ours.is_relative_to(here) else ours))
 
 
 def echo_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:

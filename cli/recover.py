@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 import click
 
+from allsource.cli.config_file import config_argument
 from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
 from allsource.cluster.consensus.quorum import has_majority
@@ -64,7 +65,7 @@ Stop all remaining nodes and compare their tables. Recover each partition on the
 
 
 @click.command("unsafe-recover")
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@config_argument
 @click.option("--id", "node_id", required=True, help="The node to recover from; it must be stopped.")
 @click.option(
     "--partitions",

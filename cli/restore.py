@@ -12,6 +12,7 @@ import click
 from rich.console import Console
 from rich.progress import track
 
+from allsource.cli.config_file import EXISTING_FILE, SEARCH_ORDER, given_or_default
 from allsource.cli.numbers import ranges
 from allsource.cli.output import echo_json, note, say, shown, to_type
 from allsource.cluster.membership.changes import founding_map
@@ -34,9 +35,9 @@ from allsource.storage.model.times import rfc3339
 @click.option(
     "--into",
     "file",
-    required=True,
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="The config file of the new cluster.",
+    type=EXISTING_FILE,
+    callback=given_or_default,
+    help=f"The config file of the new cluster; by default {SEARCH_ORDER}.",
 )
 @click.option(
     "--id",

@@ -1,7 +1,7 @@
 """The options that select a cluster and the credentials for it.
 
 `--config FILE` selects the cluster by its config file, and `--node HOST:PORT` by a node's peer port. The
-default is `config/three-nodes.yaml`, if it exists.
+default is the file that `config_file` finds.
 
 The caller authenticates with an access token or the client secret (from `--secret-file` or the
 environment), or with a certificate. Without these, the secrets in the config file are used.
@@ -20,6 +20,8 @@ from typing import Any, NamedTuple
 
 import click
 
+from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE, find_config, require_config
+from allsource.cli.config_file import DEFAULT_CONFIG as DEFAULT_CONFIG
 from allsource.cli.web import PLAIN, Web, web_of
 from allsource.client import Client, tls_context
 from allsource.config.load import load_settings
@@ -27,16 +29,10 @@ from allsource.config.schema import Settings
 from allsource.config.text_file import NotText, read_text_file, trimmed
 from allsource.config.values import written_address
 
-DEFAULT_CONFIG = Path("config/three-nodes.yaml")
 SECRET_VARIABLE = "ALLSOURCE_SECRET"
 
-_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 _WITH_UNIT = re.compile(r"([0-9]*\.?[0-9]+) ?(ms|s|secs?|seconds?|m|mins?|minutes?|h|hours?)")
 _SECONDS = {"s": 1, "m": 60, "h": 3600}
-
-config_option = click.option(
-    "--config", type=_FILE, default=DEFAULT_CONFIG, show_default=True, help="The config file."
-)
 
 
 class Duration(click.FloatRange):
@@ -104,23 +100,25 @@ def connect(settings: Settings) -> Client:
 def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add the connection options to a command, which receives them as one `target`."""
 
-    @click.option("--config", type=_FILE, help=f"The config file; by default {DEFAULT_CONFIG}.")
+    @click.option("--config", type=EXISTING_FILE, help=CONFIG_HELP)
     @click.option(
         "--node", "nodes", multiple=True, metavar="HOST:PORT", help="A node's peer port; repeatable."
     )
     @click.option(
         "--secret-file",
-        type=_FILE,
+        type=EXISTING_FILE,
         help=f"File with an access token or the client secret. By default ${SECRET_VARIABLE}, then the"
         " secret in --config.",
     )
     @click.option(
-        "--ca", type=_FILE, help="CA certificates for verifying the nodes; enables TLS with --node."
+        "--ca", type=EXISTING_FILE, help="CA certificates for verifying the nodes; enables TLS with --node."
     )
     @click.option(
-        "--cert", type=_FILE, help="Client certificate to use instead of a token; needs --ca and --key."
+        "--cert",
+        type=EXISTING_FILE,
+        help="Client certificate to use instead of a token; needs --ca and --key.",
     )
-    @click.option("--key", type=_FILE, help="The private key of --cert.")
+    @click.option("--key", type=EXISTING_FILE, help="The private key of --cert.")
     @click.option(
         "--timeout",
         type=Duration(0.05, 600),
@@ -156,17 +154,16 @@ def find_target(
     tls_files: TlsFiles = NO_TLS_FILES,
 ) -> Target:
     """Resolve the connection options. Raises `UsageError` if something is missing."""
+    given = given_secret(secret_file)
     if config is None and not nodes:
-        if not DEFAULT_CONFIG.exists():
-            raise click.UsageError(
-                "no cluster specified: pass --config FILE, or --node HOST:PORT with an access token or"
-                " the client secret"
-            )
-        config = DEFAULT_CONFIG
+        config = require_config(
+            "--config FILE, or --node HOST:PORT with an access token or the client secret"
+        )
+    elif config is None and not given and tls_files.cert is None:  # with credentials, --node needs no file
+        config = find_config(example=False)
     known = _target_of(load_settings(config, as_client=True)) if config is not None else None
     if tls_files.cert is not None and tls_files.ca is None:
         raise click.UsageError("--cert needs --ca, the CA certificates for verifying the nodes")
-    given = given_secret(secret_file)
     is_certified = tls_files.cert is not None and not given
     secret = "" if is_certified else given or (known.secret if known else "")
     if not secret and not is_certified:

@@ -16,6 +16,7 @@ import click
 from rich.console import Console
 from rich.progress import Progress
 
+from allsource.cli.config_file import require_config
 from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.cli.output import echo_json, say, to_type
 from allsource.config.load import load_settings
@@ -44,9 +45,11 @@ def verify(file: Path | None, node_id: str | None, data_dir: Path | None, as_jso
     Verifies every record's CRC, checks that versions and positions have no gaps, and compares the indexes
     with a replay of the log. The exit status is 1 if anything is wrong.
 
-    Pass FILE and --id to check a stopped node. Pass --data-dir to check a checkpoint, or the directory of a
+    Pass --id to check a stopped node of FILE. Pass --data-dir to check a checkpoint, or the directory of a
     stopped node or a closed repository.
     """
+    if file is None and data_dir is None and node_id is not None:
+        file = require_config("FILE")
     if (file is None) == (data_dir is None) or (file is None) != (node_id is None):
         raise click.UsageError("specify either FILE and --id NODE, or --data-dir PATH")
     if data_dir is not None:

@@ -26,12 +26,14 @@ from allsource.cli.bench.report import (
     row,
 )
 from allsource.cli.bench.workloads import WORKLOADS, Bench
+from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE
 from allsource.cli.control.adopted import AdoptedNode
 from allsource.cli.control.cluster import ClusterProcess, Node
 from allsource.cli.control.scratch import Scratch
+from allsource.cli.init.files import found_or_temporary_config
 from allsource.cli.loop import run_loop
 from allsource.cli.output import echo, echo_json, echo_table, note, say
-from allsource.cli.targets import Duration, config_option, connect
+from allsource.cli.targets import Duration, connect
 from allsource.config.backends import BACKENDS
 from allsource.config.load import load_settings
 from allsource.storage.model.printable import printable_lines
@@ -40,7 +42,7 @@ _T = TypeVar("_T")
 
 
 @click.command()
-@config_option
+@click.option("--config", type=EXISTING_FILE, help=f"{CONFIG_HELP} Without one, three local nodes.")
 @click.option(
     "--workload",
     "names",
@@ -95,7 +97,7 @@ _T = TypeVar("_T")
 @click.option("--json", "json_", is_flag=True, help="Print the setup and results as JSON.")
 @click.option("--markdown", "markdown_", is_flag=True, help="Print the setup and results as Markdown.")
 def bench(
-    config: Path,
+    config: Path | None,
     names: tuple[str, ...],
     seconds: float,
     rounds: int,
@@ -122,6 +124,7 @@ def bench(
     if running:
         chosen = [name for name in chosen if name != "kill-owner"]
     with contextlib.ExitStack() as stack:
+        config = stack.enter_context(found_or_temporary_config(config, running=running))
         if running:
             path, place = config, Path(stack.enter_context(tempfile.TemporaryDirectory(dir=directory)))
         else:

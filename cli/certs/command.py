@@ -15,10 +15,10 @@ import click
 
 from allsource.cli.certs.places import Side, places_of, proposed_places
 from allsource.cli.certs.report import findings_json, show_done, show_findings
+from allsource.cli.config_file import FileFirstCommand, config_argument
 from allsource.cli.output import echo, echo_json, require_terminal, say, shown
 from allsource.config.values import Host, Name
 
-_FILE = click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 _SIDE = click.argument("side", type=click.Choice(["nodes", "clients"]))
 _AUTHORITY = click.option(
     "--authority",
@@ -69,7 +69,7 @@ _NAMES = click.option(
 
 
 @certs.command()
-@_FILE
+@config_argument
 @_AUTHORITY
 @_DAYS
 @_NAMES
@@ -93,8 +93,8 @@ def init(file: Path, authorities: Path | None, days: int, further: tuple[str, ..
     return 0
 
 
-@certs.command()
-@_FILE
+@certs.command(cls=FileFirstCommand)
+@config_argument
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
 @_AUTHORITY
 @_DAYS
@@ -114,8 +114,8 @@ def node(
     return 0
 
 
-@certs.command()
-@_FILE
+@certs.command(cls=FileFirstCommand)
+@config_argument
 @click.argument("name", callback=_named_by_kind(Name()))
 @click.option(
     "--out",
@@ -139,8 +139,8 @@ def client(file: Path, name: str, folder: Path, authorities: Path | None, days: 
     return 0
 
 
-@certs.command()
-@_FILE
+@certs.command(cls=FileFirstCommand)
+@config_argument
 @_SIDE
 @_AUTHORITY
 def new_authority(file: Path, side: Side, authorities: Path | None) -> int:
@@ -161,8 +161,8 @@ def new_authority(file: Path, side: Side, authorities: Path | None) -> int:
     return 0
 
 
-@certs.command()
-@_FILE
+@certs.command(cls=FileFirstCommand)
+@config_argument
 @_SIDE
 @_AUTHORITY
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
@@ -188,7 +188,7 @@ def drop_authority(file: Path, side: Side, authorities: Path | None, yes: bool) 
 
 
 @certs.command()
-@_FILE
+@config_argument
 @click.option("--id", "ids", multiple=True, metavar="ID", help="Only this node's files; repeatable.")
 @click.option("--json", "as_json", is_flag=True, help="Print the findings as JSON.")
 def check(file: Path, ids: tuple[str, ...], as_json: bool) -> int:

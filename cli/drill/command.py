@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from allsource.cli.config_file import CONFIG_HELP, EXISTING_FILE
 from allsource.cli.control.adopted import AdoptedNode
 from allsource.cli.control.cluster import ClusterFault, ClusterProcess
 from allsource.cli.control.scratch import Scratch
@@ -19,9 +20,10 @@ from allsource.cli.drill.readback import read_back
 from allsource.cli.drill.report import Report, report_json, round_line, verdict_lines
 from allsource.cli.drill.rounds import KILL, PAUSE, STOP, InjectedFault, run_round
 from allsource.cli.drill.writers import Clock, Writers
+from allsource.cli.init.files import found_or_temporary_config
 from allsource.cli.loop import run_loop
 from allsource.cli.output import echo_json, note, say
-from allsource.cli.targets import Duration, config_option, connect
+from allsource.cli.targets import Duration, connect
 from allsource.config.backends import BACKENDS
 from allsource.config.durability import losses_survived
 from allsource.config.load import load_settings
@@ -53,7 +55,7 @@ def drill() -> None:
 
 
 _OPTIONS = (
-    config_option,
+    click.option("--config", type=EXISTING_FILE, help=f"{CONFIG_HELP} Without one, three local nodes."),
     click.option(
         "--backend",
         type=click.Choice([name for name, traits in BACKENDS.items() if not traits.in_server]),
@@ -128,8 +130,15 @@ def pause_node(**options: Any) -> int:
     return _drill(PAUSE, **options)
 
 
-def _drill(fault: InjectedFault, *, as_json: bool, seed: int | None, **options: Any) -> int:
-    plan = _Plan(fault, seed=secrets.randbits(32) if seed is None else seed, **options)
+def _drill(
+    fault: InjectedFault, *, config: Path | None, as_json: bool, seed: int | None, **options: Any
+) -> int:
+    with found_or_temporary_config(config, running=options["running"]) as file:
+        plan = _Plan(fault, file, seed=secrets.randbits(32) if seed is None else seed, **options)
+        return _run(plan, as_json=as_json)
+
+
+def _run(plan: _Plan, *, as_json: bool) -> int:
     if plan.running:
         if plan.backend:
             raise click.UsageError("--running uses the cluster's own backend: leave out --backend")
@@ -161,7 +170,7 @@ def _feasible(plan: _Plan) -> _Plan:
     spared = losses_survived(settings)
     if plan.victims > spared:
         raise click.UsageError(
-            f"{plan.config} keeps each partition on {settings.replication_factor} of"
+            f"cluster {settings.cluster_name!r} keeps each partition on {settings.replication_factor} of"
             f" {len(settings.nodes)} nodes, which survives the loss of {spared}, not of {plan.victims}"
         )
     if not plan.fault.ends or BACKENDS[plan.backend or settings.storage.backend].survives_restart:

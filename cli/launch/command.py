@@ -12,7 +12,9 @@ from pathlib import Path
 
 import click
 
+from allsource.cli.config_file import EXISTING_FILE
 from allsource.cli.control.processes import NodeProcess, node_command
+from allsource.cli.init.files import found_or_created_config
 from allsource.cli.launch.lines import JsonDisplay, PlainDisplay, all_exited_message
 from allsource.cli.launch.supervisor import FAILURES_MAX, Child, Display, Supervisor
 from allsource.cli.launch.watch import watch
@@ -34,11 +36,16 @@ RESTART_HELP = (
 
 
 @click.command()
-@click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.argument("file", type=EXISTING_FILE, required=False)
 @click.option("--restart", is_flag=True, help=RESTART_HELP)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line for each occurrence.")
-def launch(file: Path, restart: bool, as_json: bool) -> int:
-    """Run every node of FILE on this machine until Ctrl-C."""
+def launch(file: Path | None, restart: bool, as_json: bool) -> int:
+    """Run every node of FILE on this machine until Ctrl-C.
+
+    If there is no config file, creates ./allsource.yaml for three nodes on free ports, as `allsource init`
+    does. Later commands in this directory use that cluster, and the next launch finds its events.
+    """
+    file = file or found_or_created_config()
     settings = load_settings(file)
     if restart and not settings.storage.traits.survives_restart:
         raise click.UsageError(

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import shlex
-import shutil
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from allsource.cli.config_file import CONFIG_VARIABLE, LOCAL_CONFIG
 from allsource.cli.control.status import together
 from allsource.cli.launch.supervisor import Child
-from allsource.cli.output import echo_json, note, say
+from allsource.cli.output import echo_json, note, our_command, say
 from allsource.config.durability import guarantee_of
 from allsource.config.network_exposure import exposure_of
 from allsource.config.schema import Settings
@@ -75,7 +75,9 @@ def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[st
         f"  {curl} {urls[0]}/v1/streams/hello/events -H content-type:application/json -d '{body}'",
         f"  {curl} {urls[len(urls) // 2]}/v1/streams/hello/events",
         f"  {curl} {urls[-1]}/v1/cluster",
-        f"  {our_command()} status --config {shlex.quote(str(config))}",
+        f"""  {our_command()} append hello '{{"name": "world"}}' --type Greeted{_config_option(config)}""",
+        f"  {our_command()} read hello{_config_option(config)}",
+        f"  {our_command()} status{_config_option(config)}",
         *warnings,
     ]
 
@@ -90,17 +92,14 @@ def unlaunched(children: Sequence[Child], config: Path) -> str:
     names = ", ".join(one.id for one in others)
     return (
         f"the cluster has members that this file does not name: {names}. To let one go:"
-        f" {our_command()} cluster remove {others[0].id} --config {shlex.quote(str(config))}"
+        f" {our_command()} cluster remove {others[0].id}{_config_option(config)}"
     )
 
 
-def our_command() -> str:
-    """The command that runs `allsource` here: its name if it is on the PATH, otherwise its path."""
-    ours = Path(sys.executable).with_name("allsource")
-    found = shutil.which("allsource")
-    if not ours.exists() or (found is not None and ours.samefile(found)):
-        return "allsource"
-    return shlex.quote(str(ours.relative_to(Path.cwd()) if ours.is_relative_to(Path.cwd()) else ours))
+def _config_option(config: Path) -> str:
+    """The option that selects this file, or "" if commands in this directory find it themselves."""
+    is_default = config == LOCAL_CONFIG and not os.environ.get(CONFIG_VARIABLE)
+    return "" if is_default else f" --config {shlex.quote(str(config))}"
 
 
 class PlainDisplay:

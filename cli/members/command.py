@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import click
 
+from allsource.cli.config_file import config_argument, config_option
 from allsource.cli.control.status import ClusterStatus
 from allsource.cli.loop import run_loop
 from allsource.cli.members.api import ClusterApi
@@ -15,15 +16,12 @@ from allsource.cli.members.progress import listening, living, progress, voters
 from allsource.cli.members.report import ADDRESS_COLUMNS, PLAN_COLUMNS, Planned, elsewhere, status_json
 from allsource.cli.members.screen import show, watch
 from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
-from allsource.cli.targets import config_option
 from allsource.cluster.membership import changes
 from allsource.cluster.membership.addresses import check_reachable
 from allsource.cluster.membership.cluster_map import ClusterMap
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.storage.model.errors import InvalidRequest
-
-_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 INTERRUPTED = 130
 
@@ -48,7 +46,7 @@ def _change_options(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 @cluster.command()
-@click.argument("file", type=_FILE)
+@config_argument
 @_change_options
 def apply(file: Path, **how: bool) -> int:
     """Change the membership to match FILE.

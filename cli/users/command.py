@@ -12,6 +12,7 @@ from typing import Any
 
 import click
 
+from allsource.cli.config_file import FileFirstCommand, config_argument
 from allsource.cli.output import echo, echo_json, echo_table, note, say, shown, to_type
 from allsource.cli.users.edit import UsersDocument, grant_in_file
 from allsource.cli.users.files import UsersFiles, users_files_of
@@ -24,7 +25,6 @@ from allsource.node.admission.file import users_in
 from allsource.node.admission.grants import ROLES, Role
 from allsource.node.admission.users import User
 
-_FILE = click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 _JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 _PATTERN = "A name, or a prefix followed by '*'; repeatable."
 
@@ -38,8 +38,8 @@ def users() -> None:
     """
 
 
-@users.command()
-@_FILE
+@users.command(cls=FileFirstCommand)
+@config_argument
 @click.argument("name")
 @click.option(
     "--role", "roles", type=click.Choice(ROLES), multiple=True, help="A role to grant; repeatable."
@@ -88,8 +88,8 @@ def add(
     return 0
 
 
-@users.command()
-@_FILE
+@users.command(cls=FileFirstCommand)
+@config_argument
 @click.argument("name")
 @click.option("--drop-old", is_flag=True, help="Revoke the older of two tokens instead of creating one.")
 def rotate(file: Path, name: str, drop_old: bool) -> int:
@@ -122,8 +122,8 @@ def rotate(file: Path, name: str, drop_old: bool) -> int:
     return 0
 
 
-@users.command()
-@_FILE
+@users.command(cls=FileFirstCommand)
+@config_argument
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 def remove(file: Path, names: tuple[str, ...]) -> int:
     """Remove users and close their connections."""
@@ -140,7 +140,7 @@ def remove(file: Path, names: tuple[str, ...]) -> int:
 
 
 @users.command("list")
-@_FILE
+@config_argument
 @_JSON
 def list_(file: Path, as_json: bool) -> int:
     """List the users and their grants."""
@@ -157,7 +157,7 @@ def list_(file: Path, as_json: bool) -> int:
 
 
 @users.command()
-@_FILE
+@config_argument
 @_JSON
 def check(file: Path, as_json: bool) -> int:
     """Validate the users file.

@@ -117,7 +117,13 @@ def test_a_foreign_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str])
 
 def test_one_thing_at_a_time(file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     data = ["--data-dir", str(tmp_path / "n1")]
-    for wrong in ([], [str(file)], ["--id", "n1"], [str(file), *data], [str(file), "--id", "n1", *data]):
+    for wrong in (
+        [],
+        [str(file)],
+        ["--id", "n1", *data],
+        [str(file), *data],
+        [str(file), "--id", "n1", *data],
+    ):
         assert run(["verify", *wrong]) == 2
         assert "FILE and --id NODE, or --data-dir PATH" in capsys.readouterr().err
 

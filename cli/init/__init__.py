@@ -1,0 +1,7 @@
+"""`allsource init`: creates the files of a new cluster.
+
+- `plan` chooses the nodes' addresses and renders the config file
+- `files` writes it, with the certificates, the first user and `.gitignore`
+- `steps` words the instructions that follow
+- `command` is the command line
+"""
