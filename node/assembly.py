@@ -75,10 +75,13 @@ from allsource.storage.model.errors import AllsourceError, ForeignDirectory, Sto
 from allsource.storage.model.identity import Identity
 from allsource.storage.open import open_storage
 
+_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+"""Only Linux has CLOCK_BOOTTIME. On macOS, CLOCK_MONOTONIC includes sleep."""
+
 
 def clock_us() -> int:
     """A monotonic clock in microseconds that also runs while the machine sleeps (RULES.md rule 19)."""
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1000
+    return time.clock_gettime_ns(_CLOCK) // 1000
 
 
 def wall_us() -> int:

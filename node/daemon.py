@@ -34,7 +34,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 
-import uvloop
 from structlog.typing import FilteringBoundLogger
 
 from allsource.cluster.budgets.descriptors import wanted
@@ -58,6 +57,7 @@ from allsource.node.replica.exit import (
     is_temporary,
 )
 from allsource.node.replica.quarantine import DamagedPartitions, Suspect
+from allsource.storage.concurrency.event_loop import new_event_loop
 from allsource.storage.interface import Remote, Storage
 from allsource.storage.migration.format1 import MIGRATED_FROM
 from allsource.storage.model.errors import AllsourceError, DiskFull, InvalidRequest, StorageFault
@@ -107,7 +107,7 @@ def run_node(
         _raise_descriptors()
         for sentence in warnings:
             log.warning(sentence)
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
             return runner.run(_run(settings, node_id, log, join, obsolete))
 
 
