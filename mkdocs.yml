@@ -49,6 +49,7 @@ nav:
       - Security: operating/security.md
       - Users: operating/users.md
       - TLS: operating/tls.md
+      - Secure a running cluster: operating/secure-running-cluster.md
       - Reverse proxy: operating/proxy.md
       - Audit log: operating/audit.md
   - Reference:

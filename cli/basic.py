@@ -20,6 +20,7 @@ from allsource.cli.append_input import (
     metadata_of,
     nothing_is_piped_in,
 )
+from allsource.cli.control.security import ask_members, echo_security, security_json
 from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows, owner_map
 from allsource.cli.groups import echo_groups, states_of_groups
 from allsource.cli.loop import run_loop
@@ -34,8 +35,8 @@ from allsource.config.backends import BACKENDS
 from allsource.storage.model.events import BINARY, JSON, Event, NewEvent, new_event_id
 
 GROUPS_S = 2.0
-"""How long `status` waits for consumer groups without `--timeout`. Short, because people run it on
-unhealthy clusters."""
+"""How long `status` waits for consumer groups, and for other nodes, without `--timeout`. Short, because
+people run it on unhealthy clusters."""
 PIPE_COLUMNS = 100
 """The width of the owner map when the output is not a terminal."""
 _TYPE = "Event"
@@ -45,18 +46,28 @@ _JSON = click.option("--json", "as_json", is_flag=True, help="Print JSON instead
 @click.command()
 @target_options
 @_JSON
-def status(target: Target, as_json: bool) -> int:
+@click.option(
+    "--security",
+    is_flag=True,
+    help="Ask every node for its TLS and authentication modes, and for its plain and anonymous callers."
+    " Implied if the responding node is in a transitional mode.",
+)
+def status(target: Target, as_json: bool, security: bool) -> int:
     """Show nodes, partitions and consumer group lag.
 
     The output is the view of the one node that responds.
     """
     is_default = click.get_current_context().get_parameter_source("timeout") is ParameterSource.DEFAULT
-    view, groups = run_loop(_status(target, GROUPS_S if is_default else target.timeout_s))
+    patience_s = GROUPS_S if is_default else target.timeout_s
+    view, groups = run_loop(_status(target, patience_s))
+    status, members = ClusterStatus.read(view), None
+    if security or status.transition:
+        members = run_loop(ask_members(target.web, status.nodes, patience_s))
     if as_json:
         behind = None if groups is None else {group.name: group.lag for group in groups}
-        echo_json({**view, "groups_behind": behind})
+        asked = {} if members is None else {"security": security_json(members)}
+        echo_json({**view, "groups_behind": behind, **asked})
         return 0
-    status = ClusterStatus.read(view)
     say(
         f"cluster {status.cluster!r} as {status.node} sees it; storage {status.storage}, durability"
         f" {status.durability}"
@@ -65,6 +76,8 @@ def status(target: Target, as_json: bool) -> int:
         say(f"{status.durability}: {status.durability_means}")
     if status.open_to_others:
         say(f"INSECURE: {status.open_to_others}")
+    if status.transition:
+        say(f"TRANSITIONAL: {status.transition}")
     for warning in status.clock_warnings:
         say(f"CLOCK: {warning}")
     echo_table("", NODE_COLUMNS, node_rows(status))
@@ -80,6 +93,8 @@ def status(target: Target, as_json: bool) -> int:
         say("consumer groups: currently unavailable")
     elif groups:
         echo_groups(groups)
+    if members is not None:
+        echo_security(members)
     return 0
 
 

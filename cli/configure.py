@@ -17,7 +17,7 @@ from allsource.config.describe import describe
 from allsource.config.durability import guarantee_of
 from allsource.config.file_permissions import exposures
 from allsource.config.load import ConfigFault, Fault, load_settings
-from allsource.config.network_exposure import exposure_of
+from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.values import file_of
 from allsource.node.admission.file import read_users
@@ -119,6 +119,8 @@ def _warnings(settings: Settings, file: Path) -> list[str]:
     found += dict.fromkeys(compat.notice(waiver.form) for waiver in settings.waived)
     if is_open := exposure_of(settings):
         found.append(f"INSECURE: {is_open}")
+    if transition := transition_of(settings):
+        found.append(f"TRANSITIONAL: {transition}")
     if absent := _missing(settings):  # not an error: the files may exist on the nodes' machines
         listed = ", ".join(f"{key} ({path})" for path, key in absent.items())
         found.append(f"not checked, because they cannot be read on this machine: {listed}")

@@ -10,7 +10,8 @@ from allsource.config.values import file_of
 
 
 def trust_of(settings: Settings) -> ssl.SSLContext | None:
-    """The TLS context for connecting to this cluster, or None without TLS. Raises `InvalidRequest`."""
-    if not settings.tls.is_on:
+    """The TLS context for connecting to this cluster, or None if some node may not accept TLS yet. Raises
+    `InvalidRequest`."""
+    if not settings.tls.is_dialled:
         return None
     return tls_context(file_of(settings.tls.peer_ca, settings.nodes[0].id))

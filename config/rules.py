@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from allsource.config.fields import fields_of
 from allsource.config.listening import http_listen_address, listen_address
-from allsource.config.network_exposure import exposure_of, reachable_nodes
-from allsource.config.schema import NODES_MAX, Limits, NodeSettings, Settings, TlsSettings
+from allsource.config.network_exposure import exposure_of, reachable_nodes, transition_of
+from allsource.config.schema import NODES_MAX, AuthSettings, Limits, NodeSettings, Settings, TlsSettings
 from allsource.config.values import EXAMPLE_SECRET, Secret, is_unspecified, written_duration, written_size
 
 EVENT_OVERHEAD_BYTES = 256
@@ -34,6 +34,13 @@ class Contradiction(NamedTuple):
     """The row of `compat.FORMS`, if release 8472666 accepted these settings."""
 
 
+_SECURE_OR_PRIVATE = (
+    "allowed: the sections `tls` (see `allsource certs init FILE`) and `auth` (see `allsource users add`), "
+    "or `insecure: true` on a network that nobody else uses"
+)
+_IN_TRANSITION = "allowed: `insecure: true` until both TLS and authentication are required"
+
+
 def contradictions(settings: Settings) -> Iterator[Contradiction]:
     """Every rule that the settings break."""
     yield from _two_keys(settings)
@@ -42,6 +49,7 @@ def contradictions(settings: Settings) -> Iterator[Contradiction]:
     yield from _storage(settings)
     yield from _secrets(settings)
     yield from _tls(settings.tls)
+    yield from _auth(settings.auth)
     yield from _check_exposure(settings)
     yield from _replication(settings)
     yield from _nodes(settings)
@@ -153,11 +161,20 @@ def _tls(tls: TlsSettings) -> Iterator[Contradiction]:
     """The TLS files must be set together or not at all."""
     needed = {"cert": tls.cert, "key": tls.key, "peer_ca": tls.peer_ca}
     missing = [name for name, path in needed.items() if not path]
-    if missing and (len(missing) < len(needed) or tls.ca):
+    if missing and (len(missing) < len(needed) or tls.ca or tls.mode):
         yield Contradiction(
-            tuple(f"tls.{name}" for name in (*missing, *needed, "ca")),
+            tuple(f"tls.{name}" for name in (*missing, *needed, "ca", "mode")),
             "missing; allowed: cert, key and peer_ca together, or none of them. `allsource certs init "
             "FILE` creates these files",
+        )
+
+
+def _auth(auth: AuthSettings) -> Iterator[Contradiction]:
+    if auth.anonymous and not auth.users_file:
+        yield Contradiction(
+            ("auth.users_file", "auth.anonymous"),
+            "missing, so `auth.anonymous` would have no effect; allowed: a users file (`allsource users "
+            "add` creates it), or no `auth.anonymous`",
         )
 
 
@@ -177,8 +194,7 @@ def _check_exposure(settings: Settings) -> Iterator[Contradiction]:
                 *_listen_keys(settings, node),
             ),
             f"missing, while {node.id} can be reached from other machines ({host}) and {told}; "
-            "allowed: the sections `tls` (see `allsource certs init FILE`) and `auth` (see `allsource "
-            "users add`), or `insecure: true` on a network that nobody else uses",
+            + (_IN_TRANSITION if transition_of(settings) else _SECURE_OR_PRIVATE),
             "insecure",
         )
 

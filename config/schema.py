@@ -189,10 +189,28 @@ class TlsSettings:
     ca: Annotated[str, File()] = ""
     """The CAs of the client certificates. Without it, clients present no certificate."""
 
+    mode: Annotated[str, Choice(("allow", "prefer", "require"))] = ""
+    """For turning on TLS in a running cluster, with one rolling restart per mode. Unset means `require`.
+
+    - `allow`: both ports accept TLS and plaintext. Nodes and commands connect without TLS.
+    - `prefer`: both ports accept TLS and plaintext. Nodes and commands connect only with TLS.
+    - `require`: both ports accept only TLS.
+    """
+
     @property
     def is_on(self) -> bool:
-        """Whether the nodes use TLS."""
+        """Whether the nodes accept TLS."""
         return bool(self.cert)
+
+    @property
+    def is_dialled(self) -> bool:
+        """Whether nodes and commands connect with TLS."""
+        return self.is_on and self.mode != "allow"
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether the nodes accept both TLS and plaintext."""
+        return self.is_on and self.mode in ("allow", "prefer")
 
     def files(self, node_id: str) -> tuple[Path, Path, Path, Path | None]:
         """A node's paths of `cert`, `key`, `peer_ca` and `ca`. The last is None if `ca` is unset."""
@@ -207,6 +225,16 @@ class AuthSettings:
     users_file: Annotated[str, File()] = ""
     """Names, tokens and grants of applications and people (`docs/operating/users.md`). If set, the HTTP API
     also requires a token or a certificate. Nodes reload a changed file automatically."""
+
+    anonymous: Annotated[str, Choice(("allow", "refuse"))] = ""
+    """For turning on users in a running cluster. With `allow`, an HTTP request without any credential has
+    the access that it has without `users_file`. An invalid credential is still rejected. Unset means
+    `refuse`."""
+
+    @property
+    def is_optional(self) -> bool:
+        """Whether the nodes accept both users and anonymous callers."""
+        return bool(self.users_file) and self.anonymous == "allow"
 
 
 @dataclass(frozen=True)
@@ -308,7 +336,7 @@ class Settings:
 
     insecure: Annotated[bool, Boolean()] = False
     """Whether nodes may listen on addresses that other machines can reach although `tls` or `auth` is
-    missing. The log, `allsource status` and `launch` then report what is exposed."""
+    missing or optional. The log, `allsource status` and `launch` then report what is exposed."""
 
     listen: Annotated[str, ListenHost()] = ""
     """The host that nodes listen on unless their own `listen` names one. `0.0.0.0` is every IPv4 address,
@@ -366,8 +394,8 @@ class Settings:
 
     @property
     def http_scheme(self) -> str:
-        """The URL scheme of the HTTP API."""
-        return "https" if self.tls.is_on else "http"
+        """The URL scheme with which commands reach the HTTP API."""
+        return "https" if self.tls.is_dialled else "http"
 
     def node(self, node_id: str) -> NodeSettings:
         """The node with this id. Raises `LookupError`, whose message lists the known ids."""

@@ -59,8 +59,8 @@ async def test_the_http_page_shows_the_actual_responses(clusters: Clusters, tmp_
 RUN_IN_ORDER = ("deploy", "upgrades", "backup-and-restore", "export-import", "membership", "monitoring")
 """The pages whose `sh` blocks run here, one after the other, against one cluster."""
 
-RUN_ELSEWHERE = ("audit", "tls", "users")
-"""The pages whose `sh` blocks have tests of their own under `tests/node`."""
+RUN_ELSEWHERE = ("audit", "tls", "users", "secure-running-cluster")
+"""The pages whose `sh` blocks have tests of their own, most of them under `tests/node`."""
 
 
 def test_every_operating_page_with_commands_is_run() -> None:

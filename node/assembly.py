@@ -35,9 +35,11 @@ from allsource.cluster.transport.certificates import CertificateFiles, NodeCerti
 from allsource.cluster.transport.peers import PeerLinks
 from allsource.cluster.transport.server import OUTGOING_BYTES_MAX, Server, worked_us
 from allsource.config.listening import http_listen_address, listen_address
+from allsource.config.network_exposure import transition_of
 from allsource.config.schema import Limits, Settings
 from allsource.config.values import file_of, written_address
 from allsource.node.admission.accounts import Accounts
+from allsource.node.admission.insecure_callers import InsecureCallers, Kind
 from allsource.node.admission.users import User
 from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.audit.trail import AuditTrail
@@ -135,6 +137,7 @@ def build_node(
     """
     loop, clocks = asyncio.get_running_loop(), Clocks(clock_us, wall_us)
     certificates = _certificates(settings, node_id, log)
+    dials_with = certificates if settings.tls.is_dialled else None
     metrics = LockFreeMetrics()
     instruments = Instruments(metrics)
     queue: LockFreeEventQueue[RequestContext] = LockFreeEventQueue(settings.limits.queue_capacity)
@@ -177,6 +180,8 @@ def build_node(
         node_id, members_of(settings), lambda: bootstrap.map, lambda peer: links.reached_at(peer)
     )
     participation.view.locate = address_book.locate
+    insecure = InsecureCallers(clocks.steady, partial(_log_insecure_call, ClientErrorLog(log)))
+    participation.view.insecure_callers = insecure
     incarnation_check = IncarnationCheck(
         bootstrap,
         log,
@@ -239,7 +244,7 @@ def build_node(
         _join_request(settings, node_id, identity),
         log,
         on_admitted=on_admitted,
-        certificates=certificates,
+        certificates=dials_with,
     )
     peer_events = PeerEvents(
         bootstrap,
@@ -275,7 +280,7 @@ def build_node(
         incarnation_check,
         origins,
         peer_events,
-        certificates,
+        dials_with,
     )
     caps = caps_for(resource.getrlimit(resource.RLIMIT_NOFILE)[0], max(PEERS_EXPECTED, len(settings.nodes)))
     me = settings.node(node_id)
@@ -301,6 +306,7 @@ def build_node(
         on_wrong_secret=lambda origin: audit.on_rejected("", origin, "connect", "wrong key or token"),
         shares=shares,
         refusal_of=partial(refusal_of, accounts),
+        on_plain=partial(_count_plain, insecure) if settings.tls.is_optional else None,
     )
     links.arriving_bytes = server.arriving_bytes
     if users is not None:
@@ -321,6 +327,7 @@ def build_node(
         *http_at,
         limits=ListenerLimits(caps.http, settings.limits.held_bytes_max),
         certificates=certificates,
+        accepts_plain=settings.tls.is_optional,
     )
     return Parts(
         storage, server, http, peer_events, joining, links, participation, users, trail, certificates
@@ -357,6 +364,14 @@ def _certificates(settings: Settings, node_id: str, log: FilteringBoundLogger) -
 
 def _log_rejected_connection(error_log: ClientErrorLog, why: str, origin: str) -> None:
     error_log.client("rejected a connection on the peer port", why=why, peer=origin)
+
+
+def _log_insecure_call(error_log: ClientErrorLog, kind: Kind, origin: str) -> None:
+    error_log.client(f"accepted a call that a stricter mode would reject ({kind})", peer=origin)
+
+
+def _count_plain(insecure: InsecureCallers, hello: Hello, origin: str) -> Callable[[], None]:
+    return insecure.begin("plain_peer" if hello.role == PEER else "plain_native", origin)
 
 
 def _log_ends(storage: Storage, partitions: int) -> list[LogEnd]:
@@ -443,10 +458,19 @@ def _http_app(
         proxies=Proxies(settings.http.trusted_proxies),
         callers=None
         if users is None
-        else Callers(users, client_secrets, secrets, audit, admission.accounts),
+        else Callers(
+            users,
+            client_secrets,
+            secrets,
+            audit,
+            admission.accounts,
+            allows_anonymous=settings.auth.is_optional,
+        ),
         audit=audit,
         admission=admission,
         founding_id=participation.view.founding_id,
+        insecure=participation.view.insecure_callers if transition_of(settings) else None,
+        counts_plain=settings.tls.is_optional,
     )
     app[COMPACT_RETRIES] = settings.http.compact_retries
     app[MSGPACK_VALUES] = settings.http.msgpack_data == "values"

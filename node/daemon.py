@@ -42,7 +42,7 @@ from allsource.config import compat
 from allsource.config.document import ConfigFault
 from allsource.config.durability import guarantee_of
 from allsource.config.file_permissions import is_open_to_others
-from allsource.config.network_exposure import exposure_of
+from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.upgraded import with_old_defaults
 from allsource.node.assembly import NodeRemoved, Parts, build_node, open_node_storage
@@ -292,6 +292,8 @@ async def start_node(
                 "this node is insecure" + (", as the configuration allows" if settings.insecure else ""),
                 means=is_open,
             )
+        if transition := transition_of(settings):
+            log.warning("this node is in a transitional mode; see `allsource status`", means=transition)
         return Node(parts, undo.pop_all())
 
 

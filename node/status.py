@@ -23,9 +23,10 @@ from allsource.cluster.membership.liveness import SUSPECT, UP
 from allsource.cluster.membership.registry import Readiness
 from allsource.cluster.membership.replica_names import node_of
 from allsource.config.durability import guarantee_of
-from allsource.config.network_exposure import exposure_of
+from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
+from allsource.node.admission.insecure_callers import InsecureCallers, InsecureCalls
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.consumer_groups.idle import IdleGroups
 from allsource.node.observe.prometheus import ClockMetrics, MembershipMetrics, PartitionMetrics
@@ -104,6 +105,8 @@ class NodeStatus:
         """Returns the cluster's founding id, or an empty string while it is unknown."""
         self.locate: Callable[[MapMember], Endpoint] = Endpoint.of
         """Returns the endpoint at which a member listens, which may differ from the one in the map."""
+        self.insecure_callers = InsecureCallers()
+        """The callers that this node accepts only in a transitional mode."""
         self._idle_groups = IdleGroups(settings.partitions, time.monotonic)
         self._recently_stored = shared(
             self._stored, lambda: None, lambda: int(time.monotonic() * 1e6), _STORED_BYTES_US
@@ -146,6 +149,8 @@ class NodeStatus:
             "durability": promise.durability,
             "durability_means": promise.meaning,
             "open_to_others": exposure_of(self._settings),
+            **_modes(self._settings),
+            "insecure_calls": self.insecure_calls(),
             "clock_warnings": member.clock_watch.warnings() if member is not None else [],
             "replication_factor": newest.replication_factor,
             "map_version": newest.version,
@@ -331,6 +336,15 @@ class NodeStatus:
         member = self._member()
         return member.clock_watch.figures if member is not None else ClockMetrics()
 
+    @property
+    def is_transitional(self) -> bool:
+        """Whether TLS or authentication is configured but optional."""
+        return bool(transition_of(self._settings))
+
+    def insecure_calls(self) -> list[InsecureCalls]:
+        """The calls that a stricter mode would reject."""
+        return self.insecure_callers.figures()
+
     def peer_states(self) -> Mapping[str, str]:
         """The state of every other node."""
         return {one.id: self._state(one.id) for one in self._map().members if one.id != self._node_id}
@@ -346,6 +360,15 @@ class NodeStatus:
         """The storage backend's own metrics, and those of the scrub."""
         member = self._member()
         return {**self._storage.properties(), **(member.scrub.figures() if member is not None else {})}
+
+
+def _modes(settings: Settings) -> dict[str, str]:
+    tls, auth = settings.tls, settings.auth
+    return {
+        "tls_mode": (tls.mode or "require") if tls.is_on else "off",
+        "auth_mode": ("optional" if auth.is_optional else "required") if auth.users_file else "off",
+        "transition": transition_of(settings),
+    }
 
 
 def _is_led(member: ServingNode, partition: int) -> bool:

@@ -82,6 +82,8 @@ class ClusterStatus:
     """Empty if the node is not a member yet, or runs a version without founding ids."""
     clock_warnings: tuple[str, ...] = ()
     """A sentence for each problem with a clock that the responding node sees."""
+    transition: str = ""
+    """A warning while the responding node accepts plain or anonymous callers besides secure ones."""
 
     @classmethod
     def read(cls, value: Mapping[str, Any]) -> ClusterStatus:
@@ -101,6 +103,7 @@ class ClusterStatus:
             value.get("open_to_others", ""),
             value.get("founding_id", ""),
             tuple(value.get("clock_warnings", ())),
+            value.get("transition", ""),
         )
 
     @property

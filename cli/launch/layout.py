@@ -68,6 +68,8 @@ def lines(overview: Overview, width: int) -> list[Line]:
     result: list[Line] = [[Span(f"ALARM: {alarm}", BAD)] for alarm in overview.alarms()]
     if overview.status is not None and overview.status.open_to_others:
         result.append([Span(f"INSECURE: {overview.status.open_to_others}", DOUBT)])
+    if overview.status is not None and overview.status.transition:
+        result.append([Span(f"TRANSITIONAL: {overview.status.transition}", DOUBT)])
     if overview.status is not None:
         result += [[Span(f"CLOCK: {warning}", DOUBT)] for warning in overview.status.clock_warnings]
     result += _table([_cells(overview, node) for node in overview.nodes], width)

@@ -32,7 +32,7 @@ HIDDEN_STREAM, HIDDEN_TYPE = "$hidden", "Hidden"
 """The placeholders for a hidden stream's name and its event types."""
 _AFTER_SYSTEM_STREAMS = f"{OWN}\U0010ffff"
 """Sorts after the name of every system stream."""
-_INSTRUMENTS = {"stored_bytes": 0}
+_INSTRUMENTS = {"stored_bytes": 0, "insecure_calls": None}
 _OF_PARTITION = {"commit_index": 0, "last_position": 0, "damaged": None}
 
 Reply = Callable[[Result | AllsourceError], None]
@@ -82,7 +82,7 @@ def _blank_chunk(count: int) -> Chunk:
 
 
 def _public_status(view: dict[str, Any]) -> dict[str, Any]:
-    """The cluster status with addresses and leaders, but without sizes and positions."""
+    """The cluster status with addresses and leaders, but without sizes, positions and other callers."""
     partitions = [{**one, **_OF_PARTITION} for one in view["partitions"]]
     moves = [
         {**move, "catching_up": [{**one, "missing_entries": None} for one in move["catching_up"]]}

@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import lru_cache
 
 import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
+from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
+from allsource.node.admission.insecure_callers import InsecureCallers
 from allsource.node.http.admission import Admission
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import Checkpoints, checkpoint_routes
@@ -70,6 +73,8 @@ def make_app(
     admission: Admission | None = None,
     founding_id: Callable[[], str] = str,
     proxies: Proxies | None = None,
+    insecure: InsecureCallers | None = None,
+    counts_plain: bool = False,
 ) -> web.Application:
     """Build the application.
 
@@ -83,11 +88,14 @@ def make_app(
     - `admission` applies per-user limits and fair queueing.
     - `founding_id` returns the cluster's founding id, or an empty string while this node has none.
     - `proxies` are the reverse proxies whose forwarding headers count.
+    - `insecure` counts the anonymous requests that `callers` admits and, with `counts_plain`, those without
+      TLS. It is set only in a transitional mode.
     """
     hosts, proxies = hosts or Hosts(), proxies or Proxies()
     every_answer = _every_answer(answered, default_error_log(), hosts, proxies, callers, founding_id)
     audit = audit or default_audit()
-    app = web.Application(middlewares=[every_answer], client_max_size=0)
+    counting = [] if insecure is None else [_counting(insecure, callers, counts_plain=counts_plain)]
+    app = web.Application(middlewares=[*counting, every_answer], client_max_size=0)
     subscriptions = Subscriptions(service, partitions, callers, admission)
     app.on_shutdown.append(subscriptions.close)
     routes = [*Streams(service, limits, partitions, admission).routes(), *subscriptions.routes()]
@@ -174,6 +182,21 @@ def _media_types(request: web.Request) -> tuple[str, ...]:
     path = request.rel_url.raw_path
     is_page = request.method != "POST" and path.endswith("/events") and path.count("/") == 4
     return PAGE_TYPES if is_page else _MEDIA_TYPES.get(path, VALUE_TYPES)
+
+
+def _counting(insecure: InsecureCallers, callers: Callers | None, *, counts_plain: bool) -> Middleware:
+    """The middleware of a transitional mode: counts the requests that a stricter mode would reject."""
+
+    @web.middleware
+    async def counting(request: web.Request, handler: Handler) -> web.StreamResponse:
+        with ExitStack() as calls:
+            if counts_plain and not request.secure:
+                calls.callback(insecure.begin("plain_http", origin_of((request.remote,))))
+            if callers is not None and callers.admits_anonymously(request):
+                calls.callback(insecure.begin("anonymous_http", origin_of((request.remote,))))
+            return await handler(request)
+
+    return counting
 
 
 def _every_answer(

@@ -9,6 +9,9 @@ The first of these credentials that is present decides::
 
 Only the probes need no credential. `ROLE_OF` gives the role that each route requires;
 `node.admission.authorization` decides on requests to the service.
+
+With `auth.anonymous: allow`, a request with none of the three is treated as in a cluster without users. A
+request with an invalid credential is always rejected.
 """
 
 from __future__ import annotations
@@ -97,7 +100,7 @@ class Caller(NamedTuple):
 
 _CALLER = web.RequestKey("caller", Caller)
 _ANYBODY = Caller(User("", grants=(Grant(frozenset(("ops",))),), has_key=True))
-"""The caller if there is no users file. Membership changes must still be signed."""
+"""The caller if there is no users file, and an anonymous one. Membership changes must still be signed."""
 
 
 def caller_of(request: web.BaseRequest) -> Caller:
@@ -117,18 +120,25 @@ class Callers:
         secrets: Sequence[str],
         audit: Audit,
         accounts: Accounts | None = None,
+        *,
+        allows_anonymous: bool = False,
     ) -> None:
         self.users = users
+        self._allows_anonymous = allows_anonymous
         self._accounts = accounts
         self._client_secrets = [one.encode() for one in client_secrets if one]
         self._secrets = secrets
         self._audit = audit
 
+    def admits_anonymously(self, request: web.Request) -> bool:
+        """Whether the request needs a credential, has none, and is admitted anyway."""
+        return self._allows_anonymous and not _has_credential(request) and _route_of(request) not in PROBES
+
     async def admit(self, request: web.Request) -> None:
         """Authenticate a request. Raises `Unauthorized`, or `AccessDenied` if the route's role is
         missing."""
         route = _route_of(request)
-        if route in PROBES:
+        if route in PROBES or self.admits_anonymously(request):
             return
         caller = await self._find(request)
         if caller is None:
@@ -189,6 +199,12 @@ class Callers:
             else "this cluster requires authentication: send 'Authorization: Bearer TOKEN' (`allsource "
             "users add` creates a token)"
         )
+
+
+def _has_credential(request: web.BaseRequest) -> bool:
+    """Whether the request presents any credential, valid or not."""
+    headers, certified = request.headers, connection_context_of(request).certified
+    return SIGNATURE_HEADER in headers or "Authorization" in headers or bool(certified)
 
 
 def _route_of(request: web.Request) -> str:

@@ -10,6 +10,8 @@ from typing import Annotated, Any, NotRequired, TypedDict
 
 from msgspec import Meta
 
+from allsource.node.admission.insecure_callers import InsecureCalls
+
 _Count = Annotated[int, Meta(ge=0)]
 _Number = Annotated[int, Meta(ge=1)]
 _Time = Annotated[str, Meta(extra_json_schema={"format": "date-time"})]
@@ -229,6 +231,12 @@ class ClusterView(TypedDict):
     durability: str
     durability_means: str
     open_to_others: str
+    tls_mode: Annotated[str, Meta(extra_json_schema={"enum": ["off", "allow", "prefer", "require"]})]
+    auth_mode: Annotated[str, Meta(extra_json_schema={"enum": ["off", "optional", "required"]})]
+    transition: Annotated[str, Meta(description="A warning while this node is in a transitional mode.")]
+    insecure_calls: Annotated[
+        list[InsecureCalls] | None, Meta(description="Null for a user without the role `ops` or `admin`.")
+    ]
     clock_warnings: list[str]
     replication_factor: int
     map_version: int

@@ -34,6 +34,7 @@ from prometheus_client.registry import Collector
 
 from allsource.cluster.consensus.leadership import FollowerMetrics
 from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
+from allsource.node.admission.insecure_callers import InsecureCalls
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.observe import metrics as names
 from allsource.node.observe.histogram import Histogram
@@ -116,6 +117,11 @@ class NodeView(Protocol):
     def membership_figures(self) -> MembershipMetrics: ...
 
     def clock_figures(self) -> ClockMetrics: ...
+
+    @property
+    def is_transitional(self) -> bool: ...
+
+    def insecure_calls(self) -> list[InsecureCalls]: ...
 
     @property
     def waiting_reads(self) -> int: ...
@@ -289,6 +295,7 @@ class _NodeCollector(Collector):
         yield from _groups(view.group_figures())
         yield _peers(view.peer_states())
         yield from _clocks(view.clock_figures())
+        yield from _transition(view)
         yield _gauge(
             "storage_pressure",
             "1 while this node would reject appends because its disk is too slow or nearly full. If it "
@@ -305,6 +312,28 @@ def _build() -> dict[str, str]:
 
 def _gauge(name: str, text: str, value: float) -> Metric:
     return GaugeMetricFamily(f"allsource_{name}", text, value)
+
+
+def _transition(view: NodeView) -> Iterator[Metric]:
+    yield _gauge(
+        "security_transitional",
+        "1 while tls.mode or auth.anonymous lets this node accept plain or anonymous callers.",
+        view.is_transitional,
+    )
+    total = CounterMetricFamily(
+        "allsource_insecure_calls",
+        "Native connections and HTTP requests that only a transitional mode accepts, by kind.",
+        labels=["kind"],
+    )
+    still_open = GaugeMetricFamily(
+        "allsource_insecure_calls_open",
+        "Open native connections and HTTP requests that only a transitional mode accepts, by kind.",
+        labels=["kind"],
+    )
+    for calls in view.insecure_calls():
+        total.add_metric([calls["kind"]], calls["total"])
+        still_open.add_metric([calls["kind"]], calls["open"])
+    yield from (total, still_open)
 
 
 def _clocks(clocks: ClockMetrics) -> Iterator[Metric]:

@@ -11,6 +11,7 @@ import pytest
 
 from allsource.cluster.consensus.leadership import FollowerMetrics
 from allsource.cluster.protocol.requests import AppendResult
+from allsource.node.admission.insecure_callers import InsecureCallers, InsecureCalls
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.observe import metrics as names
 from allsource.node.observe.metrics import LockFreeMetrics
@@ -38,6 +39,11 @@ class View:
     refuses_appends = True
     waiting_reads = 41
     damaged: Mapping[int, str] = MappingProxyType({5: "record 7 fails its CRC"})
+
+    is_transitional = False
+
+    def insecure_calls(self) -> list[InsecureCalls]:
+        return InsecureCallers().figures()
 
     def clock_figures(self) -> ClockMetrics:
         return ClockMetrics(-7.5, 60.0, 0.0)
