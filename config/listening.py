@@ -7,7 +7,7 @@ them. The `listen` settings concern only the node's own sockets, and no other no
 from __future__ import annotations
 
 from allsource.config.schema import NodeSettings, Settings
-from allsource.config.values import is_ip_address, split_listen_address
+from allsource.config.values import is_ip_address, is_unspecified, split_listen_address
 
 ALL_ADDRESSES = "::"
 """Every IPv6 and IPv4 address of the machine."""
@@ -25,6 +25,26 @@ def http_listen_address(settings: Settings, node: NodeSettings) -> tuple[str, in
     is_only_setting = port and not (node.listen or settings.listen)
     default = ALL_ADDRESSES if is_only_setting else listen_address(settings, node)[0]
     return host or settings.http_listen or default, port or node.http_port
+
+
+def local_address(settings: Settings, node: NodeSettings) -> tuple[str, int]:
+    """Where a native client on the node's own machine connects. The advertised address may work only from
+    outside."""
+    return _from_own_machine(settings, listen_address(settings, node), (node.host, node.port))
+
+
+def local_http_address(settings: Settings, node: NodeSettings) -> tuple[str, int]:
+    """Like `local_address`, for HTTP."""
+    return _from_own_machine(settings, http_listen_address(settings, node), (node.host, node.http_port))
+
+
+def _from_own_machine(
+    settings: Settings, bound: tuple[str, int], advertised: tuple[str, int]
+) -> tuple[str, int]:
+    if bound == advertised or settings.tls.is_on:  # a certificate names the advertised host
+        return advertised
+    host, port = bound
+    return "127.0.0.1" if is_unspecified(host) else host, port
 
 
 def nodes_named(settings: Settings, host_name: str) -> list[NodeSettings]:

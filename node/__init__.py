@@ -7,6 +7,7 @@ routing and consensus in `cluster`, formats and indexes in `storage`.
     assembly           builds a node from its components
     participation      whether the node has joined its cluster, and who serves requests until then
     status             the node's view of the cluster, its readiness, and the data for its metrics
+    loopback_watch     warns about host names that resolve to a loopback address
     checkpoints        backups of the node's store
     cut                the node's part in a consistent cut of all partitions, for checkpoints
     bootstrap/         founding and joining a cluster, and detecting stale data directories

@@ -13,13 +13,18 @@ from __future__ import annotations
 
 import os
 import signal
+import struct
 import subprocess
 import time
 from collections.abc import Callable
+from ipaddress import ip_address
 from pathlib import Path
 
 from allsource.cli.control.processes import cpu_seconds, node_command
+from allsource.config.listening import listen_address
+from allsource.config.load import load_settings
 from allsource.config.schema import NodeSettings
+from allsource.config.values import is_ip_address, is_unspecified
 
 _LISTEN = "0A"
 _SUPERVISOR_S = 3.0
@@ -30,22 +35,31 @@ _GONE_S = 10.0
 _POLL_S = 0.02
 
 
-def listener(port: int) -> int | None:
-    """The pid of this user's process that listens on a TCP port, if there is one (Linux)."""
-    inodes = {f"socket:[{inode}]" for inode in _listening_inodes(port)}
+def listener(port: int, host: str = "") -> int | None:
+    """The pid of this user's process that listens on a TCP port, if there is one (Linux). If `host` is an
+    IP address other than a wildcard, the process must listen on that address."""
+    inodes = {f"socket:[{inode}]" for inode in _listening_inodes(port, host)}
     for process in Path("/proc").iterdir() if inodes else ():
         if process.name.isdigit() and _holds(process / "fd", inodes):
             return int(process.name)
     return None
 
 
-def _listening_inodes(port: int) -> list[str]:
+def _is_one_address(host: str) -> bool:
+    return is_ip_address(host) and not is_unspecified(host)
+
+
+def _listening_inodes(port: int, host: str) -> list[str]:
+    wanted = ""
+    if _is_one_address(host):  # the kernel prints 32-bit words in the machine's byte order
+        wanted = "".join(f"{word:08X}" for (word,) in struct.iter_unpack("=I", ip_address(host).packed))
     found = []
     for table in ("tcp", "tcp6"):
         path = Path("/proc/net", table)
         for line in path.read_text().splitlines()[1:] if path.exists() else ():
             fields = line.split()
-            if fields[3] == _LISTEN and int(fields[1].rpartition(":")[2], 16) == port:
+            address, _, number = fields[1].rpartition(":")
+            if fields[3] == _LISTEN and int(number, 16) == port and wanted in ("", address):
                 found.append(fields[9])
     return found
 
@@ -93,12 +107,21 @@ class AdoptedNode:
     """A node that another program started, with the interface of `processes.NodeProcess`."""
 
     def __init__(self, settings: NodeSettings, config: Path) -> None:
-        """Raises `LookupError` if nobody listens on the node's port here."""
+        """Raises `LookupError` unless this node, and no other, listens on its port here."""
         self.node_id = settings.id
-        self._port = settings.port
+        cluster = load_settings(config)
+        self._host, self._port = listen_address(cluster, settings)
+        for other in cluster.nodes:
+            host, port = listen_address(cluster, other)
+            is_distinct = port != self._port or (host != self._host and _is_one_address(self._host))
+            if other.id != settings.id and not is_distinct:
+                raise LookupError(
+                    f"{settings.id} and {other.id} both listen on port {port}, so their processes cannot be"
+                    " told apart: do all nodes run on this machine?"
+                )
         self._config = config
         self._log = settings.data_dir.parent / f"{settings.id}.drill.log"
-        found = listener(self._port)
+        found = listener(self._port, self._host)
         if found is None:
             raise LookupError(
                 f"no process of this user listens on port {self._port}: is {settings.id} running here?"
@@ -132,10 +155,10 @@ class AdoptedNode:
                     start_new_session=True,
                 )
             _wait(self._listens, _LISTENS_S)
-        self._found(listener(self._port) or self.pid)
+        self._found(listener(self._port, self._host) or self.pid)
 
     def _listens(self) -> bool:
-        return listener(self._port) is not None
+        return listener(self._port, self._host) is not None
 
     def _is_started_again(self) -> bool:
         known = self._restarter

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol
@@ -23,6 +23,7 @@ from allsource.cli.control.status import ClusterStatus, founding_conflict
 from allsource.cli.web import web_of
 from allsource.cluster.membership.changes import founding_map
 from allsource.cluster.membership.placement import ReplicaSets
+from allsource.config.listening import local_address, local_http_address
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
@@ -68,8 +69,11 @@ class Node(Protocol):
     def cpu_seconds(self) -> float: ...
 
 
-def write_config(directory: Path, node_ids: list[str], **settings: Any) -> Path:
-    """Write `directory/cluster.yaml`: these nodes on free loopback ports, their data in `directory`."""
+def write_config(
+    directory: Path, node_ids: list[str], *, each_node: Mapping[str, str] | None = None, **settings: Any
+) -> Path:
+    """Write `directory/cluster.yaml`: these nodes on free loopback ports, their data in `directory`.
+    `each_node` has further settings of every node."""
     ports = free_ports(2 * len(node_ids))
     nodes = [
         {
@@ -78,6 +82,7 @@ def write_config(directory: Path, node_ids: list[str], **settings: Any) -> Path:
             "port": ports.pop(),
             "http_port": ports.pop(),
             "data_dir": str(directory / node_id),
+            **(each_node or {}),
         }
         for node_id in node_ids
     ]
@@ -149,12 +154,22 @@ class ClusterProcess:
     @property
     def addresses(self) -> list[str]:
         """`host:port` of the peer protocol, for clients."""
-        return [written_address(node.host, node.port) for node in self.settings.nodes]
+        return [written_address(*self.address_of(node_id)) for node_id in self.ids]
+
+    def address_of(self, node_id: str) -> tuple[str, int]:
+        """The host and port of a node's peer protocol. Only a node with a process here is local."""
+        node = self.settings.node(node_id)
+        return local_address(self.settings, node) if node_id in self.nodes else (node.host, node.port)
 
     def url(self, node_id: str, path: str = "") -> str:
         """The URL of `path` on a node's HTTP listener."""
         node = self.settings.node(node_id)
-        return self._web.url(written_address(node.host, node.http_port), path)
+        at = (
+            local_http_address(self.settings, node)
+            if node_id in self.nodes
+            else (node.host, node.http_port)
+        )
+        return self._web.url(written_address(*at), path)
 
     def replicas(self) -> ReplicaSets:
         """Each partition's target replicas in the newest cluster map seen so far, preferred leader

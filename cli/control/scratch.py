@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Any
 
 from allsource.cli.control.cluster import ClusterFault, write_config
+from allsource.cli.control.ports import LOOPBACK
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note
 from allsource.cli.postgres_check import require_driver
@@ -86,7 +87,7 @@ def copy_config(source: Path, directory: Path, backend: str | None = None) -> Pa
     del keys["nodes"]
     for section in ("tls", "auth"):
         keys.pop(section, None)  # no other clients, and the certificates name other hosts
-    for key in ("previous_secret", "previous_client_secret"):
+    for key in ("previous_secret", "previous_client_secret", "listen", "http_listen"):
         keys.pop(key, None)
     keys["secret"] = {"literal": settings.secret}  # a secret file's path may be relative to `source`
     keys["client_secret"] = {"literal": settings.client_secret}
@@ -104,7 +105,11 @@ def copy_config(source: Path, directory: Path, backend: str | None = None) -> Pa
         storage.pop("dsn", None)
     if storage:
         keys["storage"] = storage
-    return write_config(directory, [node.id for node in settings.nodes], **keys)
+    # The environment may set the top-level `listen`, and only a node's own setting overrides that.
+    each_node = (
+        {"listen": LOOPBACK, "http_listen": LOOPBACK} if settings.listen or settings.http_listen else None
+    )
+    return write_config(directory, [node.id for node in settings.nodes], each_node=each_node, **keys)
 
 
 def _plain(item: Item) -> Any:

@@ -104,7 +104,9 @@ async def read_back(cluster: ClusterProcess) -> ReadBackResult:
     async with AsyncExitStack() as closing:
         settings, tls = cluster.settings, trust_of(cluster.settings)
         for node in map(settings.node, cluster.present):
-            reader = DirectReader(node.host, node.port, settings.client_secret, settings.cluster_id, tls)
+            reader = DirectReader(
+                *cluster.address_of(node.id), settings.client_secret, settings.cluster_id, tls
+            )
             readers[node.id] = await closing.enter_async_context(reader)
         logs: dict[int, Log] = {}
         faults: list[Fault] = []

@@ -24,6 +24,7 @@ from allsource.cli.postgres_check import require_driver
 from allsource.cli.web import web_of
 from allsource.config.durability import guarantee_of
 from allsource.config.file_permissions import exposures
+from allsource.config.listening import local_address, local_http_address
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
@@ -84,8 +85,8 @@ def _children(settings: Settings, config: Path) -> list[Child]:
     return [
         Child(
             NodeProcess(node.id, node_command(config, node.id), output=subprocess.PIPE),
-            written_address(node.host, node.port),
-            f"{settings.http_scheme}://{written_address(node.host, node.http_port)}",
+            written_address(*local_address(settings, node)),
+            f"{settings.http_scheme}://{written_address(*local_http_address(settings, node))}",
             node.data_dir if settings.storage.traits.in_data_dir else None,
         )
         for node in settings.nodes

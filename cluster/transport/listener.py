@@ -18,13 +18,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import ipaddress
 import os
 import socket
 import ssl
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from allsource.cluster.sockets.resolver import Resolver
+from allsource.cluster.sockets.resolver import Resolver, is_ip_address
 from allsource.cluster.sockets.tls import why_no_tls
 from allsource.cluster.transport.accept_budget import AcceptBudget
 from allsource.cluster.transport.tls_throttle import PIECES_PER_ITERATION, IterationBudgets, encrypt
@@ -151,10 +152,13 @@ class Listener:
         return bool(self._sockets)
 
     async def start(self, host: str, port: int) -> None:
-        """Listen; raises `OSError`."""
+        """Listen; raises `OSError`. `::` is every IPv6 and IPv4 address, or every IPv4 address on a machine
+        without IPv6."""
+        # Two sockets instead of one dual-stack socket, which would report IPv4 clients as `::ffff:a.b.c.d`.
+        is_dual_stack = is_ip_address(host) and ipaddress.ip_address(host) == ipaddress.IPv6Address("::")
         found = [
             one
-            for ip in await Resolver().resolve(host)
+            for ip in (["0.0.0.0", "::"] if is_dual_stack else await Resolver().resolve(host))
             for one in socket.getaddrinfo(ip, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
         ]
         refusal = OSError(errno.EADDRNOTAVAIL, os.strerror(errno.EADDRNOTAVAIL))

@@ -314,14 +314,18 @@ class Server:
 
 def _cannot_listen(host: str, port: int, error: OSError) -> CannotListen:
     if isinstance(error, socket.gaierror):
-        advice = "that host name has no address; check `host` of the node"
+        advice = f"that host name has no address; {_CHECK_HOST}"
     else:
         advice = _ADVICE.get(error.errno or 0) or error.strerror or str(error)
     return CannotListen(f"cannot listen on {host}:{port}: {advice}", host=host, port=port)
 
 
+_CHECK_HOST = (
+    "check `host` of the node. In a container, behind NAT, or if the name appears later, set "
+    "`listen: 0.0.0.0`"
+)
 _ADVICE = {
     errno.EADDRINUSE: "the port is in use: is the node running already? Stop it, or choose another port",
     errno.EACCES: "this user may not open that port; choose one above 1023",
-    errno.EADDRNOTAVAIL: "this machine does not have that address; check `host` of the node",
+    errno.EADDRNOTAVAIL: f"this machine does not have that address; {_CHECK_HOST}",
 }

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import socket
 from collections.abc import Sequence
 
 from aiohttp import web
@@ -89,9 +91,13 @@ class HttpServer:
             await self._listener.start(self._host, self._port)
         except OSError as error:
             await self.stop()
+            advice = (
+                "check `http_listen` of the node"
+                if isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL
+                else "stop what uses the port, or give the node another http_port"
+            )
             raise AllsourceError(
-                f"cannot listen for HTTP on {self._host}:{self._port}: {error.strerror or error}; "
-                "stop what uses the port, or give the node another http_port"
+                f"cannot listen for HTTP on {self._host}:{self._port}: {error.strerror or error}; {advice}"
             ) from error
 
     async def stop(self) -> None:

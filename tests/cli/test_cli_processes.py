@@ -214,9 +214,9 @@ async def test_the_drill_never_starts_a_node_that_its_launch_restarts(
         began.append(asked)
         return [sys.executable, "-c", ""]
 
-    def look(port: int) -> int | None:
+    def look(port: int, host: str) -> int | None:
         looks.append(port)
-        return listener(port)
+        return listener(port, host)
 
     with monkeypatch.context() as patch:
         patch.setattr(adopted, "_SUPERVISOR_S", 0.0)
