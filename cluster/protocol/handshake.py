@@ -108,6 +108,8 @@ class Welcome:
     """Node id -> host and port. A client gets all members, and a peer all founders."""
     start: Start | None = None
     """For a peer: the acceptor's current start."""
+    compiled: bool | None = None
+    """For a peer: whether the acceptor runs compiled code; None if it did not say."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +163,8 @@ class AcceptorConfig:
     origins: OriginCheck = field(default_factory=NoOriginCheck, repr=False)
     deprecated_client_keys: tuple[str, ...] = field(default=(), repr=False, kw_only=True)
     """Further keys that prove the role client."""
+    compiled: bool | None = field(default=None, kw_only=True)
+    """Whether this node runs compiled code, which peers report in their status."""
 
     def keys_of(self, role: Role) -> list[str]:
         """The keys that prove the role, the newest first."""
@@ -256,6 +260,7 @@ class DiallerHandshake:
             body.limits,
             body.addresses,
             body.peer.start if body.peer is not None else None,
+            body.compiled,
         )
         if body.peer is None:
             config.origins.check_acceptor(body.node_id, Origin(body.founding_id, {}))
@@ -369,6 +374,7 @@ class AcceptorHandshake:
             _peer_part(me, config.memory, config.origins.origin()) if is_peer else None,
             {peer: start.incarnation for peer, start in self._remembered_starts.items()},
             "" if is_peer else config.origins.welcome_client(),
+            config.compiled,
         )
         hello = None
         if not is_peer:

@@ -115,13 +115,16 @@ class WelcomeBody:
     nonce."""
     founding_id: str = ""
     """For clients; a peer finds it in `peer`."""
+    compiled: bool | None = None
+    """For peers: whether the acceptor runs compiled code. None from a node of commit 103af6a."""
 
     def listed(self) -> tuple[Any, ...]:
         limits = {f.name: getattr(self.limits, f.name) for f in fields(self.limits)}
         told = (Kind.WELCOME, self.cluster_id, self.node_id, self.partition_count, limits, self.addresses)
         if self.peer is None:
             return (*told, self.founding_id) if self.founding_id else told
-        return (*told, self.peer.listed(), dict(self.remembers))
+        to_peer = (*told, self.peer.listed(), dict(self.remembers))
+        return to_peer if self.compiled is None else (*to_peer, self.compiled)
 
 
 class IdentityBody(NamedTuple):
@@ -297,7 +300,7 @@ def read_welcome(frame: list[Any], role: Role) -> WelcomeBody:
     if role == CLIENT:
         return replace(body, founding_id=_name(more[0])) if more and type(more[0]) is str else body
     match more:
-        case [list(peer), dict(remembers), *_]:
+        case [list(peer), dict(remembers), *later]:
             numbers = {_name(node): number for node, number in remembers.items()}
             check_uints(numbers.values())
         case _:
@@ -310,6 +313,7 @@ def read_welcome(frame: list[Any], role: Role) -> WelcomeBody:
         body.addresses,
         _read_peer(peer),
         numbers,
+        compiled=later[0] if later and type(later[0]) is bool else None,
     )
 
 

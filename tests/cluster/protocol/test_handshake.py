@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 import msgpack
@@ -662,3 +663,11 @@ def test_any_change_of_a_handshake_ends_it(data: st.DataObject) -> None:
 
     with pytest.raises(ProtocolError):
         whole()
+
+
+@pytest.mark.parametrize("compiled", [True, False, None])
+def test_only_a_peer_learns_whether_the_acceptor_is_compiled(compiled: bool | None) -> None:
+    """With None, the WELCOME has the layout of commit 103af6a."""
+    accept = replace(acceptor(), compiled=compiled)
+    assert run_handshake(dialler(), accept)[1].compiled is compiled
+    assert run_handshake(client(), accept)[1].compiled is None
