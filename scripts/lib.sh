@@ -1,15 +1,17 @@
-# Sourced by the other scripts. `ensure_venv` creates .venv in the checkout with exactly the packages that
-# requirements.lock pins, so the scripts run on a machine that has only Python.
+# Sourced by the other scripts. `ensure_venv` creates .venv in the checkout with the packages that a lock
+# file pins, so the scripts run on a machine that has only Python.
 
 set -euo pipefail
 
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
 VENV=$ROOT/.venv
+BUILD_DIR=$ROOT/build/compile # the tools, temporary files and log of the compiled build
 
 # Most container images disable the bytecode cache. Each node would then compile all its imports at every
 # start, which takes about 50% longer. Enable the cache, and keep it out of the source tree.
 unset PYTHONDONTWRITEBYTECODE
 export PYTHONPYCACHEPREFIX=$VENV/pycache
+export PIP_DISABLE_PIP_VERSION_CHECK=1
 
 fail() {
     printf '%s: %s\n' "${0##*/}" "$*" >&2
@@ -50,37 +52,66 @@ find_python() {
         "(PYTHON=/path/to/python names another)"
 }
 
-# The inputs of .venv: the lock file, the package metadata and the checkout's path.
+# The inputs of .venv: the lock file with this name, the package metadata and the checkout's path.
 wanted_stamp() {
-    cksum <"$ROOT/scripts/requirements.lock"
+    cksum <"$ROOT/scripts/$1.lock"
     cksum <"$ROOT/pyproject.toml"
     printf '%s\n' "$ROOT"
+}
+
+# Whether .venv has the packages of the lock file with this name.
+venv_has() {
+    [[ "$(cat "$VENV/stamp" 2>/dev/null)" == "$(wanted_stamp "$1")" ]] && ! is_other_python
+}
+
+# install_locked ENVIRONMENT NAME [OPTION...]
+# A lock file lists its packages with all their dependencies, so pip resolves nothing, and CI and every user
+# run the same versions. They also run the same files: the lock file has a hash for each, and pip rejects a
+# file without one.
+install_locked() {
+    "$1/bin/python" -m pip install --quiet --no-deps --require-hashes -r "$ROOT/scripts/$2.lock" "${@:3}" ||
+        fail "cannot install what scripts/$2.lock pins; pip's message is above"
+}
+
+create_environment() {
+    "$1" -m venv --clear "$2" ||
+        fail "cannot make $2; does $1 have the modules venv and ensurepip (Debian: python3-venv)?"
 }
 
 make_venv() {
     local python
     python=$(find_python)
     if is_other_python || ! usable "$VENV/bin/python"; then
-        "$python" -m venv --clear "$VENV" ||
-            fail "cannot make $VENV; does $python have the modules venv and ensurepip (Debian: python3-venv)?"
+        create_environment "$python" "$VENV"
     fi
-    # The lock file lists the build, runtime and development packages with all their dependencies, so pip
-    # resolves nothing, and CI and every developer run the same versions. They also run the same files:
-    # the lock file has a hash for each, and pip rejects a file without one.
-    export PIP_DISABLE_PIP_VERSION_CHECK=1
-    "$VENV/bin/python" -m pip install --quiet --no-deps --require-hashes \
-        -r "$ROOT/scripts/requirements.lock" ||
-        fail "cannot install what scripts/requirements.lock pins; pip's message is above"
+    install_locked "$VENV" "$1"
     "$VENV/bin/python" -m pip install --quiet --no-deps --no-build-isolation -e "$ROOT" ||
         fail "cannot install allsource itself; pip's message is above"
 }
 
+# Wait for a lock on the file that is open as descriptor 8. macOS has no flock, and goes on without a lock.
+lock_descriptor_8() {
+    ! command -v flock >/dev/null || flock 8 || true
+}
+
+# ensure_venv [runtime]: install everything, or only what running allsource needs. Nothing is ever removed.
 ensure_venv() {
-    local wanted
-    wanted=$(wanted_stamp)
-    if [[ "$(cat "$VENV/stamp" 2>/dev/null)" != "$wanted" ]] || is_other_python; then
-        printf 'Setting up %s (this once) ...\n' "$VENV" >&2
-        make_venv
-        printf '%s\n' "$wanted" >"$VENV/stamp"
+    local lock=${1:-requirements}
+    if venv_has requirements || venv_has "$lock"; then
+        return
     fi
+    {
+        lock_descriptor_8 # another script may be setting up the same .venv
+        if ! venv_has requirements && ! venv_has "$lock"; then
+            printf 'Setting up %s (this once) ...\n' "$VENV" >&2
+            make_venv "$lock"
+            wanted_stamp "$lock" >"$VENV/stamp"
+        fi
+    } 8<"$ROOT/scripts/lib.sh"
+}
+
+# The name of the compiled build that nodes lack and that this machine can make; empty if there is none.
+pending_build() {
+    PYTHONSAFEPATH=1 "$VENV/bin/python" -c \
+        'from allsource.node.compiled import building; print(building.pending())'
 }

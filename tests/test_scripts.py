@@ -7,6 +7,7 @@ import shutil
 import stat
 import subprocess
 import tomllib
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
+from allsource.node.compiled.building import MYPY_VERSION
 from tests import tiers
 
 ROOT = Path(__file__).resolve().parent.parent
@@ -23,8 +25,10 @@ FAKE_PYTHON = """\
 #!/bin/sh
 # `-m venv --clear DIR` makes a fake environment; everything is written down, except the version check.
 [ "$2" = 'import sys; print(sys.version)' ] && cat "$0.version" 2>/dev/null
+case "$2" in *building.pending*) cat "{log}.pending" 2>/dev/null ;; esac
 [ "$1" = -c ] && exit {verdict}
 echo "$*" >>"{log}"
+[ "${{10}}" != --target ] || mkdir -p "${{11}}"
 if [ "$2" = venv ]; then
     mkdir -p "$4/bin" && rm -f "$4/stamp" && cp "$0" "$4/bin/python"
     cat "$0.version" >"$4/bin/python.version" 2>/dev/null
@@ -82,7 +86,7 @@ class Checkout:
 
 
 INSTALL = [
-    "-m pip install --quiet --no-deps --require-hashes -r ROOT/scripts/requirements.lock",
+    "-m pip install --quiet --no-deps --require-hashes -r ROOT/scripts/runtime.lock",
     "-m pip install --quiet --no-deps --no-build-isolation -e ROOT",
 ]
 MAKE = ["-m venv --clear ROOT/.venv", *INSTALL]
@@ -104,7 +108,7 @@ def test_the_first_call_sets_up_and_the_second_starts_at_once(checkout: Checkout
     assert checkout.calls() == []
 
 
-@pytest.mark.parametrize("changed", ["pyproject.toml", "scripts/requirements.lock"])
+@pytest.mark.parametrize("changed", ["pyproject.toml", "scripts/runtime.lock"])
 def test_what_changed_is_installed_again(checkout: Checkout, changed: str) -> None:
     checkout.launch(checkout.python())
     checkout.calls()
@@ -112,6 +116,44 @@ def test_what_changed_is_installed_again(checkout: Checkout, changed: str) -> No
         file.write("# more\n")
     checkout.launch(checkout.python())
     assert checkout.calls() == INSTALL
+
+
+def test_the_tests_add_the_development_tools_and_launch_keeps_them(checkout: Checkout) -> None:
+    checkout.launch(checkout.python())
+    checkout.calls()
+    checkout.run("tool", checkout.python(), "ruff")
+    everything = [call.replace("runtime.lock", "requirements.lock") for call in INSTALL]
+    assert checkout.calls() == everything
+    checkout.launch(checkout.python())
+    checkout.run("tool", checkout.python(), "ruff")
+    assert checkout.calls() == []
+
+    with (checkout.root / "scripts/requirements.lock").open("a") as file:
+        file.write("# more\n")
+    checkout.launch(checkout.python())
+    checkout.run("tool", checkout.python(), "ruff")
+    assert checkout.calls() == [*INSTALL, *everything]
+
+
+@pytest.mark.skipif(shutil.which("flock") is None, reason="needs flock")
+def test_simultaneous_launches_set_up_once(checkout: Checkout) -> None:
+    python = checkout.python()
+    with ThreadPoolExecutor(4) as pool:
+        assert [done.returncode for done in pool.map(checkout.launch, [python] * 4)] == [0] * 4
+    assert checkout.calls() == MAKE
+
+
+def test_compiling_installs_its_tools_once_and_outside_the_venv(checkout: Checkout) -> None:
+    python = checkout.python()
+    build = "-P -m allsource.node.compiled.building"
+    checkout.run("compile", python)
+    assert checkout.calls() == [*MAKE, build], "there is nothing to compile"
+    checkout.log.with_suffix(".pending").write_text("digest")
+    checkout.run("compile", python)
+    tools = "-r ROOT/scripts/compile.lock --no-compile --target ROOT/build/compile/tools"
+    assert checkout.calls() == [f"-m pip install --quiet --no-deps --require-hashes {tools}", build]
+    checkout.run("compile", python)
+    assert checkout.calls() == [build]
 
 
 def test_a_moved_checkout_is_set_up_again(checkout: Checkout) -> None:
@@ -232,7 +274,7 @@ def test_the_commit_hooks_run_the_same_checks() -> None:
     "name",
     [
         *("scripts/launch", "scripts/test", "scripts/lock", "scripts/tool", "scripts/bill-of-materials"),
-        *("scripts/compile", ".ci/run"),
+        *("scripts/compile", "scripts/wheel", ".ci/run"),
     ],
 )
 def test_scripts_can_be_run(name: str) -> None:
@@ -241,9 +283,9 @@ def test_scripts_can_be_run(name: str) -> None:
     assert checked.stderr == ""
 
 
-def locked() -> dict[str, tuple[str, int]]:
+def locked(name: str = "requirements") -> dict[str, tuple[str, int]]:
     """The version and the number of hashes of each package in the lock."""
-    text = (ROOT / "scripts" / "requirements.lock").read_text().replace("\\\n", " ")
+    text = (ROOT / "scripts" / f"{name}.lock").read_text().replace("\\\n", " ")
     lines = [line for line in text.splitlines() if line and not line.startswith("#")]
     requirements = [Requirement(line.split(" --hash=")[0]) for line in lines]
     return {
@@ -274,6 +316,18 @@ def test_the_lock_has_what_pyproject_asks_for() -> None:
         assert requirement.specifier.contains(version), (
             f"{requirement} is locked as {version}: run scripts/lock"
         )
+
+
+def test_the_smaller_locks_are_parts_of_the_whole() -> None:
+    """Otherwise users would run other versions than the tests."""
+    whole, runtime, tools = locked(), locked("runtime"), locked("compile")
+    assert runtime.items() <= whole.items(), "run scripts/lock --keep"
+    assert tools.items() <= whole.items(), "run scripts/lock --keep"
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    needed = [*project["dependencies"], *project["optional-dependencies"]["postgres"]]
+    assert {canonicalize_name(Requirement(one).name) for one in needed} <= runtime.keys()
+    assert runtime.keys().isdisjoint({"mypy", "pytest", "ruff"})
+    assert tools["mypy"][0] == MYPY_VERSION
 
 
 def test_aiohttp_is_not_older_than_its_last_security_fixes() -> None:

@@ -8,7 +8,7 @@ source, which behaves the same but is slower. No other process loads a build: co
     loading    finds the build for this source, and makes a process import it
     lowering   rewrites the copy of the source that mypyc reads
     structs    run-time support for lowered classes
-    building   copies the source, and runs mypyc and the C compiler (`scripts/compile`)
+    building   copies the source, and runs mypyc and the C compiler (`allsource compile`)
 
 All modules form one library, so that they call each other directly. As a result, any change recompiles all
 of them. This package imports nothing else from allsource, because it runs before the rest is imported.

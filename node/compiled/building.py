@@ -1,7 +1,7 @@
 """Creates a build: lowers a copy of the source, translates it to C with mypyc, and compiles the C.
 
-`scripts/compile` runs this module. It needs a C compiler, Python's headers, and the version of mypy that
-the lock file pins. The output of other versions is untested.
+`scripts/compile` and `allsource compile` run this module. It needs a C compiler, Python's headers, and the
+packages of the extra `compile`.
 
 This module calls the compiler itself, because setuptools compiles a library's files one at a time.
 """
@@ -18,7 +18,8 @@ import sysconfig
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import chdir
-from importlib import import_module
+from importlib import import_module, metadata
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,9 @@ from allsource.node.compiled.modules import LIBRARY, MODULES
 
 FAILED, NO_TOOLS = 1, 3
 """Exit statuses."""
+
+MYPY_VERSION = "2.4.1"
+"""The version that the extra `compile` pins. mypyc can miscompile silently, so no other one is accepted."""
 
 _MYPY_INI = f"""
 [mypy]
@@ -52,6 +56,39 @@ def missing_tool() -> str:
     return ""
 
 
+def obstacle() -> str:
+    """Why this process cannot build and what to do about it, or an empty string."""
+    if missing := missing_tool():
+        return f"compiling requires {missing}"
+    try:
+        mypy = metadata.version("mypy")
+    except metadata.PackageNotFoundError:
+        mypy = ""
+    if mypy != MYPY_VERSION or find_spec("setuptools") is None:
+        other = f" (mypy {mypy} is installed, and is untested)" if mypy not in ("", MYPY_VERSION) else ""
+        install = shlex.join(
+            [sys.executable, "-m", "pip", "install", f"mypy=={MYPY_VERSION}", "setuptools"]
+        )
+        return f"compiling requires the extra `compile`{other}; install its packages with `{install}`"
+    builds = loading.ROOT / loading.BUILDS
+    folder = builds if builds.exists() else builds.parent
+    try:
+        tempfile.TemporaryFile(dir=folder).close()
+    except OSError as error:
+        return (
+            f"compiling requires write access to {folder} ({error.strerror}); run it as the user who"
+            " installed allsource, or install a compiled wheel"
+        )
+    return ""
+
+
+def pending() -> str:
+    """The name of the build that nodes lack; empty if they lack none, or this machine has no compiler."""
+    if not loading.is_wanted() or missing_tool() or (place := loading.place()).is_dir():
+        return ""
+    return place.name
+
+
 def build() -> None:
     """Build, and remove earlier builds. A lock ensures that only one process builds.
 
@@ -67,9 +104,16 @@ def build() -> None:
         if target.is_dir():
             return
         made = _compiled(_translated(copy))
-        for earlier in builds.iterdir():
-            shutil.rmtree(earlier)
-        shutil.copytree(made, builds / "half", copy_function=_copy_durably).rename(target)
+        _publish(made, target)
+
+
+def _publish(made: Path, target: Path) -> None:
+    """Replace all earlier builds. Even after an interruption, a folder with a build's name is whole."""
+    partial = target.with_name("partial")
+    shutil.rmtree(partial, ignore_errors=True)
+    for earlier in [path for path in target.parent.iterdir() if path.is_dir()]:
+        shutil.rmtree(earlier.rename(partial))
+    shutil.copytree(made, partial, copy_function=_copy_durably).rename(target)
 
 
 def _copied(copy: Path) -> Path:
@@ -128,20 +172,12 @@ def _copy_durably(source: str, target: str) -> None:
         os.fsync(file.fileno())
 
 
-def main() -> int:
-    """Build if there is no current build, reporting on standard error. Returns the exit status."""
-    if not loading.is_wanted() or loading.usable():
-        return 0
-    if missing := missing_tool():
-        print(
-            f"Nodes will run as pure Python, which is slower: compiling requires {missing}.",
-            file=sys.stderr,
-        )
-        return NO_TOOLS
-    print(
-        f"Compiling (a minute or two, needed once; set {loading.PURE_VARIABLE}=1 to skip) ...",
-        file=sys.stderr,
-    )
+def run() -> int:
+    """Build, reporting on standard error. Returns the exit status."""
+    if reason := obstacle():
+        print(f"Nodes will run as pure Python, which is slower: {reason}.", file=sys.stderr)
+        return NO_TOOLS if missing_tool() else FAILED
+    print("Compiling (a minute or two, needed once) ...", file=sys.stderr)
     try:
         build()
     except (OSError, ValueError, subprocess.CalledProcessError, SystemExit) as error:
@@ -152,4 +188,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(run() if loading.is_wanted() and not loading.usable() else 0)

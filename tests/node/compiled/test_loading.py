@@ -75,3 +75,36 @@ def test_a_failed_build_reports_why_and_leaves_no_files(root: Path) -> None:
     assert done.returncode == building.FAILED
     assert "pure Python: allsource.storage.model.entry.New: mypyc drops tag=1" in done.stderr
     assert list((root / loading.BUILDS).iterdir()) == []
+
+
+@pytest.mark.skipif(bool(building.missing_tool()), reason="nothing is built here")
+def test_a_missing_extra_or_an_untested_mypy_is_named(root: Path) -> None:
+    without_packages = python(root, "-S", *BUILD)
+    other = root.parent / "mypy-1.0.dist-info"
+    other.mkdir()
+    (other / "METADATA").write_text("Name: mypy\nVersion: 1.0\n")
+    untested = python(root, *BUILD)
+    for done in (without_packages, untested):
+        assert done.returncode == building.FAILED
+        assert f"pip install mypy=={building.MYPY_VERSION}" in done.stderr
+    assert "mypy 1.0" in untested.stderr
+
+
+@pytest.mark.skipif(bool(building.missing_tool()), reason="nothing is built here")
+def test_a_folder_that_cannot_be_written_is_named_before_the_build(root: Path) -> None:
+    (root / loading.BUILDS).touch()  # permissions would not stop root
+    done = python(root, *BUILD)
+    assert done.returncode == building.FAILED
+    assert f"write access to {root / loading.BUILDS}" in done.stderr
+    assert "Compiling" not in done.stderr
+
+
+def test_a_build_replaces_earlier_and_interrupted_ones(tmp_path: Path) -> None:
+    for folder in ("made", "built/earlier", "built/partial"):
+        (tmp_path / folder).mkdir(parents=True)
+        (tmp_path / folder / f"{Path(folder).name}.so").touch()
+    building._publish(tmp_path / "made", tmp_path / "built/new")
+    assert sorted((tmp_path / "built").rglob("*")) == [
+        tmp_path / "built/new",
+        tmp_path / "built/new/made.so",
+    ]
