@@ -24,6 +24,11 @@ FAILED, USAGE, DEFECT, INTERRUPTED = 1, 2, 70, 130
 TRACEBACK_VARIABLE = "ALLSOURCE_TRACEBACK"
 """Set it to see the traceback of an unexpected error (exit status 70)."""
 
+_NO_CRYPTOGRAPHY = (
+    "creating and checking certificates needs the package cryptography, which is not installed; run: pip"
+    " install --prefer-binary cryptography, or use this command on another machine (docs/platforms.md)"
+)
+
 _COMMANDS = {
     "init": ("init.command", "init"),
     "launch": ("launch.command", "launch"),
@@ -99,6 +104,8 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except OSError as error:
         return _report_error(str(error), FAILED)
     except Exception as error:  # a bug: print one line and how to get the traceback
+        if isinstance(error, ModuleNotFoundError) and (error.name or "").startswith("cryptography"):
+            return _report_error(_NO_CRYPTOGRAPHY, FAILED)
         if os.environ.get(TRACEBACK_VARIABLE):
             raise
         what = " ".join(str(error).split())

@@ -11,6 +11,7 @@ import click
 from allsource.cli.config_file import config_argument
 from allsource.cli.control.processes import die_with_parent
 from allsource.cli.legacy_data_dir import reject_misplaced_data
+from allsource.cli.postgres_check import require_platform
 from allsource.config.file_permissions import exposures
 from allsource.config.listening import nodes_named
 from allsource.config.load import load_settings
@@ -48,6 +49,7 @@ def node(file: Path, node_id: str | None, join: tuple[str, ...], obsolete: str) 
     """
     is_child = die_with_parent()
     settings = load_settings(file)
+    require_platform(settings.storage.traits)
     if node_id is None:
         node_id = _id_of_this_machine(settings, file)
     known = [one.id for one in settings.nodes]

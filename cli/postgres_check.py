@@ -5,11 +5,18 @@ from __future__ import annotations
 
 import click
 
-from allsource.config.backends import BACKENDS
+from allsource.config.backends import BACKENDS, Traits
 from allsource.config.schema import Settings
 from allsource.storage.model.errors import StorageFault
 from allsource.storage.platform import require_posix, require_rocksdb
 from allsource.storage.postgres.driver import driver, node_target
+
+
+def require_platform(traits: Traits) -> None:
+    """Raise `StorageFault` if this platform cannot run a node with such a backend."""
+    if traits.in_data_dir:
+        require_rocksdb()
+    require_posix("a node")
 
 
 def require_driver(settings: Settings, backend: str | None = None) -> None:
@@ -18,9 +25,7 @@ def require_driver(settings: Settings, backend: str | None = None) -> None:
     if traits.in_server and (wrong := schema_fault(settings)) is not None:
         raise click.ClickException(wrong)
     try:
-        if traits.in_data_dir:
-            require_rocksdb()
-        require_posix("a node")
+        require_platform(traits)
         if traits.in_server:
             driver()
     except StorageFault as error:

@@ -28,6 +28,7 @@ import click
 from allsource.cli.config_file import config_argument
 from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.cli.output import echo_json, echo_table, note, require_terminal, say, to_type
+from allsource.cli.postgres_check import require_platform
 from allsource.cluster.consensus.quorum import has_majority
 from allsource.cluster.consensus.validation import MISSED_TERMS_MAX, SURPLUS
 from allsource.cluster.membership.changes import by_id, is_awaited
@@ -36,7 +37,6 @@ from allsource.cluster.membership.recovery import recovered, without_copy
 from allsource.cluster.membership.replica_names import copy_of, node_of, replica_name
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
-from allsource.node.assembly import open_node_storage
 from allsource.node.bootstrap.join_state import Bootstrap
 from allsource.node.bootstrap.migrated import founding_map_for
 from allsource.node.reconcile.local_replicas import LocalReplicas
@@ -94,6 +94,7 @@ def unsafe_recover(
     consider `allsource restore`.
     """
     settings = load_settings(file)
+    require_platform(settings.storage.traits)
     storage = _open(settings, file, node_id)
     try:
         # First: in a store that was just migrated, this also records which copies the node keeps.
@@ -189,6 +190,8 @@ def _open(settings: Settings, file: Path, node_id: str) -> Storage:
     if settings.storage.traits.in_data_dir and read_format(path) is None:
         reject_misplaced_data(settings, file, [node_id])
         raise click.UsageError(f"{path} holds no data; there is nothing to recover")
+    from allsource.node.assembly import open_node_storage  # cannot be imported on Windows
+
     return open_node_storage(settings, node_id)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
+from importlib.util import find_spec
 from pathlib import Path
 from uuid import uuid4
 
@@ -26,6 +27,7 @@ from allsource.storage.files.format import Format
 from allsource.storage.model.forced import COPY_OFFSET
 from allsource.storage.model.restore_point import RestorePoint
 from allsource.storage.model.times import rfc3339
+from allsource.storage.platform import require_rocksdb
 
 
 @click.command()
@@ -67,6 +69,7 @@ def restore(
     in FILE. The number of nodes can change; the number of partitions cannot. To keep using certificates,
     users and tokens, keep `cluster_name` and set a new `cluster_id`. Then start the cluster as usual.
     """
+    require_rocksdb()
     from allsource.storage.rocksdb.restoring import Place, Restoring
 
     settings = load_settings(file)
@@ -143,7 +146,7 @@ def _guarantee(point: RestorePoint, omitted: int, rewound: Sequence[str]) -> Ite
 
 def _missing_prerequisites(settings: Settings, file: Path, node_ids: Sequence[str]) -> Iterator[str]:
     """Describe problems with the files that these nodes need and that checkpoints do not contain."""
-    if settings.tls.is_on:
+    if settings.tls.is_on and find_spec("cryptography"):
         from allsource.cli.certs.checking import check
         from allsource.cli.certs.places import places_of
 

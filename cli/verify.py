@@ -19,6 +19,7 @@ from rich.progress import Progress
 from allsource.cli.config_file import require_config
 from allsource.cli.legacy_data_dir import reject_misplaced_data
 from allsource.cli.output import echo_json, say, to_type
+from allsource.cli.postgres_check import require_platform
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.node.replica.quarantine import remembered
@@ -26,6 +27,7 @@ from allsource.storage.files.directory import DataDirectory, claim_existing, cla
 from allsource.storage.files.format import read_format
 from allsource.storage.interface import Storage
 from allsource.storage.model.errors import BEGIN_ANEW, Corrupt, StorageFault
+from allsource.storage.platform import require_rocksdb
 
 FAULTS_SHOWN = 20
 """How many faults per partition are printed; the rest are only counted."""
@@ -103,6 +105,7 @@ class Finding(NamedTuple):
 
 def _node(file: Path, node_id: str) -> Subject:
     settings = load_settings(file)
+    require_platform(settings.storage.traits)
     known = [one.id for one in settings.nodes]
     if node_id not in known:
         raise click.UsageError(f"{file} has no node {node_id!r}; it has {', '.join(known)}")
@@ -142,6 +145,7 @@ def _open_node(settings: Settings, file: Path, node_id: str) -> Storage:
 
 
 def _directory(path: Path) -> Subject:
+    require_rocksdb()
     directory = claim_existing(path, read_only=True)
     found = directory.format
     taken = found.checkpoint.taken if found.checkpoint is not None else None
@@ -167,11 +171,9 @@ def _open(directory: DataDirectory) -> Storage:
 
 def _faults_of_meta(storage: Storage) -> list[str]:
     """Faults in the node's metadata about itself and its peers, without which it cannot start."""
-    from allsource.storage.rocksdb.storage import RocksStorage
-
     try:
-        if isinstance(storage, RocksStorage):
-            storage.check_meta()
+        if check_meta := getattr(storage, "check_meta", None):  # only RocksDB has it
+            check_meta()
     except Corrupt as fault:
         return [fault.message]
     return []
