@@ -51,6 +51,7 @@ _COMMANDS = {
     "unsafe-recover": ("recover", "unsafe_recover"),
     "drill": ("drill.command", "drill"),
     "bench": ("bench.command", "bench"),
+    "compile": ("compile", "compile_nodes"),
 }
 
 

@@ -49,6 +49,7 @@ from allsource.node.bootstrap.migrated import founding_map_for
 from allsource.node.bootstrap.origins import Origins
 from allsource.node.bootstrap.peer_events import PeerEvents
 from allsource.node.checkpoints import Checkpoints
+from allsource.node.compiled import loading
 from allsource.node.http.admission import Admission
 from allsource.node.http.app import make_app
 from allsource.node.http.bodies import COMPACT_RETRIES, MSGPACK_VALUES
@@ -506,6 +507,7 @@ def _acceptor(
         bootstrap.founders,
         origins=origins,
         deprecated_client_keys=settings.deprecated_client_keys,
+        compiled=loading.is_used(),
     )
 
 

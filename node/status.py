@@ -27,6 +27,7 @@ from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
 from allsource.node.admission.insecure_callers import InsecureCallers, InsecureCalls
+from allsource.node.compiled import loading
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.consumer_groups.idle import IdleGroups
 from allsource.node.observe.prometheus import ClockMetrics, MembershipMetrics, PartitionMetrics
@@ -100,6 +101,7 @@ class NodeStatus:
         self._queue = queue
         self._member = member
         self._incarnations = {node_id: storage.identity.incarnation}
+        self._compiled: dict[str, bool | None] = {node_id: loading.is_used()}
         self._map = newest_map
         self.founding_id = founding_id
         """Returns the cluster's founding id, or an empty string while it is unknown."""
@@ -114,9 +116,10 @@ class NodeStatus:
         self._has_caught_up = False
         """Whether the node has caught up since it started. Later lag does not make it unready."""
 
-    def met(self, peer: str, incarnation: int) -> None:
-        """Record a peer's incarnation from a handshake."""
+    def met(self, peer: str, incarnation: int, compiled: bool | None) -> None:
+        """Record what a peer said about its current start in a handshake."""
         self._incarnations[peer] = incarnation
+        self._compiled[peer] = compiled
 
     def address_of(self, node_id: str) -> tuple[str, int, int] | None:
         """A node's host, port and HTTP port in the cluster map, or None if it is not in the map."""
@@ -171,6 +174,7 @@ class NodeStatus:
             "yields": member is not None and member.core.registry.readiness(node_id) is Readiness.YIELDS,
             "damaged": list(member.core.damaged.get(node_id, ())) if member is not None else [],
             "incarnation": self._incarnations.get(node_id, 0),
+            "compiled": self._compiled.get(node_id),
             "address": written_address(at.host, at.port),
             "http_address": written_address(at.host, at.http_port),
         }

@@ -26,7 +26,7 @@ def machine_facts(settings: Settings, directory: Path, seconds: float) -> dict[s
         "processor": f"{_processor()}, {os.cpu_count()} cores, shared by servers and client",
         "system": f"{platform.system()} {platform.release()}",
         "python": f"{platform.python_implementation()} {platform.python_version()}; nodes started from here"
-        f" are {'compiled' if loading.usable() else 'pure Python (scripts/compile makes them faster)'}",
+        f" are {'compiled' if loading.usable() else 'pure Python (allsource compile makes them faster)'}",
         "disk": f"{_filesystem(directory)}; fdatasync of 4 KiB {show_ms(_sync_s(directory))} ms (median)",
         "cluster": f"{len(settings.nodes)} nodes, {settings.partitions} partitions, each on"
         f" {settings.replication_factor} nodes; storage {settings.storage.backend},"

@@ -27,6 +27,8 @@ class NodeStatus:
     zone: str = ""
     silent_s: int = 0
     """Seconds since the responding node last heard from it."""
+    compiled: bool | None = None
+    """Whether it runs compiled code. None if the nodes have not met, or one of them is too old to tell."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,6 +139,7 @@ def _node(value: Mapping[str, Any]) -> NodeStatus:
         value.get("membership", "member"),
         value.get("zone", ""),
         value.get("silent_s", 0),
+        value.get("compiled"),
     )
 
 
@@ -203,13 +206,14 @@ def together(statuses: Sequence[ClusterStatus]) -> ClusterStatus | None:
 
 
 def node_rows(status: ClusterStatus) -> list[list[str]]:
-    """A row for each node: id, state, address, HTTP address, incarnation, owned count and which."""
+    """A row for each node: id, state, addresses, kind of code, incarnation, owned count and which."""
     return [
         [
             node.id,
             _state(node),
             node.address,
             node.http_address,
+            _CODE[node.compiled],
             str(node.incarnation),
             str(len(status.owned_by(node.id))),
             ranges(status.owned_by(node.id)),
@@ -229,7 +233,8 @@ def _state(node: NodeStatus) -> str:
     return ", ".join(words)
 
 
-NODE_COLUMNS = ("node", "state", "address", "http", "incarnation", "owns", "partitions")
+NODE_COLUMNS = ("node", "state", "address", "http", "code", "incarnation", "owns", "partitions")
+_CODE = {True: "compiled", False: "python", None: "unknown"}
 
 
 def owner_map(owners: Sequence[str | None], width: int) -> list[str]:

@@ -119,7 +119,7 @@ class PeerEvents:
         assert welcome.start is not None, "a peer's welcome names its start"
         incarnation = self._incarnations[peer] = welcome.start.incarnation
         self._participation.peer_errors.pop(peer, None)
-        self._participation.view.met(peer, incarnation)
+        self._participation.view.met(peer, incarnation, welcome.compiled)
         if self._founds_otherwise(peer, welcome):
             return
         if self._incarnation_check.peer_accepted(peer):

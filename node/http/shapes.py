@@ -186,6 +186,9 @@ class NodeView(TypedDict):
         list[int], Meta(description=("The partitions whose replica on the member is corrupt."))
     ]
     incarnation: Annotated[int, Meta(description="How many times the member has started.")]
+    compiled: Annotated[
+        bool | None, Meta(description="Whether the member runs compiled code. Null if it has not said so.")
+    ]
     address: str
     http_address: str
 

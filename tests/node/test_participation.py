@@ -53,6 +53,7 @@ class Welcome:
     def __init__(self, incarnation: int, *members: str) -> None:
         self.start = Start("its replica", incarnation, bytes(START_NONCE_BYTES))
         self.addresses = dict.fromkeys(members or ("n1", "n2", "n3"))
+        self.compiled = None
 
 
 class Case:

@@ -6,10 +6,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from allsource.cli.control.status import NODE_COLUMNS, ClusterStatus, node_rows
 from allsource.cluster.membership.changes import apply, founding_map, lose, members_of
 from allsource.cluster.membership.cluster_map import Member
 from allsource.cluster.protocol.requests import AppendResult, MemberBeat
 from allsource.node import status as module
+from allsource.node.compiled import loading
 from allsource.node.consumer_groups import idle
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.status import STATUS_CACHE_US, NodeStatus, shared
@@ -40,6 +42,26 @@ async def test_a_pending_replica_is_shown() -> None:
         assert figures.map_version == 1
         assert figures.moves == len(moves)
         assert figures.members == {"joining": 1, "member": 3, "leaving": 0}
+
+
+async def test_each_node_is_shown_as_compiled_pure_or_unknown() -> None:
+    async with Cluster(3) as cluster:
+        storage = MemoryStorage(cluster_id="test", node_id="n1", partition_count=8)
+        view = NodeStatus(
+            cluster.settings, "n1", storage, cluster.queues["n1"], lambda: None, lambda: cluster.map
+        )
+
+        def shown() -> list[str]:
+            return [
+                row[NODE_COLUMNS.index("code")] for row in node_rows(ClusterStatus.read(view.describe()))
+            ]
+
+        own = "compiled" if loading.is_used() else "python"
+        view.met("n2", 1, True)
+        assert shown() == [own, "compiled", "unknown"]
+        view.met("n2", 2, None)  # it was rolled back to 103af6a
+        view.met("n3", 1, False)
+        assert shown() == [own, "unknown", "python"]
 
 
 async def test_storage_size_is_measured_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
