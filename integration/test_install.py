@@ -1,0 +1,149 @@
+"""From `pip install` to a running cluster, in an empty directory outside the checkout.
+
+Only allsource itself is installed, never by name and without an index. Its dependencies are links into
+the tests' environment, restricted to the ones that its metadata requires, so a missing requirement fails.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import sysconfig
+import venv
+from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+from allsource.node.compiled import building, loading
+
+ROOT = Path(__file__).resolve().parent.parent
+PACKAGES = ("cli", "cluster", "config", "node", "sdk", "storage")
+DATA_FILES = ("*.sql", "*.json", "*-node*.yaml", "OPTIONS-*", "py.typed")
+ENVIRONMENT = {
+    name: value
+    for name, value in os.environ.items()
+    if not name.startswith(("ALLSOURCE", "GIT_")) and name != "PYTHONPATH"
+} | {"PYTHON": sys.executable}
+
+
+def run(*command: str | Path, cwd: Path, status: int = 0) -> subprocess.CompletedProcess[str]:
+    done = subprocess.run(command, cwd=cwd, env=ENVIRONMENT, capture_output=True, text=True, check=False)
+    assert done.returncode == status, done.stdout + done.stderr
+    return done
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Path:
+    """A copy of the source, with uncommitted changes and without a build."""
+    copy = tmp_path / "source"
+    for package in PACKAGES:
+        skipped = shutil.ignore_patterns("__pycache__", "data", "built")
+        shutil.copytree(ROOT / package, copy / package, ignore=skipped)
+    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE", ".gitignore"):
+        shutil.copy(ROOT / name, copy)
+    return copy
+
+
+def wheel_of(requirement: str | Path, folder: Path) -> Path:
+    """The wheel that pip builds when it installs a path or a URL."""
+    options = ("--no-deps", "--no-index", "--no-build-isolation", "--wheel-dir", folder / "dist")
+    run(sys.executable, "-m", "pip", "wheel", *options, requirement, cwd=folder)
+    (wheel,) = (folder / "dist").glob("*.whl")
+    return wheel
+
+
+class Installation:
+    """A new virtual environment with allsource, and an empty directory to run it in."""
+
+    def __init__(self, requirement: str | Path, folder: Path) -> None:
+        self.directory = folder / "empty"
+        self.directory.mkdir()
+        prefix = folder / "venv"
+        venv.create(prefix, symlinks=True)
+        self.command = prefix / "bin/allsource"
+        self.packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(prefix)}))
+        self._link("setuptools")  # in place of pip's isolated build, which would download it
+        tools = list(self.packages.iterdir())
+        pip = (sys.executable, "-m", "pip", "--python", prefix / "bin/python")
+        options = ("--no-deps", "--no-index", "--no-build-isolation", "--no-compile")
+        run(*pip, "install", *options, requirement, cwd=self.directory)
+        for link in tools:
+            link.unlink()
+        (installed,) = metadata.distributions(path=[str(self.packages)])
+        self._link_requirements(installed)
+
+    def _link(self, name: str) -> None:
+        found = metadata.distribution(name)
+        for top in {file.parts[0] for file in found.files} - {"..", "__pycache__"}:
+            if not (self.packages / top).exists():
+                (self.packages / top).symlink_to(found.locate_file(top))
+
+    def _link_requirements(self, distribution: metadata.Distribution) -> None:
+        for one in map(Requirement, distribution.requires or ()):
+            if one.marker is None or one.marker.evaluate({"extra": ""}):
+                self._link(one.name)
+                self._link_requirements(metadata.distribution(one.name))
+
+    def allsource(self, *arguments: str, status: int = 0) -> subprocess.CompletedProcess[str]:
+        return run(self.command, *arguments, cwd=self.directory, status=status)
+
+    @contextmanager
+    def launched(self) -> Iterator[None]:
+        command = [self.command, "launch", "--json"]
+        with subprocess.Popen(
+            command, cwd=self.directory, env=ENVIRONMENT, stdout=subprocess.PIPE
+        ) as launch:
+            try:
+                assert any(json.loads(line)["happened"] == "ready" for line in launch.stdout)
+                yield
+            finally:
+                launch.send_signal(signal.SIGINT)
+                launch.communicate()
+        assert launch.returncode == 0
+
+
+def check_first_steps(installation: Installation, source: Path, *, compiled: bool) -> None:
+    for pattern in DATA_FILES:
+        files = [path.relative_to(source).as_posix() for path in source.glob(f"*/**/{pattern}")]
+        wanted = {name.removeprefix("sdk/") for name in files if name.startswith(PACKAGES)}
+        assert wanted
+        assert {name for name in wanted if (installation.packages / "allsource" / name).is_file()} == wanted
+
+    with installation.launched():
+        installation.allsource("append", "order-1", '{"total": 42}', "--type", "Placed", "--timeout", "60")
+        event = json.loads(installation.allsource("read", "order-1", "--json", "--timeout", "60").stdout)
+        assert (event["version"], event["type"], event["data"]) == (1, "Placed", {"total": 42})
+        nodes = json.loads(installation.allsource("status", "--json", "--timeout", "60").stdout)["nodes"]
+        assert [node["compiled"] for node in nodes] == [compiled] * 3
+    installation.allsource("drill", "kill-node", "--rounds", "1")
+
+
+def test_from_a_wheel(source: Path, tmp_path: Path) -> None:
+    """The wheel is compiled if the checkout is, as in a full run. `scripts/wheel` reuses that build."""
+    compiled = loading.usable() is not None
+    if compiled:
+        wheel = Path(run(ROOT / "scripts/wheel", "dist", cwd=tmp_path).stdout.strip())
+        python = f"cp{sys.version_info.major}{sys.version_info.minor}"
+        assert wheel.name.endswith(f"-{python}-{python}-{sysconfig.get_platform().replace('-', '_')}.whl")
+    else:
+        wheel = wheel_of(source, tmp_path)
+    check_first_steps(Installation(wheel, tmp_path), source, compiled=compiled)
+
+
+def test_from_a_git_url(source: Path, tmp_path: Path) -> None:
+    git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false")
+    for arguments in (["init"], ["add", "."], ["commit", "--no-verify", "--message", "Source"]):
+        run(*git, *arguments, cwd=source)
+    installation = Installation(f"git+{source.as_uri()}", tmp_path)
+    check_first_steps(installation, source, compiled=False)
+    if not building.missing_tool():
+        refused = installation.allsource("compile", status=building.FAILED)
+        assert f"mypy=={building.MYPY_VERSION}" in refused.stderr
