@@ -88,6 +88,7 @@ def init(file: Path, authorities: Path | None, days: int, further: tuple[str, ..
         where = shown(places.authorities)
         say(f"Keep {where} off the machines that run nodes: its keys can impersonate any node or client.")
     if places.unwritten:
+        say("If the cluster is running, first read docs/operating/secure-running-cluster.md (`tls.mode`).")
         say(f"Add these lines to {file} so that its nodes use the certificates:")
         echo("\n".join(["tls:", *(f"  {key}: {path}" for key, path in places.unwritten.items())]))
     return 0

@@ -34,7 +34,7 @@ class TableDisplay:
     def __init__(self, settings: Settings, config: Path, children: Sequence[Child]) -> None:
         self._settings = settings
         self._config = config
-        self._unlaunched = Unlaunched(children, web_of(settings))
+        self._unlaunched = Unlaunched(children, web_of(settings), config)
         self._sampler = Sampler(children, self._unlaunched)
         console = Console()
         self._live = Live(

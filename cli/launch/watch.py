@@ -3,6 +3,8 @@
 Another process may respond at a child's address: one started by hand after our child exited, or one from
 another launch of the same file that already holds the ports. Its cluster status is valid, but it does not
 show that our child is healthy.
+
+A restarted node reads the config file again, so the polling follows that file's `tls` section.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Sequence
+from contextlib import aclosing, suppress
 from pathlib import Path
 
 import aiohttp
@@ -18,20 +21,47 @@ from allsource.cli.control.status import ClusterStatus, NodeStatus, founding_con
 from allsource.cli.launch.lines import unlaunched
 from allsource.cli.launch.overview import ChildState, NodeSample
 from allsource.cli.launch.supervisor import Child, Display
+from allsource.cli.trust import trust_of
 from allsource.cli.web import Web
+from allsource.config.load import ConfigFault, load_unfinished
+from allsource.storage.model.errors import AllsourceError
 
 _UNTIL_READY_S = 0.1
 _AFTERWARDS_S = 0.5
 _TIMEOUT = aiohttp.ClientTimeout(total=2)
 
 
+class _Session:
+    """An HTTP session that uses TLS whenever a command with the current config file would."""
+
+    def __init__(self, web: Web, config: Path | None) -> None:
+        self.web = web
+        self.http = web.session(_TIMEOUT)
+        self._config = config
+        self._text = b""
+
+    async def follow_config(self) -> None:
+        """Apply a changed config file. While it is invalid or names a missing file, nothing changes."""
+        if self._config is None:
+            return
+        with suppress(OSError, ConfigFault, AllsourceError):
+            if (text := self._config.read_bytes()) != self._text:
+                self.web = self.web._replace(tls=trust_of(load_unfinished(self._config)))
+                old, self.http, self._text = self.http, self.web.session(_TIMEOUT), text
+                await old.close()
+
+    async def aclose(self) -> None:
+        await self.http.close()
+
+
 async def watch(children: Sequence[Child], display: Display, web: Web, config: Path) -> None:
     """Refresh the children's states until cancelled, and report once when all are ready. `config` is their
     config file."""
     begun, announced, reported = time.monotonic(), False, ""
-    async with web.session(_TIMEOUT) as http:
+    async with aclosing(_Session(web, config)) as session:
         while True:
-            await asyncio.gather(*[_poll(child, http) for child in children])
+            await session.follow_config()
+            await asyncio.gather(*[_poll(child, session) for child in children])
             here = [child for child in children if not child.has_left]
             conflict = founding_conflict(child.status for child in here)
             if conflict and conflict != reported:
@@ -47,17 +77,21 @@ async def watch(children: Sequence[Child], display: Display, web: Web, config: P
 class Unlaunched:
     """The members that the config file does not list, such as a node that has joined since the launch."""
 
-    def __init__(self, children: Sequence[Child], web: Web) -> None:
+    def __init__(self, children: Sequence[Child], web: Web, config: Path | None = None) -> None:
         self._children = children
+        self._config = config
         self._web = web
         self._known: list[NodeStatus] = []
         self.samples: list[NodeSample] = []
 
     async def watch(self) -> None:
         """Refresh `samples` until cancelled."""
-        async with self._web.session(_TIMEOUT) as http:
+        async with aclosing(_Session(self._web, self._config)) as session:
             while True:
-                self.samples = await asyncio.gather(*[self._sample(one, http) for one in self._members()])
+                await session.follow_config()
+                self.samples = await asyncio.gather(
+                    *[self._sample(one, session) for one in self._members()]
+                )
                 await asyncio.sleep(_AFTERWARDS_S)
 
     def _members(self) -> list[NodeStatus]:
@@ -69,9 +103,9 @@ class Unlaunched:
             self._known = [one for one in status.nodes if one.id not in launched]
         return self._known
 
-    async def _sample(self, member: NodeStatus, http: aiohttp.ClientSession) -> NodeSample:
-        url = self._web.url(member.http_address)
-        ready, status = await _ask(member.id, url, http)
+    async def _sample(self, member: NodeStatus, session: _Session) -> NodeSample:
+        url = session.web.url(member.http_address)
+        ready, status = await _ask(member.id, url, session.http)
         return NodeSample(
             member.id,
             member.address,
@@ -91,10 +125,11 @@ def _members(children: Sequence[Child]) -> list[str]:
     return [child.id for child in children if child.id in members]
 
 
-async def _poll(child: Child, http: aiohttp.ClientSession) -> None:
+async def _poll(child: Child, session: _Session) -> None:
     """Poll the node at a child's address and record the result."""
     starts = child.starts
-    ready, status = await _ask(child.id, child.http_url, http)
+    child.http_url = session.web.url(child.http_url.partition("://")[2])
+    ready, status = await _ask(child.id, child.http_url, session.http)
     if child.starts != starts or not starts:
         return  # the response may come from before a restart
     if status is not None and status.pid == child.node.pid and not child.is_up:

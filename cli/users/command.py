@@ -208,6 +208,8 @@ def _print_token(token: AccessToken | None, place: UsersFiles) -> None:
     """Print the remaining setup steps and the new token, if any."""
     if place.unwritten:
         note(
+            "If HTTP clients without tokens are running, first read"
+            " docs/operating/secure-running-cluster.md (`auth.anonymous`).\n"
             f"Add these lines to {place.cluster} and restart its nodes one at a time. Until then, the"
             f" nodes ignore the users file:\nauth:\n  users_file: {place.unwritten}"
         )

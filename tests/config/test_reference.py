@@ -23,6 +23,8 @@ COMPUTED = {
     "storage.dsn": "none",
     "nodes[].data_dir": "`data/CLUSTER_NAME/ID`",
     "nodes[].zone": "none",
+    "tls.mode": "`require`",
+    "auth.anonymous": "`refuse`",
     "listen": "each node's `host`",
     "http_listen": "the host of `listen`",
     "nodes[].listen": "the top-level `listen`, and `port`",
