@@ -56,10 +56,10 @@ async def test_the_http_page_shows_the_actual_responses(clusters: Clusters, tmp_
 
 # -- operating/
 
-RUN_IN_ORDER = ("deploy", "upgrades", "backup-and-restore", "export-import", "membership", "monitoring")
+RUN_IN_ORDER = ("upgrades", "backup-and-restore", "export-import", "membership", "monitoring")
 """The pages whose `sh` blocks run here, one after the other, against one cluster."""
 
-RUN_ELSEWHERE = ("audit", "tls", "users", "secure-running-cluster")
+RUN_ELSEWHERE = ("audit", "deploy", "tls", "users", "secure-running-cluster")
 """The pages whose `sh` blocks have tests of their own, most of them under `tests/node`."""
 
 
@@ -82,12 +82,10 @@ def copied(directory: Path) -> tuple[Path, dict[str, str]]:
 
 
 async def start(cluster: ClusterProcess, line: str) -> None:
-    """Run the equivalent of `allsource node FILE --id ID` in the background. The first start needs all
-    nodes."""
-    first = not any(node.running for node in cluster.nodes.values())
+    """Run the equivalent of `allsource node FILE --id ID` in the background."""
     node_id = shlex.split(line, comments=True)[-1]
     cluster.read_again()
-    cluster.start(*(cluster.ids if first else [node_id]))
+    cluster.start(node_id)
     await cluster.settled()
 
 
@@ -95,6 +93,7 @@ async def start(cluster: ClusterProcess, line: str) -> None:
 async def test_the_operating_pages_can_be_followed(clusters: Clusters, tmp_path: Path) -> None:
     config, ports = copied(tmp_path)
     cluster = await clusters.adopt(config)
+    await cluster.start_all()
     told: dict[str, str] = {}
     text = "".join(page(f"operating/{name}") for name in RUN_IN_ORDER)
     for line in commands("".join(fenced(text, "sh"))):
@@ -114,9 +113,6 @@ async def test_the_operating_pages_can_be_followed(clusters: Clusters, tmp_path:
 
 
 SAID = {
-    "allsource config client-secret config/three-nodes.yaml": "change-me-clients-of-three-nodes",
-    "curl -sf localhost:8101/health/ready": '{"status":"ready"}',
-    "allsource verify config/three-nodes.yaml --id n2": "n2: 32 partitions, 0 events: all is well",
     "allsource cluster apply config/three-nodes.yaml --plan": "24 replicas to create",
     "allsource cluster status": "4 members",
     "allsource import events.jsonl.zst": "0 events imported",

@@ -42,12 +42,15 @@ from allsource.config import compat
 from allsource.config.document import ConfigFault
 from allsource.config.durability import guarantee_of
 from allsource.config.file_permissions import is_open_to_others
+from allsource.config.listening import http_listen_address, listen_address
 from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.upgraded import with_old_defaults
+from allsource.config.values import written_address
 from allsource.node.assembly import NodeRemoved, Parts, build_node, open_node_storage
 from allsource.node.bootstrap.origins import LISTEN_FIRST_S
 from allsource.node.compiled import loading
+from allsource.node.loopback_watch import warn_about_loopback
 from allsource.node.observe.logging import node_log
 from allsource.node.replica.exit import (
     EXIT_LEFT,
@@ -276,8 +279,17 @@ async def start_node(
         # Stop serving before the links close, so that closing them does not make the peers suspect.
         undo.callback(lambda: parts.participation.now.stop())
         me = settings.node(node_id)
+        checking = asyncio.create_task(warn_about_loopback(settings, node_id, log))
+        undo.push_async_callback(asyncio.wait, [checking])
+        undo.callback(checking.cancel)
         log.info(
-            "listening", host=me.host, port=me.port, http_port=me.http_port, compiled=loading.is_used()
+            "listening",
+            host=me.host,
+            port=me.port,
+            http_port=me.http_port,
+            listen=written_address(*listen_address(settings, me)),
+            http_listen=written_address(*http_listen_address(settings, me)),
+            compiled=loading.is_used(),
         )
         known, here = parts.participation.view.address_of(node_id), (me.host, me.port, me.http_port)
         if known not in (None, here):

@@ -128,6 +128,16 @@ async def test_a_client_that_reaches_only_its_seed_uses_every_partition(tmp_path
                     followed.add(event.stream)
                     if followed >= set(streams):
                         break
+            handled = set()
+
+            @client.consumer("group")
+            async def handle(event, context):
+                handled.add(event.stream)
+
+            consuming = asyncio.create_task(handle.run())
+            await until(lambda: handled >= set(streams), "the consumer group")
+            consuming.cancel()
+            await asyncio.wait([consuming])
 
 
 async def test_the_name_of_the_http_listener_is_an_allowed_host(tmp_path, names):
@@ -172,3 +182,17 @@ async def test_the_warning_waits_for_late_names_and_is_logged_once(tmp_path, nam
         names.addresses["n3.test"] = REMOTE
         await task
     assert [(one["host"], one["address"]) for one in lines] == [("n1.test", "127.0.1.1")]
+
+
+async def test_a_starting_node_warns_about_its_own_name(tmp_path, names, monkeypatch):
+    class RemotePeers:
+        """Only the check learns the remote address, so that nothing dials it."""
+
+        async def resolve(self, host):
+            return names.addresses.get(host, REMOTE)
+
+    monkeypatch.setattr(loopback_watch, "Resolver", RemotePeers)
+    names.addresses = {"n1.test": LOCAL}
+    with capture_logs() as lines:
+        async with running(named(settings_in(tmp_path, 3)), "n1"):
+            await until(lambda: any(one.get("address") == "127.0.1.1" for one in lines), "the warning")
