@@ -21,7 +21,7 @@ from allsource.client import (
     WrongExpectedTag,
 )
 from allsource.cluster.protocol.requests import AppendRequest
-from allsource.storage.model.chunks import PLAIN, ZSTD
+from allsource.storage.model.chunks import PLAIN, ZSTD, unpack_chunk
 from allsource.storage.model.partition import partition_of, partition_of_tag
 from tests.client.fake_node import SECRET, FakeCluster
 from tests.client.test_failures import refuse_with, swallow
@@ -194,12 +194,12 @@ async def test_events_are_compressed_by_default_where_it_saves_space(cluster: Fa
         page = await client.read_stream("s")
         assert (await client.append("s", large)).duplicate
         assert (await plainly.append("s", large)).duplicate, "the same events, however they are packed"
-    assert [request.parts[0].chunks[0].codec for request in sent(cluster)[:4]] == [
-        ZSTD,
-        PLAIN,
-        PLAIN,
-        PLAIN,
-    ]
+    chunks = [request.parts[0].chunks[0] for request in sent(cluster)]  # grouped by node, not by time
+    assert {(unpack_chunk(chunk)[0][0] == large.id, chunk.codec) for chunk in chunks} == {
+        (True, ZSTD),
+        (True, PLAIN),
+        (False, PLAIN),
+    }
     assert [len(event.json()) for event in page.events] == [2000, 5, 2000, 2000]
 
 
