@@ -41,8 +41,8 @@ def on_ports_of(cluster: ClusterProcess, text: str) -> str:
     return text
 
 
-async def responses(curls: str, directory: Path) -> list[Any]:
-    return [json.loads(await shell(line, directory)) for line in commands(curls)]
+async def responses(curls: str, directory: Path, **environment: str) -> list[Any]:
+    return [json.loads(await shell(line, directory, **environment)) for line in commands(curls)]
 
 
 @needs_curl
@@ -86,18 +86,20 @@ async def projected(command: str, directory: Path, count: int) -> list[str]:
 
 @needs_curl
 async def test_the_tutorial(clusters: Clusters, tmp_path: Path) -> None:
-    (tmp_path / "config").mkdir()
-    config = copy_config(ROOT / DEFAULT_CONFIG, tmp_path / "config").rename(tmp_path / DEFAULT_CONFIG)
-    cluster = await clusters.adopt(config)
-    text = on_ports_of(cluster, page("tutorial"))
-    launch, curls, again, bank, balances, after_the_kill = fenced(text, "sh")
+    await shell("allsource init", tmp_path)  # what launch does first; test_init.py runs launch itself
+    cluster = await clusters.adopt(tmp_path / "allsource.yaml")
+    text = page("tutorial")
+    launch, status, variables, curls, again, bank, balances, after_the_kill = fenced(text, "sh")
+    addresses = {node.id.upper(): f"{node.host}:{node.http_port}" for node in cluster.settings.nodes}
+    here = {name: addresses[name] for name, _, _ in (one.partition("=") for one in variables.split())}
     raced, shown = fenced(text, "text")
     for program in fenced(text, "python"):
         (tmp_path / program.partition("\n")[0].removeprefix("# ")).write_text(program)
-    assert launch == f"scripts/launch {DEFAULT_CONFIG}\n"
+    assert launch == "allsource launch\n"
     await cluster.start_all()
+    assert here["N1"] in await shell(status, tmp_path)
 
-    opened, read, conflict = await responses(curls + again, tmp_path)
+    opened, read, conflict = await responses(curls + again, tmp_path, **here)
     assert (opened["stream"], opened["first_version"]) == ("cart-1", 1)
     assert [event["data"] for event in read["events"]] == [{"user": "ada"}]
     assert (conflict["error"], conflict["actual"]) == ("wrong_expected_version", 1)
@@ -105,7 +107,7 @@ async def test_the_tutorial(clusters: Clusters, tmp_path: Path) -> None:
     assert sorted(await projected(balances, tmp_path, 3)) == sorted(shown.splitlines())
 
     cluster.kill("n2")
-    _, events, view = [await shell(line, tmp_path) for line in commands(after_the_kill)]
+    _, events, view = [await shell(line, tmp_path, **here) for line in commands(after_the_kill)]
     assert len(events.splitlines()) == 2
     assert [node["id"] for node in json.loads(view)["nodes"] if node["state"] == "up"] == ["n1", "n3"]
     assert await projected(balances, tmp_path, 1) == ["account-bob 55"]
@@ -156,6 +158,8 @@ def test_each_block_is_run_by_a_test() -> None:
     assert [line.split("  ")[0].splitlines()[0] for one in blocks for line in commands(one)[:1]] == [
         "scripts/launch config/three-nodes.yaml",
         "curl -s localhost:8101/v1/streams/order-1/events -H content-type:application/json \\",
+        "pip install /path/to/checkout",  # this block and the next: test_init.py
+        """allsource append order-1 '{"total": 42}' --type OrderPlaced""",
         ".venv/bin/allsource drill kill-node --rounds 5",
         "import asyncio",
     ]

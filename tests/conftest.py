@@ -30,6 +30,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 @pytest.fixture(autouse=True)
+def _no_config_variable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep commands without a config file away from the developer's own cluster."""
+    monkeypatch.delenv("ALLSOURCE_CONFIG", raising=False)
+
+
+@pytest.fixture(autouse=True)
 def _log_as_it_was() -> Iterator[None]:
     """Restore the process-wide logging configuration after each test."""
     yield

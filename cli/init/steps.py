@@ -13,8 +13,10 @@ from allsource.cli.init.plan import HTTP_PORT, PORT, TLS_FILES, USERS_FILE, Plan
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.config.values import written_address
 
+EXAMPLE_APPEND = """append hello '{"name": "world"}' --type Greeted"""
+EXAMPLE_BODY = '{"expected_version": "any", "events": [{"type": "Greeted", "data": {"name": "world"}}]}'
+
 _REMOTE_DIRECTORY = "allsource"
-_BODY = '{"expected_version": "any", "events": [{"type": "Greeted", "data": {"name": "world"}}]}'
 
 
 def next_steps(plan: Plan, directory: Path, token: str, command: str) -> Iterator[str]:
@@ -62,8 +64,8 @@ def _first_append(plan: Plan, token: str, command: str) -> Iterator[str]:
         "",
         f"Append and read{' in a second terminal' if plan.is_local else ''}, in this directory:",
     )
-    yield f"  {curl} {url} -H content-type:application/json -d '{_BODY}'"
-    yield f"""  {command} append hello '{{"name": "world"}}' --type Greeted"""
+    yield f"  {curl} {url} -H content-type:application/json -d '{EXAMPLE_BODY}'"
+    yield f"  {command} {EXAMPLE_APPEND}"
     yield f"  {command} read hello"
     yield f"  {command} status"
 

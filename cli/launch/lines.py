@@ -10,8 +10,10 @@ from typing import Any
 
 from allsource.cli.config_file import CONFIG_VARIABLE, LOCAL_CONFIG
 from allsource.cli.control.status import together
+from allsource.cli.init.steps import EXAMPLE_APPEND, EXAMPLE_BODY
 from allsource.cli.launch.supervisor import Child
 from allsource.cli.output import echo_json, note, our_command, say
+from allsource.cli.targets import SECRET_VARIABLE
 from allsource.config.durability import guarantee_of
 from allsource.config.network_exposure import exposure_of
 from allsource.config.schema import Settings
@@ -67,15 +69,14 @@ def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[st
     if settings.tls.is_on:
         curl += f" --cacert {shlex.quote(str(file_of(settings.tls.peer_ca, settings.nodes[0].id)))}"
     if settings.auth.users_file:
-        curl += ' -H "authorization: Bearer $TOKEN"'
-    body = '{"expected_version": "any", "events": [{"type": "Greeted", "data": {"name": "world"}}]}'
+        curl += f' -H "authorization: Bearer ${SECRET_VARIABLE}"'
     return [
         f"cluster {settings.cluster_name!r} is ready after {seconds:.1f} s:"
         f" {len(nodes)} nodes, {settings.partitions} partitions. Any node answers; try:",
-        f"  {curl} {urls[0]}/v1/streams/hello/events -H content-type:application/json -d '{body}'",
+        f"  {curl} {urls[0]}/v1/streams/hello/events -H content-type:application/json -d '{EXAMPLE_BODY}'",
         f"  {curl} {urls[len(urls) // 2]}/v1/streams/hello/events",
         f"  {curl} {urls[-1]}/v1/cluster",
-        f"""  {our_command()} append hello '{{"name": "world"}}' --type Greeted{_config_option(config)}""",
+        f"  {our_command()} {EXAMPLE_APPEND}{_config_option(config)}",
         f"  {our_command()} read hello{_config_option(config)}",
         f"  {our_command()} status{_config_option(config)}",
         *warnings,
