@@ -19,12 +19,17 @@ from allsource.cli.launch.lines import JsonDisplay, PlainDisplay, all_exited_mes
 from allsource.cli.launch.supervisor import FAILURES_MAX, Child, Display, Supervisor
 from allsource.cli.launch.watch import watch
 from allsource.cli.legacy_data_dir import reject_misplaced_data
-from allsource.cli.output import note
+from allsource.cli.output import note, to_type
 from allsource.cli.postgres_check import require_driver
 from allsource.cli.web import web_of
 from allsource.config.durability import guarantee_of
 from allsource.config.file_permissions import exposures
-from allsource.config.listening import local_address, local_http_address
+from allsource.config.listening import (
+    http_listen_address,
+    listen_address,
+    local_address,
+    local_http_address,
+)
 from allsource.config.load import load_settings
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
@@ -52,11 +57,25 @@ def launch(file: Path | None, restart: bool, as_json: bool) -> int:
         raise click.UsageError(
             f"storage is in memory: {guarantee_of(settings).meaning}; leave out --restart"
         )
+    _require_one_machine(settings, file)
     require_driver(settings)
     reject_misplaced_data(settings, file, [node.id for node in settings.nodes])
     for sentence in exposures(file):
         note(f"allsource: warning: {sentence}")
     return asyncio.run(_launch(settings, file, restart=restart, as_json=as_json))
+
+
+def _require_one_machine(settings: Settings, file: Path) -> None:
+    """Raise `UsageError` if two nodes listen on the same address, so that each needs its own machine."""
+    first: dict[tuple[str, int], str] = {}
+    for node in settings.nodes:
+        for address in (listen_address(settings, node), http_listen_address(settings, node)):
+            if (other := first.setdefault(address, node.id)) != node.id:
+                raise click.UsageError(
+                    f"{other} and {node.id} both listen on {written_address(*address)}, so they cannot run"
+                    " on one machine. Start each node on its own machine:"
+                    f" {to_type('node', file, '--id', other)}"
+                )
 
 
 async def _launch(settings: Settings, config: Path, *, restart: bool, as_json: bool) -> int:

@@ -130,6 +130,13 @@ def test_the_printed_commands_give_each_machine_only_its_own_key(tmp_path, capsy
         assert "chmod" not in capsys.readouterr().err
 
 
+def test_launch_refuses_a_cluster_for_several_machines(capsys):
+    assert run(["init", *HOSTS]) == 0
+    assert run(["launch"]) == 2
+    assert "allsource node allsource.yaml --id n1" in capsys.readouterr().err
+    assert not Path("data").exists()
+
+
 def test_a_drill_of_a_cluster_for_several_machines_stays_on_loopback(tmp_path):
     assert run(["init", *HOSTS]) == 0
     settings = load_settings(copy_config(LOCAL_CONFIG, tmp_path))
