@@ -21,6 +21,8 @@ async def test_nodes_switch_between_compiled_and_pure_under_load(
             cluster.kill(node_id)
             cluster.start(node_id)
             await cluster.settled()
+            shown = {node.id: node.compiled for node in (await cluster.status("n3")).nodes}
+            assert shown[node_id] is (pure == "0")
             assert await writers.all_accept(writers.now(), PATIENCE_S) == []
     assert await faults(cluster, writers.history) == []
     assert re.findall(r"compiled\W+(true|false)", cluster.log("n1").lower()) == ["true", "false", "true"]

@@ -26,7 +26,6 @@ from allsource.node.compiled import building, loading
 
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGES = ("cli", "cluster", "config", "node", "sdk", "storage")
-DATA_FILES = ("*.sql", "*.json", "*-node*.yaml", "OPTIONS-*", "py.typed")
 ENVIRONMENT = {
     name: value
     for name, value in os.environ.items()
@@ -110,12 +109,11 @@ class Installation:
         assert launch.returncode == 0
 
 
-def check_first_steps(installation: Installation, source: Path, *, compiled: bool) -> None:
-    for pattern in DATA_FILES:
-        files = [path.relative_to(source).as_posix() for path in source.glob(f"*/**/{pattern}")]
-        wanted = {name.removeprefix("sdk/") for name in files if name.startswith(PACKAGES)}
-        assert wanted
-        assert {name for name in wanted if (installation.packages / "allsource" / name).is_file()} == wanted
+def check_first_steps(installation: Installation, *, compiled: bool) -> None:
+    tracked = run("git", "ls-files", *PACKAGES, ":!*.md", cwd=ROOT).stdout.splitlines()
+    assert any(name.endswith(".sql") for name in tracked)
+    installed = installation.packages / "allsource"
+    assert [name for name in tracked if not (installed / name.removeprefix("sdk/")).is_file()] == []
 
     with installation.launched():
         installation.allsource("append", "order-1", '{"total": 42}', "--type", "Placed", "--timeout", "60")
@@ -135,7 +133,7 @@ def test_from_a_wheel(source: Path, tmp_path: Path) -> None:
         assert wheel.name.endswith(f"-{python}-{python}-{sysconfig.get_platform().replace('-', '_')}.whl")
     else:
         wheel = wheel_of(source, tmp_path)
-    check_first_steps(Installation(wheel, tmp_path), source, compiled=compiled)
+    check_first_steps(Installation(wheel, tmp_path), compiled=compiled)
 
 
 def test_from_a_git_url(source: Path, tmp_path: Path) -> None:
@@ -143,7 +141,7 @@ def test_from_a_git_url(source: Path, tmp_path: Path) -> None:
     for arguments in (["init"], ["add", "."], ["commit", "--no-verify", "--message", "Source"]):
         run(*git, *arguments, cwd=source)
     installation = Installation(f"git+{source.as_uri()}", tmp_path)
-    check_first_steps(installation, source, compiled=False)
+    check_first_steps(installation, compiled=False)
     if not building.missing_tool():
         refused = installation.allsource("compile", status=building.FAILED)
         assert f"mypy=={building.MYPY_VERSION}" in refused.stderr

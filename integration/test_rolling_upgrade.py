@@ -59,6 +59,10 @@ async def test_a_cluster_of_the_release_is_upgraded_node_by_node_under_load(clus
             assert await end(cluster, node_id) == 0
             upgrade(cluster, node_id)
             await start(node_id)
+            is_known = {
+                node.id: node.compiled is not None for node in (await cluster.status(node_id)).nodes
+            }
+            assert is_known == {one: one <= node_id for one in cluster.ids}, "only new nodes report it"
             if node_id == "n2":  # the last old node crashes, then reopens data sent by new leaders
                 cluster.kill("n3")
                 await progress()
