@@ -1,0 +1,64 @@
+{{/* The name of the StatefulSet. Kubernetes appends 11 characters to it in a label of at most 63. */}}
+{{- define "allsource.name" -}}
+{{- $name := ternary .Release.Name (printf "%s-allsource" .Release.Name) (contains "allsource" .Release.Name) -}}
+{{- $name | replace "." "-" | trunc 52 | trimSuffix "-" -}}
+{{- end -}}
+
+{{- define "allsource.selector" -}}
+app.kubernetes.io/name: allsource
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
+{{- define "allsource.labels" -}}
+{{ include "allsource.selector" . }}
+app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- end -}}
+
+{{- define "allsource.secretName" -}}
+{{ .Values.existingSecret | default (include "allsource.name" .) }}
+{{- end -}}
+
+{{/* The config file without `nodes`. Pods restart when this changes, and so not when `replicas` does. */}}
+{{- define "allsource.settings" -}}
+{{- $name := include "allsource.name" . -}}
+{{- if not (or .Values.insecure (and .Values.tls.existingSecret .Values.users.existingSecret)) -}}
+  {{- fail "Set tls.existingSecret and users.existingSecret, or set insecure=true to run without them." -}}
+{{- end -}}
+{{- range $key, $instead := dict "nodes" "replicas" "secret" "existingSecret" "client_secret" "existingSecret" "insecure" "insecure" -}}
+  {{- if hasKey $.Values.config $key -}}
+    {{- fail (printf "The chart sets config.%s. Use the value %s instead." $key $instead) -}}
+  {{- end -}}
+{{- end -}}
+{{- if dig "http" "allowed_hosts" "" .Values.config -}}
+  {{- fail "The chart sets config.http.allowed_hosts. Use the value allowedHosts instead." -}}
+{{- end -}}
+{{- $service := printf "%s.%s" $name .Release.Namespace -}}
+{{- $hosts := list $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) -}}
+{{- $settings := dict
+    "cluster_name" $name
+    "secret" (dict "env" "ALLSOURCE_CLUSTER_SECRET")
+    "insecure" .Values.insecure
+    "listen" "::"
+    "http" (dict "allowed_hosts" (concat $hosts .Values.allowedHosts | join ", ")) -}}
+{{- if .Values.tls.existingSecret -}}
+  {{- $tls := dict "cert" "../tls/{node}.pem" "key" "../tls/{node}.key" "peer_ca" "../tls/nodes-ca.pem" -}}
+  {{- if .Values.tls.clientCertificates -}}
+    {{- $_ := set $tls "ca" "../tls/clients-ca.pem" -}}
+  {{- end -}}
+  {{- $_ := set $settings "tls" $tls -}}
+{{- end -}}
+{{- if .Values.users.existingSecret -}}
+  {{- $_ := set $settings "auth" (dict "users_file" "../users/users.yaml") -}}
+{{- end -}}
+{{- mergeOverwrite $settings (deepCopy .Values.config) | toYaml -}}
+{{- end -}}
+
+{{/* Takes the root context and a path. The kubelet does not verify the certificate. */}}
+{{- define "allsource.probe" -}}
+httpGet:
+  path: {{ index . 1 }}
+  port: http
+  scheme: {{ if (index . 0).Values.tls.existingSecret }}HTTPS{{ else }}HTTP{{ end }}
+timeoutSeconds: 5
+{{- end -}}

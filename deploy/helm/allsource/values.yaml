@@ -1,0 +1,81 @@
+# See docs/operating/kubernetes.md.
+
+image:
+  # Required: where you pushed the image of deploy/docker/Dockerfile.
+  repository: ""
+  # By default, the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# The number of nodes. A higher number adds members. Before you lower it, remove the last members with
+# `allsource cluster remove`, and confirm that by setting scaleDownTo to the new number.
+replicas: 3
+scaleDownTo: 0
+
+# A Secret with the keys `secret` and `client-secret`, and during a rotation `previous-secret` and
+# `previous-client-secret`. By default the chart generates one and keeps it across upgrades. That needs
+# access to the cluster, so set this if you deploy the output of `helm template`, as Argo CD does.
+existingSecret: ""
+
+tls:
+  # A Secret with nodes-ca.pem, and POD.pem and POD.key for each pod. Setting it turns on TLS.
+  existingSecret: ""
+  # Whether that Secret also has clients-ca.pem, for client certificates.
+  clientCertificates: false
+
+users:
+  # A Secret with users.yaml. Setting it turns on authentication.
+  existingSecret: ""
+
+# Allows a cluster without TLS or without users.
+insecure: false
+
+# Further settings of the config file: see docs/reference/configuration.md. A change restarts the pods one
+# at a time. `partitions` and `cluster_name` cannot change after the first start.
+config:
+  partitions: 32
+  log:
+    format: json
+
+# Host names that HTTP clients use besides those of the Services, such as the name of an ingress.
+allowedHosts: []
+clusterDomain: cluster.local
+
+# Kubernetes does not let an upgrade change these.
+persistence:
+  size: 20Gi
+  storageClass: ""
+
+service:
+  annotations: {}
+
+resources:
+  requests:
+    cpu: "1"
+    memory: 1Gi
+
+# How long a node may take to open its store before it is restarted.
+startupSeconds: 1800
+
+antiAffinity:
+  # `required` never puts two pods into one topology domain. `preferred` does if it has no choice.
+  mode: required
+  topologyKey: kubernetes.io/hostname
+
+# Set a field to null where the platform assigns it, as OpenShift does with the ids.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+
+extraEnv: []
+podAnnotations: {}
+podLabels: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""

@@ -1,0 +1,100 @@
+# Alert rules for allsource. See docs/operating/monitoring.md. AllsourceNodeDown expects the job `allsource`.
+groups:
+  - name: allsource
+    rules:
+      - alert: AllsourceNodeDown
+        expr: up{job="allsource"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+          description: "Start the node, or check the network and the scrape credentials."
+      - alert: AllsourceNoNodeUp
+        expr: absent(up{job="allsource"} == 1)
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Prometheus can scrape no node."
+          description: "Start the nodes, or check the scrape configuration."
+      - alert: AllsourceNodeNotReady
+        expr: allsource_ready == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is not ready."
+          description: "/health/ready gives the reason."
+      - alert: AllsourcePartitionsUnavailable
+        expr: allsource_partitions_unavailable > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} knows no leader for {{ $value }} partitions."
+          description: "They accept no appends. Bring their nodes back; allsource cluster status lists them."
+      - alert: AllsourceFollowerNotReplicating
+        expr: count by (job, instance, follower) (allsource_partition_follower_replicating == 0)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.follower }} does not replicate from {{ $labels.instance }}."
+          description: "One more failure may cost the quorum. Check the follower and the network to it."
+      - alert: AllsourceFollowerLagging
+        expr: max by (job, instance, follower) (allsource_partition_follower_lag_entries) > 10000
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.follower }} lags behind {{ $labels.instance }}."
+          description: "Check the follower's disk, CPU and network."
+      - alert: AllsourceConsumerGroupLagging
+        expr: allsource_group_events_behind > 10000
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The consumer group {{ $labels.group }} lags."
+          description: "Check its workers, or start more."
+      - alert: AllsourceReplicaMoveStuck
+        expr: allsource_moves > 0
+        for: 6h
+        labels: {severity: warning}
+        annotations:
+          summary: "A replica move on {{ $labels.instance }} does not finish."
+          description: "allsource cluster status shows which node it waits for."
+      - alert: AllsourceReplicaCorrupt
+        expr: allsource_partitions_damaged > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A replica on {{ $labels.instance }} is corrupt."
+          description: "See A corrupt partition in docs/operating/troubleshooting.md."
+      - alert: AllsourceStoragePressure
+        expr: allsource_storage_pressure == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} is nearly full or too slow."
+          description: "See A full disk in docs/operating/troubleshooting.md."
+      - alert: AllsourceDiskFillingUp
+        expr: predict_linear(allsource_storage_disk_free_bytes[6h], 24 * 3600) < 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} will be full within a day."
+          description: "Enlarge the disk, delete checkpoints, or add nodes."
+      - alert: AllsourceClockWrong
+        expr: abs(allsource_clock_offset_seconds) > 5 or allsource_clock_step_seconds != 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from its peers' or has stepped."
+          description: "Check NTP. Event timestamps depend on it."
+      - alert: AllsourceTimestampsInFuture
+        expr: allsource_clock_timestamps_ahead_seconds > 10
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Events on {{ $labels.instance }} are dated in the future."
+          description: "Check NTP on every node."
+      - alert: AllsourceInternalErrors
+        expr: increase(allsource_errors_total[5m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} had an internal error."
+          description: "The log has the details. Please report it."

@@ -1,0 +1,39 @@
+"""The unit file: systemd's own checks, and its command line on a read-only file system."""
+
+from __future__ import annotations
+
+import configparser
+import sys
+from pathlib import Path
+
+from integration.deploy.containers import Network, Spec
+from integration.deploy.tools import DEPLOY, attempt, output, run, tool, wait_for
+
+UNIT = DEPLOY / "systemd/allsource.service"
+
+
+def test_systemd_accepts_the_unit_and_rates_it_as_hardened(tmp_path: Path) -> None:
+    unit = tmp_path / UNIT.name  # `verify` requires the program to exist
+    unit.write_text(UNIT.read_text().replace("/opt/allsource", sys.prefix))
+    done = attempt(tool("systemd-analyze"), "verify", unit)
+    output(done)
+    assert UNIT.name not in done.stderr  # an unknown setting is only a warning
+    run(tool("systemd-analyze"), "security", "--offline=true", "--threshold=20", unit)
+
+
+def test_the_command_line_runs_a_file_from_init(network: Network) -> None:
+    unit = configparser.ConfigParser(interpolation=None)
+    unit.read(UNIT)
+    service = unit["Service"]
+    variable, _, config = service["Environment"].partition("=")
+    state, etc = f"/var/lib/{service['StateDirectory']}", network.directory / "etc"
+    run(sys.executable, "-m", "allsource", "init", etc, "--hosts", "db1.example")
+    (etc / "data").symlink_to(state)
+    run("chown", "-R", "-h", "999:999", etc)
+    command = service["ExecStart"].split()
+    mounts = {str(Path(config).parent): etc}
+    node = network.start(Spec("db1", {variable: config}, mounts, state, command, uid=999, gid=999))
+    network.publish({"db1.example": node.address})
+    wait_for(node.is_healthy, "a ready node")
+    output(node.exec("allsource", "append", "order-1", "1"))
+    assert node.stop() == 0
