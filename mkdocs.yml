@@ -36,6 +36,9 @@ nav:
       - CloudEvents: guides/cloudevents.md
   - Operating:
       - Deploy: operating/deploy.md
+      - systemd: operating/systemd.md
+      - Docker and Compose: operating/containers.md
+      - Kubernetes: operating/kubernetes.md
       - Sizing: operating/sizing.md
       - Tuning: operating/tuning.md
       - Monitoring: operating/monitoring.md

@@ -17,9 +17,10 @@ def main() -> int:
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     failures = []
+    # TLS first: a TLS port logs a warning for a plain request.
     for connection in (
-        HTTPConnection(address, timeout=TIMEOUT_S),
         HTTPSConnection(address, timeout=TIMEOUT_S, context=tls),
+        HTTPConnection(address, timeout=TIMEOUT_S),
     ):
         try:
             connection.request("GET", "/health/ready")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import os
-from pathlib import Path
 from typing import Any
 
 import yaml
@@ -36,11 +35,6 @@ def template(*values: str, release: str = "allsource"):
 def render(*values: str, release: str = "allsource") -> Objects:
     documents = yaml.safe_load_all(output(template(*values, release=release)))
     return {(one["kind"], one["metadata"]["name"]): one for one in documents}
-
-
-def secret_of(directory: Path) -> dict[str, Any]:
-    """Like `kubectl create secret generic --from-file=DIRECTORY`."""
-    return {"data": {path.name: base64.b64encode(path.read_bytes()) for path in directory.iterdir()}}
 
 
 class Kubelet:

@@ -85,7 +85,7 @@ def test_the_compose_cluster_survives_late_names_and_a_new_address(network: Netw
 
 @pytest.mark.parametrize("entrypoint", [IMAGE.entrypoint, ["allsource"]], ids=["tini", "node"])
 def test_sigterm_to_pid_1_is_a_graceful_shutdown(network: Network, entrypoint: list[str]) -> None:
-    node = network.start(Spec("0123456789ab", ONE_NODE, command=entrypoint + IMAGE.command))
+    node = network.start(Spec("n1", ONE_NODE, command=entrypoint + IMAGE.command))
     wait_for(node.is_healthy, "a healthy node")
     status = dict(
         line.split(":", 1) for line in Path(f"/proc/{node.init()}/status").read_text().splitlines()

@@ -24,11 +24,10 @@ from integration.deploy.chart import (
     Kubelet,
     options,
     render,
-    secret_of,
     template,
 )
 from integration.deploy.containers import Network
-from integration.deploy.tools import attempt, output, run, tool, wait_for
+from integration.deploy.tools import ROOT, attempt, output, run, tool, wait_for
 from tests.examples import fenced, page
 
 EVERYTHING = (
@@ -96,44 +95,6 @@ def start(network: Network, objects) -> Kubelet:
     kubelet.publish()
     wait_for(lambda: kubelet.passes("readiness"), "the readiness probes")
     return kubelet
-
-
-def test_a_secure_cluster_survives_a_pod_that_returns_under_a_new_address(network: Network) -> None:
-    objects, work = render(*SECURE), network.directory / "operator"
-    (work / "config").mkdir(parents=True)
-    (work / "config/allsource.yaml").write_text(objects["ConfigMap", "allsource"]["data"]["allsource.yaml"])
-    (commands,) = (block for block in fenced(page("operating/kubernetes"), "sh") if "certs init" in block)
-    run("bash", "-ec", commands, cwd=work, env={"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin"})
-    objects["Secret", "allsource-tls"] = secret_of(work / "tls")
-    objects["Secret", "allsource-users"] = secret_of(work / "users")
-    kubelet = start(network, objects)
-    pods = kubelet.pods
-    assert pods[0].is_healthy()  # the image's health check, with TLS
-    output(pods[0].exec("allsource", "append", "order-1", '"before"'))
-
-    pods[1].stop(signal.SIGKILL)
-    network.disconnect(pods[1])
-    output(pods[0].exec("allsource", "append", "order-1", '"during"', "--timeout", "30"))
-    kubelet.start(1)
-    wait_for(lambda: kubelet.passes("startup", 1), "the new pod")
-    kubelet.publish()
-    wait_for(lambda: kubelet.passes("readiness"), "the new pod to catch up")
-    assert pods[0].stop() == 0  # from here on, every quorum includes the new pod
-
-    service = f"allsource.{NAMESPACE}.svc"
-    read = ["--resolve", f"{service}:8101:{pods[1].address}", "--cacert", work / "tls/nodes-ca.pem"]
-    read.append(f"https://{service}:8101/v1/streams/order-1/events")
-    assert network.curl(*read)[0] == 401
-    token = (work / "app.token").read_text().strip()
-    read += ["-H", f"authorization: Bearer {token}"]
-    wait_for(lambda: network.curl(*read)[0] == 200, "a read")
-    assert [event["data"] for event in json.loads(network.curl(*read)[1])["events"]] == ["before", "during"]
-
-    network.publish({service: pods[2].address})
-    native = ["--node", f"{service}:7101", "--ca", "/etc/allsource/tls/nodes-ca.pem", "--timeout", "30"]
-    assert "during" in output(
-        pods[1].exec("env", f"ALLSOURCE_SECRET={token}", "allsource", "read", "order-1", *native)
-    )
 
 
 def test_a_cluster_grows_and_shrinks_with_replicas(network: Network) -> None:
@@ -241,3 +202,47 @@ def test_upgrades_keep_the_secrets_and_refuse_an_unconfirmed_scale_down(
     assert get("secret/allsource")["data"] == secrets
 
     output(deploy(*EVERYTHING, release="r" * 53))
+
+
+def test_the_secure_cluster_of_the_manual_survives_a_new_pod_address(
+    network: Network, kubeconfig: Path
+) -> None:
+    _, *production, _ = fenced(page("operating/kubernetes"), "sh")
+    programs = [str(Path(one).parent) for one in (tool("helm"), tool("kubectl"), sys.executable)]
+    env = {"KUBECONFIG": str(kubeconfig), "HOME": str(network.directory), "IMAGE": "allsource"}
+    env["PATH"] = ":".join([*programs, "/usr/bin", "/bin"])
+    run(*network.inside("bash", "-ec", "".join(production)), cwd=ROOT, env=env)
+    listed = run(
+        *network.inside("kubectl", "get", "statefulset,service,configmap,secret", "-o", "json"), env=env
+    )
+    objects = {(one["kind"], one["metadata"]["name"]): one for one in json.loads(listed)["items"]}
+    work = network.directory / "allsource-shop"
+
+    kubelet = start(network, objects)
+    pods = kubelet.pods
+    assert pods[0].is_healthy()  # the image's health check, with TLS
+    output(pods[0].exec("allsource", "append", "order-1", '"before"'))
+
+    pods[1].stop(signal.SIGKILL)
+    network.disconnect(pods[1])
+    output(pods[0].exec("allsource", "append", "order-1", '"during"', "--timeout", "30"))
+    kubelet.start(1)
+    wait_for(lambda: kubelet.passes("startup", 1), "the new pod")
+    kubelet.publish()
+    wait_for(lambda: kubelet.passes("readiness"), "the new pod to catch up")
+    assert pods[0].stop() == 0  # from here on, every quorum includes the new pod
+
+    service = f"allsource.{NAMESPACE}.svc"
+    read = ["--resolve", f"{service}:8101:{pods[1].address}", "--cacert", work / "tls/nodes-ca.pem"]
+    read.append(f"https://{service}:8101/v1/streams/order-1/events")
+    assert network.curl(*read)[0] == 401
+    token = (work / "app.token").read_text().strip()
+    read += ["-H", f"authorization: Bearer {token}"]
+    wait_for(lambda: network.curl(*read)[0] == 200, "a read")
+    assert [event["data"] for event in json.loads(network.curl(*read)[1])["events"]] == ["before", "during"]
+
+    network.publish({service: pods[2].address})
+    native = ["--node", f"{service}:7101", "--ca", "/etc/allsource/tls/nodes-ca.pem", "--timeout", "30"]
+    assert "during" in output(
+        pods[1].exec("env", f"ALLSOURCE_SECRET={token}", "allsource", "read", "order-1", *native)
+    )
