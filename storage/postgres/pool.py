@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from typing import Any, TypeVar
 
-from allsource.storage.model.errors import OutcomeUnknown, Overloaded, StorageFault
+from allsource.storage.model.errors import InvalidRequest, OutcomeUnknown, Overloaded, StorageFault
 from allsource.storage.postgres.driver import (
     begin_statement,
     dial,
@@ -63,6 +63,7 @@ class Pool:
         self._begin = "BEGIN"
         self._opened_in = 0
         """The id of the process that owns the connections."""
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._idle: asyncio.Event | None = None
         """While closing: set when the last caller leaves."""
         self._pool: Any = None
@@ -90,7 +91,7 @@ class Pool:
             raise explain(error, self._target) from error
         finally:
             connection.terminate()
-        self._opened_in = os.getpid()
+        self._opened_in, self._loop = os.getpid(), asyncio.get_running_loop()
         self._pool = await driver().create_pool(
             min_size=0,
             max_size=self._size,
@@ -148,6 +149,15 @@ class Pool:
         pool = self._pool  # `close` clears the attribute, then waits for operations in flight
         if pool is None:
             raise StorageFault("this repository is not open; use it in `async with`")
+        if self._opened_in != os.getpid():
+            raise StorageFault(
+                "this repository was opened before the process forked, and works only in the parent"
+            )
+        if self._loop is not asyncio.get_running_loop():
+            raise InvalidRequest(
+                "this repository was opened in another event loop; open one in each loop, or use"
+                " BlockingRepository"
+            )
         connection = self._take_kept()
         self._callers += 1
         try:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import pickle
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
@@ -631,3 +632,18 @@ def test_an_unreadable_address_does_not_print_its_password() -> None:
     with pytest.raises(InvalidRequest) as caught:
         open_repository("postgre://me:hunter2@localhost/shop")
     assert "hunter2" not in str(caught.value)
+
+
+async def test_a_forked_child_and_another_loop_do_not_use_the_connections(
+    postgres_schemas: Iterator[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_repository(next(postgres_schemas)) as events:
+        await events.append("s", NewEvent.json("T"))
+        parent = os.getpid()
+        with monkeypatch.context() as child:
+            child.setattr(os, "getpid", lambda: parent + 1)
+            with pytest.raises(StorageFault, match="forked"):
+                await events.append("s", NewEvent.json("T"))
+        with pytest.raises(InvalidRequest, match="another event loop"):
+            await asyncio.to_thread(asyncio.run, events.append("s", NewEvent.json("T")))
+        assert len(await events.read_stream("s")) == 1
