@@ -13,7 +13,15 @@ from itertools import islice
 
 import click
 
-from allsource.cli.event_fields import EVENT_KEYS, check_keys, event_of, fields_of, id_in, value_of
+from allsource.cli.event_fields import (
+    EVENT_KEYS,
+    check_keys,
+    event_of,
+    fields_of,
+    id_in,
+    string_in,
+    value_of,
+)
 from allsource.cli.loop import run_loop
 from allsource.cli.output import note
 from allsource.cli.records import Record, Splitter, text_bytes_max
@@ -118,6 +126,8 @@ def _event(record: Record) -> NewEvent:
     fields = fields_of(record)
     try:
         check_keys(fields, ("type", "data"), EVENT_KEYS)
+        if string_in(fields, "encoding", "json") == "json+base64":  # it would skip the validation
+            raise InvalidRequest("encoding must be json or base64; json+base64 is only for `import`")
         return event_of(fields, id_in(fields) or new_event_id())
     except InvalidRequest as error:
         raise InvalidRequest(f"{record.place}: {error.message}") from None

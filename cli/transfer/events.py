@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import base64
 import json
+from collections.abc import Callable
 from hashlib import blake2b
 
 from allsource.cli.event_fields import (
@@ -37,16 +38,28 @@ _REQUIRED = ("stream", "type", "data")
 _ORIGIN = ("version", "partition", "position", "tag", "tag_number", "timestamp")
 _KEYS = dict.fromkeys(("stream", *EVENT_KEYS, *_ORIGIN))
 _NO_ID = bytes(16)
+_NOT_STORED = {
+    "timestamp": "events get the time of the import",
+    "partition": "the stream's name determines the partition",
+    "tag": "a tag is the {part} of the stream's name",
+    "tag_number": "the cluster numbers the events of a tag",
+}
+"""Keys of an exported event that another program may use for its own data."""
 
 _Seen = dict[tuple[str, int, bytes], tuple[int, Place]]
 """By stream, version and id: a hash of the event's content, and its place."""
 
 
 class EventReader:
-    """Reads the events of one input, in order. `repeated` counts the events that it listed again."""
+    """Reads the events of one input, in order. `repeated` counts the events that it listed again.
+    `warn` is called once for each way in which the input may not mean what is stored."""
 
-    def __init__(self) -> None:
+    def __init__(self, warn: Callable[[str], object] = lambda _: None) -> None:
         self.repeated = 0
+        self._warn = warn
+        self._unreported = dict(_NOT_STORED)
+        self._versions: dict[str, int] | None = {}
+        """The last version of recent streams; None once a wrong order was reported."""
         self._last_ids: dict[str, bytes] = {}
         self._recent: _Seen = {}
         self._older: _Seen = {}
@@ -63,7 +76,33 @@ class EventReader:
         id_ = id_in(fields)
         event = event_of(fields, id_ or self._derived_id(stream, fields), was_stored=in_export)
         found = Stored(stream, _version(fields), event, record.place)
-        return found if in_export or id_ is None else self._once(found, hash(event))
+        if "position" not in fields:
+            self._check_dropped_keys(fields, record.place)
+        new = found if in_export or id_ is None else self._once(found, hash(event))
+        if new is not None and not in_export and new.version:
+            self._check_order(new)
+        return new
+
+    def _check_dropped_keys(self, fields: Fields, place: Place) -> None:
+        for key in [key for key in self._unreported if key in fields]:
+            reason = self._unreported.pop(key)
+            self._warn(
+                f"{place}: {key!r} is not stored, because {reason}; move it into 'metadata' to keep it"
+            )
+
+    def _check_order(self, found: Stored) -> None:
+        if self._versions is None:
+            return
+        previous = self._versions.get(found.stream, 0)
+        if len(self._versions) >= REMEMBERED_IDS:
+            self._versions.clear()
+        self._versions[found.stream] = found.version
+        if found.version < previous:
+            self._versions = None
+            self._warn(
+                f"{found.place}: version {found.version} of {found.stream!r} follows version"
+                f" {previous}; events are stored in the order of the input, not by their versions"
+            )
 
     def _derived_id(self, stream: str, fields: Fields) -> bytes:
         """A UUID of version 8. This derivation must never change, or a repeated import adds events."""

@@ -102,14 +102,13 @@ class Import:
         self._behind = behind
         self._again = again
         self._partial = partial
-        self._reader = EventReader()
+        self._reader = EventReader(lambda warning: note(f"allsource: {warning}"))
         self._completeness = Completeness()
         self._part: _Part | None = None
         self._new = 0
         self._known = 0
         """The number of events that were imported earlier."""
         self._last_line = 0
-        self._noted_timestamps = False
 
     def summary(self) -> str:
         """What was done."""
@@ -209,12 +208,6 @@ class Import:
         self._completeness.event()
         if event is not None:
             part.events.append(event)
-        if "timestamp" in fields and "position" not in fields and not self._noted_timestamps:
-            self._noted_timestamps = True
-            note(
-                f"allsource: {record.place}: 'timestamp' is not stored, because events get the time of the"
-                " import; move it into 'metadata' to keep it"
-            )
 
     def _pass_over(self, record: Record, part: _Part, imported: _Section) -> None:
         """Skip a line that was imported earlier."""

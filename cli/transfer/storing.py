@@ -41,9 +41,12 @@ APPEND_EVENTS_MAX = 1000
 APPEND_BYTES_MAX = 1 << 20
 PLACES_MAX = 100_000
 """How many streams' versions are cached. An evicted stream is read again."""
+PASSED_MAX = 1_000_000
+"""How many stored events are remembered that the search for other events has passed."""
 CALL_S = 30.0
 """The client's timeout. A slow disk needs several seconds for 32 concurrent large appends."""
 _PAUSE_S = 0.5
+_ONLY_MISSING = "to append the missing events, import only their lines"
 
 _Answer = TypeVar("_Answer")
 _Arguments = ParamSpec("_Arguments")
@@ -73,6 +76,8 @@ class Storing:
         self._places: OrderedDict[str, int] = OrderedDict()
         """The version that each stream's next event follows, where the event's own version does not
         tell."""
+        self._passed: set[int] = set()
+        """Hashes of stored events that a search has passed, and that later searches may start after."""
         self._reserved: dict[str, str] = {}
         self._waits = False
 
@@ -105,7 +110,8 @@ class Storing:
     async def _store_partition(self, events: Sequence[Stored]) -> None:
         for some in appends_of(events, whole=self._whole):
             left = some
-            if any(is_reserved(one.stream) for one in some):  # it refuses an append that expects version 0
+            # A reserved stream refuses an append that expects version 0.
+            if any(is_reserved(one.stream) or self._was_passed(one) for one in some):
                 left = await self._not_there(some)
                 self.known += len(some) - len(left)
             await self._append(left)
@@ -183,6 +189,12 @@ class Storing:
         for one in events:
             if there[one.stream]:
                 there[one.stream] -= 1
+            elif self._was_passed(one):
+                mismatch = StreamMismatch(
+                    f"stream {one.stream!r} has this event before one that precedes it in the file;"
+                    f" {_ONLY_MISSING}"
+                )
+                raise _at_line(one, mismatch)
             else:
                 left.append(one)
         return left
@@ -209,7 +221,16 @@ class Storing:
                     if there < len(events) and self._is_stored_as(events[there], event):
                         self._remember(event.stream, event.version)
                         there += 1
+                    elif there < len(events):
+                        self._pass(event)
         return there
+
+    def _pass(self, event: Event) -> None:
+        if (self._behind or not self._whole) and len(self._passed) < PASSED_MAX:
+            self._passed.add(hash((event.stream, event.id)))
+
+    def _was_passed(self, one: Stored) -> bool:
+        return bool(self._passed) and hash((one.stream, one.event.id)) in self._passed
 
     def _is_stored_as(self, one: Stored, event: Event) -> bool:
         is_in_place = not self._whole or self._behind or one.version == event.version
@@ -260,9 +281,11 @@ class Storing:
                 elif numbers.get(event.id, 0) > there:
                     mismatch = StreamMismatch(
                         f"stream {stream!r} has the event of {events[numbers[event.id]].place}, but not"
-                        " this earlier one; to append the missing events, import only their lines"
+                        f" this earlier one; {_ONLY_MISSING}"
                     )
                     raise _at_line(events[there], mismatch)
+                else:
+                    self._pass(event)
             if not found:
                 return _Existing(there, seen)
 

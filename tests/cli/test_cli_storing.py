@@ -137,6 +137,19 @@ async def test_an_event_that_belongs_before_stored_ones_does_not_repeat_them(cli
     assert await ids(client, "s") == ids_of(given[::2])
 
 
+@pytest.mark.parametrize("cut", [1, 2, 3])
+@pytest.mark.parametrize("stored", [(0, 3, 4), (0, 2, 3, 4, 1), (3, 4, 0, 1, 2)])
+async def test_stored_events_are_not_repeated_by_a_later_batch(
+    client: Client, stored: tuple[int, ...], cut: int
+) -> None:
+    given = events("s", 5)
+    await client.append("s", [given[number].event for number in stored])
+    with pytest.raises(StreamMismatch):
+        await store(client, given, whole=False, cut=cut)
+    found = await ids(client, "s")
+    assert len(found) == len(set(found))
+
+
 async def test_ids_that_are_in_another_stream_are_rejected(client: Client) -> None:
     given = events("{t}a", 3)
     await store(client, given)
