@@ -137,7 +137,8 @@ class PartitionWorker:
         )
         self._update_unchecked()
         self._progress = Progress(self._claim.position)
-        self._marked = self._claim.position
+        # After a crash or a skip, a table can be ahead of the mark.
+        self._marked = self._claim.position if self._table is None else 0
         try:
             async with asyncio.TaskGroup() as work:
                 beside = [

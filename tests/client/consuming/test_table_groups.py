@@ -12,7 +12,7 @@ from allsource.client.consuming.parking import Parking
 from allsource.testing.node import MemoryNode
 from tests.client.consuming.test_consumers import Running, until_parked
 from tests.storage.postgres_server import PostgresServer
-from tests.waiting import until
+from tests.waiting import DEADLINE_S, until
 
 
 class View:
@@ -173,3 +173,14 @@ async def test_sqlite_needs_no_recent_syntax():
     assert await table.claim("g", 0, 2) == 7
     db.close()
     assert [one for one in statements if "RETURNING" in one or "ON CONFLICT" in one] == []
+
+
+async def test_a_table_that_a_crash_has_left_ahead_of_the_mark_shows_no_lag(client, view):
+    await view.run_until(client, [0, 1, 2, 3])
+    last = (await client.append("a", NewEvent.json("T", 4))).last_position
+    await view.execute(f"UPDATE allsource_marks SET position = {last} WHERE name = 'g'")
+    async with Running() as running, asyncio.timeout(DEADLINE_S):
+        running.start(view.member(client))
+        while (await client.group("g").state()).lag:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    assert view.applied == [0, 1, 2, 3]
