@@ -26,6 +26,8 @@ from allsource.storage.subscriptions.subscription import Start
 _T = TypeVar("_T")
 
 _AT_ONCE = 1000
+_STALL_S = 120.0
+"""How long a call waits for a blocked loop. An embedded store reads its disk in the loop."""
 
 
 class BlockingRepository:
@@ -39,7 +41,7 @@ class BlockingRepository:
         """`events` is an address for `open_repository`, or a repository that is not open yet. It can be
         opened once. Raises `InvalidRequest`."""
         self._events = open_repository(events) if isinstance(events, str) else events
-        self._thread = LoopThread("repository")
+        self._thread = LoopThread("repository", _STALL_S)
 
     def __repr__(self) -> str:
         return f"<BlockingRepository of {self._events!r}>"
@@ -47,7 +49,7 @@ class BlockingRepository:
     def __enter__(self) -> BlockingRepository:
         self._thread.start()
         try:
-            self._wait(self._events.__aenter__())
+            self._thread.wait(self._events.__aenter__())  # a migration may take any time
         except BaseException:
             self._thread.stop(self._leave)
             raise
@@ -62,7 +64,7 @@ class BlockingRepository:
         await self._events.__aexit__(None, None, None)
 
     def _wait(self, call: Coroutine[Any, Any, _T]) -> _T:
-        return self._thread.wait(call)
+        return self._thread.request(call)
 
     def _write(self, call: Coroutine[Any, Any, _T]) -> _T:
         return self._thread.request(call, writes=True)

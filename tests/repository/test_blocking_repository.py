@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import threading
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 import pytest
 
 from allsource.repository import BlockingRepository, EventStreamRepository
+from allsource.storage.concurrency import loop_thread
 from allsource.storage.concurrency.loop_thread import LoopThread
 from allsource.storage.memory import MemoryStorage
 from allsource.storage.model.answers import StreamAppend
@@ -194,3 +196,17 @@ def parameters(cls: type) -> dict[str, Any]:
 
 def test_blocking_and_async_repositories_have_the_same_signatures() -> None:
     assert parameters(BlockingRepository) == parameters(EventStreamRepository)
+
+
+@pytest.mark.parametrize("writes", [False, True])
+def test_a_call_fails_while_the_loop_is_blocked(monkeypatch: pytest.MonkeyPatch, writes: bool) -> None:
+    release = threading.Event()
+    with BlockingRepository("memory://") as events:
+        events._thread._post(release.wait, DEADLINE_S)
+        with monkeypatch.context() as patched:
+            patched.setattr(loop_thread, "CHECK_S", 0.01)
+            patched.setattr(events._thread, "_stall_s", events._thread._stall_s / 10_000)
+            with pytest.raises(Unavailable, match="blocked"):
+                events.append("s", NewEvent.json("T")) if writes else events.count_streams()
+        release.set()
+        assert events.count_streams() == 0
