@@ -15,7 +15,7 @@ from typing import NamedTuple
 import yaml
 
 from allsource.config.text_file import BYTES_MAX, NotText, lookalike_in, read_text_file
-from allsource.config.yaml_loader import Loader
+from allsource.config.yaml_loader import ConfigLoader, Loader
 
 _TAGS = "tag:yaml.org,2002:"
 _PLAIN_TAGS = frozenset(
@@ -112,7 +112,7 @@ def read_document(path: Path, faults: list[Fault]) -> Keys | None:
 
 def read_mapping(text: str, faults: list[Fault]) -> Keys | None:
     """Parse YAML text that holds a mapping. On failure, add to `faults` and return None."""
-    top = read_item(text, faults)
+    top = read_item(text, faults, loader=ConfigLoader)
     if top is None or isinstance(top, Keys):
         return top
     faults.append(Fault(top.line, "", f"found {top}; allowed: a mapping of keys to values"))
@@ -133,13 +133,13 @@ def read_text(path: Path, faults: list[Fault], most: int = BYTES_MAX) -> str | N
     return None
 
 
-def read_item(text: str, faults: list[Fault], name: str = "") -> Item | None:
+def read_item(text: str, faults: list[Fault], name: str = "", loader: type[Loader] = Loader) -> Item | None:
     """Parse YAML text; empty text gives a `Text` of None. On failure, add to `faults` and return None.
 
     `name` is the key of the root in error messages.
     """
     try:
-        documents = (one for one in yaml.compose_all(text, Loader=Loader) if one.value != "")
+        documents = (one for one in yaml.compose_all(text, Loader=loader) if one.value != "")
         node, second = next(documents, None), next(documents, None)
         if second is not None:
             problem = "expected a single document, but `---` begins another"

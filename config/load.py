@@ -53,13 +53,14 @@ from allsource.config.text_file import (
     NotText,
     decoded,
     has_typographic_quotes,
+    is_quoted,
     padding_of,
     read_bounded,
     trimmed,
     with_newlines,
 )
 from allsource.config.upgraded import data_dir_of, is_upgraded
-from allsource.config.values import Directory, Dsn, File, HostNames, Secret
+from allsource.config.values import Directory, Dsn, File, HostNames, Networks, Secret
 
 __all__ = ["ENVIRONMENT_PREFIX", "ConfigFault", "Fault", "load_settings", "load_unfinished"]
 
@@ -246,7 +247,7 @@ class _Reader:
                 self._fault(at, key, f"the environment variable {name} is not set{hint}")
             case [("file", Text(at, str() as name))] if isinstance(kind, Secret):
                 return self._secret_in(setting, name, at, key)
-            case Items(_, names) if isinstance(kind, HostNames) and len(names) <= FAULTS_MAX:
+            case Items(_, names) if isinstance(kind, HostNames | Networks) and len(names) <= FAULTS_MAX:
                 texts = [one.text or "?" if isinstance(one, Text) else "?" for one in names]
                 return self._given(setting, ",".join(text[:300] for text in texts), line, key, "")
             case list() if isinstance(kind, Secret):
@@ -298,7 +299,7 @@ class _Reader:
             keep = "put exactly that text in a file and write {file: PATH}"
             self._fault(line, key, f"{mistake}. If a cluster already runs with this text as it is, {keep}")
             return None
-        elif resembles_variable(meant) or has_typographic_quotes(meant):
+        elif resembles_variable(meant) or is_quoted(meant):
             self._warnings.append(
                 f"{key}: {origin or 'the value'} seems to hold a variable or quotes, which are used as"
                 " written; if that is a mistake, rotate the secret"

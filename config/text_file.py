@@ -87,6 +87,11 @@ def has_typographic_quotes(text: str) -> bool:
     return len(text) > 1 and text[0] in _QUOTES and text[-1] in f"{_QUOTES}\"'"
 
 
+def is_quoted(text: str) -> bool:
+    """Whether quotes of any kind surround the text. `docker --env-file` keeps them in a value."""
+    return has_typographic_quotes(text) or (len(text) > 1 and text[0] == text[-1] and text[0] in "\"'")
+
+
 def lookalike_in(text: str) -> str:
     """Name the first character that only looks like ASCII, and its fix; empty if there is none."""
     found = _LOOKALIKE.search(text)

@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import yaml
 
 
 class Loader(yaml.SafeLoader):
     """Accepts a tab wherever YAML does: anywhere between tokens, except as the indentation of a block."""
 
+    tokens_max = inf
+    """Reading stops after this many tokens. PyYAML needs several seconds for a megabyte of them."""
+
     def scan_to_next_token(self) -> None:
         """Skip white space and comments."""
+        if self.tokens_taken > self.tokens_max:
+            problem = "the file has far more values than a configuration can have"
+            raise yaml.MarkedYAMLError(problem=problem, problem_mark=self.get_mark())
         super().scan_to_next_token()
         while self.buffer[self.pointer] == "\t":
             start = end = self.pointer
@@ -23,3 +31,9 @@ class Loader(yaml.SafeLoader):
                 raise yaml.MarkedYAMLError(problem=problem, problem_mark=self.get_mark())
             self.forward(end - self.pointer)
             super().scan_to_next_token()
+
+
+class ConfigLoader(Loader):
+    """The loader of the config file."""
+
+    tokens_max = 50_000

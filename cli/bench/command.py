@@ -7,7 +7,7 @@ import tempfile
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import TextIO, TypeVar
+from typing import BinaryIO, TypeVar
 
 import click
 
@@ -36,6 +36,7 @@ from allsource.cli.output import echo, echo_json, echo_table, note, say
 from allsource.cli.targets import Duration, connect
 from allsource.config.backends import BACKENDS
 from allsource.config.load import load_settings
+from allsource.config.text_file import BYTES_MAX, NotText, decoded
 from allsource.storage.model.printable import printable_lines
 
 _T = TypeVar("_T")
@@ -62,7 +63,7 @@ _T = TypeVar("_T")
 )
 @click.option(
     "--against",
-    type=click.File(encoding="utf-8", errors="replace"),
+    type=click.File("rb"),
     help="Compare with the `--json` output of an earlier run on this machine.",
 )
 @click.option(
@@ -101,7 +102,7 @@ def bench(
     names: tuple[str, ...],
     seconds: float,
     rounds: int,
-    against: TextIO | None,
+    against: BinaryIO | None,
     grow_to: list[int],
     minutes: float,
     backend: str | None,
@@ -119,7 +120,7 @@ def bench(
         raise click.UsageError("--grow and --backend are for a cluster that the benchmark starts")
     if grow_to and (names or against):
         raise click.UsageError("--grow runs its own measurements: leave out --workload and --against")
-    before = None if against is None else earlier_figures(against.name, against.read())
+    before = None if against is None else earlier_figures(against.name, _text_of(against))
     chosen = [name for name in WORKLOADS if name in (names or WORKLOADS)]
     if running:
         chosen = [name for name in chosen if name != "kill-owner"]
@@ -196,3 +197,16 @@ def _adopted(config: Path) -> dict[str, Node]:
             found[node.id] = AdoptedNode(node, config)
         return found
     return {}
+
+
+def _text_of(file: BinaryIO) -> str:
+    """The text of `--against`; empty if it cannot be a result."""
+    content = file.read(BYTES_MAX + 1)
+    if len(content) > BYTES_MAX:
+        raise click.BadParameter(
+            f"{file.name} is too large to be what `allsource bench --json` prints", param_hint="--against"
+        )
+    try:
+        return decoded(content, Path(file.name))
+    except NotText:
+        return ""

@@ -242,6 +242,20 @@ def test_a_file_without_a_secret_is_rejected(tmp_path: Path, content: bytes, why
         find_target(CONFIG, (), file, 1.0)
 
 
+@pytest.mark.parametrize(
+    ("content", "says"),
+    [(b" " * (2 << 20), "too large"), ('{"other": 1}'.encode("utf-16"), "KeyError('results')")],
+    ids=["large", "utf-16"],
+)
+def test_a_baseline_file_is_read_like_other_text_files(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], content: bytes, says: str
+) -> None:
+    file = tmp_path / "before.json"
+    file.write_bytes(content)
+    assert app.run(["bench", "--config", str(CONFIG), "--against", str(file)]) == app.USAGE
+    assert says in capsys.readouterr().err
+
+
 def test_an_invalid_baseline_file_is_a_usage_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -112,6 +112,22 @@ def test_a_password_may_have_a_dollar_sign(load, password):
     assert load(with_secret(password), whole=True).secret == password
 
 
+@pytest.mark.parametrize("quote", ['"', "'"])
+def test_quotes_that_an_env_file_has_left_around_a_secret_get_a_warning(load, quote):
+    loaded = load(env={"ALLSOURCE__SECRET": f"{quote}{SECRET}{quote}"})
+    assert (loaded.secret, len(loaded.warnings)) == (f"{quote}{SECRET}{quote}", 1)
+
+
+def test_a_config_with_far_too_many_values_is_rejected_before_its_end(faults):
+    (fault,) = faults("".join(f"k{number}: v\n" for number in range(50_000)), whole=True)
+    assert 0 < fault.line < 25_000
+
+
+def test_trusted_proxies_can_be_a_yaml_list(load):
+    loaded = load("http:\n  trusted_proxies:\n    - 10.0.0.0/8\n    - ::1\n")
+    assert loaded.http.trusted_proxies == ("10.0.0.0/8", "::1")
+
+
 def test_a_placeholder_that_the_environment_overrides_is_no_error(load):
     loaded = load(with_secret("${ALLSOURCE__SECRET}"), whole=True, env={"ALLSOURCE__SECRET": SECRET})
     assert (loaded.secret, loaded.warnings) == (SECRET, ())
