@@ -37,7 +37,7 @@ from allsource.client.dispatch import Dispatcher
 from allsource.client.errors import ClientClosed
 from allsource.client.feed import ClientFeed
 from allsource.client.inflight import InflightLimit
-from allsource.client.opening import compare_seeds, connect_to_one, shut_out, two_clusters
+from allsource.client.opening import compare_seeds, connect_to_one, secret_hint, shut_out, two_clusters
 from allsource.client.pages import PartitionEvents, StreamEvents, TagEvents
 from allsource.client.same_cluster import SameCluster
 from allsource.cluster.protocol.handshake import DiallerConfig
@@ -115,6 +115,7 @@ class Client:
             cluster_id=arguments.name_of("cluster_id", cluster_id),
             name=arguments.name_of("name", name),
         )
+        self._secret_hint = secret_hint(secret)
         self._config = replace(config, origins=self._cluster)
         self._timeout_s = seconds("timeout_s", timeout_s, arguments.TIMEOUT_S_MAX)
         self._inflight = InflightLimit(
@@ -182,7 +183,9 @@ class Client:
         dialler = Dialler(self._config, dispatcher, changed, self._tls, self._timeout_s)
         self._dispatcher, self._dialler, self._process = dispatcher, dialler, os.getpid()
         try:
-            await connect_to_one(self._seeds, dialler, dispatcher.connected, wakeup, self._timeout_s)
+            await connect_to_one(
+                self._seeds, dialler, dispatcher.connected, wakeup, self._timeout_s, self._secret_hint
+            )
             if not self._cluster.is_given:
                 await compare_seeds(self._seeds, dialler, wakeup)
         except BaseException:  # also on cancellation, after which nobody would call `close`

@@ -31,6 +31,7 @@ WATCHED_S = 0.25
 
 _PARTITIONS_MAX = 65_536
 _HINTS_MAX = 3
+_CLOSED = "this client was closed"
 
 
 class Dispatcher:
@@ -280,7 +281,7 @@ class Dispatcher:
             connection.withdraw(call)
             call.lose_attempt()
             if call.future.done() or call.pinned or self._closed:
-                self._settle(call, error_at_deadline(call))
+                self._settle(call, error_at_deadline(call, _CLOSED if self._closed else ""))
             else:
                 self._send_elsewhere(call, connection.node_id)
 
@@ -381,7 +382,7 @@ class Dispatcher:
             self.take_over(connection, connection.calls())
         waiting, self._waiting = self._waiting, []
         for call in waiting:
-            self._settle(call, error_at_deadline(call))
+            self._settle(call, error_at_deadline(call, _CLOSED))
 
 
 def _over(calls: Iterable[Call], now: float) -> list[Call]:

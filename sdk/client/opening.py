@@ -18,6 +18,7 @@ from allsource.client.dialler import Dialler
 from allsource.client.errors import ConnectionRefused
 from allsource.client.same_cluster import TwoClusters
 from allsource.cluster.protocol.frames import ProtocolError
+from allsource.config.text_file import is_quoted, padding_of
 from allsource.storage.model.errors import AllsourceError, Unavailable
 
 OTHERS_S = 0.5
@@ -40,10 +41,11 @@ async def connect_to_one(
     connected: asyncio.Event,
     wakeup: asyncio.Event,
     timeout_s: float,
+    hint: str = "",
 ) -> None:
     """Dial until one node is connected. Raises `ConnectionRefused` or `Unavailable`.
 
-    `wakeup` is set whenever a node connects or an address fails.
+    `wakeup` is set whenever a node connects or an address fails. `hint` is from `secret_hint`.
     """
     loop = asyncio.get_running_loop()
     end = loop.time() + timeout_s
@@ -63,7 +65,7 @@ async def connect_to_one(
         except TimeoutError:
             break
     if not connected.is_set():
-        raise _why_not(seeds, dialler, timeout_s)
+        raise _why_not(seeds, dialler, timeout_s, hint)
 
 
 async def compare_seeds(seeds: Sequence[Address], dialler: Dialler, wakeup: asyncio.Event) -> None:
@@ -76,6 +78,15 @@ async def compare_seeds(seeds: Sequence[Address], dialler: Dialler, wakeup: asyn
                 await wakeup.wait()
     if (error := two_clusters(dialler)) is not None:
         raise error
+
+
+def secret_hint(secret: str) -> str:
+    """What a file or a shell has probably added to a secret, as a clause for the error if it is wrong."""
+    if padding := padding_of(secret):
+        return f"; the given secret {padding}"
+    if is_quoted(secret):
+        return "; the given secret is in quotes"
+    return "; the given secret has a variable that was not expanded" if "${" in secret else ""
 
 
 def two_clusters(dialler: Dialler) -> ConnectionRefused | None:
@@ -100,12 +111,15 @@ def _is_permanent(failure: Exception | None) -> bool:
     return isinstance(failure, ProtocolError) and failure.code in _PERMANENT
 
 
-def _why_not(seeds: Sequence[Address], dialler: Dialler, timeout_s: float) -> AllsourceError:
+def _why_not(
+    seeds: Sequence[Address], dialler: Dialler, timeout_s: float, hint: str = ""
+) -> AllsourceError:
     reasons = dialler.reasons(seeds)
     for seed in seeds:
         failure = dialler.failures.get(seed)
         if isinstance(failure, ProtocolError) and failure.code in _PERMANENT:
-            first = f"{written_address(*seed)}: {failure.message}"
+            cause = hint if failure.code == "wrong_secret" else ""
+            first = f"{written_address(*seed)}: {failure.message}{cause}"
             is_all = reasons == f"{written_address(*seed)}: {failure}"
             return ConnectionRefused(first if is_all else f"{first} (tried {reasons})", reason=failure.code)
     return Unavailable(f"no node could be reached within {timeout_s:g} s ({reasons})")

@@ -6,7 +6,7 @@ from queue import SimpleQueue
 
 import pytest
 
-from allsource import AllsourceError, BlockingRepository, NewEvent, open_repository
+from allsource import AllsourceError, BlockingRepository, Client, NewEvent, Unavailable, open_repository
 from allsource.testing.node import MemoryNode
 
 DEADLINE_S = 60
@@ -80,3 +80,13 @@ def test_events_that_were_buffered_at_the_close_follow_the_cursor():
                 events.close()
         with source.subscribe(stream="s", after=events.cursor) as rest:
             assert (seen, next(iter(rest)).version) == ([1], 2)
+
+
+async def test_a_call_that_the_close_ends_says_so(node):
+    client = Client(node.address, secret=node.secret, timeout_s=DEADLINE_S)
+    await client.open()
+    reading = asyncio.create_task(client.list_streams())
+    await asyncio.sleep(0)
+    await client.close()
+    with pytest.raises(Unavailable, match="closed"):
+        await reading
