@@ -16,6 +16,8 @@ from allsource.cli.atomic_file import NewFile, put
 from allsource.cli.config_file import LOCAL_CONFIG, find_config, require_config
 from allsource.cli.init.plan import USERS_FILE, Plan, config_text, local_plan
 from allsource.cli.output import note
+from allsource.cli.postgres_check import require_platform
+from allsource.config.backends import BACKENDS
 from allsource.config.load import load_settings
 from allsource.storage.files.durable import FILE_MODE
 
@@ -56,6 +58,8 @@ def found_or_created_config() -> Path:
     """The default config file. If there is none, creates a local cluster in the current directory."""
     if (found := find_config()) is not None:
         return found
+    backend = os.environ.get("ALLSOURCE__STORAGE__BACKEND", "")
+    require_platform(BACKENDS.get(backend, BACKENDS["rocksdb"]))  # before the file is created
     plan = local_plan()
     create(plan, Path())
     note(
