@@ -131,8 +131,15 @@ class Callers:
         self._audit = audit
 
     def admits_anonymously(self, request: web.Request) -> bool:
-        """Whether the request needs a credential, has none, and is admitted anyway."""
-        return self._allows_anonymous and not _has_credential(request) and _route_of(request) not in PROBES
+        """Whether the request is admitted only because anonymous callers are: it has no credential, or has
+        the client secret on a route that needs a user with the role `ops`."""
+        if not self._allows_anonymous or (route := _route_of(request)) in PROBES:
+            return False
+        if SIGNATURE_HEADER in request.headers:
+            return False
+        if "Authorization" in request.headers:
+            return ROLE_OF.get(route) == "ops" and self._is_client_secret(_bearer_in(request))
+        return not connection_context_of(request).certified
 
     async def admit(self, request: web.Request) -> None:
         """Authenticate a request. Raises `Unauthorized`, or `AccessDenied` if the route's role is
@@ -176,9 +183,12 @@ class Callers:
             return Caller(user, CERTIFICATE, self.users)
         return None
 
-    def _with_token(self, text: str) -> Caller | None:
+    def _is_client_secret(self, text: str) -> bool:
         given = text.encode(errors="replace")
-        if any(hmac.compare_digest(given, secret) for secret in self._client_secrets):
+        return any(hmac.compare_digest(given, secret) for secret in self._client_secrets)
+
+    def _with_token(self, text: str) -> Caller | None:
+        if self._is_client_secret(text):
             return Caller(WITH_CLIENT_SECRET)
         user = self.users.now.with_token(text)
         return None if user is None else Caller(user, digest_of(text), self.users)
@@ -199,12 +209,6 @@ class Callers:
             else "this cluster requires authentication: send 'Authorization: Bearer TOKEN' (`allsource "
             "users add` creates a token)"
         )
-
-
-def _has_credential(request: web.BaseRequest) -> bool:
-    """Whether the request presents any credential, valid or not."""
-    headers, certified = request.headers, connection_context_of(request).certified
-    return SIGNATURE_HEADER in headers or "Authorization" in headers or bool(certified)
 
 
 def _route_of(request: web.Request) -> str:

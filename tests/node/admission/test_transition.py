@@ -133,6 +133,17 @@ async def test_a_presented_credential_never_falls_back_to_anonymous_access(tmp_p
         assert "anonymous_http" not in node.calls("total")
 
 
+async def test_the_client_secret_keeps_its_access_to_checkpoints_until_the_last_step(tmp_path) -> None:
+    """`allsource checkpoint --node` sends it, and works with it in a cluster without users."""
+    for anonymous, status, counted in (("allow", 200, {"anonymous_http": 1}), ("refuse", 403, {})):
+        async with running(tmp_path / anonymous, "", anonymous) as node:
+            secret = bearer(node.settings.client_secret)
+            assert (await node.ask("/v1/checkpoints", None, node.tls, secret))[0] == status
+            assert await node.ask("/v1/checkpoints", None, node.tls, bearer("x")) == (401, "unauthorized")
+            assert await node.ask("/v1/cluster", None, node.tls, secret) == (200, "")
+            assert node.calls("total") == counted
+
+
 @pytest.mark.parametrize(("mode", "anonymous"), [("", ""), ("require", "refuse")])
 async def test_the_defaults_reject_plain_and_anonymous_callers(
     tmp_path: Path, mode: str, anonymous: str
