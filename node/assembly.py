@@ -39,7 +39,6 @@ from allsource.config.network_exposure import transition_of
 from allsource.config.schema import Limits, Settings
 from allsource.config.values import file_of, written_address
 from allsource.node.admission.accounts import Accounts
-from allsource.node.admission.insecure_callers import InsecureCallers, Kind
 from allsource.node.admission.users import User
 from allsource.node.admission.watcher import UsersWatcher
 from allsource.node.audit.trail import AuditTrail
@@ -61,6 +60,7 @@ from allsource.node.http.proxies import Proxies
 from allsource.node.http.server import HttpServer
 from allsource.node.native.handler import NativeHandler, end_revoked, refusal_of
 from allsource.node.observe.audit import Audit
+from allsource.node.observe.insecure_callers import InsecureCallers, Kind
 from allsource.node.observe.instruments import Instruments
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import render

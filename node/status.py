@@ -26,10 +26,10 @@ from allsource.config.durability import guarantee_of
 from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.values import written_address
-from allsource.node.admission.insecure_callers import InsecureCallers, InsecureCalls
 from allsource.node.compiled import loading
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.consumer_groups.idle import IdleGroups
+from allsource.node.observe.insecure_callers import InsecureCallers, InsecureCalls
 from allsource.node.observe.prometheus import ClockMetrics, MembershipMetrics, PartitionMetrics
 from allsource.node.replica.member import ServingNode
 from allsource.node.requests.context import RequestContext

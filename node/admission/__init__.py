@@ -6,7 +6,6 @@
 * `redaction`: removes from a response what the user may not see.
 * `limits`: the per-user limits.
 * `accounts`: enforces those limits on this node.
-* `insecure_callers`: counts plain and anonymous callers while a cluster moves to TLS and users.
 * `file`: parses and validates the users file.
 * `watcher`: reloads the users file when it changes.
 

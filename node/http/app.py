@@ -17,7 +17,6 @@ from aiohttp.typedefs import Handler, Middleware
 from allsource.cluster.budgets.unauthenticated import origin_of
 from allsource.cluster.protocol.origin import FOUNDING_HEADER
 from allsource.config.schema import Limits
-from allsource.node.admission.insecure_callers import InsecureCallers
 from allsource.node.http.admission import Admission
 from allsource.node.http.callers import Callers
 from allsource.node.http.checkpoints import Checkpoints, checkpoint_routes
@@ -39,6 +38,7 @@ from allsource.node.http.subscriptions.feed import Service
 from allsource.node.http.subscriptions.subscribe import Subscriptions
 from allsource.node.http.subscriptions.transports import EVENT_STREAM
 from allsource.node.observe.audit import Audit, default_audit
+from allsource.node.observe.insecure_callers import InsecureCallers
 from allsource.storage.model.errors import AllsourceError
 from allsource.storage.model.partition import PARTITION_COUNT
 

@@ -10,7 +10,7 @@ from typing import Annotated, Any, NotRequired, TypedDict
 
 from msgspec import Meta
 
-from allsource.node.admission.insecure_callers import InsecureCalls
+from allsource.node.observe.insecure_callers import InsecureCalls
 
 _Count = Annotated[int, Meta(ge=0)]
 _Number = Annotated[int, Meta(ge=1)]

@@ -3,6 +3,7 @@
 * `instruments`: the calls through which the request paths record metrics.
 * `metrics`, `histogram`: lock-free counters and histograms.
 * `prometheus`: exports them.
+* `insecure_callers`: counts plain and anonymous callers while a cluster moves to TLS and users.
 * `logging`: sets up the log.
 * `log_sink`: writes log lines without blocking or raising.
 * `log_backoff`: limits how often a lasting condition is logged.

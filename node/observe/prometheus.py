@@ -34,10 +34,10 @@ from prometheus_client.registry import Collector
 
 from allsource.cluster.consensus.leadership import FollowerMetrics
 from allsource.cluster.membership.liveness import DOWN, SUSPECT, UP
-from allsource.node.admission.insecure_callers import InsecureCalls
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.observe import metrics as names
 from allsource.node.observe.histogram import Histogram
+from allsource.node.observe.insecure_callers import InsecureCalls
 from allsource.node.observe.metrics import LockFreeMetrics, MetricsSnapshot
 from allsource.storage.model import errors
 

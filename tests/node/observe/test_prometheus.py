@@ -11,9 +11,9 @@ import pytest
 
 from allsource.cluster.consensus.leadership import FollowerMetrics
 from allsource.cluster.protocol.requests import AppendResult
-from allsource.node.admission.insecure_callers import InsecureCallers, InsecureCalls
 from allsource.node.consumer_groups.coordinator import GroupMetrics
 from allsource.node.observe import metrics as names
+from allsource.node.observe.insecure_callers import InsecureCallers, InsecureCalls
 from allsource.node.observe.metrics import LockFreeMetrics
 from allsource.node.observe.prometheus import (
     ClockMetrics,
