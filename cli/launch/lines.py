@@ -15,6 +15,7 @@ from allsource.cli.launch.supervisor import Child
 from allsource.cli.output import echo_json, note, our_command, say
 from allsource.cli.targets import SECRET_VARIABLE
 from allsource.config.durability import guarantee_of
+from allsource.config.listening import local_http_address
 from allsource.config.network_exposure import exposure_of, transition_of
 from allsource.config.schema import Settings
 from allsource.config.values import file_of, written_address
@@ -66,7 +67,9 @@ def welcome(settings: Settings, config: Path, seconds: float, ready: Sequence[st
     if transition := transition_of(settings):
         warnings.append(f"TRANSITIONAL: {transition}")
     nodes = [settings.node(node_id) for node_id in ready]
-    urls = [f"{settings.http_scheme}://{written_address(node.host, node.http_port)}" for node in nodes]
+    urls = [
+        f"{settings.http_scheme}://{written_address(*local_http_address(settings, node))}" for node in nodes
+    ]
     curl = "curl"
     if settings.tls.is_dialled:
         curl += f" --cacert {shlex.quote(str(file_of(settings.tls.peer_ca, settings.nodes[0].id)))}"
