@@ -8,7 +8,6 @@ This module calls the compiler itself, because setuptools compiles a library's f
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shlex
 import shutil
@@ -17,7 +16,7 @@ import sys
 import sysconfig
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import chdir
+from contextlib import chdir, suppress
 from importlib import import_module, metadata
 from importlib.util import find_spec
 from pathlib import Path
@@ -26,6 +25,9 @@ from typing import Any
 from allsource.node.compiled import loading
 from allsource.node.compiled.lowering import lowered
 from allsource.node.compiled.modules import LIBRARY, MODULES
+
+with suppress(ImportError):  # `allsource --help` imports this module on Windows too
+    import fcntl
 
 FAILED, NO_TOOLS = 1, 3
 """Exit statuses."""

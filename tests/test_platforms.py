@@ -1,0 +1,202 @@
+"""The package installs, and its client works, on platforms that cannot run a node (docs/platforms.md)."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+
+from allsource.cli.control.cluster import write_config
+from allsource.testing.node import MemoryNode
+
+PROJECT = tomllib.loads((Path(__file__).parent.parent / "pyproject.toml").read_text())["project"]
+NATIVE = {"rocksdict", "uvloop", "cryptography"}
+
+
+def installed(requirements, python, system, machine, implementation="CPython"):
+    environment = {
+        "python_version": python,
+        "python_full_version": f"{python}.0",
+        "sys_platform": system,
+        "platform_machine": machine,
+        "platform_python_implementation": implementation,
+        "implementation_name": implementation.lower(),
+    }
+    parsed = map(Requirement, requirements)
+    return {one.name for one in parsed if one.marker is None or one.marker.evaluate(environment)}
+
+
+@pytest.mark.parametrize(
+    ("platform", "expected"),
+    [
+        ("3.11 linux x86_64", NATIVE),
+        ("3.14 linux aarch64", NATIVE),
+        ("3.13 darwin arm64", NATIVE),
+        ("3.13 darwin x86_64", {"rocksdict", "uvloop"}),
+        ("3.15 linux x86_64", {"uvloop", "cryptography"}),
+        ("3.15 darwin arm64", {"uvloop", "cryptography"}),
+        ("3.16 linux x86_64", {"cryptography"}),
+        ("3.13 win32 AMD64", {"cryptography"}),
+        ("3.13 win32 ARM64", {"cryptography"}),
+        ("3.13 linux armv7l", {"cryptography"}),
+        ("3.13 linux ppc64le", {"cryptography"}),
+        ("3.11 linux x86_64 PyPy", {"cryptography"}),
+        ("3.13 linux s390x", set()),
+        ("3.13 linux riscv64", set()),
+        ("3.13 freebsd14 amd64", set()),
+    ],
+)
+def test_native_packages_are_required_only_where_they_have_wheels(platform, expected):
+    assert installed(PROJECT["dependencies"], *platform.split()) & NATIVE == expected
+
+
+def test_the_extra_forces_the_same_rocksdict_on_any_platform():
+    extras = PROJECT["optional-dependencies"]
+    (forced,) = map(Requirement, extras["rocksdb"])
+    (default,) = (one for one in map(Requirement, PROJECT["dependencies"]) if one.name == "rocksdict")
+    assert (forced.name, forced.specifier, forced.marker) == ("rocksdict", default.specifier, None)
+    assert "rocksdb" not in Requirement(extras["all"][0]).extras
+
+
+NO_WHEELS = """
+import sys
+sys.modules.update(dict.fromkeys(["rocksdict", "uvloop", "cryptography"]))
+"""
+NO_POSIX = f"""{NO_WHEELS}
+import asyncio, os, signal, socket, time
+sys.modules.update(dict.fromkeys(["fcntl", "resource", "termios", "pwd", "grp"]))
+import concurrent.futures.thread, logging, random  # these call register_at_fork if fork exists
+for module, names in [
+    (os, "fork register_at_fork chown pread statvfs sysconf O_DIRECTORY O_CLOEXEC"),
+    (signal, "SIGHUP SIGKILL SIGSTOP SIGCONT SIGPIPE"),
+    (socket, "TCP_USER_TIMEOUT"),
+    (time, "CLOCK_BOOTTIME CLOCK_MONOTONIC clock_gettime clock_gettime_ns"),
+]:
+    for name in names.split():
+        delattr(module, name)
+asyncio.SelectorEventLoop.add_signal_handler = asyncio.AbstractEventLoop.add_signal_handler
+"""
+COMMAND = "from allsource.cli import main; main()"
+either_platform = pytest.mark.parametrize("platform", [NO_WHEELS, NO_POSIX], ids=["no wheels", "no POSIX"])
+
+
+@pytest.fixture
+def run(tmp_path):
+    """Runs Python code on a restricted platform, in `tmp_path`."""
+
+    def run(platform, code, *arguments, status=0, **variables):
+        done = subprocess.run(
+            [sys.executable, "-c", platform + code, *arguments],
+            cwd=tmp_path,
+            env={**os.environ, **variables},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=120,
+        )
+        assert done.returncode == status, done.stderr
+        assert "Traceback" not in done.stderr
+        return done
+
+    return run
+
+
+@pytest.fixture(scope="module")
+def node():
+    with MemoryNode(partitions=2) as node:
+        yield node
+
+
+LIBRARY = """
+import asyncio, pathlib, allsource, allsource.eventsourcing, allsource.telemetry, allsource.testing.node
+from allsource import BlockingClient, NewEvent, open_repository
+from allsource.storage.model.errors import StorageFault
+
+address, secret, stream = sys.argv[1:]
+
+async def main():
+    for url in ("memory://", f"allsource://{address}?secret={secret}"):
+        async with open_repository(url) as events:
+            await events.append_to_stream(stream, [NewEvent.json("Placed", 1)])
+            assert [event.json() for event in await events.read_stream(stream)] == [1]
+    try:
+        async with open_repository(f"rocksdb://{pathlib.Path.cwd()}/events"):
+            pass
+    except StorageFault as error:
+        print(error.message)
+
+asyncio.run(main())
+with BlockingClient(address, secret=secret) as client:
+    client.append(stream, [NewEvent.json("Paid", 2)], 1)
+"""
+
+
+@either_platform
+def test_the_library_works_and_rocksdb_says_what_is_missing(run, node, platform, tmp_path):
+    said = run(platform, LIBRARY, node.address, node.secret, tmp_path.name).stdout
+    assert ("allsource[rocksdb]" if platform is NO_WHEELS else "POSIX") in said
+    assert not list(tmp_path.iterdir())
+
+
+def test_commands_that_connect_to_a_cluster_work(run, node):
+    def command(*arguments):
+        return run(
+            NO_POSIX, COMMAND, *arguments, "--node", node.address, ALLSOURCE_SECRET=node.secret
+        ).stdout
+
+    command("append", "order-1", '{"total": 5}')
+    assert json.loads(command("read", "order-1", "--json"))["data"] == {"total": 5}
+    assert "order-1" in command("streams")
+    assert "order-1" in command("tail")
+    command("export", "events.jsonl.zst")
+    command("import", "events.jsonl.zst")
+
+
+def test_help_lists_every_command(run):
+    assert "unsafe-recover" in run(NO_POSIX, COMMAND, "--help").stdout
+
+
+@either_platform
+@pytest.mark.parametrize(
+    "line",
+    [
+        "launch",
+        "launch cluster.yaml",
+        "node cluster.yaml --id n1",
+        "verify cluster.yaml --id n1",
+        "verify --data-dir .",
+        "restore . --into cluster.yaml",
+        "unsafe-recover cluster.yaml --id n1",
+        "drill kill-node --config cluster.yaml --backend rocksdb",
+    ],
+)
+def test_commands_that_need_rocksdb_say_so_and_create_nothing(run, platform, line, tmp_path):
+    config = write_config(tmp_path, ["n1", "n2", "n3"], cluster_name="portable", secret="s" * 32)
+    said = run(platform, COMMAND, *line.split(), status=1, TMPDIR=str(tmp_path)).stderr
+    assert "rocksdict" in said
+    assert ("allsource[rocksdb]" if platform is NO_WHEELS else "POSIX") in said
+    assert list(tmp_path.iterdir()) == [config]
+
+
+def test_certificates_say_that_cryptography_is_missing_and_create_nothing(run, tmp_path):
+    said = run(NO_WHEELS, COMMAND, "init", "--hosts", "a.test,b.test,c.test", status=1).stderr
+    assert "pip install --prefer-binary cryptography" in said
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_memory_node_needs_neither_rocksdict_nor_the_linux_clock(run):
+    code = """
+import time
+del time.CLOCK_BOOTTIME
+from allsource import NewEvent
+from allsource.testing.node import MemoryNode
+with MemoryNode(partitions=1) as node, node.blocking_client() as client:
+    client.append("order-1", [NewEvent.json("Placed", 1)], "no_stream")
+"""
+    run(NO_WHEELS, code)
