@@ -16,6 +16,7 @@ nav:
   - Overview: README.md
   - Start here:
       - Install: install.md
+      - Platforms: platforms.md
       - Tutorial: tutorial.md
       - Concepts: concepts.md
       - Guarantees: guarantees.md
