@@ -62,10 +62,14 @@ RUN_IN_ORDER = ("upgrades", "backup-and-restore", "export-import", "membership",
 RUN_ELSEWHERE = ("audit", "deploy", "tls", "users", "secure-running-cluster")
 """The pages whose `sh` blocks have tests of their own, most of them under `tests/node`."""
 
+RUN_IN_PART = ("containers", "kubernetes", "systemd")
+"""The pages whose commands need a container engine or systemd. `integration/deploy` runs what it can, and
+each page says what that is."""
+
 
 def test_every_operating_page_with_commands_is_run() -> None:
     pages = {path.stem for path in (DOCS / "operating").glob("*.md") if fenced(path.read_text(), "sh")}
-    assert pages == {*RUN_IN_ORDER, *RUN_ELSEWHERE}
+    assert pages == {*RUN_IN_ORDER, *RUN_ELSEWHERE, *RUN_IN_PART}
 
 
 def copied(directory: Path) -> tuple[Path, dict[str, str]]:

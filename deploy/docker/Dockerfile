@@ -33,7 +33,7 @@ WORKDIR /var/lib/allsource
 VOLUME /var/lib/allsource
 EXPOSE 7101 8101
 
-HEALTHCHECK --interval=10s --timeout=10s --start-period=5m CMD ["python", "-IS", "/opt/healthcheck.py"]
+HEALTHCHECK --interval=10s --timeout=10s --start-period=5m CMD ["python", "-I", "/opt/healthcheck.py"]
 # The kernel discards a signal for which pid 1 has no handler, and a node installs its handlers only after
 # its imports. Under tini, SIGTERM stops the node at any moment.
 ENTRYPOINT ["tini", "--", "allsource"]

@@ -1,42 +1,36 @@
 """The image's health check: exits with status 0 if the node in this container is ready, and 1 if not.
 
-It asks $ALLSOURCE_HEALTH_ADDRESS, by default 127.0.0.1:8101, with and without TLS, so it needs neither the
-config file nor its secrets. It sends no credential, and so does not verify the certificate.
+It asks $ALLSOURCE_HEALTH_ADDRESS, by default 127.0.0.1:8101. It reads $ALLSOURCE_CONFIG to learn whether to
+use TLS, because a node logs a warning for a wrong guess. It sends no credential, and so does not verify the
+certificate.
 """
 
 import os
 import ssl
 import sys
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from pathlib import Path
 
-TIMEOUT_S = 4
+from allsource.config.load import load_settings
+
+TIMEOUT_S = 5
 
 
 def main() -> int:
     address = os.environ.get("ALLSOURCE_HEALTH_ADDRESS", "127.0.0.1:8101")
-    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-    failures = []
-    # TLS first: a TLS port logs a warning for a plain request.
-    for connection in (
-        HTTPSConnection(address, timeout=TIMEOUT_S, context=tls),
-        HTTPConnection(address, timeout=TIMEOUT_S),
-    ):
-        try:
-            connection.request("GET", "/health/ready")
-            response = connection.getresponse()
-            body = response.read().decode(errors="replace")
-        except (OSError, HTTPException) as error:
-            failures.append(repr(error))
-            continue
-        if response.status == 200:
-            print(body)
-            return 0
-        failures.append(f"{response.status} {body}")
-        if response.status == 503:
-            break
-    print(f"{address} is not ready: {'; '.join(failures)}")
-    return 1
+    connection = HTTPConnection(address, timeout=TIMEOUT_S)
+    if load_settings(Path(os.environ["ALLSOURCE_CONFIG"])).tls.is_on:
+        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+        connection = HTTPSConnection(address, timeout=TIMEOUT_S, context=tls)
+    try:
+        connection.request("GET", "/health/ready")
+        response = connection.getresponse()
+        print(response.read().decode(errors="replace"))
+    except (OSError, HTTPException) as error:
+        print(f"{address} does not respond: {error!r}")
+        return 1
+    return 0 if response.status == 200 else 1
 
 
 if __name__ == "__main__":

@@ -95,6 +95,7 @@ def test_sigterm_to_pid_1_is_a_graceful_shutdown(network: Network, entrypoint: l
     assert node.exec("touch", "/etc/file").returncode != 0
     output(node.exec("allsource", "append", "order-1", "1"))
     assert node.stop() == 0
+    assert "peer=127.0.0.1" not in node.log()  # the health check causes no warning
 
 
 def test_sigterm_stops_a_container_that_is_still_starting(network: Network) -> None:

@@ -221,6 +221,7 @@ def test_the_secure_cluster_of_the_manual_survives_a_new_pod_address(
     kubelet = start(network, objects)
     pods = kubelet.pods
     assert pods[0].is_healthy()  # the image's health check, with TLS
+    assert '"peer": "127.0.0.1"' not in pods[0].log()  # which causes no warning
     output(pods[0].exec("allsource", "append", "order-1", '"before"'))
 
     pods[1].stop(signal.SIGKILL)
