@@ -73,6 +73,7 @@ nav:
       - Membership: internals/membership.md
       - Storage: internals/storage.md
       - Subscriptions: internals/subscriptions.md
+      - Deletion and scavenging: internals/deletion.md
       - Admission: internals/admission.md
       - Compiled nodes: internals/compiled.md
       - Where the time goes: internals/performance.md

@@ -16,6 +16,9 @@
   control partition, which holds the stream `$cluster` (`model.partition`).
 * **Indexes match the log.** Stream heads, event ids, the version index, tag numbers and marks always equal
   a replay of the log, even after a truncation.
+* **Gaps.** A gap entry stands for several indexes (`model.entry`). Every lookup of one of them returns the
+  gap. The stored entries cover each index and each position exactly once. After a gap or a filler, a
+  stream's versions and a tag's numbers may skip ahead.
 
 Threads: `sync` runs in a dedicated thread, one call at a time, unless `sync_is_short` allows it on the
 event loop. `checkpoint` also runs in its own thread. All other methods run on the event loop, and must take
@@ -88,19 +91,22 @@ class Checked(NamedTuple):
     """How much `Storage.check` has read."""
 
     entries: int
+    """The number of log indexes that the records stand for."""
     size: int
     """The total size of their records, in bytes."""
 
 
 def checked(records: Sequence[bytes], partition: int, first: int) -> Checked:
     """Verify consecutive records, starting with the entry at index `first`. A helper for backends."""
-    for index, record in enumerate(records, first):
+    index = first
+    for record in records:
         entry = decode_entry(record)
-        if (entry.partition, entry.index) != (partition, index):
+        if entry.partition != partition or not entry.first_index <= index <= entry.index:
             raise Corrupt(
                 f"expected entry {partition}/{index}, found entry {entry.partition}/{entry.index}"
             )
-    return Checked(len(records), sum(map(len, records)))
+        index = entry.index + 1
+    return Checked(index - first, sum(map(len, records)))
 
 
 class Storage(Protocol):
@@ -113,6 +119,12 @@ class Storage(Protocol):
     @property
     def sync_is_short(self) -> bool:
         """Whether `sync` takes no longer than a write, so that it needs no thread of its own."""
+        ...
+
+    @property
+    def has_deletions(self) -> bool:
+        """Whether the store has ever held a record of log format 3 (`Entry.needs_deletions`). Older
+        releases refuse to open it from then on."""
         ...
 
     @property
@@ -136,6 +148,15 @@ class Storage(Protocol):
     def write(self, writes: Sequence[PartitionWrite]) -> None:
         """Apply the writes atomically. They are visible at once, but not yet durable. If this raises
         `DiskFull`, nothing has changed."""
+        ...
+
+    def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None:
+        """Replace committed entries with their scavenged forms, and set the values in `meta`.
+
+        Each of `entries` replaces all stored entries of its indexes. The index rows that it lacks are
+        removed (`index_rows.removed_rows`); an event id's row only if it still points there. Like `write`,
+        the call is atomic, ordered and visible at once, but not durable. It may use reserved disk space.
+        """
         ...
 
     def sync(self) -> None:

@@ -19,10 +19,10 @@ from typing import NamedTuple, TypeVar
 from uuid import uuid4
 
 from allsource.storage.interface import INDEX_MAX, Checked, Refusal, checked
-from allsource.storage.model.entry import Entry, Part, Place
+from allsource.storage.model.entry import Entry, Part, Place, is_filler
 from allsource.storage.model.errors import CheckpointsUnsupported, Corrupt, StorageFault
 from allsource.storage.model.identity import Identity
-from allsource.storage.model.index_rows import Index, Row, rows_of_maps
+from allsource.storage.model.index_rows import Index, Row, removed_rows, rows_of_maps
 from allsource.storage.model.log import (
     HardState,
     LogMarks,
@@ -33,6 +33,7 @@ from allsource.storage.model.log import (
     StreamSlice,
     TagHead,
     TagSlice,
+    progress_key,
 )
 from allsource.storage.model.partition import PARTITION_COUNT, tag_of
 from allsource.storage.model.verification import audit
@@ -57,6 +58,7 @@ class MemoryStorage:
     ) -> None:
         self.identity = Identity(cluster_id, node_id, uuid4().hex, 1)
         self.partition_count = partition_count
+        self.has_deletions = False
         self._logs = [_Log() for _ in range(partition_count + 1)]
         self._meta: dict[str, bytes] = {}
         self._unsynced: deque[list[_Undo]] = deque()
@@ -68,12 +70,12 @@ class MemoryStorage:
         self._check_open()
         log = self._logs[partition]
         last = log.entries[-1] if log.entries else None
-        if log.hard.commit > len(log.entries):
+        if log.hard.commit > log.last_index:
             raise Corrupt(f"partition {partition}: committed up to {log.hard.commit}, log ends before it")
         return PartitionState(
             partition=partition,
             hard=log.hard,
-            last_index=len(log.entries),
+            last_index=log.last_index,
             last_term=last.term if last else 0,
             terms=list(log.marks.terms),
             next_position=last.next_position if last else 1,
@@ -85,13 +87,24 @@ class MemoryStorage:
         self._check_open()
         writes = combined(writes)
         for write in writes:
-            check_continues(write, len(self._logs[write.partition].entries))
+            check_continues(write, self._logs[write.partition].last_index)
         undo = []
         for write in writes:
             log = self._logs[write.partition]
-            hard, last_index, removed = log.hard, len(log.entries), log.apply(write)
-            undo.append(_Undo(write.partition, hard, last_index - len(removed), removed))
+            hard, last_index, removed = log.hard, log.last_index, log.apply(write)
+            undo.append(
+                _Undo(write.partition, hard, removed[0].first_index - 1 if removed else last_index, removed)
+            )
+            for entry in write.entries:
+                self.has_deletions |= entry.needs_deletions
         self._unsynced.append(undo)
+
+    def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None:
+        self.sync()  # a rewrite has no undo record, and must not outlast an earlier write
+        for entry in entries:
+            self._logs[partition].replace(entry)
+            self.has_deletions = True
+        self._meta.update(meta)
 
     def sync(self) -> None:
         self._check_open()
@@ -102,6 +115,8 @@ class MemoryStorage:
     def drop(self, *partitions: int, meta: Mapping[str, bytes] | None = None) -> None:
         self.write([PartitionWrite(partition, HardState(), truncate_from=1) for partition in partitions])
         self.sync()
+        for partition in partitions:
+            self._meta.pop(progress_key(partition), None)
         self._meta.update(meta or {})
 
     @property
@@ -134,7 +149,11 @@ class MemoryStorage:
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]:
         found: list[Entry] = []
         size = 0
-        for entry in self._log(partition).entries[first - 1 : last]:
+        log = self._log(partition)
+        if first > last:
+            return found
+        for at in range(log.offset_of(first), min(log.offset_of(last) + 1, len(log.entries))):
+            entry = log.entries[at]
             size += len(entry.record)
             if found and size > bytes_max:
                 break
@@ -145,11 +164,12 @@ class MemoryStorage:
         return [entry.record for entry in self.entries(partition, first, last, bytes_max)]
 
     def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]:
-        entries = self._log(partition).entries
+        log = self._log(partition)
+        last = log.last_index
         for index in indexes:
-            if not 0 < index <= len(entries):
-                raise Corrupt(f"partition {partition} has no entry {index}; its log ends at {len(entries)}")
-        return [entries[index - 1] for index in indexes]
+            if not 0 < index <= last:
+                raise Corrupt(f"partition {partition} has no entry {index}; its log ends at {last}")
+        return [log.entries[log.offset_of(index)] for index in indexes]
 
     def index_of_position(self, partition: int, position: int) -> int | None:
         entries = self._log(partition).entries
@@ -214,7 +234,7 @@ class MemoryStorage:
         return checked(self.records(partition, first, INDEX_MAX, bytes_max), partition, first)
 
     def verify(self, partition: int) -> Iterator[str]:
-        records = [(index, entry.record) for index, entry in enumerate(self._log(partition).entries, 1)]
+        records = [(entry.index, entry.record) for entry in self._log(partition).entries]
         return audit(self.load(partition), lambda: records, self)
 
     def index_rows(self, partition: int, index: Index) -> Iterator[Row]:
@@ -255,8 +275,8 @@ def _first(piece: StreamSlice | TagSlice) -> int:
     return piece[0]
 
 
-def _index(mark: MarkAt) -> int:
-    return mark.index
+def _index(one: MarkAt | Entry) -> int:
+    return one.index
 
 
 def _page(slices: list[_Slice], start: int, *, forward: bool, slices_max: int) -> list[_Slice]:
@@ -286,6 +306,32 @@ class _Log:
     names: list[bytes] | None = None
     """Stream names in UTF-8 byte order, or None if they need sorting."""
 
+    @property
+    def last_index(self) -> int:
+        return self.entries[-1].index if self.entries else 0
+
+    def offset_of(self, index: int) -> int:
+        """The offset in `entries` of the entry that stands for `index`, or an offset past their end."""
+        entries = self.entries
+        if not entries or entries[-1].index == len(entries):  # there are no gaps
+            return index - 1
+        return bisect_left(entries, index, key=_index)
+
+    def replace(self, new: Entry) -> None:
+        """Replace the entries that `new` stands for, and remove the index rows that it lacks."""
+        span = slice(self.offset_of(new.first_index), self.offset_of(new.index) + 1)
+        slices, ids, tags, moves = removed_rows(self.entries[span], new)
+        self.entries[span] = [new]
+        for stream, version, *_ in slices:
+            del self.slices[stream][bisect_left(self.slices[stream], version, key=_first)]
+        for tag, number, *_ in tags:
+            del self.tags[tag][bisect_left(self.tags[tag], number, key=_first)]
+        for first_id, *place in ids:
+            if self.ids.get(first_id) == tuple(place):
+                del self.ids[first_id]
+        for name, index, ordinal, position, generation in moves:
+            self.moved[name].remove(MarkAt(position, generation, index, ordinal))
+
     def apply(self, write: PartitionWrite) -> list[Entry]:
         """Apply the write, and return the entries that it truncated."""
         removed: list[Entry] = []
@@ -303,8 +349,9 @@ class _Log:
         part_number = 0
         for ordinal, append in enumerate(entry.appends):
             for part in append.parts:
-                self._add(entry, part_number, part)
-                self.ids[part.first_id] = Place(entry.index, ordinal)
+                if part.chunks or not is_filler(part):
+                    self._add(entry, part_number, part)
+                    self.ids[part.first_id] = Place(entry.index, ordinal)
                 part_number += 1
             for name, position, generation in append.marks:
                 moved = MarkAt(position, generation, entry.index, ordinal)
@@ -324,18 +371,21 @@ class _Log:
             self.tags.setdefault(tag, []).append(TagSlice(part.first_tag_number, part.count, index, number))
 
     def _truncate(self, index: int) -> list[Entry]:
-        removed = self.entries[index - 1 :]
+        at = self.offset_of(index)
+        removed = self.entries[at:]
         self.marks.truncate(index)
         for entry in reversed(removed):
             for part in reversed(entry.parts):
-                del self.ids[part.first_id]
+                if is_filler(part):
+                    continue
+                self.ids.pop(part.first_id, None)
                 self._drop_last_slice(part.stream)
                 if tag := tag_of(part.stream):
                     _drop_last(self.tags, tag)
             for append in entry.appends:
                 for mark in append.marks:
                     _drop_last(self.moved, mark.name)
-        del self.entries[index - 1 :]
+        del self.entries[at:]
         return removed
 
     def _drop_last_slice(self, stream: str) -> None:

@@ -39,6 +39,7 @@ from allsource.storage.model.append import (
     result_of_retry,
 )
 from allsource.storage.model.chunks import CheckedEvents
+from allsource.storage.model.deletions import DeletionState, head_of, state_at
 from allsource.storage.model.entry import EVENTS, Entry, NewAppend, Place, make_entry
 from allsource.storage.model.errors import EventIdConflict, NotFound, StorageFault
 from allsource.storage.model.events import Event
@@ -428,8 +429,10 @@ class _Log:
         return self._storage.mark(self._partition, name)
 
     def head(self, stream: str) -> tuple[int, int]:
-        head = self._storage.head(self._partition, stream)
-        return (head.version, head.index) if head is not None else (0, 0)
+        return head_of(self._storage, self._partition, stream)
+
+    def deletion(self, stream: str) -> DeletionState:
+        return state_at(self._storage, self._partition, stream)[0]
 
 
 def _open(opener: Callable[[], Storage], opening: Future[Storage]) -> None:

@@ -12,9 +12,11 @@ Modules
     chunks         packed, optionally compressed events, as they are sent and stored
     blobs          deprecated predecessors of the functions in `chunks`
     append         decides whether an append is accepted, and with which versions
+    deletions      truncating, deleting and erasing: the commands, and their effect on readers
+    scavenge       rewrites a log without its deleted data
     priority       which appends a nearly full disk still accepts
     answers        the result types of public calls
-    entry          the log record (format 2): one batch of appends
+    entry          the log record: one batch of appends
     log            the value types of a partition's log: writes, hard state and index rows
     writes         merges several writes to one partition
     restore_point  where a restore ends each log, and how far it rewinds consumer groups

@@ -79,6 +79,26 @@ class StreamInfo(NamedTuple):
         """When its newest event was appended."""
         return as_datetime(self.updated_us)
 
+    @property
+    def first_version(self) -> int:
+        """The version at which the stream begins. It is 1 unless the stream was truncated or reopened."""
+        found: int = getattr(self, "_first_version", 1)
+        return found
+
+    def beginning_at(self, first_version: int) -> StreamInfo:
+        """The same metadata with this `first_version`."""
+        if first_version == self.first_version:
+            return self
+        truncated = _TruncatedStreamInfo(*self)
+        truncated._first_version = first_version
+        return truncated
+
+
+class _TruncatedStreamInfo(StreamInfo):
+    """Holds the first version outside the tuple, which programs unpack into five names."""
+
+    _first_version: int
+
 
 class PartitionStats(NamedTuple):
     """Statistics of one partition. Times are microseconds since 1970 (UTC), also available as `datetime`.

@@ -13,6 +13,9 @@ The order of the checks is part of the contract (RULES.md rule 27):
 4. Each part gets `first_version = version + 1`, and its events get the next numbers of its tag. If a stream
    appears more than once, its parts apply in sequence.
 
+A deletion is an append to a deletion stream (`deletions`). Its step 3 concerns the stream that it removes
+events from.
+
 `decide` checks 2 and 3 against a `Log`, whose contents the caller defines. A partition's leader includes
 uncommitted entries (`node.requests.write.log_view`). An embedded repository includes unsynced writes.
 PostgreSQL uses what a transaction sees while it holds the partition's lock. In the first two cases the
@@ -38,6 +41,7 @@ from allsource.storage.model.arguments import NUMBER_MAX, shown
 from allsource.storage.model.chunks import (
     CheckedEvents,
     Chunk,
+    PackedEvent,
     check_chunks,
     check_events,
     check_in_steps,
@@ -45,24 +49,30 @@ from allsource.storage.model.chunks import (
     same_content,
     unpack_chunks,
 )
+from allsource.storage.model.deletions import TYPES, Deletion, DeletionState, applied, command_in, mark_name
 from allsource.storage.model.entry import Append, Mark, NewAppend, Part, Place, StoredAppend, chunk_heads
 from allsource.storage.model.errors import (
     EventIdConflict,
     InvalidRequest,
     MarkRefused,
+    NotFound,
+    Rejected,
+    StreamDeleted,
     TooLarge,
     WrongExpectedTag,
     WrongExpectedVersion,
 )
-from allsource.storage.model.events import SAME_ID, Events, NewEvent, as_events, too_many_events
+from allsource.storage.model.events import JSON, SAME_ID, Events, NewEvent, as_events, too_many_events
 from allsource.storage.model.expected import ANY, EXISTS, Expectation, is_met, parse_expected, show_expected
 from allsource.storage.model.log import MarkAt
 from allsource.storage.model.packing import new_tuple
 from allsource.storage.model.partition import (
+    DELETIONS,
     OWN,
     check_name,
     check_own_stream,
     check_stream_id,
+    deletions_stream,
     may_create_reserved,
     partition_of,
     tag_of,
@@ -140,7 +150,12 @@ class Log(Protocol):
         ...
 
     def head(self, stream: str) -> tuple[int, int]:
-        """`(version, log index of the last append)`, or zeros if the stream does not exist."""
+        """`(version, log index of the last append or deletion)`, or zeros if the stream never existed. The
+        version is negated while the stream is deleted (`DeletionState.head_version`)."""
+        ...
+
+    def deletion(self, stream: str) -> DeletionState:
+        """The effect of the stream's deletions so far."""
         ...
 
     def tag(self, tag: str) -> tuple[int, int]:
@@ -203,6 +218,25 @@ def append_request(
     )
 
 
+def deletion_request(command: Deletion, event_id: bytes, partition_count: int) -> AppendRequest:
+    """The append that carries a deletion. A retry must use the same `event_id`."""
+    stream = deletions_stream(partition_of(command.stream, partition_count), partition_count)
+    chunks = pack_chunks(
+        [(event_id, TYPES[command.operation], command.encode(), b"", JSON)], compress=False
+    )
+    return AppendRequest((AppendPart(stream, ANY, chunks),))
+
+
+def deletion_in(request: AppendRequest) -> Deletion | None:
+    """The deletion command that an untrusted append carries, if any. Raises `InvalidRequest`."""
+    if not any(part.stream.startswith(DELETIONS) for part in request.parts):
+        return None
+    part = request.parts[0]
+    if len(request.parts) > 1 or request.marks or part.expected != ANY or request.expected_tag != ANY:
+        raise InvalidRequest(f"streams that begin with {DELETIONS} are reserved for deletion records")
+    return command_in(part.chunks)
+
+
 def partition_of_append(request: AppendRequest, partition_count: int) -> int:
     """The one partition of an append's streams; raises `InvalidRequest` if there are several, or none."""
     parts = request.parts
@@ -219,12 +253,22 @@ def partition_of_append(request: AppendRequest, partition_count: int) -> int:
     partition = partition_of(stream, partition_count)
     if len(parts) > 1:
         _check_streams(parts, partition, partition_count)
+    if len(parts) > 1 or stream.startswith(DELETIONS):
+        _check_deletion(request, partition_count)
     if request.partition not in (-1, partition):
         raise InvalidRequest(
             f"stream {stream!r} is in partition {partition}, not {request.partition}",
             reason="cross_partition",
         )
     return partition
+
+
+def _check_deletion(request: AppendRequest, partition_count: int) -> None:
+    command, stream = deletion_in(request), request.parts[0].stream
+    if command is None:
+        return
+    if stream != deletions_stream(partition_of(command.stream, partition_count), partition_count):
+        raise InvalidRequest(f"{stream!r} is not the deletion stream of stream {command.stream!r}")
 
 
 def _partition_of_marks(request: AppendRequest, partition_count: int) -> int:
@@ -305,7 +349,7 @@ def _check_outside(request: AppendRequest, limits: AppendLimits, *, own: bool) -
                 'an expected version must be "any", "no_stream", "exists" or a version, not'
                 f" {shown(expected)}"
             )
-        if not own and stream[:1] == OWN:
+        if not own and stream[:1] == OWN and deletion_in(request) is None:
             check_own_stream(stream, expected)
     if size > limits.append_bytes_max:
         raise too_many_bytes(limits.append_bytes_max, size)
@@ -382,7 +426,7 @@ class ExpectationFailed:
     """An expectation is not met. The caller may report `error` once it is sure that the entry at `index`,
     which caused the rejection, cannot be lost, and that no other leader has appended to this log."""
 
-    error: WrongExpectedVersion | WrongExpectedTag | MarkRefused
+    error: Rejected
     index: int
 
 
@@ -411,10 +455,19 @@ def decide(
     versions: dict[str, int] = {}
     several = len(request.parts) > 1
     for stream, expected, chunks in request.parts:
+        if stream.startswith(DELETIONS):
+            return _decide_deletion(stream, chunks, log)
         count, first_id, types = checked[len(decided)]
         version, index = log.head(stream)
         if several:
             version = versions.get(stream, version)
+        if version < 0:  # the stream is deleted; reopening it continues after its old version
+            if log.deletion(stream).forever:
+                return ExpectationFailed(StreamDeleted(stream), index)
+            if not is_met(expected, 0):
+                return ExpectationFailed(WrongExpectedVersion(stream, show_expected(expected), 0), index)
+            version, expected = -version, ANY
+        if several:
             versions[stream] = version + count
         if expected != ANY and not is_met(expected, version):
             return ExpectationFailed(WrongExpectedVersion(stream, show_expected(expected), version), index)
@@ -426,6 +479,29 @@ def decide(
         for _, _, _, packed in chunks:
             data.append(packed)
     return NewAppend(Append(tuple(decided), request.marks), tuple(data))
+
+
+def _decide_deletion(records: str, chunks: Sequence[Chunk], log: Log) -> NewAppend | ExpectationFailed:
+    """Return the record to append to the deletion stream `records`, or the reason not to."""
+    command = command_in(chunks)
+    stream, expected = command.stream, command.expected
+    version, index = log.head(stream)
+    if not is_met(expected, max(version, 0)):
+        return ExpectationFailed(
+            WrongExpectedVersion(stream, show_expected(expected), max(version, 0)), index
+        )
+    if version == 0:
+        return ExpectationFailed(
+            NotFound(f"no stream {stream!r}: nothing was removed", stream=stream), index
+        )
+    state = applied(command, log.deletion(stream), abs(version))
+    if isinstance(state, InvalidRequest):
+        return ExpectationFailed(state, index)
+    event_id, event_type, data, _, _ = unpack_chunks(chunks)[0]
+    stored = pack_chunks([(event_id, event_type, data, state.encode(), JSON)], compress=False)
+    number = log.head(records)[0] + 1
+    part = Part(records, number, 1, event_id, 0, (event_type,), chunk_heads(stored))
+    return NewAppend(Append((part,), (Mark(mark_name(stream), number, 0),)), (stored[0].data,))
 
 
 def _decide_marks(request: AppendRequest, log: Log) -> DuplicateIds | ExpectationFailed | None:
@@ -504,8 +580,9 @@ def result_of_retry(
     parts = request.parts
     before = _by_stream([part.stream for part in stored.parts], content)
     wanted = _by_stream([part.stream for part in parts], [part.chunks for part in parts])
-    if before.keys() == wanted.keys() and all(
-        same_content(before[stream], chunks) for stream, chunks in wanted.items()
+    if before.keys() == wanted.keys() and (
+        all(same_content(before[stream], chunks) for stream, chunks in wanted.items())
+        or _matches_what_is_left(wanted, stored.parts, content)
     ):
         return result_of(stored, duplicate=True)
     conflict = EventIdConflict(
@@ -518,6 +595,27 @@ def result_of_retry(
     if repeated := _repeated(parts, stored, content):
         conflict.details.update(stored=repeated, index=stored.index)
     return conflict
+
+
+def _matches_what_is_left(
+    wanted: dict[str, list[Chunk]], parts: Sequence[Part], content: Sequence[Sequence[Chunk]]
+) -> bool:
+    """Whether the events match a stored append whose events are partly deleted or erased, or that is a
+    deletion record, to which the leader added metadata."""
+    left: dict[str, list[PackedEvent]] = {
+        stream: unpack_chunks(chunks) for stream, chunks in wanted.items()
+    }
+    for part, chunks in zip(parts, content, strict=True):
+        events = left[part.stream][: part.count]
+        del left[part.stream][: part.count]
+        if len(events) != part.count or events[0][0] != part.first_id:
+            return False
+        for event, kept in zip(events, unpack_chunks(chunks), strict=False):
+            if part.stream.startswith(DELETIONS):
+                kept = (kept[0], kept[1], kept[2], b"", JSON)
+            if kept not in (event, (event[0], event[1], b"", b"", JSON)):
+                return False
+    return not any(left.values())
 
 
 def _repeated(

@@ -1,22 +1,23 @@
-"""The log entry: one batch that a partition's leader adds to its log, and its encoding (log format 2).
+"""The log entry: one batch that a partition's leader adds to its log, and its encoding.
 
 A record is a fixed header, the heads, and the chunks, big-endian::
 
     crc32          u32   of everything after it up to the end of the heads
-    format         u8    2
-    kind           u8    EVENTS, NOOP or CONFIG; others are rejected, not skipped
+    format         u8    2, or 3 for a record that holds a deletion or that scavenging wrote
+    kind           u8    EVENTS, NOOP, CONFIG or GAP; others are rejected, not skipped
     flags          u8    0
     partition      u16
     term           u64
-    index          u64   from 1, without gaps
+    index          u64   from 1; for a GAP, the last index that it stands for
     first_position u64   position of the first event; for an entry without events, of the next one
-    count          u32   number of events
+    count          u32   number of positions
     timestamp_us   u64   microseconds since 1970, never decreasing in a partition (`events.Event`)
     heads_bytes    u32   length of the heads
     heads                EVENTS: msgpack [append, ...]
                          CONFIG: msgpack {"voters": [...], "learners": [...], "outgoing": [...]},
                                  and "fork": [after, history] in an entry that starts a history
                          NOOP:   empty
+                         GAP:    u64, the first index that it stands for
     chunks               the chunks' bytes (`chunks`), concatenated, in the order of the heads
 
     append = [[part, ...], [mark, ...]]
@@ -28,6 +29,10 @@ An entry holds *all* appends that its partition received in one loop iteration. 
 identifies an append (`Place`); acknowledgements, retries, conflicts and reads work per append. The heads
 hold a checksum for each chunk, and the header's checksum covers the heads. A follower verifies everything,
 and a reader only the chunks that it returns.
+
+Format 3 adds what `scavenge` leaves behind. A *hollow* part has no chunks: its events are deleted. A
+*filler* is a hollow part without a stream, which only occupies positions. A *gap* stands for a run of
+committed entries of one term that hold nothing any more.
 
 The same bytes go to disk, to the followers and (the chunks) to readers: an entry is encoded once, by the
 leader. A follower decodes the heads, which its indexes need, never the events.
@@ -63,15 +68,22 @@ from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.events import EVENT_TYPE_BYTES_MAX, Event
 from allsource.storage.model.history import HISTORY_MAX, ORIGIN, Fork, stamped
 from allsource.storage.model.packing import new_tuple, pack
-from allsource.storage.model.partition import STREAM_ID_BYTES_MAX, check_name, tag_of
+from allsource.storage.model.partition import DELETION_MARKS, OWN, STREAM_ID_BYTES_MAX, check_name, tag_of
 from allsource.storage.model.structs import NativeStruct, PackedStruct
 
 EVENTS = 1
 NOOP = 2
 CONFIG = 3
+GAP = 4
 _KINDS = frozenset((EVENTS, NOOP, CONFIG))
 
 FORMAT = 2
+FORMAT_WITH_DELETIONS = 3
+"""Only the records that need it have this format, so older releases can read a log without deletions."""
+GAP_POSITIONS_MAX = (1 << 32) - 1
+_FORMAT_AT, _KIND_AT = 4, 5
+_FIRST_INDEX = struct.Struct(">Q")
+_NO_ID = bytes(16)
 _HEADER = struct.Struct(">IBBBHQQQIQI")
 _BODY = struct.Struct(">BBBHQQQIQI")
 _CRC = struct.Struct(">I")
@@ -81,6 +93,7 @@ _PLACE = struct.Struct(">H8xQ")
 _PLACE_AT = _CRC.size + 3  # the partition, then the term (skipped), then the index
 _HEADS_BYTES_AT = _HEADER.size - 4
 HEADER_BYTES = _HEADER.size
+GAP_BYTES = HEADER_BYTES + _FIRST_INDEX.size
 
 APPENDS_MAX = 100_000
 """The limit on appends per entry, and on parts and marks per append. Real batches are far smaller."""
@@ -125,6 +138,16 @@ class Part(PackedStruct, frozen=True):
     @property
     def last_version(self) -> int:
         return self.first_version + self.count - 1
+
+
+def filler(count: int) -> Part:
+    """A part that only occupies `count` positions."""
+    return Part(OWN, 1, count, _NO_ID, 0, (OWN,), ())
+
+
+def is_filler(part: Part) -> bool:
+    """Whether the part belongs to no stream, and has no index rows."""
+    return not part.chunks and part.stream == OWN and part.first_id == _NO_ID
 
 
 class Mark(NamedTuple):
@@ -184,7 +207,7 @@ _decode_appends = msgspec.msgpack.Decoder(tuple[Append, ...]).decode
 class Entry(NativeStruct, eq=False, gc=False):
     """One log entry. `record` is its bytes as above; the other fields are read from it.
 
-    `appends` is empty unless `kind` is EVENTS. Entries are never changed after they are made.
+    `appends` is empty unless `kind` is EVENTS. An `Entry` is never changed after it is made.
     """
 
     partition: int
@@ -197,6 +220,16 @@ class Entry(NativeStruct, eq=False, gc=False):
     appends: tuple[Append, ...]
     record: bytes
     _placed: list[PlacedPart] | None = None
+
+    @property
+    def first_index(self) -> int:
+        """The first log index that this entry stands for. It differs from `index` only for a gap."""
+        return _first_index(self.record) if self.kind == GAP else self.index
+
+    @property
+    def needs_deletions(self) -> bool:
+        """Whether only a version that supports deletion can read the record."""
+        return self.record[_FORMAT_AT] == FORMAT_WITH_DELETIONS
 
     @property
     def next_position(self) -> int:
@@ -332,9 +365,12 @@ def make_entry(
     timestamp_us: int,
     appends: Sequence[NewAppend] = (),
     payload: bytes = b"",
+    rewritten: bool = False,
 ) -> Entry:
-    """Build an entry and its record. `payload` is for kinds other than EVENTS."""
+    """Build an entry and its record. `payload` is for kinds other than EVENTS. `rewritten` allows hollow
+    parts."""
     count = 0
+    form = FORMAT_WITH_DELETIONS if rewritten else FORMAT
     heads: tuple[Append, ...] = ()
     chunks: list[bytes] = []
     if kind == EVENTS:
@@ -343,15 +379,35 @@ def make_entry(
         for new in appends:
             for part in new.append.parts:
                 count += part.count
+            if new.append.marks and new.append.marks[0].name.startswith(DELETION_MARKS):
+                form = FORMAT_WITH_DELETIONS
             chunks += new.data
     body = (
-        _BODY.pack(
-            FORMAT, kind, 0, partition, term, index, first_position, count, timestamp_us, len(payload)
-        )
+        _BODY.pack(form, kind, 0, partition, term, index, first_position, count, timestamp_us, len(payload))
         + payload
     )
     record = b"".join([_CRC.pack(zlib.crc32(body)), body, *chunks])
     return Entry(partition, index, term, kind, first_position, count, timestamp_us, heads, record)
+
+
+def make_gap(last: Entry, first_index: int, first_position: int) -> Entry:
+    """The gap that begins at this index and position, and ends where `last` ends."""
+    partition, index, term, timestamp_us = last.partition, last.index, last.term, last.timestamp_us
+    count, payload = last.next_position - first_position, _FIRST_INDEX.pack(first_index)
+    body = _BODY.pack(
+        FORMAT_WITH_DELETIONS,
+        GAP,
+        0,
+        partition,
+        term,
+        index,
+        first_position,
+        count,
+        timestamp_us,
+        len(payload),
+    )
+    record = _CRC.pack(zlib.crc32(body + payload)) + body + payload
+    return Entry(partition, index, term, GAP, first_position, count, timestamp_us, (), record)
 
 
 def decode_entry(record: bytes, *, whole: bool = True) -> Entry:
@@ -370,7 +426,9 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:
     # Slices copy, and are still quicker than memoryviews up to some 10 kB; most heads are far smaller.
     if zlib.crc32(record[4:end]) != crc or end > len(record):
         raise Corrupt(f"log record fails its CRC (claims partition {partition}, index {index})")
-    if form != FORMAT or flags or kind not in _KINDS:
+    if (form != FORMAT or flags or kind not in _KINDS) and (
+        form != FORMAT_WITH_DELETIONS or flags or kind not in (EVENTS, GAP)
+    ):
         raise Corrupt(
             f"log record {partition}/{index}: unknown format {form}, kind {kind} or flags {flags}; "
             "a newer version wrote it"
@@ -385,6 +443,9 @@ def decode_entry(record: bytes, *, whole: bool = True) -> Entry:
             fault = _fault_of(appends, record, end, count)
     elif end != len(record):
         fault = f"{len(record) - end} extra bytes follow its end"
+    elif kind == GAP:
+        if heads_bytes != _FIRST_INDEX.size or not 1 <= _first_index(record) <= index:
+            fault = "it is a gap without a valid first index"
     elif kind == NOOP and heads_bytes:
         fault = f"it has {heads_bytes} bytes of heads, but its kind allows none"
     elif count:
@@ -426,7 +487,9 @@ def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) 
                 found += head.count
                 at = after
             if found != part_end:
-                return f"chunks of {stream!r} hold {found - part_end + events} events, not {events}"
+                if part.chunks or record[_FORMAT_AT] == FORMAT:
+                    return f"chunks of {stream!r} hold {found - part_end + events} events, not {events}"
+                found = part_end
             if (first_tag_number > 0) != ("{" in stream and tag_of(stream) != ""):
                 return f"events of {stream!r} are numbered from {first_tag_number}; a tag counts from 1"
             if not (stream.isascii() and stream.isprintable()) and (fault := _fault_of_name(stream)):
@@ -441,6 +504,8 @@ def _fault_of(appends: tuple[Append, ...], record: bytes, end: int, count: int) 
 def _fault_of_names(parts: Sequence[Part], marks: Sequence[Mark]) -> str:
     after: dict[str, int] = {}
     for part in parts:
+        if is_filler(part):
+            continue
         if after.get(part.stream, part.first_version) != part.first_version:
             return f"an append has parts for {part.stream!r} whose versions are not consecutive"
         after[part.stream] = part.first_version + part.count
@@ -460,16 +525,29 @@ def _fault_of_name(name: str) -> str:
     return ""
 
 
-def check_record(record: bytes, partition: int, index: int) -> None:
+def check_record(record: bytes, partition: int, index: int) -> int:
     """Verify the checksum, partition and index of a record that is forwarded without decoding. Raises
-    `Corrupt`. The receiver verifies the chunks."""
+    `Corrupt`. The receiver verifies the chunks. Returns the last index that the record stands for."""
     if (
         len(record) < HEADER_BYTES
         or zlib.crc32(record[4 : HEADER_BYTES + _heads_bytes(record)]) != _CRC.unpack_from(record)[0]
     ):
         raise Corrupt(f"log record {partition}/{index} of {len(record)} bytes fails its CRC")
-    if _PLACE.unpack_from(record, _PLACE_AT) != (partition, index):
+    first, last = indexes_of(record)
+    if _PLACE.unpack_from(record, _PLACE_AT)[0] != partition or not first <= index <= last:
         raise Corrupt(f"the log record at {partition}/{index} belongs to another entry")
+    return last
+
+
+def indexes_of(record: bytes) -> tuple[int, int]:
+    """The first and last index that a verified record stands for."""
+    last: int = _PLACE.unpack_from(record, _PLACE_AT)[1]
+    return (_first_index(record) if record[_KIND_AT] == GAP else last), last
+
+
+def _first_index(gap: bytes) -> int:
+    found: int = _FIRST_INDEX.unpack_from(gap, HEADER_BYTES)[0]
+    return found
 
 
 def span_of(record: bytes) -> tuple[int, int]:

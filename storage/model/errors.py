@@ -14,6 +14,8 @@
     │   ├── EventIdConflict       these event ids are already stored with different content
     │   ├── MapChanged            the cluster map changed concurrently; read it and retry
     │   ├── NotFound              the stream does not exist
+    │   ├── StreamDeleted         the stream was deleted forever
+    │   ├── EventsDeleted         events were deleted before this reader reached them
     │   ├── CheckpointsUnsupported this storage backend cannot create checkpoints
     │   ├── NotOwner              this node does not lead the partition; `owner` names the leader
     │   └── Unavailable           a temporary condition; retry later
@@ -198,6 +200,25 @@ class NotFound(Rejected):
     """No such stream."""
 
     code = "not_found"
+
+
+class StreamDeleted(Rejected):
+    """The stream was deleted forever: it cannot be read or reopened."""
+
+    code = "stream_deleted"
+
+    def __init__(self, stream: str) -> None:
+        super().__init__(f"stream {stream!r} was deleted forever; use another name", stream=stream)
+
+    def to_wire(self) -> list[Any]:
+        """Travels as `not_found`: release 103af6a would take an unknown code for a reason to retry."""
+        return [NotFound.code, self.message, {**self.details, _SUBCODE: self.code}]
+
+
+class EventsDeleted(Rejected):
+    """Events were deleted before this reader reached them. `details["count"]` is their number."""
+
+    code = "events_deleted"
 
 
 class NotOwner(Rejected):

@@ -191,8 +191,16 @@ class Event(NamedTuple):
         """`timestamp_us` as a time in UTC."""
         return as_datetime(self.timestamp_us)
 
+    @property
+    def erased(self) -> bool:
+        """Whether the event's data and metadata were erased. Both are then empty."""
+        return self.encoding == JSON and not self.data and not self.metadata
+
     def json(self) -> Any:
-        """Parse the data as JSON. Raises `ValueError` if it is not JSON; use `data` for the raw bytes."""
+        """Parse the data as JSON. Raises `ValueError` if it is not JSON; use `data` for the raw bytes.
+        Returns None for an erased event."""
+        if self.erased:
+            return None
         if self.encoding != JSON:
             raise ValueError(f"{self._name()} holds binary data, which is not JSON; `data` has its bytes")
         return self._parsed(self.data, "data")

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, TypeAlias
 
-from allsource.storage.model.entry import Entry, Place
+from allsource.storage.model.entry import Entry, Place, is_filler
 from allsource.storage.model.log import MarkAt, StreamSlice, TagSlice
 from allsource.storage.model.partition import tag_of
 
@@ -52,14 +52,27 @@ def rows_of(entry: Entry) -> tuple[list[Row], list[Row], list[Row], list[Row]]:
     index, number = entry.index, 0
     for ordinal, append in enumerate(entry.appends):
         for part in append.parts:
-            slices.append((part.stream, part.first_version, part.count, index, number, entry.timestamp_us))
-            ids.append((part.first_id, index, ordinal))
+            if not is_filler(part):
+                slices.append(
+                    (part.stream, part.first_version, part.count, index, number, entry.timestamp_us)
+                )
+                ids.append((part.first_id, index, ordinal))
             if part.first_tag_number:
                 tag_slices.append((tag_of(part.stream), part.first_tag_number, part.count, index, number))
             number += 1
         for name, position, generation in append.marks:
             marks.append((name, index, ordinal, position, generation))
     return slices, ids, tag_slices, marks
+
+
+def removed_rows(old: Iterable[Entry], new: Entry) -> list[list[Row]]:
+    """The rows that each of `INDEXES` loses when scavenging replaces the entries `old` with `new`."""
+    kept = [set(rows) for rows in rows_of(new)]
+    removed: list[list[Row]] = [[] for _ in INDEXES]
+    for entry in old:
+        for lost, rows, stay in zip(removed, rows_of(entry), kept, strict=True):
+            lost += [row for row in rows if row not in stay]
+    return removed
 
 
 def rows_of_maps(

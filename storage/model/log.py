@@ -55,7 +55,7 @@ class LogMarks:
         """Record an appended entry. Returns whether it starts a term."""
         opens_term = not self.terms or entry.term != self.terms[-1].term
         if opens_term:
-            self.terms.append(TermStart(entry.index, entry.term))
+            self.terms.append(TermStart(entry.first_index, entry.term))
         if entry.kind == CONFIG:
             self.configurations.append(ConfigurationAt(entry.index, Configuration.decode(entry.payload())))
         return opens_term
@@ -95,6 +95,11 @@ class PartitionWrite(NativeStruct):
     entries: Sequence[Entry] = ()
     may_be_lost: bool = False
     """The write only updates the commit index, so it needs no sync."""
+
+
+def progress_key(partition: int) -> str:
+    """The metadata key of a partition's `scavenge.Progress`. Dropping the partition removes it."""
+    return f"scavenged/{partition}"
 
 
 class StreamHead(NativeStruct, frozen=True, gc=False):

@@ -15,6 +15,7 @@ from __future__ import annotations
 import unicodedata
 import zlib
 from dataclasses import dataclass
+from functools import cache
 
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.expected import ANY, NO_STREAM
@@ -29,6 +30,10 @@ CONTROL_STREAM = "$cluster"
 """The stream of the cluster map."""
 AUDIT_STREAM = "$audit"
 """The stream of administrative actions and failed authentications."""
+DELETIONS = "$deletions/"
+"""The prefix of the streams of deletion records, one in each partition (`model.deletions`)."""
+DELETION_MARKS = "$deleted/"
+"""The prefix of the marks that point to deletion records."""
 _CONTROL_STREAMS = (CONTROL_STREAM, AUDIT_STREAM)
 DOT_SEGMENTS = (".", "..")
 """The names that HTTP clients remove from a URL's path, even if they are percent-encoded (RFC 3986 §5.2.4).
@@ -59,6 +64,11 @@ def check_stream_id(value: object) -> None:
 def is_reserved(stream: str) -> bool:
     """Whether only the store itself may create this stream."""
     return stream[:1] == OWN and not stream.startswith(GROUPS)
+
+
+def is_system_stream(stream: str) -> bool:
+    """Whether the store itself uses this stream. Log format 1 let applications use other reserved names."""
+    return stream in _CONTROL_STREAMS or stream.startswith((GROUPS, DELETIONS))
 
 
 def may_create_reserved(stream: str, expected: int) -> bool:
@@ -149,6 +159,16 @@ def partition_of(stream: str, partition_count: int = PARTITION_COUNT) -> int:
         return partition_count
     tag = hash_tag(stream) if "{" in stream else stream
     return zlib.crc32(tag.encode()) % partition_count
+
+
+@cache
+def deletions_stream(partition: int, partition_count: int) -> str:
+    """The stream of a partition's deletion records: the first numbered name that hashes to it."""
+    assert 0 <= partition < partition_count
+    number = 0
+    while partition_of(f"{DELETIONS}{partition}-{number}", partition_count) != partition:
+        number += 1
+    return f"{DELETIONS}{partition}-{number}"
 
 
 def partitions_of(prefix: str, partition_count: int) -> range:

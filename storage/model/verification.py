@@ -16,7 +16,7 @@ from typing import Protocol, TypeAlias
 
 from allsource.storage.model.append import moves
 from allsource.storage.model.chunks import check_chunks
-from allsource.storage.model.entry import Entry, Mark, Part, PlacedPart, decode_entry
+from allsource.storage.model.entry import GAP, Entry, Mark, Part, PlacedPart, decode_entry, is_filler
 from allsource.storage.model.errors import Corrupt, InvalidRequest
 from allsource.storage.model.index_rows import INDEXES, Index, Row, Sums, contradictions, rows_of
 from allsource.storage.model.log import LogMarks, MarkAt, PartitionState, StreamHead
@@ -72,6 +72,8 @@ class _Replay:
     """The problems that have not been reported yet."""
     skipped: set[int] = field(default_factory=set)
     """The indexes of the records that cannot be read."""
+    has_holes: bool = False
+    """Whether scavenging has removed parts so far. Versions and tag numbers may then skip ahead."""
     last_index: int = 0
     last_term: int = 0
     next_position: int = 1
@@ -102,7 +104,7 @@ class _Replay:
     def _step(self, entry: Entry) -> None:
         say, at = self.faults.append, f"index {entry.index}"
         if not self.skipped:
-            if entry.index != self.last_index + 1:
+            if entry.first_index != self.last_index + 1:
                 say(f"{at} follows {self.last_index}: entries are missing")
             if entry.first_position != self.next_position:
                 say(f"{at} starts at position {entry.first_position}, expected {self.next_position}")
@@ -114,8 +116,12 @@ class _Replay:
             self.marks.append(entry)
         except Corrupt as error:
             say(f"{at}: {error.message}")
+        self.has_holes |= entry.kind == GAP
         for placed in entry.placed():
-            self._part(entry, placed)
+            if is_filler(placed.part):
+                self.has_holes = True
+            else:
+                self._part(entry, placed)
         for ordinal, append in enumerate(entry.appends):
             for mark in append.marks:
                 self._mark(entry, ordinal, mark)
@@ -127,18 +133,10 @@ class _Replay:
         at = f"index {entry.index}, stream {part.stream!r}"
         head = self.heads.get(part.stream)
         version = head.version if head else 0
-        if part.first_version != version + 1 and not self.skipped:
+        if not self._continues(part.first_version, version):
             say(f"{at}: it continues at version {part.first_version} after {version}")
-        try:
-            found = check_chunks(entry.chunks(placed), events_max=part.count, event_bytes_max=1 << 62)
-        except (InvalidRequest, Corrupt) as error:
-            say(f"{at}: {error.message}")
-        else:
-            if found != (part.count, part.first_id, part.types):
-                say(
-                    f"{at}: {part.count} events {part.types} from {part.first_id.hex()} are claimed, its "
-                    f"chunks hold {found.count} {found.types} from {found.first_id.hex()}"
-                )
+        if part.chunks and (fault := _fault_of_chunks(entry, placed)):
+            say(f"{at}: {fault}")
         created_us = head.created_us if head else entry.timestamp_us
         self.heads[part.stream] = StreamHead(part.last_version, entry.index, created_us, entry.timestamp_us)
         self._numbers(at, part)
@@ -146,17 +144,33 @@ class _Replay:
     def _numbers(self, at: str, part: Part) -> None:
         tag = tag_of(part.stream)
         newest = self.tags.get(tag, 0)
-        expected = newest + 1 if tag else 0
-        if part.first_tag_number != expected and not self.skipped:
+        if not self._continues(part.first_tag_number, newest if tag else -1):
             self.faults.append(f"{at}: its tag continues at number {part.first_tag_number} after {newest}")
         if tag:
             self.tags[tag] = part.first_tag_number + part.count - 1
+
+    def _continues(self, number: int, newest: int) -> bool:
+        return number == newest + 1 or bool(self.skipped) or (self.has_holes and number > newest)
 
     def _mark(self, entry: Entry, ordinal: int, mark: Mark) -> None:
         before = self.moved.get(mark.name)
         if before is not None and not moves(before, mark.position, mark.generation):
             self.faults.append(f"index {entry.index}: {mark} moves back what was {before}")
         self.moved[mark.name] = MarkAt(mark.position, mark.generation, entry.index, ordinal)
+
+
+def _fault_of_chunks(entry: Entry, placed: PlacedPart) -> str:
+    part = placed.part
+    try:
+        found = check_chunks(entry.chunks(placed), events_max=part.count, event_bytes_max=1 << 62)
+    except (InvalidRequest, Corrupt) as error:
+        return error.message
+    if found == (part.count, part.first_id, part.types):
+        return ""
+    return (
+        f"{part.count} events {part.types} from {part.first_id.hex()} are claimed, its "
+        f"chunks hold {found.count} {found.types} from {found.first_id.hex()}"
+    )
 
 
 def _check_state(replay: _Replay, state: PartitionState) -> Iterator[str]:

@@ -28,9 +28,10 @@ def check_continues(write: PartitionWrite, last_index: int) -> None:
     end = last_index
     if write.truncate_from is not None:
         end = min(end, write.truncate_from - 1)
-    for index, entry in enumerate(write.entries, end + 1):
-        assert entry.index == index, f"entry {entry.partition}/{entry.index} where {index} is due"
+    for entry in write.entries:
+        assert entry.first_index == end + 1, f"entry {entry.partition}/{entry.index} where {end + 1} is due"
         assert entry.partition == write.partition, f"entry of partition {entry.partition}"
+        end = entry.index
 
 
 def _folded(earlier: PartitionWrite, later: PartitionWrite) -> PartitionWrite:

@@ -12,6 +12,7 @@ from allsource.storage.model.entry import Mark, Place
 from allsource.storage.model.log import PartitionWrite
 from tests.storage.contract import DROPPED, PARTITIONS, Backend, StorageContract
 from tests.storage.logs import LogModel
+from tests.storage.scavenge_contract import ScavengeContract
 
 
 def die() -> None:
@@ -40,7 +41,7 @@ class MemoryBackend:
         return False
 
 
-class TestMemoryContract(StorageContract):
+class TestMemoryContract(StorageContract, ScavengeContract):
     @pytest.fixture
     def backend(self) -> Backend:
         return MemoryBackend()

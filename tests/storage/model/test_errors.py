@@ -27,6 +27,7 @@ def family(cls: type[AllsourceError]) -> list[type[AllsourceError]]:
 
 FAMILY = family(AllsourceError)
 SAMPLES: dict[type[AllsourceError], AllsourceError] = {
+    errors.StreamDeleted: errors.StreamDeleted("order-1"),
     WrongExpectedVersion: WrongExpectedVersion("s", "no_stream", 3),
     WrongExpectedTag: WrongExpectedTag("t", 2, 3),
     MarkRefused: MarkRefused("m", 2**63 - 1, 7),

@@ -228,6 +228,7 @@ def encoded_again(entry: Entry) -> Entry:
         timestamp_us=entry.timestamp_us,
         appends=appends,
         payload=b"" if entry.kind == EVENTS else entry.payload(),
+        rewritten=entry.needs_deletions,
     )
 
 

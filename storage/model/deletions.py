@@ -1,0 +1,348 @@
+"""Logical deletion: the commands, the state that they leave, and how that state is stored.
+
+A deletion is an append of one event to its partition's *deletion stream* (`partition.deletions_stream`). It
+is therefore routed, ordered, replicated and deduplicated like any append, and has a position at which a
+subscriber can receive it as a notice.
+
+* The event's data is the `Deletion` command, as the caller sent it.
+* The event's metadata is the stream's resulting `DeletionState`, which the leader adds. The state is
+  cumulative, so the newest record of a stream supersedes all earlier ones.
+* The same append moves the mark `mark_name(stream)`. The index of marks then finds a stream's newest record
+  as of any log index (`state_at`).
+
+Readers apply the state to whatever the log still holds. `scavenge` removes the bytes later.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Sequence
+from hashlib import sha256
+from operator import itemgetter
+from typing import Annotated, Literal, Protocol
+
+import msgspec
+
+from allsource.storage.model.answers import StreamInfo
+from allsource.storage.model.arguments import NUMBER_MAX, flag, shown, whole_number
+from allsource.storage.model.chunks import PLAIN, ZSTD, Chunk, pack_chunks, unpack_chunk
+from allsource.storage.model.entry import Entry
+from allsource.storage.model.errors import Corrupt, InvalidRequest, NotFound, StreamDeleted, TooLarge
+from allsource.storage.model.events import JSON
+from allsource.storage.model.expected import ANY, EXISTS, Expectation, parse_expected
+from allsource.storage.model.log import MarkAt, StreamHead
+from allsource.storage.model.partition import (
+    DELETION_MARKS,
+    DELETIONS,
+    OWN,
+    check_stream_id,
+    deletions_stream,
+    is_system_stream,
+)
+from allsource.storage.model.recent import Recent
+
+RANGES_MAX = 1000
+"""The most ranges of consecutive erased versions that a stream can have."""
+COMMAND_BYTES_MAX = 64 << 10
+TYPES = {"truncate": "$StreamTruncated", "delete": "$StreamDeleted", "erase": "$EventsErased"}
+"""The event type of each operation's record."""
+_CACHED_STATES = 2048
+
+_Version = Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)]
+Ranges = tuple[tuple[_Version, _Version], ...]
+"""Inclusive ranges of versions."""
+
+
+class Deletion(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A command to remove events of one stream. `truncation`, `deletion` and `erasure` create it."""
+
+    operation: Literal["truncate", "delete", "erase"]
+    stream: str
+    expected: Annotated[int, msgspec.Meta(ge=EXISTS, le=NUMBER_MAX)] = ANY
+    before: _Version = 1
+    """For `truncate`: the first version that stays."""
+    forever: bool = False
+    """For `delete`: whether the stream can never be reopened."""
+    versions: Annotated[Ranges, msgspec.Meta(max_length=RANGES_MAX)] = ()
+    """For `erase`: the versions to erase. Empty means all."""
+
+    def encode(self) -> bytes:
+        """The command as JSON."""
+        return msgspec.json.encode(self)
+
+
+class DeletionState(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The combined effect of all deletions of one stream."""
+
+    first_version: _Version = 1
+    """The events below this version are deleted."""
+    deleted_at: int = 0
+    """The version at which the whole stream was last deleted, or 0. A later append reopens the stream."""
+    forever: bool = False
+    erased: Ranges = ()
+    """The erased versions from `first_version` on: ascending, and neither overlapping nor adjacent."""
+
+    def encode(self) -> bytes:
+        """The state as JSON."""
+        return msgspec.json.encode(self)
+
+    def head_version(self, version: int) -> int:
+        """The version that `append.Log.head` reports for a stream whose newest event has `version`."""
+        return -version if version <= self.deleted_at else version
+
+    def check_readable(self, stream: str, version: int) -> None:
+        """Raise `StreamDeleted` or `NotFound` if the stream, whose newest version is given, is deleted."""
+        if self.forever:
+            raise StreamDeleted(stream)
+        if version <= self.deleted_at:
+            raise NotFound(f"no stream {stream!r}: it was deleted", stream=stream)
+
+    def blanks(self, first: int, last: int) -> bool:
+        """Whether any version from `first` to `last` is deleted or erased."""
+        if first < self.first_version:
+            return True
+        at = bisect_left(self.erased, first, key=itemgetter(1))
+        return at < len(self.erased) and self.erased[at][0] <= last
+
+    def blanked(self, chunk: Chunk, first_version: int) -> Chunk:
+        """The chunk without the data and metadata of its deleted and erased events. Returns `chunk` itself
+        if that changes nothing. Raises `Corrupt`."""
+        if not self.blanks(first_version, first_version + chunk.count - 1):
+            return chunk
+        stored = unpack_chunk(chunk)
+        events = [
+            (event[0], event[1], b"", b"", JSON) if self.blanks(version, version) else event
+            for version, event in enumerate(stored, first_version)
+        ]
+        if events == stored:
+            return chunk
+        (packed,) = pack_chunks(events, compress=chunk.codec == ZSTD)
+        return packed
+
+
+def listed(
+    infos: Iterable[StreamInfo], state_of: Callable[[str], DeletionState], prefix: str
+) -> list[StreamInfo]:
+    """A listing without deleted streams, and without deletion streams unless `prefix` asks for them."""
+    return [
+        info.beginning_at(state.first_version)
+        for info in infos
+        if prefix[:1] == OWN or not info.stream.startswith(DELETIONS)
+        if (state := state_of(info.stream)).head_version(info.current_version) > 0
+    ]
+
+
+INTACT = DeletionState()
+"""The state of a stream from which nothing was removed."""
+
+_decode_command = msgspec.json.Decoder(Deletion).decode
+_decode_state = msgspec.json.Decoder(DeletionState).decode
+
+
+# -- commands
+
+
+def truncation(stream: str, before: object, expected_version: Expectation = "any") -> Deletion:
+    """The command to delete a stream's events below version `before`. Raises `InvalidRequest`."""
+    return Deletion(
+        "truncate",
+        _deletable(stream),
+        parse_expected(expected_version),
+        before=whole_number("before", before),
+    )
+
+
+def deletion(stream: str, forever: object = False, expected_version: Expectation = "any") -> Deletion:
+    """The command to delete a stream. Raises `InvalidRequest`."""
+    return Deletion(
+        "delete", _deletable(stream), parse_expected(expected_version), forever=flag("forever", forever)
+    )
+
+
+def erasure(stream: str, versions: object = None, expected_version: Expectation = "any") -> Deletion:
+    """The command to erase these versions, or all if `versions` is None. Raises `InvalidRequest`."""
+    ranges: Ranges = ()
+    if isinstance(versions, range) and versions.step == 1 and versions:  # it may be too long to iterate
+        ranges = ((whole_number("a version", versions[0]), whole_number("a version", versions[-1])),)
+    elif versions is not None:
+        if isinstance(versions, str | bytes) or not isinstance(versions, Iterable):
+            raise InvalidRequest(f"versions must be a list of versions, not {shown(versions)}")
+        ranges = _merged((whole_number("a version", one),) * 2 for one in versions)
+        if not ranges:
+            raise InvalidRequest("versions is empty; omit it to erase all events of the stream")
+    if len(ranges) > RANGES_MAX:
+        raise _too_many_ranges(len(ranges))
+    return Deletion("erase", _deletable(stream), parse_expected(expected_version), versions=ranges)
+
+
+def _deletable(stream: str) -> str:
+    check_stream_id(stream)
+    if is_system_stream(stream):
+        raise InvalidRequest(f"{stream!r} is a system stream, whose events cannot be removed")
+    return stream
+
+
+def _too_many_ranges(actual: int) -> TooLarge:
+    return TooLarge(
+        f"a stream can have at most {RANGES_MAX} separate ranges of erased versions; erase the versions"
+        " between some of them too, or truncate the stream",
+        limit=RANGES_MAX,
+        actual=actual,
+    )
+
+
+def command_in(chunks: Sequence[Chunk]) -> Deletion:
+    """Decode and validate the untrusted event of a deletion request. Raises `InvalidRequest`."""
+    try:
+        (chunk,) = chunks
+        if (chunk.count, chunk.codec) != (1, PLAIN) or len(chunk.data) > COMMAND_BYTES_MAX:
+            raise ValueError("it must be one small, uncompressed event")
+        ((_, event_type, data, metadata, encoding),) = unpack_chunk(chunk)
+        command = _decode_command(data)
+        if (event_type, metadata, encoding) != (TYPES[command.operation], b"", JSON):
+            raise ValueError("its event does not match its operation")
+        if any(low > high for low, high in command.versions):
+            raise ValueError("a range of versions ends before it begins")
+    except (ValueError, Corrupt) as error:
+        raise InvalidRequest(f"invalid deletion request: {error}") from None
+    _deletable(command.stream)
+    return command
+
+
+def applied(command: Deletion, state: DeletionState, version: int) -> DeletionState | InvalidRequest:
+    """The state after a command, for a stream whose newest version is `version`, or why it cannot apply."""
+    first, deleted_at, forever, erased = state.first_version, state.deleted_at, state.forever, state.erased
+    if command.operation == "delete":
+        first, deleted_at, forever = version + 1, version, forever or command.forever
+    elif command.operation == "truncate":
+        if command.before > version + 1:
+            return _beyond_the_end(command.stream, f"truncate before version {command.before}", version)
+        first = max(first, command.before)
+    else:
+        erased = _merged([*erased, *(command.versions or [(1, version)])])
+        if erased[-1][1] > version:
+            return _beyond_the_end(command.stream, f"erase version {erased[-1][1]}", version)
+    erased = tuple((max(low, first), high) for low, high in erased if high >= first)
+    if len(erased) > RANGES_MAX:
+        return _too_many_ranges(len(erased))
+    return DeletionState(first, deleted_at, forever, erased)
+
+
+def _beyond_the_end(stream: str, action: str, version: int) -> InvalidRequest:
+    return InvalidRequest(
+        f"cannot {action} of stream {stream!r}, which ends at version {version}; nothing was removed",
+        stream=stream,
+        actual=version,
+    )
+
+
+def _merged(ranges: Iterable[tuple[int, int]]) -> Ranges:
+    merged: list[tuple[int, int]] = []
+    for low, high in sorted(ranges):
+        if merged and low <= merged[-1][1] + 1:
+            merged[-1] = (merged[-1][0], max(high, merged[-1][1]))
+        else:
+            merged.append((low, high))
+    return tuple(merged)
+
+
+# -- records
+
+
+def mark_name(stream: str) -> str:
+    """The mark that points to a stream's newest deletion record. A digest keeps it within the length limit
+    of names."""
+    return DELETION_MARKS + sha256(stream.encode()).hexdigest()[:32]
+
+
+def record_of(data: bytes, metadata: bytes) -> tuple[Deletion, DeletionState]:
+    """Decode the data and metadata of a deletion stream's event. Raises `Corrupt`."""
+    try:
+        return _decode_command(data), _decode_state(metadata)
+    except ValueError as error:
+        raise Corrupt(f"unreadable deletion record: {error}") from error
+
+
+def record_in(chunk: Chunk) -> tuple[Deletion, DeletionState]:
+    """Like `record_of`, for the chunk that holds the event."""
+    _, _, data, metadata, _ = unpack_chunk(chunk)[0]
+    return record_of(data, metadata)
+
+
+class Records(Protocol):
+    """The part of `Storage` in which deletion records are looked up."""
+
+    @property
+    def partition_count(self) -> int: ...
+
+    @property
+    def has_deletions(self) -> bool: ...
+
+    def head(self, partition: int, stream: str) -> StreamHead | None: ...
+
+    def mark(self, partition: int, name: str, *, index_max: int = NUMBER_MAX) -> MarkAt | None: ...
+
+    def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]: ...
+
+
+def state_at(
+    store: Records, partition: int, stream: str, bound: int = NUMBER_MAX
+) -> tuple[DeletionState, int]:
+    """A stream's state as of log index `bound`, and the index of its record (0 if there is none). Raises
+    `Corrupt`."""
+    found = store.mark(partition, mark_name(stream), index_max=bound) if store.has_deletions else None
+    if found is None:
+        return INTACT, 0
+    (entry,) = store.entries_at(partition, [found.index])
+    return record_in(entry.content(found.ordinal)[0][0])[1], found.index
+
+
+def head_of(store: Records, partition: int, stream: str) -> tuple[int, int]:
+    """`append.Log.head` for everything in the store, committed or not. Raises `Corrupt`."""
+    head = store.head(partition, stream)
+    if head is None:
+        return 0, 0
+    if not store.has_deletions:
+        return head.version, head.index
+    state, index = state_at(store, partition, stream)
+    return state.head_version(head.version), max(head.index, index)
+
+
+class DeletionView:
+    """The cached states of a partition's streams as of the committed log index `bound`."""
+
+    def __init__(self, store: Records, partition: int, bound: int) -> None:
+        self.bound = bound
+        self._store = store
+        self._partition = partition
+        self._states: Recent[str, DeletionState] = Recent(_CACHED_STATES)
+
+    def state_of(self, stream: str) -> DeletionState:
+        """The stream's state, which is `INTACT` itself if it has no record. Raises `Corrupt`."""
+        state = self._states[stream]
+        if state is None:
+            state, _ = state_at(self._store, self._partition, stream, self.bound)
+            self._states.put(stream, state)
+        return state
+
+
+class DeletionViews:
+    """Supplies views to readers, and reuses a partition's view until its next deletion."""
+
+    def __init__(self, store: Records) -> None:
+        self._store = store
+        self._views: dict[int, DeletionView] = {}
+
+    def at(self, partition: int, bound: int) -> DeletionView | None:
+        """The view as of a committed log index, or None if the partition has no deletion record."""
+        store = self._store
+        if not store.has_deletions or partition >= store.partition_count:
+            return None
+        newest = store.head(partition, deletions_stream(partition, store.partition_count))
+        if newest is None:
+            return None
+        bound = min(bound, newest.index)
+        view = self._views.get(partition)
+        if view is None or view.bound != bound:
+            view = self._views[partition] = DeletionView(store, partition, bound)
+        return view

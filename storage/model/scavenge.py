@@ -1,0 +1,326 @@
+"""Physical removal: rewrites a log without what its deletion records and newer mark moves made obsolete.
+
+Each replica scavenges its own log, and only committed entries. A rewritten entry keeps its term, index,
+positions, and the numbering of its appends and parts, so index rows are only removed, never changed. There
+are three passes, each with its own cursor (`Progress`):
+
+1. **Clear.** For each deletion record, the deleted parts lose their chunks, and erased events their data
+   and metadata. A *hollow* part keeps its stream, versions and first event id, so a retry is recognized.
+2. **Forget.** When the record is older than the deduplication window, hollow parts become *fillers*, which
+   only occupy positions and have no index rows. The record that it superseded goes too. Two hollow parts of
+   a stream stay: the first carries its creation time, and the last deleted one may carry its newest version
+   and its tag's newest number.
+3. **Prune.** A move of a mark is removed once a later move is committed.
+
+An entry with nothing left becomes a *gap*, and merges with adjacent gaps of its term. Every step is
+idempotent and stores its progress atomically with its changes, so a crash only repeats work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple, Protocol
+
+import msgspec
+
+from allsource.storage.model.deletions import (
+    INTACT,
+    DeletionState,
+    DeletionView,
+    Records,
+    record_in,
+    state_at,
+)
+from allsource.storage.model.entry import (
+    EVENTS,
+    GAP,
+    GAP_POSITIONS_MAX,
+    Append,
+    ChunkHead,
+    Entry,
+    NewAppend,
+    Part,
+    PlacedPart,
+    chunk_heads,
+    filler,
+    is_filler,
+    make_entry,
+    make_gap,
+)
+from allsource.storage.model.log import StreamSlice, progress_key
+from allsource.storage.model.partition import DELETION_MARKS, DELETIONS, deletions_stream
+
+STEP_BYTES = 128 << 10
+"""The approximate memory of the entries that one step examines."""
+_RECORDS_AT_ONCE = 32
+_SLICES_AT_ONCE = 256
+_INDEXES_MAX = 100_000
+"""How many affected entries are collected before they are rewritten. Many streams share an entry, so
+collecting saves rewriting it once for each."""
+
+
+class Store(Records, Protocol):
+    """The part of `Storage` that scavenging needs."""
+
+    def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]: ...
+
+    def slices(
+        self, partition: int, stream: str, from_version: int, *, forward: bool, slices_max: int
+    ) -> list[StreamSlice]: ...
+
+    def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None: ...
+
+    def get_meta(self, key: str) -> bytes | None: ...
+
+
+class Progress(NamedTuple):
+    """How far each pass has come in one partition."""
+
+    cleared: int = 0
+    """The last version of the deletion stream whose data is removed."""
+    forgotten: int = 0
+    """The last version of the deletion stream whose event ids are removed."""
+    pruned: int = 0
+    """The last log index whose mark moves have displaced the earlier ones."""
+
+
+def progress_of(store: Store, partition: int) -> Progress:
+    """The stored progress of a partition."""
+    stored = store.get_meta(progress_key(partition))
+    return Progress() if stored is None else msgspec.msgpack.decode(stored, type=Progress)
+
+
+class Scavenge:
+    """One run over a partition's log up to the committed index `bound`.
+
+    It forgets the events whose deletion is dated `forget_until_us` or earlier. The methods are generators
+    that yield after each short step, and raise `Corrupt`. The log may grow between steps. If the partition
+    is dropped, the caller must abandon the run.
+    """
+
+    def __init__(self, store: Store, partition: int, bound: int, forget_until_us: int) -> None:
+        self.progress = progress_of(store, partition)
+        self.rewritten_entries = 0
+        self.removed_bytes = 0
+        self._store = store
+        self._partition = partition
+        self._bound = bound
+        self._stream = deletions_stream(partition, store.partition_count)
+        self._forget_until_us = forget_until_us
+        self._current = DeletionView(store, partition, bound)
+        self._expired = DeletionView(store, partition, 0)
+        """The states as of the newest record that is outside the deduplication window."""
+
+    def steps(self) -> Iterator[None]:
+        """Run all passes. Forgetting comes first, because it also clears what it touches."""
+        yield from self._follow_records(forgets=True)
+        yield from self._follow_records(forgets=False)
+        yield from self._prune()
+
+    # -- finding the affected entries
+
+    def _follow_records(self, *, forgets: bool) -> Iterator[None]:
+        done = self.progress.forgotten if forgets else self.progress.cleared
+        indexes: set[int] = set()
+        while True:
+            due = [
+                piece
+                for piece in self._slices(self._stream, done + 1, _RECORDS_AT_ONCE)
+                if piece.index <= self._bound
+                and (not forgets or piece.timestamp_us <= self._forget_until_us)
+            ]
+            for piece in due:
+                yield from self._collect(piece, indexes, forgets=forgets)
+                done = piece.first_version
+            if due and forgets:
+                self._expired = DeletionView(self._store, self._partition, due[-1].index)
+            if not due or len(indexes) >= _INDEXES_MAX:
+                yield from self._rewrite(indexes)
+                self._save(self.progress._replace(**{"forgotten" if forgets else "cleared": done}))
+                indexes.clear()
+            if not due:
+                return
+
+    def _collect(self, piece: StreamSlice, indexes: set[int], *, forgets: bool) -> Iterator[None]:
+        """Add the indexes of the entries that the deletion record at `piece` affects."""
+        entry = self._entry(piece.index)
+        chunks = entry.chunks(entry.placed()[piece.part])
+        if not chunks:  # a later record supersedes it
+            return
+        command, state = record_in(chunks[0])
+        previous, previous_index = state_at(self._store, self._partition, command.stream, piece.index - 1)
+        if forgets:
+            indexes.update({previous_index, piece.index} - {0})  # its own entry may hold an earlier record
+            ranges = [(max(1, previous.first_version - 1), state.first_version - 1)]
+        else:
+            erased = set(state.erased).difference(previous.erased)
+            ranges = [(previous.first_version, state.first_version - 1), *erased]
+        yield
+        for version, last in ranges:
+            while version <= last:
+                found = self._slices(command.stream, version, min(_SLICES_AT_ONCE, last - version + 1))
+                indexes.update(one.index for one in found if one.first_version <= last)
+                version = found[-1].first_version + found[-1].count if found else last + 1
+                yield
+
+    def _prune(self) -> Iterator[None]:
+        store, partition, done = self._store, self._partition, self.progress.pruned
+        indexes: set[int] = set()
+        while done < self._bound:
+            for entry in store.entries(partition, done + 1, self._bound, STEP_BYTES // 4):
+                names = [mark.name for append in entry.appends for mark in append.marks]
+                if len(set(names)) < len(names):
+                    indexes.add(entry.index)
+                for name in set(names):
+                    if not name.startswith(DELETION_MARKS) and (
+                        previous := store.mark(partition, name, index_max=entry.index - 1)
+                    ):
+                        indexes.add(previous.index)
+                done = entry.index
+            yield
+            if done >= self._bound or len(indexes) >= _INDEXES_MAX:
+                yield from self._rewrite(indexes)
+                self._save(self.progress._replace(pruned=done))
+                indexes.clear()
+
+    # -- rewriting them
+
+    def _rewrite(self, indexes: Iterable[int]) -> Iterator[None]:
+        changed: list[Entry] = []
+        size = 0
+        for index in sorted(indexes):
+            entry = self._entry(index)
+            size += entry.memory_bytes
+            new = self._scavenged(entry) if entry.kind == EVENTS else entry
+            if new is not entry:
+                self.rewritten_entries += 1
+                self.removed_bytes += len(entry.record) - len(new.record)
+                changed.append(new)
+            if size >= STEP_BYTES:
+                self._write(changed)
+                changed, size = [], 0
+                yield
+        self._write(changed)
+
+    def _write(self, changed: Sequence[Entry]) -> None:
+        """Store the rewritten entries, with each gap extended over the gaps next to it."""
+        merged: list[Entry] = []
+        indexes = {entry.index for entry in changed}
+        for entry in changed:
+            if entry.kind == GAP:
+                if merged and merged[-1].index == entry.index - 1:
+                    if joined := _joined(merged[-1], entry):
+                        merged.pop()
+                        entry = joined
+                elif entry.index > 1:
+                    entry = _joined(self._entry(entry.index - 1), entry) or entry
+                if entry.index < self._bound and entry.index + 1 not in indexes:
+                    entry = _joined(entry, self._entry(entry.index + 1)) or entry
+            merged.append(entry)
+        if merged:
+            self._store.rewrite(self._partition, merged, {})
+
+    def _save(self, progress: Progress) -> None:
+        if progress != self.progress:
+            meta = {progress_key(self._partition): msgspec.msgpack.encode(progress)}
+            self._store.rewrite(self._partition, (), meta)
+            self.progress = progress
+
+    def _scavenged(self, entry: Entry) -> Entry:
+        """The entry without what is obsolete, or `entry` itself if that is nothing."""
+        every, at = entry.placed(), 0
+        appends: list[NewAppend] = []
+        for ordinal, append in enumerate(entry.appends):
+            placed = every[at : at + len(append.parts)]
+            at += len(placed)
+            appends.append(self._append(entry, ordinal, append, placed))
+        if not any(new.append.marks or not all(map(is_filler, new.append.parts)) for new in appends):
+            return make_gap(entry, entry.index, entry.first_position)
+        if all(new.append == old for new, old in zip(appends, entry.appends, strict=True)):
+            return entry
+        return make_entry(
+            partition=entry.partition,
+            index=entry.index,
+            term=entry.term,
+            kind=EVENTS,
+            first_position=entry.first_position,
+            timestamp_us=entry.timestamp_us,
+            appends=appends,
+            rewritten=True,
+        )
+
+    def _append(
+        self, entry: Entry, ordinal: int, append: Append, placed: Sequence[PlacedPart]
+    ) -> NewAppend:
+        marks = tuple(
+            mark for mark in append.marks if not self._is_superseded(mark.name, entry.index, ordinal)
+        )
+        parts = append.parts
+        if parts and parts[0].stream.startswith(DELETIONS) and not marks:
+            gone = _hollow(parts[0]) if parts[0].first_version == 1 else filler(1)
+            return NewAppend(Append((gone,)), ())
+        if all(map(self._is_forgotten, parts)):  # all or none, so that a retry gets the whole result
+            return NewAppend(Append(tuple(filler(part.count) for part in parts), marks), ())
+        cleared = [_cleared(entry, one, self._state_of(one.part, self._current)) for one in placed]
+        data = tuple(packed for _, every in cleared for packed in every)
+        return NewAppend(Append(tuple(part for part, _ in cleared), marks), data)
+
+    def _is_superseded(self, name: str, index: int, ordinal: int) -> bool:
+        bound = self._expired.bound if name.startswith(DELETION_MARKS) else self._bound
+        newest = self._store.mark(self._partition, name, index_max=bound) if index <= bound else None
+        return newest is not None and (newest.index, newest.ordinal) > (index, ordinal)
+
+    def _is_forgotten(self, part: Part) -> bool:
+        if is_filler(part):
+            return True
+        first_version = self._state_of(part, self._expired).first_version
+        return part.first_version > 1 and part.last_version < first_version - 1
+
+    def _state_of(self, part: Part, view: DeletionView) -> DeletionState:
+        return INTACT if not view.bound or is_filler(part) else view.state_of(part.stream)
+
+    def _entry(self, index: int) -> Entry:
+        return self._store.entries_at(self._partition, [index])[0]
+
+    def _slices(self, stream: str, version: int, most: int) -> list[StreamSlice]:
+        return self._store.slices(self._partition, stream, version, forward=True, slices_max=most)
+
+
+def _cleared(entry: Entry, placed: PlacedPart, state: DeletionState) -> tuple[Part, list[bytes]]:
+    """A part without its deleted and erased data, and the bytes of its chunks."""
+    part = placed.part
+    if part.last_version < state.first_version:
+        return _hollow(part), []
+    chunks = entry.chunks(placed)
+    if state.blanks(part.first_version, part.last_version):
+        version = part.first_version
+        for at, chunk in enumerate(chunks):
+            chunks[at] = state.blanked(chunk, version)
+            version += chunk.count
+        part = _with_chunks(part, chunk_heads(chunks))
+    return part, [chunk.data for chunk in chunks]
+
+
+def _hollow(part: Part) -> Part:
+    return _with_chunks(part, ())
+
+
+def _with_chunks(part: Part, chunks: tuple[ChunkHead, ...]) -> Part:
+    return Part(
+        part.stream,
+        part.first_version,
+        part.count,
+        part.first_id,
+        part.first_tag_number,
+        part.types,
+        chunks,
+    )
+
+
+def _joined(earlier: Entry, later: Entry) -> Entry | None:
+    """One gap for two adjacent entries, or None unless both are gaps of one term."""
+    if not earlier.kind == later.kind == GAP or earlier.term != later.term:
+        return None
+    if earlier.count + later.count > GAP_POSITIONS_MAX:
+        return None
+    return make_gap(later, earlier.first_index, earlier.first_position)
