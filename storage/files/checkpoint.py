@@ -102,7 +102,13 @@ def marked(source: Format, incarnation: int) -> Format:
     """The FORMAT of a checkpoint that is taken now."""
     mark = CheckpointMark(uuid4().hex, now_rfc3339(), incarnation)
     return Format(
-        source.cluster_id, source.node_id, source.replica_id, source.partitions, source.created, mark
+        source.cluster_id,
+        source.node_id,
+        source.replica_id,
+        source.partitions,
+        source.created,
+        mark,
+        has_deletions=source.has_deletions,
     )
 
 

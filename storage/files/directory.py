@@ -22,6 +22,7 @@ db/ is missing, the database is never re-created, because the node would lose it
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from pathlib import Path
 from uuid import uuid4
 
@@ -32,7 +33,14 @@ from allsource.storage.files.durable import (
     fsync_directory,
     write_durably,
 )
-from allsource.storage.files.format import FORMAT, FORMAT_NEW, Format, now_rfc3339, read_format
+from allsource.storage.files.format import (
+    FORMAT,
+    FORMAT_NEW,
+    Format,
+    now_rfc3339,
+    read_format,
+    write_format,
+)
 from allsource.storage.model.errors import DirectoryInUse, ForeignDirectory
 from allsource.storage.platform import IS_POSIX
 
@@ -100,6 +108,13 @@ class DataDirectory:
         """Remove the corruption record, once all corrupt blocks are gone."""
         (self.path / _DAMAGED).unlink(missing_ok=True)
         fsync_directory(self.path)
+
+    def allow_deletions(self) -> None:
+        """Durably raise the format, before the first record of log format 3 is written."""
+        raised = replace(self.format, has_deletions=True)
+        with explained(self.path, "write to"):
+            write_format(self.path, raised)
+        self.format = raised
 
     def made(self) -> None:
         """Mark a new directory as complete. Its database must already be durable."""

@@ -16,9 +16,11 @@ _PLAIN, _CHECKPOINT = 3, 4
 """The `format` field of a store and of a checkpoint in log format 2."""
 _PLAIN_1, _CHECKPOINT_1 = 1, 2
 """The same in log format 1."""
+_WITH_DELETIONS = 2
+"""Added to the first two once the store holds a record of log format 3."""
 _SWITCHING = 100
 """Higher than any release reads, so that none opens a database whose files are being replaced."""
-FORMAT_OLDEST, FORMAT_VERSION = _PLAIN_1, _CHECKPOINT
+FORMAT_OLDEST, FORMAT_VERSION = _PLAIN_1, _CHECKPOINT + _WITH_DELETIONS
 _MAGIC = "allsource"
 FORMAT, FORMAT_NEW = "FORMAT", "FORMAT.new"
 MIGRATED = "MIGRATED"
@@ -62,6 +64,8 @@ class Format:
     magic: str = _MAGIC
     layout: Layout = Layout.CURRENT
     """Stored as part of the `format` field."""
+    has_deletions: bool = False
+    """Also part of the `format` field, so that older releases refuse the store."""
 
     @property
     def source(self) -> str:
@@ -73,6 +77,8 @@ class Format:
     def encode(self) -> bytes:
         """FORMAT's content. Log format 1 is never written: a store is migrated before it is changed."""
         value = {**asdict(self), "format": _PLAIN if self.checkpoint is None else _CHECKPOINT}
+        if value.pop("has_deletions"):
+            value["format"] += _WITH_DELETIONS
         if value.pop("layout") is Layout.SWITCHING:
             value["format"] = _SWITCHING
         if self.checkpoint is None:
@@ -102,6 +108,9 @@ def read_format(directory: Path) -> Format | None:
             found=version,
             supported=FORMAT_VERSION,
         )
+    has_deletions = _CHECKPOINT < version <= FORMAT_VERSION
+    if has_deletions:
+        version -= _WITH_DELETIONS
     layout = Layout.SWITCHING if version == _SWITCHING else Layout.CURRENT
     if version in (_PLAIN_1, _CHECKPOINT_1):
         layout = Layout.FORMAT_1
@@ -110,7 +119,7 @@ def read_format(directory: Path) -> Format | None:
             value["checkpoint"] = CheckpointMark(**value["checkpoint"])
         elif "checkpoint" in value:
             raise TypeError(f"format {version} has no checkpoints")
-        return Format(**value, layout=layout)
+        return Format(**value, layout=layout, has_deletions=has_deletions)
     except (TypeError, KeyError) as error:
         raise Corrupt(f"{path} lacks or has unknown fields ({error}); {BEGIN_ANEW}") from error
 

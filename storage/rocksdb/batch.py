@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeAlias
 
-from allsource.storage.model.entry import CONFIG, Entry, decode_entry
+from allsource.storage.model.entry import CONFIG, Entry, decode_entry, is_filler
 from allsource.storage.model.errors import Corrupt
-from allsource.storage.model.log import PartitionWrite, StreamHead
+from allsource.storage.model.index_rows import removed_rows
+from allsource.storage.model.log import PartitionWrite, StreamHead, progress_key
 from allsource.storage.model.partition import tag_of
 from allsource.storage.model.recent import Recent
 from allsource.storage.model.structs import NativeStruct
@@ -46,6 +47,7 @@ def dropping(database: Database, partitions: Iterable[int], meta: Mapping[str, b
         for key in (keys.term_key, keys.configuration_key):
             batch.delete_range(key(partition, 0), key(partition + 1, 0), handles[keys.META])
         batch.delete(keys.hard_key(partition), handles[keys.META])
+        batch.delete(keys.named_key(progress_key(partition)), handles[keys.META])
     for name, value in meta.items():
         batch.put(keys.named_key(name), value, handles[keys.META])
     return batch
@@ -68,6 +70,7 @@ class BatchBuilder:
         self.heads: dict[bytes, StreamHead | None] = {}
         """The new heads by key, where known without a read. None invalidates a cached head."""
         self.has_entries = False
+        self.needs_deletions = False
         self._database = database
         self._cache = cache
         self._tail_of = tail_of
@@ -111,14 +114,16 @@ class BatchBuilder:
         put, prefix = self.batch.put, keys.partition_prefix(partition)
         for entry in entries:
             index = entry.index
-            assert index == last_index + 1, f"entry {partition}/{index} after {last_index}"
+            assert entry.first_index == last_index + 1, f"entry {partition}/{index} after {last_index}"
             assert entry.partition == partition, f"entry of partition {entry.partition}"
             assert entry.first_position == position, f"position {entry.first_position}, not {position}"
             put(keys.entry_key(partition, index), entry.record, self._events)
             if entry.term != last_term or last_index == 0:
-                put(keys.term_key(partition, index), keys.pack_u64(entry.term), self._meta)
+                put(keys.term_key(partition, last_index + 1), keys.pack_u64(entry.term), self._meta)
             if entry.kind == CONFIG:
                 put(keys.configuration_key(partition, index), b"", self._meta)
+            if entry.needs_deletions:
+                self.needs_deletions = True
             if entry.appends:
                 self._index(prefix, entry)
             last_index, last_term, position = index, entry.term, position + entry.count
@@ -135,6 +140,9 @@ class BatchBuilder:
         for ordinal, append in enumerate(entry.appends):
             place = keys.pack_place(index, ordinal)
             for part in append.parts:
+                if not part.chunks and is_filler(part):
+                    number += 1
+                    continue
                 stream, first_version, count = part.stream, part.first_version, part.count
                 first_tag_number = part.first_tag_number
                 key = prefix + stream.encode()
@@ -143,9 +151,7 @@ class BatchBuilder:
                 else:
                     head = heads[key] if key in heads else self._cache[key]
                     if head is not None:
-                        assert head.version == first_version - 1, (
-                            f"{stream!r}: {first_version} after {head}"
-                        )
+                        assert head.version < first_version, f"{stream!r}: {first_version} after {head}"
                         heads[key] = StreamHead(
                             first_version + count - 1, index, head.created_us, timestamp_us
                         )
@@ -162,6 +168,27 @@ class BatchBuilder:
                     keys.pack_move(position, generation),
                     self._marks,
                 )
+
+    def replace(self, new: Entry) -> None:
+        """Replace the stored entries that `new` stands for, and remove the index rows that it lacks."""
+        partition, index, old = new.partition, new.index, []
+        delete, prefix = self.batch.delete, keys.partition_prefix(partition)
+        while index >= new.first_index:  # point lookups, because a cursor would step over every tombstone
+            old.append(self._entry(partition, index))
+            if index < new.index:
+                delete(keys.entry_key(partition, index), self._events)
+            index = old[-1].first_index - 1
+        assert index == new.first_index - 1, f"entry {partition}/{new.index} begins inside a gap"
+        self.batch.put(keys.entry_key(partition, new.index), new.record, self._events)
+        slices, ids, tags, moves = removed_rows(old, new)
+        for rows, family in ((slices, self._slices), (tags, self._tags)):
+            for row in rows:
+                delete(keys.prefix_of(partition, row[0]) + keys.pack_u64(row[1]), family)
+        for row in moves:
+            delete(keys.prefix_of(partition, row[0]) + keys.pack_place(row[1], row[2]), self._marks)
+        for row in ids:
+            if self._database.ids.get(prefix + row[0]) == keys.pack_place(row[1], row[2]):
+                delete(prefix + row[0], self._ids)
 
     def _truncate(self, partition: int, first: int, tail: Tail) -> Tail:
         delete, prefix = self.batch.delete, keys.partition_prefix(partition)

@@ -5,7 +5,7 @@ A log that ends at index n has n keys, and each table records how many keys and 
 * As many keys as all logs need, and no tombstone: no entry is missing.
 * Fewer keys: an entry is missing, and all logs are read to find it.
 * Otherwise a recent truncation or drop hides the count until it is compacted. The newest entries of each
-  log are read, within a fixed budget, and the scrub reads the rest.
+  log are read, within a fixed budget, and the scrub reads the rest. The same applies to a store with gaps.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from rocksdict import Rdict, ReadOptions
 
+from allsource.storage.model.entry import GAP_BYTES, indexes_of
 from allsource.storage.rocksdb import keys
 
 SCAN_BYTES = 128 << 20
@@ -59,7 +60,8 @@ def _newest_hole(events: Rdict, partition: int, last: int, budget: float) -> int
     options.fill_cache(False)  # type: ignore[call-arg]  # its stub lacks the argument
     cursor = events.iter(options)
     cursor.seek(keys.entry_key(partition, last))
-    for index in range(last, 0, -1):
+    index = last
+    while index > 0:
         if not cursor.valid():
             try:
                 cursor.status()
@@ -68,8 +70,11 @@ def _newest_hole(events: Rdict, partition: int, last: int, budget: float) -> int
             return index
         if cursor.key() != keys.entry_key(partition, index):
             return index
-        budget -= len(cursor.value()) + _ENTRY_BYTES
+        record = cursor.value()
+        budget -= len(record) + _ENTRY_BYTES
         if budget < 0:
             break
+        is_gap = len(record) == GAP_BYTES and (covered := indexes_of(record))[0] < covered[1] == index
+        index = (covered[0] if is_gap else index) - 1
         cursor.prev()
     return 0

@@ -2,7 +2,7 @@
 
 Column families and their rows, with big-endian numbers::
 
-    events           partition u16, index u64               -> the entry's record (storage.model.entry)
+    events           partition u16, index u64               -> the record (a gap has only its last index)
     streams          partition u16, stream                  -> created_us u64
     partition_index  partition u16, stream, 0x00, first u64 -> index u64, part u32, count u32,
                                                                timestamp_us u64

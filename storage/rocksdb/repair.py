@@ -27,7 +27,7 @@ from typing import Protocol
 from rocksdict import DbClosedError, WriteBatch
 
 from allsource.storage.files.directory import DataDirectory
-from allsource.storage.model.entry import Entry
+from allsource.storage.model.entry import Entry, indexes_of
 from allsource.storage.model.errors import BEGIN_ANEW, Corrupt
 from allsource.storage.model.recent import Recent
 from allsource.storage.rocksdb import keys
@@ -195,14 +195,14 @@ class Copying:
             entries = self._log.entries(partition, first, keys.INDEX_MAX, bytes_max)
             if entries:
                 self._database.db.write(self._indexed(entries))
-            return len(entries)
+            return entries[-1].index + 1 - first if entries else 0
         batch = WriteBatch(raw_mode=True)
         records = self._log.records(partition, first, keys.INDEX_MAX, bytes_max)
-        for index, record in enumerate(records, first):
-            batch.put(keys.entry_key(partition, index), record, self._copy)
+        for record in records:
+            batch.put(keys.entry_key(partition, indexes_of(record)[1]), record, self._copy)
         if records:
             self._database.db.write(batch)
-        return len(records)
+        return indexes_of(records[-1])[1] + 1 - first if records else 0
 
     def _indexed(self, entries: Sequence[Entry]) -> WriteBatch:
         """The rows that these entries have in this index."""

@@ -30,6 +30,7 @@ from allsource.storage.model.entry import (
     Place,
     check_record,
     decode_entry,
+    indexes_of,
     span_of,
 )
 from allsource.storage.model.errors import (
@@ -71,12 +72,15 @@ from allsource.storage.rocksdb.repair import Damage, indexes_to_rebuild, rebuild
 
 FSYNC = "fsync"
 
+_Span = tuple[int, int, int, int]
+"""An entry's first index, last index, first position and next position."""
+
 
 class RocksStorage:
     """A `Storage` in RocksDB. See `storage.interface` for the guarantees of its methods.
 
     `write` keeps three caches consistent with the database: `_tails`, `_heads` and `_last_read`.
-    `_last_read` holds the last entry read in each partition, as (index, first position, next position).
+    `_last_read` holds the last entry read in each partition, as a `_Span`.
     """
 
     def __init__(
@@ -96,7 +100,7 @@ class RocksStorage:
         """
         self._tails: dict[int, Tail] = {}
         self._heads: HeadCache = Recent(CACHED_HEADS)
-        self._last_read: dict[int, tuple[int, int, int]] = {}
+        self._last_read: dict[int, _Span] = {}
         self._holes: dict[int, int] = {}
         """By partition, an index that its log lacked when the database was opened."""
         self.path = directory.path
@@ -112,6 +116,7 @@ class RocksStorage:
         options = replace(options or RocksOptions(), compacts=not directory.is_suspect)
         try:
             self._directory = migrated(directory, options, read_only=read_only)
+            self.has_deletions = self._directory.format.has_deletions
             self._open_or_repair(options, read_only=read_only)
         except BaseException:
             self._directory.release()
@@ -156,7 +161,7 @@ class RocksStorage:
             with suppress(Exception):  # `load` reports it
                 last_indexes[partition] = self._last_index(partition)
         count = count_keys(self._database.events)
-        self._holes = find_holes(self._database.events, count, last_indexes)
+        self._holes = find_holes(self._database.events, None if self.has_deletions else count, last_indexes)
         if count is None or not count.range_tombstones:
             return []
         return [partition for partition, last in last_indexes.items() if not last]
@@ -202,6 +207,8 @@ class RocksStorage:
         truncated = builder.add_all(combined(writes))
         if builder.has_entries and (full := self._pressure.refuses(builder.size())):
             raise DiskFull(f"{full}: nothing was written; free some space", path=str(self.path))
+        if builder.needs_deletions:
+            self._allow_deletions()
         self._commit(builder.batch)
         self._tails.update(builder.tails)
         if truncated:
@@ -209,6 +216,23 @@ class RocksStorage:
             self._last_read.clear()
         self._heads.update(builder.heads)  # None invalidates a head after a truncation
         self._heads.age()
+
+    @named_faults
+    def rewrite(self, partition: int, entries: Sequence[Entry], meta: Mapping[str, bytes]) -> None:
+        if self._fault is not None:
+            raise self._fault
+        builder = BatchBuilder(self._database, self._heads, self._tail, dropping(self._database, (), meta))
+        for entry in entries:
+            builder.replace(entry)
+        if entries:
+            self._allow_deletions()
+        self._commit(builder.batch)
+        self._last_read.pop(partition, None)
+
+    def _allow_deletions(self) -> None:
+        if not self.has_deletions:
+            self._directory.allow_deletions()
+            self.has_deletions = True
 
     def _commit(self, batch: Batch) -> None:
         try:
@@ -264,24 +288,25 @@ class RocksStorage:
 
     @named_faults
     def entries(self, partition: int, first: int, last: int, bytes_max: int) -> list[Entry]:
-        records = self._raw(partition, first, last, bytes_max)
-        found = [
-            self._decoded(partition, index, record, whole=False)
-            for index, record in enumerate(records, first)
-        ]
+        found: list[Entry] = []
+        for record in self._raw(partition, first, last, bytes_max):
+            found.append(self._decoded(partition, first, record, whole=False))
+            first = found[-1].index + 1
         if found:
+            entry = found[-1]
             self._last_read[partition] = (
-                found[-1].index,
-                found[-1].first_position,
-                found[-1].next_position,
+                entry.first_index,
+                entry.index,
+                entry.first_position,
+                entry.next_position,
             )
         return found
 
     @named_faults
     def records(self, partition: int, first: int, last: int, bytes_max: int) -> list[bytes]:
         found = self._raw(partition, first, last, bytes_max)
-        for index, record in enumerate(found, first):
-            check_record(record, partition, index)
+        for record in found:
+            first = check_record(record, partition, first) + 1
         return found
 
     @named_faults
@@ -290,9 +315,10 @@ class RocksStorage:
         options.fill_cache(False)  # type: ignore[call-arg]  # its stub has forgotten the argument
         records = self._raw(partition, first, keys.INDEX_MAX, bytes_max, options)
         # RocksDB has verified each block and blob. Verifying the chunks too would cost ten times as much.
-        for index, record in enumerate(records, first):
-            check_record(record, partition, index)
-        return Checked(len(records), sum(map(len, records)))
+        index = first
+        for record in records:
+            index = check_record(record, partition, index) + 1
+        return Checked(index - first, sum(map(len, records)))
 
     @named_faults
     def check_indexes(self, partition: int, start: bytes, bytes_max: int) -> tuple[int, bytes]:
@@ -329,8 +355,8 @@ class RocksStorage:
         # Keys are not checked, because each record holds its partition and index under its CRC.
         cursor = self._database.events.iter(options)
         cursor.seek(keys.entry_key(partition, first))
-        size = 0
-        for index in range(first, last + 1):
+        size, index, has_gaps = 0, first, self.has_deletions
+        while index <= last:
             record = cursor.value() if cursor.valid() else self._record(partition, index)
             if record is None:
                 raise self._missing(partition, index)
@@ -339,7 +365,10 @@ class RocksStorage:
                 break
             found.append(record)
             if cursor.valid():
+                if has_gaps:  # a gap is stored under its last index
+                    index = max(index, keys.index_of(cursor.key()))
                 cursor.next()
+            index += 1
         return found
 
     def _record(self, partition: int, index: int) -> bytes | None:
@@ -365,15 +394,28 @@ class RocksStorage:
         ]
 
     def _decoded(self, partition: int, index: int, record: bytes | None, *, whole: bool) -> Entry:
-        if record is None:
-            raise self._missing(partition, index)
-        entry = decode_entry(record, whole=whole)
-        if entry.index != index or entry.partition != partition:
+        entry = decode_entry(self._gap_over(partition, index) if record is None else record, whole=whole)
+        if entry.partition != partition or (
+            entry.index != index and not entry.first_index <= index < entry.index
+        ):
             raise Corrupt(
                 f"{self.path}: expected entry {partition}/{index}, found entry"
                 f" {entry.partition}/{entry.index}; {PEERS_GO_ON}"
             )
         return entry
+
+    def _gap_over(self, partition: int, index: int) -> bytes:
+        """The record that stands for an index without a key of its own. Raises `Corrupt` if none does."""
+        if self.has_deletions:
+            cursor = self._database.events.iter()
+            cursor.seek(keys.entry_key(partition, index))
+            if cursor.valid():
+                record: bytes = cursor.value()
+                with suppress(Corrupt):
+                    check_record(record, partition, index)
+                    return record
+            cursor.status()
+        raise self._missing(partition, index)
 
     def _missing(self, partition: int, index: int) -> Corrupt:
         return Corrupt(
@@ -393,34 +435,31 @@ class RocksStorage:
             return None
         low, low_position = 1, 1
         high, high_position = tail.last_index, tail.next_position
-        guess, halve = 0, False
-        if known := self._last_read.get(partition):
-            guess, first, end = known
+        span, halve = self._last_read.get(partition), False
         while True:
-            if guess:
+            if span is not None:
+                first_index, index, first, end = span
                 if position < first:
-                    high, high_position = guess - 1, first
+                    high, high_position = first_index - 1, first
                 elif position < end:
-                    self._last_read[partition] = (guess, first, end)
-                    return guess
+                    self._last_read[partition] = span
+                    return index
                 else:
-                    low, low_position = guess + 1, end
+                    low, low_position = index + 1, end
             if low > high:
                 raise self._missing(partition, low)
             if halve:
                 guess = (low + high) // 2
             else:
-                ahead, span = position - low_position, high_position - low_position
-                guess = low + ahead * (high - low + 1) // span
+                guess = low + (position - low_position) * (high - low + 1) // (high_position - low_position)
             halve = not halve
-            first, end = self._span(partition, guess)
+            span = self._span(partition, guess)
 
-    def _span(self, partition: int, index: int) -> tuple[int, int]:
-        record = self._database.events.get(keys.entry_key(partition, index))
-        if record is None:
-            raise self._missing(partition, index)
+    def _span(self, partition: int, index: int) -> _Span:
+        record = self._record(partition, index) or self._gap_over(partition, index)
         first, count = span_of(record)
-        return first, first + count
+        first_index, last_index = indexes_of(record)
+        return min(first_index, index), max(last_index, index), first, first + count
 
     # -- the indexes
 

@@ -35,6 +35,7 @@ from allsource.storage.rocksdb.pressure import FreeSpace, Pressure
 from allsource.storage.rocksdb.storage import RocksStorage, claim_and_open
 from tests.storage.contract import DROPPED, PARTITIONS, Backend, StorageContract, check_equal
 from tests.storage.logs import LogModel, part
+from tests.storage.scavenge_contract import ScavengeContract
 
 SMALL = RocksOptions(write_buffer_bytes=4 << 20, block_cache_bytes=4 << 20, background_jobs=1)
 
@@ -131,7 +132,7 @@ class RocksBackend:
         storage._sync = watched  # type: ignore[method-assign]
 
 
-class TestRocksContract(StorageContract):
+class TestRocksContract(StorageContract, ScavengeContract):
     @pytest.fixture
     def backend(self, tmp_path: Path) -> Backend:
         return RocksBackend(tmp_path)
