@@ -44,6 +44,7 @@ from allsource.cluster.consensus.validation import (
     check_reply,
     check_term,
     check_vote,
+    rest_of_gap,
     was_forced_since,
 )
 from allsource.cluster.membership.replica_names import node_of, replica_name
@@ -470,7 +471,7 @@ class Group:
             self._refuse_append(sender, prev, index, term)
             return
         self._take(message.entries, prev)
-        last = prev + len(message.entries)
+        last = message.entries[-1].index if message.entries else prev
         if last > self._verified:
             self._verified = last
         self._follow_commit(message.commit)
@@ -479,20 +480,27 @@ class Group:
     def _take(self, entries: list[Entry], prev: int) -> None:
         """Keep the entries that match, truncate at the first real conflict, and append the rest (rule
         4)."""
+        log, known = self.log, 0
         for entry in entries:
-            if entry.index > self.log.last_index:
+            if log.term_at(entry.index) != entry.term:
                 break
-            if self.log.term_at(entry.index) != entry.term:
-                if entry.index <= self.commit:
-                    raise self._overwritten(entry)
-                self.log.truncate(entry.index)
-                self.durable_index = min(self.durable_index, entry.index - 1)
-                break
+            known += 1
         else:
             return
-        check_follows(entry, self.log.next_position, self.log.last_timestamp_us)
-        for new in entries[entry.index - prev - 1 :]:
-            self.log.append(new)
+        conflict = max(entry.first_index, prev + 1)
+        if log.term_at(conflict) == entry.term:  # we hold the beginning of a gap (rule 43)
+            conflict = log.end_of_term(conflict) + 1
+        if conflict <= log.last_index:
+            if conflict <= self.commit:
+                raise self._overwritten(entry)
+            log.truncate(conflict)
+            self.durable_index = min(self.durable_index, conflict - 1)
+        if entry.first_index < conflict:
+            entry = rest_of_gap(entry, log.last_index, log.next_position)
+        check_follows(entry, log.next_position, log.last_timestamp_us)
+        log.append(entry)
+        for new in entries[known + 1 :]:
+            log.append(new)
         self._environment.touch(self.partition)
 
     def _overwritten(self, entry: Entry) -> AllsourceError:

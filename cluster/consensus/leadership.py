@@ -21,6 +21,7 @@ from allsource.cluster.consensus.messages import Append, CommitNotice, Message
 from allsource.cluster.consensus.progress import REPLICATE, Progress
 from allsource.cluster.consensus.quorum import has_majority, stored_by_majority
 from allsource.cluster.membership.replica_names import node_of
+from allsource.storage.model.entry import indexes_of
 
 STUCK_SUSPICIONS_MAX = 10
 """A leader steps down after this many suspicion timeouts without a commit, even if followers make progress.
@@ -341,7 +342,7 @@ class Leadership:
         if from_disk:
             entries, records = [], log.records(first, last, self._config.append_bytes_max)
             size = sum(map(len, records))
-            progress.fetched = last_sent = last_sent + len(records)
+            progress.fetched = last_sent = indexes_of(records[-1])[1]
         else:
             entries, records = log.slice(first, last, self._config.append_bytes_max), []
             for entry in entries:

@@ -2,7 +2,7 @@
 
 Memory holds the first index of each term (a few numbers for the whole log), the newest entries, and the
 changes that the next write must store. Older entries are read through a `LogReader`. The Raft log is the
-event log and is never compacted, so it can serve a follower with any lag.
+event log. Scavenging only replaces entries in place, so the log can serve a follower with any lag.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Protocol
 
-from allsource.storage.model.entry import CONFIG, Configuration, Entry
+from allsource.storage.model.entry import CONFIG, GAP, Configuration, Entry
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import ConfigurationAt, PartitionState, forks_in
 
@@ -94,6 +94,11 @@ class RaftLog:
             index = self._run_starts[run] - 1
         return 0, 0
 
+    def end_of_term(self, index: int) -> int:
+        """The last index that has the term of the entry at `index`."""
+        later = bisect_right(self._run_starts, index)
+        return self._run_starts[later] - 1 if later < len(self._run_starts) else self.last_index
+
     def is_current(self, last_index: int, last_term: int) -> bool:
         """Whether a candidate's log is at least as up-to-date as this one (Raft §5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
@@ -139,14 +144,17 @@ class RaftLog:
 
     def append(self, entry: Entry) -> None:
         """Add the next entry."""
-        assert entry.index == self.last_index + 1, (entry.index, self.last_index)
+        assert entry.first_index == self.last_index + 1, (entry.index, self.last_index)
         assert entry.term >= self.last_term, "terms never go down along a log"
         if entry.term != self.last_term or not self._run_starts:
-            self._run_starts.append(entry.index)
+            self._run_starts.append(self.last_index + 1)
             self._run_terms.append(entry.term)
         if entry.kind == CONFIG:
             self._configurations.append(ConfigurationAt(entry.index, Configuration.decode(entry.payload())))
             self._note_configuration()
+        elif entry.kind == GAP:  # the cache holds consecutive indexes only
+            self._tail.clear()
+            self._tail_bytes = 0
         self._tail.append(entry)
         self._tail_bytes += len(entry.record)
         self._unwritten.append(entry)

@@ -3,7 +3,7 @@
 In PROBE the leader does not know where the follower's log matches its own, so it keeps one message in
 flight. In REPLICATE it knows, and streams a window of messages and bytes ahead of the replies (rule 21). A
 rejection, a new connection or a timeout returns to PROBE. These are the states of etcd-io/raft's
-`tracker/progress.go`; its third, SNAPSHOT, is not needed because the log is never compacted.
+`tracker/progress.go`; its third, SNAPSHOT, is not needed because gaps replicate like entries (rule 43).
 
 After a probe, the window grows with each acknowledgement, as in TCP slow start (RFC 5681, section 3.1). On
 a network that reorders messages, most of a wide window would be rejected, which would cause another probe

@@ -19,7 +19,7 @@ from allsource.cluster.consensus.messages import (
     GroupBeat,
     RequestVote,
 )
-from allsource.storage.model.entry import Entry
+from allsource.storage.model.entry import GAP, Entry, make_gap
 from allsource.storage.model.errors import AllsourceError
 
 TERM_JUMP_MAX = 1 << 32
@@ -76,14 +76,32 @@ def check_append(message: Append) -> None:
     before: Entry | None = None
     for entry in message.entries:
         index += 1
-        if entry.index != index or not term <= entry.term <= message.term:
+        # Only the first entry may be a gap that begins before the append does.
+        begins_here = entry.first_index == index or (
+            before is None and entry.first_index <= index <= entry.index
+        )
+        if not begins_here or not term <= entry.term <= message.term:
             raise ProtocolViolation(
                 f"partition {partition}: entry {entry.index}/{entry.term} in an append of term "
                 f"{message.term}; expected index {index} and a term of at least {term}"
             )
+        if entry.kind == GAP and entry.index > message.commit:
+            raise ProtocolViolation(
+                f"partition {partition}: a gap up to {entry.index}, past the commit index {message.commit}"
+            )
         if before is not None:
             check_follows(entry, before.next_position, before.timestamp_us)
-        term, before = entry.term, entry
+        index, term, before = entry.index, entry.term, entry
+
+
+def rest_of_gap(gap: Entry, last_index: int, next_position: int) -> Entry:
+    """The part of a gap that continues a log which ends inside it."""
+    if not gap.first_position <= next_position <= gap.next_position:
+        raise ProtocolViolation(
+            f"the gap {gap.partition}/{gap.index} covers positions {gap.first_position} to "
+            f"{gap.next_position - 1}; the log inside it ends at {next_position - 1}"
+        )
+    return make_gap(gap, last_index + 1, next_position)
 
 
 def check_follows(entry: Entry, next_position: int, timestamp_us: int) -> None:

@@ -60,14 +60,14 @@ def _append(
 
 def _entries(partition: int, prev_index: int, records: tuple[bytes, ...]) -> list[Entry]:
     """Decode the records, and verify that they belong to this partition and follow `prev_index` without
-    gaps."""
+    a hole."""
     found = []
     index = prev_index
     for record in records:
         try:
             entry = decode_entry(record)
             index += 1
-            if entry.partition != partition or entry.index != index:
+            if entry.partition != partition or not entry.first_index <= index <= entry.index:
                 raise malformed(
                     f"entry {entry.partition}/{entry.index} was received instead of {partition}/{index}"
                 )
@@ -75,6 +75,7 @@ def _entries(partition: int, prev_index: int, records: tuple[bytes, ...]) -> lis
         except Corrupt as error:
             raise ProtocolError("corrupt_entry", error.message) from error
         found.append(entry)
+        index = entry.index
     return found
 
 
