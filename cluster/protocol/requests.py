@@ -19,7 +19,7 @@ from allsource.storage.model.answers import StreamInfo
 from allsource.storage.model.answers import make_token as make_token
 from allsource.storage.model.append import AppendPart as AppendPart
 from allsource.storage.model.append import AppendRequest as AppendRequest
-from allsource.storage.model.chunks import Chunk, decode_chunk, unpack_chunk
+from allsource.storage.model.chunks import PLAIN, Chunk, decode_chunk, unpack_chunk
 from allsource.storage.model.errors import InvalidRequest
 from allsource.storage.model.events import Event
 from allsource.storage.model.packing import Natural, new_tuple
@@ -199,6 +199,8 @@ class Run(NamedTuple):
 
     `first_version`, `first_position` and `first_tag_number` (0 without a tag) are those of the chunk's
     first event, even if that one is skipped.
+
+    A page's last run may be a `deletion_summary` instead.
     """
 
     stream: str
@@ -225,6 +227,22 @@ class Run(NamedTuple):
         return found if take == chunk.count else found[skip : skip + take]
 
 
+_NO_EVENTS = Chunk(0, 1, PLAIN, b"\x90")
+
+
+def deletion_summary(deleted: int, first_version: int = 1) -> Run:
+    """The run without events that ends a page which deletions affect. It holds the number of `deleted`
+    events that the page passed over, and the stream's first version. Clients of 103af6a ignore it."""
+    return Run("", first_version, 0, 0, 0, deleted, 0, _NO_EVENTS)
+
+
+def _summary_in(runs: Sequence[Run]) -> Run:
+    return runs[-1] if runs and not runs[-1].chunk.count else _NOTHING_DELETED
+
+
+_NOTHING_DELETED = deletion_summary(0)
+
+
 class StreamPage(NamedTuple):
     """A stream's metadata and a page of its events.
 
@@ -241,6 +259,16 @@ class StreamPage(NamedTuple):
     next_from: int
     forward: bool
     runs: tuple[Run, ...]
+
+    @property
+    def deleted(self) -> int:
+        """How many deleted events lie between the requested start and the end of this page."""
+        return _summary_in(self.runs).skip
+
+    @property
+    def first_version(self) -> int:
+        """The version at which the stream begins. It is 1 unless the stream was truncated or reopened."""
+        return _summary_in(self.runs).first_version
 
     def events(self) -> list[Event]:
         """The page's events in reading order (descending if the read was backward)."""
@@ -261,6 +289,11 @@ class PartitionPage(NamedTuple):
     """
     forward: bool
     runs: tuple[Run, ...]
+
+    @property
+    def deleted(self) -> int:
+        """As in `StreamPage`. With a filter, it may include events that the filter would have excluded."""
+        return _summary_in(self.runs).skip
 
     def events(self) -> list[Event]:
         """The page's events in reading order (descending if the read was backward)."""
@@ -285,6 +318,11 @@ class TagPage(NamedTuple):
     next_from: int
     forward: bool
     runs: tuple[Run, ...]
+
+    @property
+    def deleted(self) -> int:
+        """As in `StreamPage`."""
+        return _summary_in(self.runs).skip
 
     def events(self) -> list[Event]:
         """The events of its runs in reading order (descending if the read was backward)."""

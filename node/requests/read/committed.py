@@ -41,7 +41,7 @@ def newest_slice(
         found = axis.slices(middle, forward=False, slices_max=1)
         if found and is_in(found[0]):
             newest = found[0]
-            low = last_of(newest)
+            low = max(middle, last_of(newest))  # `middle` may be in a hole that scavenging left
         else:
             high = found[0][0] - 1 if found else middle - 1
     return newest

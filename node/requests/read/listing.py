@@ -12,6 +12,7 @@ from allsource.cluster.protocol.requests import ListStreams, ReadStats, StatsPag
 from allsource.node.requests.read.committed import info_of
 from allsource.node.requests.read.runs import Slices
 from allsource.storage.model.answers import StreamInfo
+from allsource.storage.model.deletions import DeletionViews, listed
 from allsource.storage.model.log import StreamHead
 
 STREAMS_MAX = 500
@@ -29,8 +30,9 @@ class Log(Slices, Protocol):
 class Listing:
     """Serves `ListStreams` and `ReadStats` from what is committed up to log index `bound`."""
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: Log, deletions: DeletionViews) -> None:
         self._log = log
+        self._deletions = deletions
 
     def streams(self, request: ListStreams, bound: int) -> StreamsPage:
         """A page of streams, ordered by name."""
@@ -42,7 +44,7 @@ class Listing:
     def stats(self, request: ReadStats, bound: int) -> StatsPage:
         """Statistics over one page of streams."""
         found, next_after = self._page(request.partition, "", request.after, STREAMS_MAX, bound)
-        versions = [info.current_version for info in found]
+        versions = [info.current_version - info.first_version + 1 for info in found]
         updates = [info.updated_us for info in found]
         return StatsPage(
             request.partition,
@@ -61,4 +63,7 @@ class Listing:
         heads = self._log.streams(partition, prefix=prefix, after=after, limit=limit)
         infos = [info_of(self._log, partition, stream, head, bound) for stream, head in heads]
         next_after = heads[-1][0] if len(heads) == limit else ""
-        return [info for info in infos if info is not None], next_after
+        found = [info for info in infos if info is not None]
+        if (view := self._deletions.at(partition, bound)) is not None:
+            found = listed(found, view.state_of, prefix)
+        return found, next_after

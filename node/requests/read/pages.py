@@ -35,23 +35,18 @@ from allsource.node.requests.read.rereads import Rereads
 from allsource.node.requests.read.runs import Axis, RunsOfPage, StreamAxis, TagAxis
 from allsource.node.requests.read.scans import Scan
 from allsource.storage.model.answers import StreamInfo
+from allsource.storage.model.deletions import INTACT, DeletionViews, Records
 from allsource.storage.model.entry import Entry
 from allsource.storage.model.errors import NotFound
-from allsource.storage.model.log import MarkAt, StreamHead, TagHead
+from allsource.storage.model.log import TagHead
 
 Found = StreamPage | PartitionPage | TagPage | MarkState | StreamsPage | StatsPage
 
 
-class Log(scans.Log, listing.Log, Protocol):
+class Log(scans.Log, listing.Log, Records, Protocol):
     """The part of `Storage` that reads need."""
 
-    def head(self, partition: int, stream: str) -> StreamHead | None: ...
-
     def tag_head(self, partition: int, tag: str) -> TagHead | None: ...
-
-    def mark(self, partition: int, name: str, *, index_max: int) -> MarkAt | None: ...
-
-    def entries_at(self, partition: int, indexes: Sequence[int]) -> list[Entry]: ...
 
 
 class Pages:
@@ -63,8 +58,14 @@ class Pages:
         self._entries = entries
         self._limits = limits
         self._last_positions: dict[int, tuple[int, int]] = {}
-        self._listing = Listing(log)
+        self._deletions = DeletionViews(log)
+        self._listing = Listing(log, self._deletions)
         self._rereads = Rereads()
+
+    @property
+    def is_scavenged(self) -> bool:
+        """Whether the log may lack what a read as of an earlier commit index would need."""
+        return self._log.has_deletions
 
     def committed(self, partition: int, first: int, last: int) -> Sequence[Entry]:
         """The committed entries with log indexes `first` to `last`, inclusive. Raises `Corrupt`."""
@@ -100,7 +101,10 @@ class Pages:
         return None if head is None else info_of(self._log, partition, stream, head, bound)
 
     def read_stream(self, request: ReadStream, partition: int, bound: int) -> StreamPage:
-        """The stream's metadata and a page of its events. Raises `NotFound`."""
+        """The stream's metadata and a page of its events. Raises `NotFound` or `StreamDeleted`.
+
+        For a long poll, a deleted stream is an empty one, so that a subscriber learns what it has missed.
+        """
         stream = request.stream
         info = self._info(partition, stream, bound)
         if info is None:
@@ -109,12 +113,17 @@ class Pages:
         last = info.current_version
         if request.until_us and info.updated_us > request.until_us:
             last = last_of(newest_slice(axis, last, lambda found: is_until(found, request.until_us)))
-        page = self._page(partition, request)
-        if request.forward and page.matches_all and not page.is_full:
+        page = self._page(partition, request, bound)
+        state = page.state_of(stream)
+        if state is INTACT and request.forward and page.matches_all and not page.is_full:
             next_from = self._rereads.forward(page, axis, max(request.from_version, 1), last)
         else:
-            next_from = _collect(page, axis, request.forward, request.from_version, last)
-        return StreamPage(*info, next_from, request.forward, tuple(page.runs))
+            if state.forever or not request.waits:
+                state.check_readable(stream, info.current_version)
+            next_from = _collect(
+                page, axis, request.forward, request.from_version, last, state.first_version
+            )
+        return StreamPage(*info, next_from, request.forward, page.finish(state.first_version))
 
     # -- a tag
 
@@ -122,9 +131,9 @@ class Pages:
         """A page of a tag's events, which is empty if the tag has none."""
         axis = TagAxis(self._log, partition, request.tag)
         last = self._last_number(partition, request.tag, bound)
-        page = self._page(partition, request)
+        page = self._page(partition, request, bound)
         next_from = _collect(page, axis, request.forward, request.from_number, last)
-        return TagPage(request.tag, partition, last, next_from, request.forward, tuple(page.runs))
+        return TagPage(request.tag, partition, last, next_from, request.forward, page.finish())
 
     def _last_number(self, partition: int, tag: str, bound: int) -> int:
         head = self._log.tag_head(partition, tag)
@@ -149,7 +158,7 @@ class Pages:
         """A page of the partition's events, forward or backward from a position."""
         partition, wanted = request.partition, request.from_position
         last = self.last_position(partition, bound)
-        page = self._page(partition, request, request.prefix)
+        page = self._page(partition, request, bound, request.prefix)
         scan = Scan(
             self._log,
             self._entries,
@@ -163,15 +172,17 @@ class Pages:
             next_from = scan.forward(max(wanted, 1), last)
         else:
             next_from = scan.backward(min(wanted or last, last))
-        return PartitionPage(partition, last, next_from, request.forward, tuple(page.runs))
+        return PartitionPage(partition, last, next_from, request.forward, page.finish())
 
-    def _page(
-        self, partition: int, request: ReadStream | ReadPartition | ReadTag, prefix: str = ""
-    ) -> RunsOfPage:
+    def _page(self, partition: int, request: PageRead, bound: int, prefix: str = "") -> RunsOfPage:
         wanted = EVERYTHING
         if request.types or request.not_types or prefix:
             wanted = Filter(request.types, request.not_types, prefix)
-        return RunsOfPage(self._entries, partition, self._limits, request.limit, wanted)
+        has_holes = self._log.has_deletions
+        deletions = self._deletions.at(partition, bound) if has_holes else None
+        return RunsOfPage(
+            self._entries, partition, self._limits, request.limit, wanted, deletions, has_holes
+        )
 
     def last_position(self, partition: int, bound: int) -> int:
         """Position of the newest event up to log index `bound`; 0 if there is none."""
@@ -185,11 +196,13 @@ class Pages:
         return position
 
 
-def _collect(page: RunsOfPage, axis: Axis, forward: bool, wanted: int, last: int) -> int:
+def _collect(page: RunsOfPage, axis: Axis, forward: bool, wanted: int, last: int, first: int = 1) -> int:
     """Fill a page starting at number `wanted`, and return where the next page starts. With 0, it starts at
-    the first event, or at the newest when reading backward."""
+    the first event, or at the newest when reading backward. The events below `first` are deleted."""
     if page.is_full:  # the caller wants only the metadata
         return 0
     if forward:
-        return page.forward(axis, max(wanted, 1), last)
-    return page.backward(axis, min(wanted or last, last))
+        if 0 < wanted < first:
+            page.deleted += max(0, min(first, last + 1) - wanted)
+        return page.forward(axis, max(wanted, first), last)
+    return page.backward(axis, min(wanted or last, last), first)

@@ -266,6 +266,8 @@ class Reads:
         if context.reply is None:
             return
         assert not isinstance(request, AppendRequest)
+        if self._pages.is_scavenged:
+            bound = max(bound, self._core.commit_index(context.partition))
         answer: Answer | AllsourceError
         try:
             if request.token and (changed := self._check_history(context, request)) is not None:
@@ -373,9 +375,15 @@ def _read_after(request: ReadRequest, page: Page) -> ReadRequest:
 
 def _is_empty_at_end(answer: Answer | AllsourceError) -> TypeGuard[Page]:
     """Whether the result is an empty page that reached the end of the committed events."""
-    if isinstance(answer, PartitionPage):
-        return not answer.runs and answer.next_from > answer.last_position
-    return isinstance(answer, StreamPage | TagPage) and not answer.runs and not answer.next_from
+    if not isinstance(answer, StreamPage | TagPage | PartitionPage):
+        return False
+    if answer.runs and (answer.runs[0].take or answer.deleted):
+        return False
+    return (
+        answer.next_from > answer.last_position
+        if isinstance(answer, PartitionPage)
+        else not answer.next_from
+    )
 
 
 def _from_the_future(context: RequestContext) -> InvalidRequest:

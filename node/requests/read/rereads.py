@@ -5,8 +5,8 @@ event or two more at the end. Most of the cost is finding each append again, in 
 So a page starts with the runs of the previous page, and looks up only what is new.
 
 Invariant: the cache does not change a page, unless the page's work limit would have ended it early. Only
-committed events are cached, and they never change. A page is cached only if it ends at a chunk boundary,
-where the next run would start anyway.
+committed events of streams without deletions are cached, and they never change. A page is cached only if it
+ends at a chunk boundary, where the next run would start anyway.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Rereads:
             known = shown.count
         next_from = page.forward(axis, first + known, last)
         count = events_left - page.events_left
-        if count > known and _ends_with_its_chunk(page.runs[-1]):
+        if count > known and not page.deleted and _ends_with_its_chunk(page.runs[-1]):
             shown = _CachedPage(first, count, bytes_left - page.bytes_left, tuple(page.runs))
             size = shown.memory_bytes()
             if size <= self._page_bytes_max and (known or self._admission.admits(axis.name, size)):

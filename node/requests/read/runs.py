@@ -8,6 +8,9 @@ page.
 Whatever the request, and whatever else the entries hold, a page is limited in the events and bytes that it
 returns and in the entries that it fetches. A page that reaches a limit ends early, and reports where the
 next page starts.
+
+Deleted events are passed over and counted, whether the log still holds them or not. Chunks that still hold
+deleted or erased data are returned without it.
 """
 
 from __future__ import annotations
@@ -15,11 +18,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 
-from allsource.cluster.protocol.requests import Run
+from allsource.cluster.protocol.requests import Run, deletion_summary
 from allsource.config.schema import Limits
 from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.read.filters import EVERYTHING, Filter
-from allsource.storage.model.entry import ChunkHead, Entry, Part, PlacedPart
+from allsource.storage.model.deletions import INTACT, DeletionState, DeletionView
+from allsource.storage.model.entry import ChunkHead, Entry, Part, PlacedPart, is_filler
 from allsource.storage.model.errors import Corrupt
 from allsource.storage.model.log import StreamSlice, TagSlice
 from allsource.storage.model.packing import new_tuple
@@ -104,12 +108,15 @@ class RunsOfPage:
 
     __slots__ = (
         "_bytes_left",
+        "_deletions",
         "_entries",
         "_events_left",
         "_fetched",
         "_fetched_bytes",
         "_partition",
         "_work_left",
+        "deleted",
+        "has_holes",
         "matches_all",
         "runs",
         "wants",
@@ -122,8 +129,15 @@ class RunsOfPage:
         limits: Limits,
         limit: int,
         wanted: Filter = EVERYTHING,
+        deletions: DeletionView | None = None,
+        has_holes: bool = False,
     ) -> None:
+        """`has_holes`: scavenging may have removed index rows, so a missing number is not corruption."""
         self.runs: list[Run] = []
+        self.deleted = 0
+        """How many deleted events the page has passed over."""
+        self.has_holes = has_holes
+        self._deletions = deletions
         self._entries = entries
         self._partition = partition
         self._events_left = min(limit, limits.read_events_max)
@@ -149,6 +163,16 @@ class RunsOfPage:
         """How many more bytes fit."""
         return self._bytes_left
 
+    def finish(self, first_version: int = 1) -> tuple[Run, ...]:
+        """The runs of the response."""
+        if self.deleted or first_version > 1:
+            self.runs.append(deletion_summary(self.deleted, first_version))
+        return tuple(self.runs)
+
+    def covers(self, part: Part) -> bool:
+        """Like `wants`. A filler counts too, because it is unknown what it held."""
+        return self.wants(part) or is_filler(part)
+
     def looked_at(self, entry: Entry) -> None:
         """Charge the page for an entry that the caller fetched."""
         self._work_left -= entry.memory_bytes
@@ -172,8 +196,12 @@ class RunsOfPage:
             slices = axis.slices(number, forward=True, slices_max=min(at_once, stop - number + 1))
             at_once = _SLICES_AT_ONCE
             before = number
+            if self.has_holes:
+                number = self._pass_hole(number, min(slices[0][0], last + 1) if slices else number)
             for entry, found in self._fetch([one for one in slices if one[0] <= stop]):
                 first, count = found[0], found[1]
+                if first > number:
+                    break
                 placed = _placed(axis, entry, found)
                 if self.wants(placed.part):
                     number += self.add(entry, placed, number - first, count - 1)
@@ -184,16 +212,27 @@ class RunsOfPage:
             _check_progress(axis, self._partition, before, number)
         return number if number <= last else 0
 
-    def backward(self, axis: Axis, number: int) -> int:
-        """Collect events backward from `number`. Returns the next number to read, or 0 at the end."""
+    def _pass_hole(self, number: int, end: int) -> int:
+        """Count the numbers from `number` to before `end` as deleted. Returns the next number to read."""
+        self.deleted += max(0, end - number)
+        return max(number, end)
+
+    def backward(self, axis: Axis, number: int, lowest: int = 1) -> int:
+        """Collect events from `number` down to `lowest`. Returns the next number, or 0 at the end."""
         at_once = _SLICES_AT_FIRST
-        while number >= 1 and not self.is_full:
-            stop = max(1, number - self._events_left + 1) if self.matches_all else 1
+        while number >= lowest and not self.is_full:
+            stop = max(lowest, number - self._events_left + 1) if self.matches_all else lowest
             slices = axis.slices(number, forward=False, slices_max=min(at_once, number - stop + 1))
             at_once = _SLICES_AT_ONCE
             before = number
+            if self.has_holes:
+                end = min(number + 1, slices[0][0] + slices[0][1] if slices else 1)
+                self._pass_hole(end, number + 1)
+                number = end - 1
             for entry, found in self._fetch([one for one in slices if one[0] + one[1] > stop]):
                 first = found[0]
+                if first + found[1] <= number:
+                    break
                 placed = _placed(axis, entry, found)
                 if self.wants(placed.part):
                     number -= self.add_backward(entry, placed, number - first)
@@ -202,7 +241,10 @@ class RunsOfPage:
                 else:
                     number = first - 1
             _check_progress(axis, self._partition, before, number)
-        return number
+        if number >= lowest:
+            return number
+        self.deleted = max(0, self.deleted - (lowest - 1 - number))  # the read ended at `lowest`
+        return 0
 
     def _fetch(
         self, slices: Sequence[StreamSlice | TagSlice]
@@ -233,10 +275,13 @@ class RunsOfPage:
     # -- within one part
 
     def add(self, entry: Entry, placed: PlacedPart, low: int, high: int) -> int:
-        """Add a part's events `low` to `high` (zero-based, inclusive). Returns how many fitted. Raises
-        `Corrupt`."""
+        """Add a part's events `low` to `high` (zero-based, inclusive). Returns how many fitted or
+        are deleted. Raises `Corrupt`."""
         part, position, at = placed.part, placed.first_position, placed.at
         count = part.count
+        if self.has_holes and low < (dead := min(self._deleted_in(part), high + 1)):
+            self.deleted += dead - low
+            return dead - low + (self.add(entry, placed, dead, high) if dead <= high else 0)
         if high - low + 1 == count <= self._events_left and len(part.chunks) == 1:  # the usual case
             return count if self._add(entry, part, position, part.chunks[0], at, 0, 0, count) else 0
         high = min(high, low + self._events_left - 1)
@@ -258,7 +303,11 @@ class RunsOfPage:
     def add_backward(self, entry: Entry, placed: PlacedPart, high: int) -> int:
         """Like `add`, for a part's events from `high` down to 0, last chunk first."""
         part, position, at = placed.part, placed.first_position, placed.at
-        low = max(0, high - self._events_left + 1)
+        dead = self._deleted_in(part) if self.has_holes else 0
+        if high < dead:
+            self.deleted += high + 1
+            return high + 1
+        low = max(dead, high - self._events_left + 1)
         chunks: list[tuple[ChunkHead, int, int]] = []
         first = 0
         for head in part.chunks:
@@ -275,7 +324,20 @@ class RunsOfPage:
             if not self._add(entry, part, position, head, at, first, skip, take):
                 break
             taken += take
+        if dead and taken == high + 1 - dead:
+            self.deleted += dead
+            taken += dead
         return taken
+
+    def _deleted_in(self, part: Part) -> int:
+        """How many of a part's first events are deleted."""
+        if not part.chunks:
+            return part.count
+        return min(part.count, max(0, self.state_of(part.stream).first_version - part.first_version))
+
+    def state_of(self, stream: str) -> DeletionState:
+        """The effect of the stream's deletions on this page."""
+        return INTACT if self._deletions is None else self._deletions.state_of(stream)
 
     def _add(
         self,
@@ -293,6 +355,9 @@ class RunsOfPage:
         if self.runs and size > self._bytes_left:
             self._bytes_left = 0
             return False
+        chunk = entry.chunk(head, at)
+        if self._deletions is not None:
+            chunk = self.state_of(part.stream).blanked(chunk, part.first_version + first)
         first_number = part.first_tag_number
         fields = (
             part.stream,
@@ -302,7 +367,7 @@ class RunsOfPage:
             entry.timestamp_us,
             skip,
             take,
-            entry.chunk(head, at),
+            chunk,
         )
         self.runs.append(new_tuple(Run, fields))
         self._bytes_left -= size

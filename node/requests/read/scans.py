@@ -11,7 +11,7 @@ from typing import Protocol
 
 from allsource.node.requests.entries import RecentEntries
 from allsource.node.requests.read.runs import RunsOfPage
-from allsource.storage.model.entry import Entry
+from allsource.storage.model.entry import GAP, Entry
 
 _BYTES_AT_FIRST = 128 << 10
 """Bytes of records in a page's first fetch. It is small, because the page may need only ten events."""
@@ -94,7 +94,9 @@ class Scan:
                 if entry.timestamp_us < self._since_us:
                     return 0
                 position = _add_entry_backward(page, entry, position)
-                index = entry.index - 1
+                index = entry.first_index - 1
+                if entry.kind == GAP:
+                    break
                 if page.is_full:
                     break  # type: ignore[unreachable, unused-ignore]
         return position
@@ -120,11 +122,14 @@ class Scan:
 
 def _add_entry(page: RunsOfPage, entry: Entry, position: int) -> int:
     """Add an entry's matching events from `position` on. Returns the next position to read."""
+    if entry.kind == GAP:
+        page.deleted += entry.next_position - position
+        return entry.next_position
     for placed in entry.placed():
         end = placed.first_position + placed.part.count
         if end <= position:
             continue
-        if not page.wants(placed.part):
+        if not page.covers(placed.part):
             position = end
             continue
         position += page.add(entry, placed, position - placed.first_position, placed.part.count - 1)
@@ -135,11 +140,14 @@ def _add_entry(page: RunsOfPage, entry: Entry, position: int) -> int:
 
 def _add_entry_backward(page: RunsOfPage, entry: Entry, position: int) -> int:
     """Add an entry's matching events backward from `position`. Returns the next position to read."""
+    if entry.kind == GAP:
+        page.deleted += position + 1 - entry.first_position
+        return entry.first_position - 1
     for placed in reversed(entry.placed()):
         first = placed.first_position
         if first > position:
             continue
-        if not page.wants(placed.part):
+        if not page.covers(placed.part):
             position = first - 1
             continue
         position -= page.add_backward(entry, placed, position - first)

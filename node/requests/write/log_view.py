@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from allsource.storage.model.chunks import PLAIN, Chunk
+from allsource.storage.model.deletions import DeletionState, Records, head_of, record_in, state_at
 from allsource.storage.model.entry import Entry, NewAppend, Place
-from allsource.storage.model.log import MarkAt, StreamHead, TagHead
-from allsource.storage.model.partition import tag_of
+from allsource.storage.model.log import MarkAt, TagHead
+from allsource.storage.model.partition import DELETION_MARKS, tag_of
 from allsource.storage.model.recent import Recent
 
 HEADS_MAX = 4096
@@ -18,16 +20,12 @@ HEADS_MAX = 4096
 marks."""
 
 
-class Indexes(Protocol):
+class Indexes(Records, Protocol):
     """The part of `Storage` that a view reads."""
-
-    def head(self, partition: int, stream: str) -> StreamHead | None: ...
 
     def place_of_append(self, partition: int, first_event_id: bytes) -> Place | None: ...
 
     def tag_head(self, partition: int, tag: str) -> TagHead | None: ...
-
-    def mark(self, partition: int, name: str) -> MarkAt | None: ...
 
 
 class LogView:
@@ -39,7 +37,7 @@ class LogView:
     holds everything newer until `written`. Whatever else it holds is a cache.
     """
 
-    __slots__ = ("_heads", "_ids", "_indexes", "_is_ahead", "_marks", "_tags", "partition")
+    __slots__ = ("_deletions", "_heads", "_ids", "_indexes", "_is_ahead", "_marks", "_tags", "partition")
 
     def __init__(self, indexes: Indexes, partition: int) -> None:
         self.partition = partition
@@ -48,18 +46,25 @@ class LogView:
         self._tags: Recent[str, tuple[int, int]] = Recent(HEADS_MAX)
         self._marks: Recent[str, MarkAt] = Recent(HEADS_MAX)
         self._ids: dict[bytes, Place] = {}
+        self._deletions: dict[str, DeletionState] = {}
+        """The states that storage does not have yet."""
         self._is_ahead = False
         """Whether the view holds state that storage does not have yet."""
 
     def head(self, stream: str) -> tuple[int, int]:
-        """`(version, index of the entry that holds it)`, or zeros if the stream does not exist."""
+        """See `append.Log.head`."""
         found = self._heads[stream]
         if found is None:
-            head = self._indexes.head(self.partition, stream)
+            found = head_of(self._indexes, self.partition, stream)
             if not self._is_ahead:  # `written` is not called if every append is rejected
                 self._heads.age()
-            found = self._heads[stream] = (head.version, head.index) if head is not None else (0, 0)
+            self._heads[stream] = found
         return found
+
+    def deletion(self, stream: str) -> DeletionState:
+        """The effect of the stream's deletions so far."""
+        found = self._deletions.get(stream)
+        return state_at(self._indexes, self.partition, stream)[0] if found is None else found
 
     def tag(self, tag: str) -> tuple[int, int]:
         """`(newest number, index of the entry that holds it)`, or zeros if the tag has no events."""
@@ -101,15 +106,29 @@ class LogView:
                 self._tags[tag_of(part.stream)] = (part.first_tag_number + part.count - 1, index)
         for name, position, generation in new.append.marks:
             self._marks[name] = MarkAt(position, generation, index, place.ordinal)
+            if name.startswith(DELETION_MARKS):
+                self._deleted(new.data[0], index)
+
+    def _deleted(self, packed: bytes, index: int) -> None:
+        command, state = record_in(Chunk(1, len(packed), PLAIN, packed))
+        self._deletions[command.stream] = state
+        version, _ = self.head(command.stream)
+        self._heads[command.stream] = (state.head_version(abs(version)), index)
 
     def proposed(self, entry: Entry) -> None:
         """Record all the appends of an entry that storage may not have yet."""
         for ordinal, append in enumerate(entry.appends):
-            self.decided(NewAppend(append, ()), Place(entry.index, ordinal))
+            data = (
+                [chunk.data for chunks in entry.content(ordinal) for chunk in chunks]
+                if append.marks
+                else []
+            )
+            self.decided(NewAppend(append, tuple(data)), Place(entry.index, ordinal))
 
     def written(self) -> None:
         """Note that storage now holds everything decided so far."""
         self._ids.clear()
+        self._deletions.clear()
         self._is_ahead = False
         self._heads.age()
         if self._tags:
@@ -122,5 +141,6 @@ class LogView:
         self._heads.clear()
         self._tags.clear()
         self._marks.clear()
+        self._deletions.clear()
         self._ids.clear()
         self._is_ahead = False
