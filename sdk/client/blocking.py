@@ -177,6 +177,47 @@ class BlockingClient:
         """See `Client.move_marks`."""
         return self._write(self._client.move_marks(partition, marks, timeout_s=timeout_s))
 
+    def truncate(
+        self,
+        stream: str,
+        before: int,
+        *,
+        expected_version: Expectation = "any",
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """See `Client.truncate`."""
+        return self._write(
+            self._client.truncate(stream, before, expected_version=expected_version, timeout_s=timeout_s)
+        )
+
+    def delete(
+        self,
+        stream: str,
+        *,
+        forever: bool = False,
+        expected_version: Expectation = "any",
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """See `Client.delete`."""
+        return self._write(
+            self._client.delete(
+                stream, forever=forever, expected_version=expected_version, timeout_s=timeout_s
+            )
+        )
+
+    def erase(
+        self,
+        stream: str,
+        versions: Iterable[int] | None = None,
+        *,
+        expected_version: Expectation = "any",
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """See `Client.erase`."""
+        return self._write(
+            self._client.erase(stream, versions, expected_version=expected_version, timeout_s=timeout_s)
+        )
+
     def read_stream(
         self,
         stream: str,

@@ -57,11 +57,12 @@ from allsource.cluster.protocol.requests import (
     Request,
 )
 from allsource.config import compat
+from allsource.storage.model import deletions
 from allsource.storage.model.answers import PartitionStats, StreamInfo
-from allsource.storage.model.append import append_part, partition_of_append
+from allsource.storage.model.append import append_part, deletion_request, partition_of_append
 from allsource.storage.model.arguments import flag, seconds, whole_number
 from allsource.storage.model.errors import InvalidRequest
-from allsource.storage.model.events import Event, Events
+from allsource.storage.model.events import Event, Events, new_event_id
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.groups import stream_of_group
 from allsource.storage.model.partition import partition_of, partition_of_tag, partitions_of
@@ -282,6 +283,51 @@ class Client:
         dispatcher = self._open_dispatcher()
         request = arguments.marks_alone(partition, marks, dispatcher.map.partitions)
         return await self._append(dispatcher, request, partition, wait_s)
+
+    async def truncate(
+        self,
+        stream: str,
+        before: int,
+        *,
+        expected_version: Expectation = "any",
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """Delete the stream's events below version `before`. Its versions continue.
+
+        Like `delete` and `erase`, this is atomic and linearizable, and the result describes the deletion
+        record. Raises `NotFound`, `WrongExpectedVersion`, or `InvalidRequest` for a version past the end.
+        """
+        return await self._remove(deletions.truncation(stream, before, expected_version), timeout_s)
+
+    async def delete(
+        self,
+        stream: str,
+        *,
+        forever: bool = False,
+        expected_version: Expectation = "any",
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """Delete all events of the stream. Reads then raise `NotFound` until an append reopens it after its
+        old version. With `forever`, reads and appends raise `StreamDeleted`."""
+        return await self._remove(deletions.deletion(stream, forever, expected_version), timeout_s)
+
+    async def erase(
+        self,
+        stream: str,
+        versions: Iterable[int] | None = None,
+        *,
+        expected_version: Expectation = "any",
+        timeout_s: float | None = None,
+    ) -> AppendResult:
+        """Remove the data and metadata of these versions, or of all. The events remain, as `erased`."""
+        return await self._remove(deletions.erasure(stream, versions, expected_version), timeout_s)
+
+    async def _remove(self, command: deletions.Deletion, timeout_s: float | None) -> AppendResult:
+        wait_s = arguments.timeout(timeout_s, self._timeout_s)
+        dispatcher = self._open_dispatcher()
+        request = deletion_request(command, new_event_id(), dispatcher.map.partitions)
+        partition = partition_of_append(request, dispatcher.map.partitions)
+        return await self._append(dispatcher, request, partition, wait_s, as_is=True)
 
     def _append(
         self,

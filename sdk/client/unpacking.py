@@ -55,7 +55,8 @@ def wanted_of(page: StreamPage | PartitionPage | TagPage, call: Call) -> list[Ev
 
 def info_of(page: StreamPage) -> StreamInfo:
     """The stream metadata in a page."""
-    return StreamInfo(page.stream, page.partition, page.current_version, page.created_us, page.updated_us)
+    info = StreamInfo(page.stream, page.partition, page.current_version, page.created_us, page.updated_us)
+    return info.beginning_at(page.first_version)
 
 
 def events_of(page: StreamPage | PartitionPage | TagPage, call: Call) -> list[Event]:

@@ -34,11 +34,13 @@ from allsource.storage.embedded.queries import (
     checked_partition,
     checked_types,
 )
+from allsource.storage.model import deletions
 from allsource.storage.model.answers import AppendResult, PartitionStats, StreamAppend, StreamInfo
 from allsource.storage.model.append import (
     AppendRequest,
     append_request,
     check_append,
+    deletion_request,
     partition_of_append,
 )
 from allsource.storage.model.arguments import is_deprecated_zero, shown
@@ -51,7 +53,7 @@ from allsource.storage.model.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from allsource.storage.model.events import Event, Events, NewEvent, as_events
+from allsource.storage.model.events import Event, Events, NewEvent, as_events, new_event_id
 from allsource.storage.model.expected import Expectation
 from allsource.storage.model.history import Lineage
 from allsource.storage.model.log import MarkAt
@@ -250,6 +252,31 @@ class EventStreamRepository(ABC):
         self, partition: int, request: AppendRequest, checked: Sequence[CheckedEvents]
     ) -> AppendResult:
         """Apply the outcome of `model.append.decide` for a validated request."""
+
+    # -- deleting
+
+    async def truncate(
+        self, stream: str, before: int, *, expected_version: Expectation = "any"
+    ) -> AppendResult:
+        """Delete the stream's events below version `before`; see `Client.truncate`."""
+        return await self._remove(deletions.truncation(stream, before, expected_version))
+
+    async def delete(
+        self, stream: str, *, forever: bool = False, expected_version: Expectation = "any"
+    ) -> AppendResult:
+        """Delete all events of the stream; see `Client.delete`."""
+        return await self._remove(deletions.deletion(stream, forever, expected_version))
+
+    async def erase(
+        self, stream: str, versions: Iterable[int] | None = None, *, expected_version: Expectation = "any"
+    ) -> AppendResult:
+        """Remove the data and metadata of these versions, or of all; see `Client.erase`."""
+        return await self._remove(deletions.erasure(stream, versions, expected_version))
+
+    async def _remove(self, command: deletions.Deletion) -> AppendResult:
+        request = deletion_request(command, new_event_id(), self.partition_count)
+        partition = partition_of_append(request, self.partition_count)
+        return await self._append_and_notify(partition, request, check_append(request, self._limits))
 
     # -- reading
 
