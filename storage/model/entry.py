@@ -49,7 +49,7 @@ import zlib
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import chain
-from typing import Annotated, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
@@ -379,7 +379,7 @@ def make_entry(
         for new in appends:
             for part in new.append.parts:
                 count += part.count
-            if new.append.marks and new.append.marks[0].name.startswith(DELETION_MARKS):
+            if new.append.marks and _is_deletion(new.append.marks[0]):
                 form = FORMAT_WITH_DELETIONS
             chunks += new.data
     body = (
@@ -388,6 +388,10 @@ def make_entry(
     )
     record = b"".join([_CRC.pack(zlib.crc32(body)), body, *chunks])
     return Entry(partition, index, term, kind, first_position, count, timestamp_us, heads, record)
+
+
+def _is_deletion(mark: Any) -> bool:
+    return bool(mark.name[: len(DELETION_MARKS)] == DELETION_MARKS)
 
 
 def make_gap(last: Entry, first_index: int, first_position: int) -> Entry:

@@ -21,6 +21,8 @@ from tests.node.appends import append, events, marks_alone
 class Indexes:
     """The storage indexes, as dictionaries. Counts the lookups."""
 
+    has_deletions = False
+
     def __init__(self) -> None:
         self.heads: dict[str, StreamHead] = {}
         self.ids: dict[bytes, Place] = {}
